@@ -80,7 +80,8 @@ FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
 
 def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
-    grant_requests, cluster_lock = GrantRequests(cluster), ClusterLock(cluster)
+    grant_requests = GrantRequests(cluster)
+    cluster_lock = ClusterLock(cluster)
     served = Served()  # the services feature writes it; earlier features must respect its addresses and ports
     events = EventsFeature(cluster)
     networks = NetworksFeature(cluster, grant_requests, cluster_lock)

@@ -115,7 +115,8 @@ async def _run(settings: Settings, source: Path) -> bool:
 
 
 async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog) -> None:
-    cluster, features = daemon.cluster, daemon.features
+    cluster = daemon.cluster
+    features = daemon.features
     run_dir = Path(cluster.settings.host.run_dir)
     async with trio.open_nursery() as nursery:
         cluster.tasks.start(nursery)

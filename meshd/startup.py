@@ -84,11 +84,13 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
 
     Raises StateError or ConfigError, or Expelled if this host was forgotten.
     """
-    state_dir, run_dir = Path(settings.host.state_dir), Path(settings.host.run_dir)
+    state_dir = Path(settings.host.state_dir)
+    run_dir = Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
     left = BootCopy.find_in(run_dir)
     restored = restore.Restored() if left is None else restore.restore(state_dir, left, keyring, boot_id())
-    ring, told = load_ring(keyring, state_dir), founding.read(keyring)
+    ring = load_ring(keyring, state_dir)
+    told = founding.read(keyring)
     who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
     with files.as_state_errors(state_dir / "journal"):
@@ -115,7 +117,8 @@ async def find_place(
     settings: Settings, host: Host, namespace: Namespace, stack: contextlib.ExitStack
 ) -> Sockets:
     """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
-    me, store = host.who.host, host.store
+    me = host.who.host
+    store = host.store
     seeds = Seeds([*settings.gossip.seeds, *founding.read(Path(settings.gossip.keyring)).extra_names])
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
         await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
@@ -165,7 +168,8 @@ def connect(
     watchdog: Watchdog,
 ) -> Daemon:
     """Build the cluster object and the features, without starting them."""
-    who, writer = host.who, DiskWriter(host.journal)
+    who = host.who
+    writer = DiskWriter(host.journal)
     writer.reserve_space()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, clock=Clock(),
@@ -190,7 +194,10 @@ def assemble(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Daemon:
 
 def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
     """Create the objects that connect ``cluster`` to the gossip sockets and the kernel."""
-    who, settings, bound, namespace = host.who, cluster.settings, place.bound, cluster.kernel
+    who = host.who
+    settings = cluster.settings
+    bound = place.bound
+    namespace = cluster.kernel
     wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
     facts = MemberFacts(
         name=own_name(settings, socket.gethostname(), str(cluster.source)),
@@ -238,7 +245,9 @@ def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
 
     After a loss, the host must also sync with its peers again.
     """
-    who, journal, now = host.who, host.journal, cluster.clock.now()
+    who = host.who
+    journal = host.journal
+    now = cluster.clock.now()
     for note in journal.notes:
         log.warning("state", note=note)
     if not (who.new or journal.found):
@@ -290,7 +299,8 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
 
 
 def _channel(node: Node, peer: HostId | None) -> Channel:
-    ring, session = node.sealer.keyring, node.sealer.session
+    ring = node.sealer.keyring
+    session = node.sealer.session
     if peer is None:
         return Channel.responder(node.me, session, ring, os.urandom, node.why_refused)
     return Channel.initiator(node.me, session, ring, os.urandom, peer)

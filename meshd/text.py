@@ -31,7 +31,8 @@ def lookalike(character: str) -> str | None:
     """
     if character.isascii():
         return None
-    category, name = unicodedata.category(character), unicodedata.name(character, "")
+    category = unicodedata.category(character)
+    name = unicodedata.name(character, "")
     if "QUOTATION MARK" in name:
         return "'" if "SINGLE" in name else '"'
     if category == "Nd":

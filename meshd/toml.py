@@ -58,7 +58,8 @@ def _quote_position(text: str, message: str) -> str:
     place = re.search(r"at line (\d+), column (\d+)", message)
     if not place:
         return ""
-    line, column = text.split("\n")[int(place[1]) - 1], int(place[2]) - 1
+    line = text.split("\n")[int(place[1]) - 1]
+    column = int(place[2]) - 1
     if odd := first_lookalike(line.partition("#")[0]):
         return f": found {odd}"
     return f": found {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""

@@ -45,7 +45,9 @@ class Fail(Exception):
     """An error to report to the runtime: a CNI error ``code``, a message, and details or a remedy."""
 
     def __init__(self, code: int, msg: str, details: str = "") -> None:
-        self.code, self.msg, self.details = code, msg, details
+        self.code = code
+        self.msg = msg
+        self.details = details
 
 
 class NoAnswer(Fail):
@@ -73,7 +75,9 @@ def main() -> int:
             f"CNI protocol versions supported: {', '.join(VERSIONS)}".encode()
         )
         return 0
-    config, output, status = {}, b"", 0
+    config = {}
+    output = b""
+    status = 0
     try:
         raw = utf8(read_input())
         config = parse(raw)
@@ -153,7 +157,8 @@ def describe_json_error(raw: bytes) -> str:
 
 def error_result(config: "dict[str, Any]", error: Fail) -> bytes:
     """Build the error result (CNI specification, section 5)."""
-    version, quote = config.get("cniVersion"), _json.encode_basestring_ascii
+    version = config.get("cniVersion")
+    quote = _json.encode_basestring_ascii
     text = f'"cniVersion":{quote(version if version in VERSIONS else VERSIONS[-1])},"code":{error.code}'
     text += f',"msg":{quote(error.msg)}' + (f',"details":{quote(error.details)}' if error.details else "")
     return f"{{{text}}}\n".encode()
@@ -179,7 +184,8 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
     here = netlink()
     namespace, inside, cookie = enter()
     fcntl.flock(namespace, fcntl.LOCK_EX)  # serialises the ADDs of one container; held until we exit
-    turn, own = b"1", b""
+    turn = b"1"
+    own = b""
     for _ in range(3):
         try:
             wanted = call_daemon(
@@ -213,7 +219,8 @@ def own_sockets(asked: bytes) -> bytes:
     process that runs this plugin holds them first. The plugin's other ancestor processes, such as sshd, are
     ignored, because their sockets are unrelated.
     """
-    container, callers = posix.environ.get(b"CNI_CONTAINERID", b""), podman_ancestors()
+    container = posix.environ.get(b"CNI_CONTAINERID", b"")
+    callers = podman_ancestors()
     found: set[bytes] = set()
     for process in filter(bytes.isdigit, posix.listdir(b"/proc")):
         if process in callers or container in read_proc(process, b"cmdline").split(b"\0"):
@@ -223,7 +230,8 @@ def own_sockets(asked: bytes) -> bytes:
 
 def podman_ancestors() -> set[bytes]:
     """Return the pids of the podman processes among this process's ancestors."""
-    found, process = set(), b"self"
+    found = set()
+    process = b"self"
     # /proc/PID/stat reads "PID (NAME) STATE PARENT ...". The loop ends at pid 0, the parent of init.
     while stat := read_proc(process, b"stat"):
         name, _, fields = stat.rpartition(b")")
@@ -482,7 +490,8 @@ def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
     except OSError as error:
         raise NoAnswer(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
-    found, status = unpack(body), header[9:12].decode(errors="replace")
+    found = unpack(body)
+    status = header[9:12].decode(errors="replace")
     if status == "503":  # the daemon has reached its connection limit (meshd/system/http/server.py)
         raise NoAnswer(
             f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False
@@ -529,7 +538,8 @@ def enter() -> tuple[int, _socket.socket, bytes]:
     shown = path.decode(errors="replace")
     try:
         looked = posix.open(path, posix.O_PATH | posix.O_CLOEXEC)  # O_PATH avoids opening a device or FIFO
-        seen, own = posix.fstat(looked), posix.stat("/proc/self/ns/net")
+        seen = posix.fstat(looked)
+        own = posix.stat("/proc/self/ns/net")
         if seen.st_dev != own.st_dev:
             raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown} is not a network namespace")
         if seen.st_ino == own.st_ino:
@@ -598,7 +608,8 @@ def link(there: _socket.socket, name: bytes) -> bytes:
 def dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
     """Return the kernel's messages about all links, addresses or routes."""
     there.send(message(kind, 0x301, bytes(head_bytes)))
-    found, kinds = b"", set[int]()
+    found = b""
+    kinds = set[int]()
     while not kinds & {2, 3}:  # NLMSG_ERROR, NLMSG_DONE
         piece = there.recv(1 << 16)
         found += piece
@@ -615,7 +626,8 @@ def parse_netlink_dump(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, 
         length = max(int.from_bytes(reply[at : at + 4], sys.byteorder), 16)
         # Skip netlink's control messages, whose types are below 16.
         if int.from_bytes(reply[at + 4 : at + 6], sys.byteorder) >= 16:
-            rest, attributes = reply[at + 16 + head_bytes : at + length], {}
+            rest = reply[at + 16 + head_bytes : at + length]
+            attributes = {}
             while len(rest) >= 4:
                 size = max(int.from_bytes(rest[:2], sys.byteorder), 4)
                 attributes[int.from_bytes(rest[2:4], sys.byteorder)] = rest[4:size]
@@ -631,7 +643,8 @@ def unpack_step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     here.
     """
     words_end = 6 + int.from_bytes(record[4:6], "big")
-    words, packed = record[6:words_end].decode(), record[words_end:]
+    words = record[6:words_end].decode()
+    packed = record[words_end:]
     for place, value in ((record[:2], index), (record[2:4], namespace)):
         at = int.from_bytes(place, "big")
         if at:

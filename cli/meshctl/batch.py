@@ -32,7 +32,9 @@ def for_each(
     output is always a list, and the text output has no empty lines between results. If a call fails, the
     remaining names are still processed, and the exit status is that of the last error.
     """
-    answers, status, single = [], 0, len(given) == 1 and not as_list
+    answers = []
+    status = 0
+    single = len(given) == 1 and not as_list
     for name in given:
         try:
             answers.append(do(name))

@@ -158,7 +158,8 @@ class Client:
     @contextmanager
     def _request(self, method: str, path: str, body: Mapping[str, Any] | None) -> Iterator[_UnixConnection]:
         """Send a request, and yield its connection. I/O errors in the block are raised as Unreachable."""
-        headers, payload = {"Accept": "application/json"}, None
+        headers = {"Accept": "application/json"}
+        payload = None
         if body is not None:
             payload = json.dumps(body).encode()
             headers["Content-Type"] = "application/json"

@@ -187,7 +187,8 @@ def command_line(found: dict[str, Any], host: str | None, name: str | None) -> l
 
 def _docker_error(done: subprocess.CompletedProcess[str], otherwise: str = "") -> Failed:
     """Build an error from docker's stderr, falling back to ``otherwise`` and then to the exit status."""
-    words, hint = done.stderr, ""
+    words = done.stderr
+    hint = ""
     if "plugin" in words and "not found" in words:
         hint = (
             "meshd is not serving its plugin socket, or this Docker engine looks for it elsewhere: "

@@ -89,7 +89,8 @@ class Listing:
             invocation: Invocation, /, quiet: bool, template: str | None, sort: str | None, **rest: Any
         ) -> None:
             if template == "json":
-                invocation.output, template = "json", None
+                invocation.output = "json"
+                template = None
             elif template == "table":  # as in Docker
                 template = None
             elif template in ("yaml", "wide", "csv", "JSON"):
@@ -197,7 +198,8 @@ class Listing:
         """Return a function that applies a --format template, such as {{.Name}}. Raises WrongUsage."""
         as_table = text.startswith("table ")
         text = text.removeprefix("table ").replace(r"\t", "\t").replace(r"\n", "\n")
-        literal, names = FIELD.split(text)[::2], FIELD.findall(text)
+        literal = FIELD.split(text)[::2]
+        names = FIELD.findall(text)
         if any("{{" in part for part in literal):
             what = "--format: only {{.COLUMN}} is supported between braces"
             raise WrongUsage(what, "for anything else, use -o json with jq")

@@ -173,7 +173,8 @@ def _listener(value: str) -> tuple[str, int]:
         parts = urlsplit(f"//{value}")
         address, port = str(ipaddress.ip_address(parts.hostname or "")), parts.port
     except ValueError:
-        address, port = "", None
+        address = ""
+        port = None
     if port is None or parts.netloc != value:
         raise ValueError(f"{value!r} is not ADDRESS:PORT, e.g. 127.0.0.1:8080 or [::1]:8080")
     return address, port

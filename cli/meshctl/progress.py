@@ -34,7 +34,8 @@ def progress(what: str) -> Iterator[None]:
 
 
 def _show_progress(what: str, done: threading.Event) -> None:
-    began, shown = time.monotonic(), False
+    began = time.monotonic()
+    shown = False
     while not done.wait(PATIENCE_S):
         sys.stderr.write(f"{ERASED}{what}: {time.monotonic() - began:.0f} s")
         sys.stderr.flush()

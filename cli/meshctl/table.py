@@ -127,7 +127,8 @@ def _column_limit(widths: Sequence[int], room: int) -> int:
     for each in sorted(widths):
         if each * left > room:
             return max(room // left, SHORTEST)
-        room, left = room - each, left - 1
+        room = room - each
+        left = left - 1
     return max(widths, default=0)
 
 

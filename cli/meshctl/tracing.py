@@ -24,7 +24,9 @@ class Tracer:
     """Traces paths to one port. The results have the form of the daemon's verdicts."""
 
     def __init__(self, client: Client, port: int | None, *, udp: bool) -> None:
-        self._client, self._port, self._udp = client, port, udp
+        self._client = client
+        self._port = port
+        self._udp = udp
 
     def trace(self, source: str, target: str) -> Json:
         """Diagnose what an application in ``source`` meets when it calls ``target``."""
@@ -86,13 +88,16 @@ class Tracer:
 
     def _check_name(self, ends: Json, name: str) -> tuple[list[Json], Sequence[str]]:
         """Check where a name leads in the source container. Return the steps, and the name's addresses."""
-        source, target, full = ends["source"], ends["target"], ends["dns_name"]
+        source = ends["source"]
+        target = ends["target"]
+        full = ends["dns_name"]
         with evidence.name_looked_up(source, full) as fields:
             if "lookup" in fields:
                 return _warning("name", self._client.post("trace", body=fields)[1]), ()
         if not fields or (resolved := evidence.resolve(source, name)) is None:
             return [], ()
-        who, addresses = source["name"], resolved.addresses
+        who = source["name"]
+        addresses = resolved.addresses
         right = {target["ip"], ends["ipv6"], *fields["addresses"], *ends.get("addresses", ())}
         strays = [each for each in addresses if each not in right]
         remedy = f"call it by its full name, {full}"
@@ -140,7 +145,8 @@ class Tracer:
             found["steps"] += sorted(steps, key=lambda step: step["state"] == "wrong")
 
     def _replica_step(self, source: Json, replica: Json, called: Sequence[str]) -> Json:
-        end, port = replica["end"], replica["port"] or self._port
+        end = replica["end"]
+        port = replica["port"] or self._port
         name = f"{end['name']} ({end['ip']})"
         try:
             _, reply, found = _trace(self._client, source["id"], end["ip"] or end["id"], port, udp=self._udp)
@@ -184,7 +190,8 @@ def _trace(
 
 def _watch_client(client: Client, ends: Json, asked: Json) -> Json:
     """Ask the operator to connect from an outside client while the host watches, and return the verdict."""
-    source, target = ends["source"], ends["target"]
+    source = ends["source"]
+    target = ends["target"]
     note = (
         f"note: connect from {source['ip']} to {target['ip']} port {asked['port']} now; "
         f"{target['host_name']} watches for {ends['watch_s']} s"

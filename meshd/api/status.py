@@ -126,7 +126,8 @@ def status(
     me = cluster.members[cluster.me]
     states = Counter(found.state for found in cluster.members.values())
     counts = cluster.reconciler.counts()
-    missing, stale = counts["missing"], counts["stale"]
+    missing = counts["missing"]
+    stale = counts["stale"]
     return StatusShape(
         ready=cluster.ready,
         host=HostShape(text_id(cluster.me), me.facts.name, me.address.host, cluster.draining),
@@ -158,7 +159,9 @@ def unhealthy(tables: Tables) -> list[UnhealthyShape]:
 
 
 def _offload(tables: Tables, offload: Offload) -> list[OffloadShape]:
-    devices, result, detail = offload.devices, offload.outcome, offload.detail(tables.host_name)
+    devices = offload.devices
+    result = offload.outcome
+    detail = offload.detail(tables.host_name)
     where = {True: "card", False: "kernel"}
     return [
         OffloadShape(one.name, one.driver, where[one.computes], [*one.active], result, detail)

@@ -71,7 +71,9 @@ class LazyPart(Generic[P]):
     def __init__(
         self, cluster: Cluster, build: Callable[[], P], needed_by: Mapping[int, Callable[[Any], object]]
     ) -> None:
-        self._cluster, self._build, self._needed_by = cluster, build, needed_by
+        self._cluster = cluster
+        self._build = build
+        self._needed_by = needed_by
         self._part: P | None = None
 
     def hooks(self) -> Iterator[Hooks]:

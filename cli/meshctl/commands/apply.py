@@ -67,7 +67,8 @@ def _lines(result: dict[str, Any]) -> Iterator[str]:
     for change in result["changes"]:
         detail = f": {change['detail']}" if change["detail"] else ""
         yield f"{MARKS[change['action']]} {change['kind']} {change['name']}{detail}"
-    count, tests = len(result["changes"]), result["tests"]
+    count = len(result["changes"])
+    tests = result["tests"]
     passed = f"{tests} test{'s' * (tests > 1)} passed; " if tests else ""
     changes = f"{count} change{'s' * (count > 1)} {'would be made' if result['dry_run'] else 'made'}"
     yield passed + (changes if count else "no changes")

@@ -82,7 +82,8 @@ def add(
     if qr and invocation.output == "json":
         raise WrongUsage("--qr and -o json are mutually exclusive")
     private_key, public_key = (None, public_key) if public_key else wgquick.new_keys()
-    daemon, name = invocation.client.for_all_hosts(), wanted["name"]
+    daemon = invocation.client.for_all_hosts()
+    name = wanted["name"]
     _start_helper(invocation)
     body = {key: value for key, value in wanted.items() if value is not None}
     response = daemon.post("clients", body={**body, "public_key": public_key})
@@ -105,7 +106,8 @@ def add(
 
 def _advise(settings: Record, server: wgquick.Server | None) -> None:
     """Say what else a new client needs in order to connect."""
-    name, port = settings["client"]["name"], settings["client"]["port"]
+    name = settings["client"]["name"]
+    port = settings["client"]["port"]
     endpoint = wgquick.endpoint(settings, server)
     note(f"{name} connects to {endpoint} over UDP; firewalls must let that through")
     behind_nat = settings["behind_nat"] or _is_local(wgquick.endpoint(settings, None))

@@ -17,7 +17,8 @@ DRIFT = ("missing", "stale")  # `meshctl diff` fails on these differences, but n
 
 
 def _address(member: Record) -> str | None:
-    host, port = member.get("address"), member.get("port")
+    host = member.get("address")
+    port = member.get("port")
     if not host or port is None:
         return host
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

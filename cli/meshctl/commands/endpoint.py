@@ -157,7 +157,8 @@ def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str
 
     Returns the daemon's last response, which has the number of open connections.
     """
-    deadline, pause = time.monotonic() + timeout_s, FIRST_PAUSE_S
+    deadline = time.monotonic() + timeout_s
+    pause = FIRST_PAUSE_S
     while True:
         time.sleep(pause)
         try:

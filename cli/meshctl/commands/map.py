@@ -190,7 +190,8 @@ class _RequestHandler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         """Respond with the page or with one part of its data."""
-        folder, part = self.path[: len(self.folder)], self.path[len(self.folder) :]
+        folder = self.path[: len(self.folder)]
+        part = self.path[len(self.folder) :]
         if not is_literal_host(self.headers.get("Host", "")):
             self._answer(403, {"error": "open this page by an IP address or localhost"})
         elif not secrets.compare_digest(folder.encode(), self.folder.encode()):

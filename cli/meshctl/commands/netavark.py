@@ -84,7 +84,8 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
 
     Raises the CNI plugin's Fail, or OSError.
     """
-    network, options = asked["network"], asked["network_options"]
+    network = asked["network"]
+    options = asked["network_options"]
     variables = {
         "CNI_COMMAND": command,
         "CNI_CONTAINERID": asked["container_id"],

@@ -66,13 +66,17 @@ def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
     ipam = (wanted.get("ipam_options") or {}).get("driver") or "host-local"
     if any(subnet.get("lease_range") for subnet in wanted.get("subnets") or []):
         create = f"meshctl network create {shlex.quote(name)} --subnet CIDR --ip-range CIDR"
-        flag, hint = "--ip-range", f"run {create}, then join that network"
+        flag = "--ip-range"
+        hint = f"run {create}, then join that network"
     elif ipam != "host-local":
-        flag, hint = f"--ipam-driver {ipam}", "omit it: meshd assigns the addresses"
+        flag = f"--ipam-driver {ipam}"
+        hint = "omit it: meshd assigns the addresses"
     elif wanted.get("network_interface"):
-        flag, hint = "--interface-name", "omit it: meshd names its own devices"
+        flag = "--interface-name"
+        hint = "omit it: meshd names its own devices"
     elif wanted.get("network_dns_servers"):
-        flag, hint = "--dns on a network", "use podman run --dns, or set [dns] upstream in meshd.toml"
+        flag = "--dns on a network"
+        hint = "use podman run --dns, or set [dns] upstream in meshd.toml"
     else:
         return
     raise Failed(f"meshd does not support {flag}; nothing was created", hint)

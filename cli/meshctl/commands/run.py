@@ -42,11 +42,13 @@ class RunCommand(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Set COMMAND and its arguments aside and parse the rest. Raises WrongUsage if COMMAND is missing."""
         dashes = args.index("--") if "--" in args else len(args)
-        own, argv = args[:dashes], args[dashes + 1 :]
+        own = args[:dashes]
+        argv = args[dashes + 1 :]
         if not ctx.resilient_parsing:
             begin = self._command_in(ctx, own)
             if begin < len(own):
-                own, argv = args[:begin], args[begin:]
+                own = args[:begin]
+                argv = args[begin:]
             elif not argv and not set(own) & set(ctx.help_option_names):
                 raise WrongUsage("missing command", "meshctl run NETWORK [OPTIONS] COMMAND...")
         ctx.meta[COMMAND_LINE] = argv
@@ -92,7 +94,8 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
 
     The status is 128 + N if signal N killed the command, and 126 or 127 if it could not be run.
     """
-    endpoint, resolv_conf = "", None
+    endpoint = ""
+    resolv_conf = None
     with contextlib.ExitStack() as held:
         with signals_raised():
             child = Child(argv, fresh=network != "host")

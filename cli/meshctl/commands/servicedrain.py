@@ -35,7 +35,8 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
     Waits until their connections through services have ended. Drains nothing if that would leave a
     service without a ready backend.
     """
-    client, deadline = invocation.client, time.monotonic() + timeout
+    client = invocation.client
+    deadline = time.monotonic() + timeout
     local = _local_backends(client, names)
     backends = _by_id(local)
     affected = [
@@ -65,7 +66,8 @@ def undrain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -
 
     Fails unless each service has a backend on this host, and all of those become ready in time.
     """
-    client, deadline = invocation.client, time.monotonic() + timeout
+    client = invocation.client
+    deadline = time.monotonic() + timeout
     backends = _by_id(_local_backends(client, names))
     set_draining(client, [id_ for id_, each in backends.items() if each["state"] == "draining"], "undrain")
     with progress("waiting for the backends to become ready"):

@@ -37,9 +37,11 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
 
 
 def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
-    host, cluster = found.get("host") or {}, found.get("cluster") or {}
+    host = found.get("host") or {}
+    cluster = found.get("cluster") or {}
     name = printable(host.get("name"))
-    hosts, networks = _count(cluster.get("alive"), "host"), _count(found.get("networks"), "network")
+    hosts = _count(cluster.get("alive"), "host")
+    networks = _count(found.get("networks"), "network")
     figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
     figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
     containers = {
@@ -90,7 +92,8 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
     lines = []
     if not found.get("ready"):
         lines.append("starting: meshd is not ready; if this persists: systemctl status meshd")
-    cluster, kernel = found.get("cluster") or {}, found.get("kernel") or {}
+    cluster = found.get("cluster") or {}
+    kernel = found.get("kernel") or {}
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
         if failed := _names(members, "failed"):

@@ -76,7 +76,8 @@ def token(
         _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
         made = with_addresses(from_daemon(answer), addresses, port)
     _warn_if_unreachable(made, members, for_other_site=bool(addresses))
-    text, seeds = encode(made), [*made.seeds, *made.names]
+    text = encode(made)
+    seeds = [*made.seeds, *made.names]
     document = {"token": text, "join": f"meshctl join {text}", "seeds": seeds, "id": _id_of(made)}
     ctx.obj.emit(document, lambda: [text])
 

@@ -107,11 +107,13 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
     receives.
     """
     client = invocation.client
-    before, at = _counters(), time.monotonic()
+    before = _counters()
+    at = time.monotonic()
     for _ in range(times) if times else itertools.count():
         if terminal.wait_for_key("q", within_s=every):
             return
-        now, since = _counters(), time.monotonic() - at
+        now = _counters()
+        since = time.monotonic() - at
         at += since
         status = client.get("status")
         rates = _rates(client.get("endpoints", host=status["host"]["id"]), before, now, since)
@@ -154,7 +156,9 @@ def _rates(endpoints: list[Record], before: Counters, now: Counters, since: floa
 
 
 def _header_lines(status: dict[str, Any]) -> list[str]:
-    cluster, kernel, loop = status["cluster"], status["kernel"], status["loop"]
+    cluster = status["cluster"]
+    kernel = status["kernel"]
+    loop = status["loop"]
     drift = "in sync" if kernel["in_sync"] else f"{kernel['missing']} missing, {kernel['stale']} stale"
     hosts = f"{cluster['alive']} hosts alive, {cluster['failed']} failed"
     late = f"{loop['lag_ms']:.0f} ms late, at worst {loop['lag_worst_ms']:.0f}"
@@ -172,9 +176,11 @@ def _rows(rates: list[dict[str, Any]], most: int) -> list[str]:
 
 def _bits(bytes_s: float) -> str:
     """Format bytes per second as bit/s, kbit/s, Mbit/s or Gbit/s."""
-    rate, unit = 8 * bytes_s, "bit/s"
+    rate = 8 * bytes_s
+    unit = "bit/s"
     for larger in ("kbit/s", "Mbit/s", "Gbit/s"):
         if round(rate) < 1000:
             break
-        rate, unit = rate / 1000, larger
+        rate = rate / 1000
+        unit = larger
     return f"{rate:.3g} {unit}" if round(rate) < 1000 else f"{rate:.0f} {unit}"

@@ -22,7 +22,9 @@ def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balan
     ``config`` is the Compose service, and ``image`` its image's configuration. With ``publish``, the meshd
     service takes over the published ports, so that they stay open while a replica is replaced.
     """
-    words, kept, entries = [*filter(_ports, given.split())], [], config.get("ports", ())
+    words = [*filter(_ports, given.split())]
+    kept = []
+    entries = config.get("ports", ())
     declared = [f"{each['target']}/{each.get('protocol', 'tcp')}" for each in entries]
     exposed = sorted(image.get("ExposedPorts") or (), key=lambda text: (len(text), text))
     for text in (*declared, *map(str, config.get("expose", ())), *exposed):
@@ -31,7 +33,8 @@ def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balan
     ports = [port for word in words for port in _ports(word)]
     words += (word for word in given.split() if not _ports(word))
     for entry, target in zip(entries, declared, strict=True):
-        port, address = str(entry.get("published", "")), entry.get("host_ip", "")
+        port = str(entry.get("published", ""))
+        address = entry.get("host_ip", "")
         if publish and port.isdigit() and int(port) and entry.get("mode") != "host":
             prefix = f"[{address}]:" if ":" in address else f"{address}:" if address else ""
             words.append(f"publish={prefix}{port}:{target}")
@@ -46,7 +49,8 @@ def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balan
 def _ports(word: str) -> set[tuple[int, str]]:
     if not (found := PORTS.fullmatch(word)):
         return set()
-    first, last = int(found[1]), min(int(found[2] or found[1]), 65535)
+    first = int(found[1])
+    last = min(int(found[2] or found[1]), 65535)
     return {(port, found[3] or "tcp") for port in range(first, last + 1)}
 
 

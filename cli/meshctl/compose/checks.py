@@ -127,7 +127,8 @@ def _check_copy(plan: Plan, store: Store) -> None:
 
 def _check_silent_hosts(plan: Plan, stores: list[Store]) -> None:
     """Raise Failed if a service would start without data that a host which cannot be asked may have."""
-    silent, before = plan.before.silent(), plan.before
+    silent = plan.before.silent()
+    before = plan.before
     new = [
         each
         for each in stores
@@ -149,7 +150,8 @@ def _check_silent_hosts(plan: Plan, stores: list[Store]) -> None:
 
 def _check_docker(plan: Plan) -> None:
     """Raise Failed if Docker would refuse a step after the old containers have been stopped."""
-    project, starting = plan.project, [plan.project.services[name] for name in plan.starting()]
+    project = plan.project
+    starting = [plan.project.services[name] for name in plan.starting()]
     own = {each["name"] for each in plan.before.containers(plan.me) if each["service"] in project.services}
     elsewhere = [host for host in plan.before.hosts if host != plan.me and plan.before.containers(host)]
     for network in plan.networks.values():
@@ -189,7 +191,8 @@ def _check_docker(plan: Plan) -> None:
 
 def _warnings(plan: Plan) -> Iterator[str]:
     """Yield the differences from a single host that are no reason to refuse."""
-    project, hosts = plan.project, plan.placement.hosts
+    project = plan.project
+    hosts = plan.placement.hosts
     for key in sorted(project.networks.keys() - plan.networks.keys()):
         users = [name for name, config in project.services.items() if key in config.get("networks", ())]
         if len(frozenset().union(*map(hosts, users))) > 1:

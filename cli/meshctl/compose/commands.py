@@ -78,7 +78,8 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     already runs on this host is taken over with its volumes. A placement that would split data, or move a
     service away from it, is refused before anything changes.
     """
-    client, me = ctx.obj.client, _host_name(ctx.obj, changing=not dry_run)
+    client = ctx.obj.client
+    me = _host_name(ctx.obj, changing=not dry_run)
     command, options = _locate(ctx)
     placed = placement.read(command.folder / placement.FILE, me)
     override.check_loadable(command)
@@ -159,7 +160,8 @@ def _host_name(invocation: Invocation, *, changing: bool) -> str:
 
 def _locate(ctx: click.Context) -> tuple[Compose, Record]:
     """Find the project from the options before and after the command."""
-    before, after = (ctx.parent or ctx).params, ctx.params
+    before = (ctx.parent or ctx).params
+    after = ctx.params
     files, env_files, profiles = (before[key] + after[key] for key in ("files", "env_files", "profiles"))
     command, options = override.locate(files, after["project_name"] or before["project_name"], env_files)
     return command._replace(profiles=profiles), options
@@ -167,7 +169,8 @@ def _locate(ctx: click.Context) -> tuple[Compose, Record]:
 
 def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
     """Describe a plan."""
-    project, hosts = made.project, made.placement.hosts
+    project = made.project
+    hosts = made.placement.hosts
     for network in made.networks.values():
         settings = network.existing or network.request
         details = [

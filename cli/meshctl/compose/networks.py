@@ -56,7 +56,8 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
     """Return the project's cluster networks by key. Compose manages the others as usual. Raises Failed."""
     found = {}
     for key, config in project.networks.items():
-        name, present = config["name"], inspect("network", config["name"])
+        name = config["name"]
+        present = inspect("network", config["name"])
         present = present if present.get("Name") == name else {}  # Docker also matches the start of an id
         bound = (present.get("Options") or {}).get("network") if present.get("Driver") == "meshd" else None
         fixed = _fixed_addresses(project, key)
@@ -94,7 +95,8 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
 
 def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Record:
     """Translate a network of a Compose file. Raises ValueError if it cannot be a cluster network."""
-    options, ipam = dict(config.get("driver_opts", {})), config.get("ipam", {})
+    options = dict(config.get("driver_opts", {}))
+    ipam = config.get("ipam", {})
     mtu = options.pop("com.docker.network.driver.mtu", None) or options.pop("mtu", None)
     encrypted |= options.pop("encrypted", "false") not in ("false", "no")
     if bridge := options.pop(f"{BRIDGE}name", None):

@@ -88,7 +88,8 @@ def part(plan: Plan, balanced: Mapping[str, balance.Balanced]) -> str:
 
 def check_loadable(compose: Compose) -> None:
     """Raise Failed if a plain `docker compose up` would skip the loader, and so start all hosts' services."""
-    loader, listed = compose.folder / OVERRIDES[0], _listed_files(compose.folder, compose.env_files)
+    loader = compose.folder / OVERRIDES[0]
+    listed = _listed_files(compose.folder, compose.env_files)
     purpose = "which limits plain Compose commands to this host's services; nothing was changed"
     if not _is_for_loader(loader):
         hint = f"give your file the other name that Compose accepts: mv -n {OVERRIDES[0]} {OVERRIDES[1]}"
@@ -143,7 +144,8 @@ def save(path: Path, text: str) -> None:
 
 
 def _service(plan: Plan, name: str, balanced: balance.Balanced | None) -> Iterator[str]:
-    project, config = plan.project, plan.project.services[name]
+    project = plan.project
+    config = plan.project.services[name]
     remote = project.services.keys() - plan.local()
     labels = {balance.LABEL: balanced.label.replace("$", "$$")} if balanced else {}
     if len(plan.placement.hosts(name)) > 1 and plan.networks_of(name) and config.get("volumes"):

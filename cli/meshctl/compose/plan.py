@@ -53,9 +53,11 @@ class Plan(NamedTuple):
 
 def balancing(client: Client, plan: Plan) -> dict[str, Balanced]:
     """Return the labels for this host's replicated services, from the images that it has. Raises Failed."""
-    found, project = {}, plan.project
+    found = {}
+    project = plan.project
     for name in plan.local():
-        config, given = project.services[name], plan.placement.balance.get(name)
+        config = project.services[name]
+        given = plan.placement.balance.get(name)
         labelled = balance.LABEL in config.get("labels", {})
         if (labelled and given is not None) or (given and not plan.networks_of(name)):
             why = f"has the label {balance.LABEL}" if labelled else "is on no cluster network"

@@ -94,7 +94,8 @@ class Rollout:
             # Builds come first, because another service may use their image.
             for name in sorted(self.plan.starting(), key=lambda name: "build" not in project.services[name]):
                 config = project.services[name]
-                policy, is_missing = config.get("pull_policy"), not inspect("image", project.image(name))
+                policy = config.get("pull_policy")
+                is_missing = not inspect("image", project.image(name))
                 must_build = "build" in config and (build or policy == "build")
                 if "image" in config and not must_build and (is_missing or policy == "always"):
                     draft.run("pull", *(["--ignore-pull-failures"] if "build" in config else []), name)
@@ -118,13 +119,16 @@ class Rollout:
             override.save(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
 
     def _start_in_order(self) -> None:
-        plan, pending, updated = self.plan, self.plan.starting(), set[str]()
+        plan = self.plan
+        pending = self.plan.starting()
+        updated = set[str]()
         hosts = {
             host for name in pending for other in self._awaited(name) for host in plan.placement.hosts(other)
         }
         waiter = Waiter(self.timeout, ELSEWHERE)
         while pending:
-            now, is_over = self._survey(hosts), waiter.is_over()
+            now = self._survey(hosts)
+            is_over = waiter.is_over()
             reasons = {
                 name: [*self._reasons(now, name, skip_optional=is_over)]
                 for name in pending
@@ -191,7 +195,8 @@ class Rollout:
         return restarted | {each["service"] for each in live if each["id"] not in remaining}
 
     def _has_other_replicas(self, name: str) -> bool:
-        before, others = self.plan.before, self.plan.placement.hosts(name) - {self.plan.me}
+        before = self.plan.before
+        others = self.plan.placement.hosts(name) - {self.plan.me}
         return name in self.balanced and any(
             before.containers(one, name) or one in before.silent() for one in others
         )

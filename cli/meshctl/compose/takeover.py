@@ -21,7 +21,8 @@ def set_up_networks(client: Client, original: Compose, plan: Plan, timeout: floa
     made = {each.name: _create(client, plan, each, timeout) for each in wanted if not each.is_blocked()}
     outdated = {each.outdated["Id"] for each in wanted if each.outdated}
     present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
-    stopped, added = present if outdated else set(), []
+    stopped = present if outdated else set()
+    added = []
     try:
         if stopped:
             note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
@@ -45,7 +46,8 @@ def set_up_networks(client: Client, original: Compose, plan: Plan, timeout: floa
 
 def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Record:
     """Create a cluster network. If the project's old network has its subnet, wait for that host."""
-    waiter, routes = Waiter(timeout, ELSEWHERE), None
+    waiter = Waiter(timeout, ELSEWHERE)
+    routes = None
     while True:
         try:
             return networks.ensure(client, network, plan.placement.all_hosts())

@@ -28,7 +28,8 @@ class Waiter:
     """Paces a polling loop, says what it waits for, and ends it after a timeout."""
 
     def __init__(self, timeout: float, hint: str) -> None:
-        self._timeout, self._hint = timeout, hint
+        self._timeout = timeout
+        self._hint = hint
         self._deadline = time.monotonic() + timeout
         self._told: set[str] = set()
 
@@ -53,7 +54,8 @@ def unmet(client: Client, plan: Plan, now: Survey, service: str, condition: str)
     The replicas on this host count if there are any, and otherwise those of any one host. Raises Failed if
     waiting is of no use.
     """
-    hosts, states = plan.placement.hosts(service), []
+    hosts = plan.placement.hosts(service)
+    states = []
     hosts = hosts & {plan.me} or hosts
     for host in sorted(hosts):
         containers = now.containers(host, service)
@@ -67,8 +69,10 @@ def unmet(client: Client, plan: Plan, now: Survey, service: str, condition: str)
 
 
 def _container_state(client: Client, plan: Plan, host: str, container: Record, condition: str) -> str:
-    service, state = container["service"], state_of(container)
-    config, has_ended = plan.project.services[service], container["state"] == "exited"
+    service = container["service"]
+    state = state_of(container)
+    config = plan.project.services[service]
+    has_ended = container["state"] == "exited"
     is_server = config.get("restart") in ("always", "unless-stopped") or "healthcheck" in config
     if state == "exited (0)" and (condition == COMPLETED or (condition == STARTED and not is_server)):
         return ""
@@ -111,7 +115,8 @@ def drained(client: Client, plan: Plan, containers: Sequence[Record], timeout: f
         "this host's replicas still run unchanged; run meshctl compose up on the other hosts, or repair "
         "their replicas\nto accept downtime instead, add --no-drain",
     )
-    hosts, ids = sorted(plan.placement.all_hosts() | {plan.me}), []
+    hosts = sorted(plan.placement.all_hosts() | {plan.me})
+    ids = []
     try:
         while found := backends(client, plan.me, containers):
             # Hosts that update at the same time take turns by the clock, or each would rely on the other.

@@ -165,7 +165,8 @@ class Demo:
 
     def service(self) -> None:
         """A service balances connections over its healthy backends, and publishes a port on every host."""
-        lan, outsider = wires.lan_namespace(self.lab.id), wires.address(wires.GATEWAY_NUMBER)
+        lan = wires.lan_namespace(self.lab.id)
+        outsider = wires.address(wires.GATEWAY_NUMBER)
         with contextlib.ExitStack() as stack:
             servers = {}
             for host, name in ((self.first, "shop1"), (self.second, "shop2")):
@@ -193,7 +194,8 @@ class Demo:
             backends = [backend for service in host.get("services") for backend in service["backends"]]
             return {backend["endpoint"]: backend["state"] for backend in backends} == states
 
-        began, shown = time.monotonic(), ", ".join(f"{name} is {state}" for name, state in states.items())
+        began = time.monotonic()
+        shown = ", ".join(f"{name} is {state}" for name, state in states.items())
         wait_for(shown, VERDICT_S, lambda: all(map(sees, self.lab.hosts)))
         self.story.show_result(f"after {_ms_since(began)}, on every host: {shown}")
         for host in self.lab.hosts:

@@ -135,10 +135,12 @@ def _image() -> bytes:
         tar.add(busybox, "bin/busybox")
         for name in ("etc", "tmp"):
             folder = tarfile.TarInfo(name)
-            folder.type, folder.mode = tarfile.DIRTYPE, 0o755
+            folder.type = tarfile.DIRTYPE
+            folder.mode = 0o755
             tar.addfile(folder)
         for name in set(applets) - {"busybox"}:
             link = tarfile.TarInfo(f"bin/{name}")
-            link.type, link.linkname = tarfile.SYMTYPE, "busybox"
+            link.type = tarfile.SYMTYPE
+            link.linkname = "busybox"
             tar.addfile(link)
     return archive.getvalue()

@@ -56,7 +56,8 @@ def home_of(homes: Iterable[Home], host: int) -> Home | None:
 
 def make(lab: str, home: Home, mtu: int) -> None:
     """Create a home's router and hosts, and connect the router to the lab's main LAN."""
-    lan, router = wires.lan_namespace(lab), home.namespace(lab)
+    lan = wires.lan_namespace(lab)
+    router = home.namespace(lab)
     wires.ip("netns", "add", router)
     settings = {"ipv4/ip_forward": "1"}
     if BR_NETFILTER.exists():

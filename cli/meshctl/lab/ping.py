@@ -57,7 +57,8 @@ class Ping:
             [*wires.netns_prefix(namespace), "ping", "-n", "-i", f"{every_ms / 1000:.3f}", *limit, to],
             stdin=subprocess.DEVNULL, stdout=self._output, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        self._count, self._within_s = count, within_s
+        self._count = count
+        self._within_s = within_s
         # Kill ping if the caller never calls ``result``.
         self._abandon = weakref.finalize(self, _end, self._process, self._output)
 
@@ -77,7 +78,8 @@ class Ping:
         sent = int(counted[1])
         replies = answered(map(int, REPLY.findall(output)))
         if self._count:
-            sent, replies = min(sent, self._count), {number for number in replies if number <= self._count}
+            sent = min(sent, self._count)
+            replies = {number for number in replies if number <= self._count}
         elif flowing:
             sent = max(replies)  # ignore the requests that were still in flight when ping was stopped
         mean = ROUND_TRIPS.search(output)
@@ -85,7 +87,8 @@ class Ping:
 
     def _next_reply(self) -> bool:
         """Wait for one more reply; return whether it came."""
-        fd, until = self._output.fileno(), time.monotonic() + self._within_s
+        fd = self._output.fileno()
+        until = time.monotonic() + self._within_s
         seen = os.fstat(fd).st_size
         while self._process.poll() is None and time.monotonic() < until:
             if REPLY.search(os.pread(fd, 1 << 16, seen).decode(errors="replace")):

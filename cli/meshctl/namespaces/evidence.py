@@ -42,7 +42,8 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
     Yields the results as fields for the trace request. ``ends`` is the daemon's description of the path's
     source and target. Probes keep flowing until the block ends, so that the daemons can trace them.
     """
-    source, target = ends["source"], ends["target"]
+    source = ends["source"]
+    target = ends["target"]
     local = ends["local"] if os.geteuid() == 0 else []
     fields: dict[str, Any] = {}
     with ExitStack() as stack:
@@ -244,7 +245,8 @@ def _inspect_containers(
             output, errors = process.communicate(timeout=SURVEY_S)
         except subprocess.TimeoutExpired:
             process.kill()
-            output, errors = process.communicate()[0], f"it took over {SURVEY_S:g} s"
+            output = process.communicate()[0]
+            errors = f"it took over {SURVEY_S:g} s"
         if process.returncode:
             warn(f"{name} could not be inspected: {errors.strip().rpartition(chr(10))[2]}")
         else:

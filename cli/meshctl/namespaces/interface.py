@@ -35,7 +35,8 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
             "interfaces": {name: index for index, name in names if name.isprintable()},
             "default_routes": _default_routes(inside),
         }
-        steps, ifname = _steps(client, endpoint, state), plumb["ifname"].encode()
+        steps = _steps(client, endpoint, state)
+        ifname = plumb["ifname"].encode()
         refused = namespace.run(lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname))
     if refused:
         raise Failed(refused)
@@ -54,7 +55,8 @@ def _socket_with_interface(plumb: dict[str, Any], path: str, host: Any, inside: 
     Returns None if the interface is already in the container under its final name. After a failed attach, the
     interface may be in the container under its initial name, because the kernel moves before it renames.
     """
-    made, name = plumb["link"], plumb["ifname"]
+    made = plumb["link"]
+    name = plumb["ifname"]
     holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
     for _, attributes in plugin.parse_netlink_dump(plugin.link(inside, name.encode()), IFINFOMSG.size):
         if holder is host or attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") != plumb["mac"]:

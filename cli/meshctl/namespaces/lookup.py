@@ -63,7 +63,8 @@ def parse(reply: bytes, kind: int) -> Answer:
     with suppress(IndexError, ValueError):
         if reply[3] & 0xF not in (NOERROR, NXDOMAIN):
             return Answer("failed")
-        at, found = _skip_name(reply, HEADER_BYTES) + 4, []
+        at = _skip_name(reply, HEADER_BYTES) + 4
+        found = []
         for _ in range(int.from_bytes(reply[6:8], "big")):
             at = _skip_name(reply, at) + 10  # skip the record's type, class, TTL and length fields
             data = reply[at : at + int.from_bytes(reply[at - 2 : at], "big")]
@@ -102,7 +103,8 @@ def resolvers(etc: str) -> list[str]:
 
 def candidates(etc: str, name: str) -> list[str]:
     """Return the names that libc tries for ``name``, in order, given the search list and ndots."""
-    domains, ndots = [], 1
+    domains = []
+    ndots = 1
     for keyword, *values in _lines(f"{etc}/resolv.conf"):
         if keyword in ("search", "domain"):
             domains = [each.strip(".") for each in values if each.strip(".")]

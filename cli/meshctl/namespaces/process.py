@@ -63,7 +63,8 @@ class Child:
             _run_child(self.argv, result_write, go_read, fresh=fresh)
         os.close(result_write)
         os.close(go_read)
-        self._result, self._go = result_read, go_write
+        self._result = result_read
+        self._go = go_write
         if code := self._errno():
             self.abandon()
             error = OSError(code, os.strerror(code))

@@ -97,7 +97,8 @@ def run(api_socket: str, *, on_demand: bool) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/sbin"])
     activated = os.environ.get("LISTEN_PID") == str(os.getpid())
-    helper, path = Helper(Client(api_socket)), socket_path(api_socket)
+    helper = Helper(Client(api_socket))
+    path = socket_path(api_socket)
     if not activated and (is_running(api_socket) or not _lock(path)):
         if on_demand:
             return

@@ -67,7 +67,8 @@ def rules(settings: Settings, device: str) -> str:
     client may only send DNS queries to it, which go to meshd's name server instead. The probes of
     `meshctl trace` start in the namespace itself, and meet the same rules.
     """
-    queries, allowed = [], []
+    queries = []
+    allowed = []
     for gateway in settings.gateways:
         family = _family(gateway)
         queries.append(
@@ -138,7 +139,9 @@ class Router:
         """Connect the client, or follow a change to its network's subnets or MTU."""
         if settings == self._settings:
             return
-        namespace, device, is_new = self._namespace, self.device, self._settings is None
+        namespace = self._namespace
+        device = self.device
+        is_new = self._settings is None
         namespace.run(lambda: call("nft", "-f", "-", text=rules(settings, device.name)))
         if is_new:
             device.create(settings.mtu)

@@ -56,7 +56,8 @@ def new_keys() -> tuple[str, str]:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey  # slow to import
 
     key = X25519PrivateKey.generate()
-    private, public = key.private_bytes_raw(), key.public_key().public_bytes_raw()
+    private = key.private_bytes_raw()
+    public = key.public_key().public_bytes_raw()
     return base64.b64encode(private).decode(), base64.b64encode(public).decode()
 
 

@@ -50,9 +50,14 @@ class AntiEntropy:
         request: Callable[[SyncWanted], None],
         counters: Counter[str],
     ) -> None:
-        self._store, self._sender, self._counters = store, sender, counters
-        self._status, self._survey, self._freshness = status, survey, freshness
-        self._address_of, self._request = address_of, request
+        self._store = store
+        self._sender = sender
+        self._counters = counters
+        self._status = status
+        self._survey = survey
+        self._freshness = freshness
+        self._address_of = address_of
+        self._request = request
         self.joined = False  # whether this host has had all of some peer's records in this session
         # When this host last had all of a peer's records: their digests matched, or a sync succeeded.
         self.agreed_at = -math.inf
@@ -95,7 +100,9 @@ class AntiEntropy:
         if self._syncing.keys() <= {peer}:
             self._freshness.completed(now)
         self._status.matching.add(peer)
-        self.agreed_at, self._mismatches, self.joined = now, 0, True
+        self.agreed_at = now
+        self._mismatches = 0
+        self.joined = True
 
     # --- over UDP -------------------------------------------------------------------------------------------
     def _repair_by_datagram(self, peer: HostId) -> None:
@@ -142,7 +149,8 @@ class AntiEntropy:
         Its bucket count may be half of this host's, because the digest table may have doubled meanwhile. A
         lower count is refused: each bucket would hold too many records for a repair over UDP.
         """
-        own, count = self._store.digests.count, theirs.count
+        own = self._store.digests.count
+        count = theirs.count
         few = len({*theirs.buckets}) <= DATAGRAM_REPAIR_BUCKETS
         return few and not count & (count - 1) and 2 * count >= own
 

@@ -73,7 +73,8 @@ class Authority:
     # --- records signed by the operator ---------------------------------------------------------------------
     def is_genuine(self, item: Item) -> bool:
         """Return False if a record is a roll or an expulsion and lacks a valid operator signature."""
-        body, cluster = item.body, self._trust.cluster
+        body = item.body
+        cluster = self._trust.cluster
         if isinstance(body, Roll):
             text = rolls.text(cluster, body.expelled, item.id)
             return item.id == rolls.roll_id(body) and self._trust.signed(body.signature, text)

@@ -11,7 +11,8 @@ class Broadcaster:
     """Collects the records that one batch of inputs has brought, and forwards them together."""
 
     def __init__(self, me: HostId, sender: Sender, rng: Rng) -> None:
-        self._sender, self._rng = sender, rng
+        self._sender = sender
+        self._rng = rng
         self.neighbours = Rings(me)
         # The records to forward, each with the peers that sent it to this host and so do not need it.
         self._queued: dict[Key, tuple[Item, set[HostId]]] = {}
@@ -38,7 +39,8 @@ class Broadcaster:
         """
         if not self._queued:
             return
-        queued, self._queued = self._queued, {}
+        queued = self._queued
+        self._queued = {}
         know_all = set.intersection(*(sources for _, sources in queued.values()))
         targets = [host for host in self.neighbours.targets(self._rng, None) if host not in know_all]
         for item, sources in queued.values():

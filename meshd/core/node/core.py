@@ -823,8 +823,10 @@ class Node:
     def _drain_swim(self, now: float) -> None:
         """Process the records, messages and events from the failure detector, until none remain."""
         while self.swim.has_output():
-            items, flood = self.swim.take_items(), self.swim.take_flood()
-            sends, events = self.swim.take_sends(), self.swim.take_events()
+            items = self.swim.take_items()
+            flood = self.swim.take_flood()
+            sends = self.swim.take_sends()
+            events = self.swim.take_events()
             for item in items:
                 self._accept_record(item, None, now)
             for claim, exclude in flood:

@@ -46,8 +46,13 @@ class Dismissal:
         report: Callable[[Alarm], None],
         accept: Callable[[Item, float], None],
     ) -> None:
-        self._swim, self._store, self._authority, self._survey = swim, store, authority, survey
-        self._rng, self._report, self._accept = rng, report, accept
+        self._swim = swim
+        self._store = store
+        self._authority = authority
+        self._survey = survey
+        self._rng = rng
+        self._report = report
+        self._accept = accept
         self.record: Item | None = None
         self.deadline = math.inf
         self._heard_at = -math.inf
@@ -70,7 +75,8 @@ class Dismissal:
         If this host was forgotten and the key was then rotated, it cannot decrypt any gossip. It then learns
         of its removal only from such a refusal.
         """
-        me, members = self._swim.me, self._swim.members
+        me = self._swim.me
+        members = self._swim.members
         forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
         if forgotten and by in members:
             told = Forgotten(members[me].facts.name, members[by].facts.name, wall_ms)

@@ -66,7 +66,8 @@ def records(
     node: Node, host: HostId, serial: int, signature: bytes, roll: Roll | None, at_ms: int
 ) -> list[Item]:
     """Return the records that expel a host. The caller must rotate the ring key afterwards."""
-    member, by = node.swim.members[host], node.swim.members[node.me].facts.name
+    member = node.swim.members[host]
+    by = node.swim.members[node.me].facts.name
     listing = [] if roll is None else [rolls.roll_item(roll, node.me)]
     body = Forgotten(member.facts.name, by, at_ms, serial, signature, b"".join(item.id for item in listing))
     before = node.store.get(Kind.FORGOTTEN, host)

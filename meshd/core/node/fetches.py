@@ -24,7 +24,8 @@ class Fetches:
         missing: list[Key] = []
         for stamp in announced:
             key = Key(stamp.kind, stamp.id)
-            stored, request = self._store.lookup(key), self._requests.get(key)
+            stored = self._store.lookup(key)
+            request = self._requests.get(key)
             if stamp.kind >= FIRST_LOCAL_KIND or (stored is not None and stored.version >= stamp.version):
                 continue
             if request is None or stamp.version > request[0] or now - request[1] >= FETCH_AGAIN_S:

@@ -38,7 +38,11 @@ class Freshness:
         others: Callable[[], list[Member]],
         merge: Callable[[Item, HostId | None, float], None],
     ) -> None:
-        self._me, self._store, self._survey, self._others, self._merge = me, store, survey, others, merge
+        self._me = me
+        self._store = store
+        self._survey = survey
+        self._others = others
+        self._merge = merge
         self._compared: set[HostId] = set()
 
     def require_comparison(self, now: float) -> None:
@@ -106,6 +110,7 @@ class Freshness:
         return body.hosts if isinstance(body, Unchecked) else ()
 
     def _write(self, hosts: tuple[HostId, ...], now: float) -> None:
-        me, before = self._me, self._store.get(Kind.UNCHECKED, self._me)
+        me = self._me
+        before = self._store.get(Kind.UNCHECKED, self._me)
         version = Version(0, 0 if before is None else before.version.counter + 1, me)
         self._merge(Item(Kind.UNCHECKED, me, version, Unchecked(hosts)), None, now)

@@ -73,7 +73,8 @@ class Gate:
     @property
     def record_is_current(self) -> bool:
         """Whether the ring key's creator knew of exactly the same expulsions and rolls as this host."""
-        authority, record = self._authority, self.record
+        authority = self._authority
+        record = self.record
         if record is None or not isinstance(record.body, RingKeyFacts):
             return not authority.expelled and not authority.rolls
         return record.body.without == authority.without and record.body.rolls in (b"", authority.stamp)
@@ -180,8 +181,10 @@ class Gate:
         """
         if self.applicant_refusal(applicant, now_ms) is not None:
             return []
-        host, key = applicant.host, applicant.question.public
-        records, token = [], self._store.lookup(applicant.token.key)
+        host = applicant.host
+        key = applicant.question.public
+        records = []
+        token = self._store.lookup(applicant.token.key)
         if token is not None and host not in (admitted := invitation(token).admitted):
             records.append(next_token_record(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
         if self._store.get(Kind.ADMISSION, host) is None or not self._authority.has_key(host, key):

@@ -58,7 +58,8 @@ class HelloSchedule:
     def restart(self, now: float) -> None:
         """Schedule a new handshake with all hosts, because this host has a new session."""
         self._greeted_at.clear()
-        self._first, self._join_at = True, now
+        self._first = True
+        self._join_at = now
 
     def advance_round(self, now: float) -> None:
         """Bring the next round of handshake attempts forward, because a member's state has changed."""

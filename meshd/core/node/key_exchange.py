@@ -129,7 +129,8 @@ class KeyExchange:
             return
         if not known:
             self._drop_unsafe_keys(basis, now)
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for host, asked in waiting.items():
             if now - asked.at < QUESTION_S:
                 self._answer(host, asked, now)
@@ -155,7 +156,8 @@ class KeyExchange:
         If this host's ring key may be outdated, the request is queued instead of answered. A member in good
         standing that already has the same key gets no answer.
         """
-        theirs, mine = asked.question.version, self._keys.version
+        theirs = asked.question.version
+        mine = self._keys.version
         try:
             refusal = self._gate.refusal(host, self._keys.public(host))
         except NotCurrent:
@@ -205,8 +207,11 @@ class KeyExchange:
         if token not in self._keys.ring(now).keys:
             if token != self._token:  # a late refusal of the previous token must not count for this one
                 self._keys.cancel_requests()
-            self._token, self.refusal = token, None
-            self._offer, self._offer_at, self._offers = (token, addresses), now, 0
+            self._token = token
+            self.refusal = None
+            self._offer = (token, addresses)
+            self._offer_at = now
+            self._offers = 0
 
     def handle_key_record(self, item: Item, source: HostId | None, now: float) -> None:
         """Process the record that announces a ring key. If this host lacks the key, ask the sender for it."""

@@ -71,9 +71,16 @@ class MembershipGuard:
         sender: Sender,
         sync_status: SyncStatus,
     ) -> None:
-        self._node, self._store, self._authority, self._gate = node, store, authority, gate
-        self._ring, self._swim, self._sealer, self._dismissal = ring, swim, sealer, dismissal
-        self._sender, self._sync_status = sender, sync_status
+        self._node = node
+        self._store = store
+        self._authority = authority
+        self._gate = gate
+        self._ring = ring
+        self._swim = swim
+        self._sealer = sealer
+        self._dismissal = dismissal
+        self._sender = sender
+        self._sync_status = sync_status
         self._me = swim.me
         # The session of each host that has used the current ring key but is not admitted yet.
         self._newcomers: dict[HostId, bytes] = {}
@@ -118,12 +125,16 @@ class MembershipGuard:
         del self._newcomers[host]
         if not self._gate.current or self._authority.has_other_key(host, facts.key):
             return
-        by, at_ms, token = self._me, self._node.wall_ms(now), ""
+        by = self._me
+        at_ms = self._node.wall_ms(now)
+        token = ""
         earlier = self._store.body(Kind.ADMISSION, host)
         if isinstance(earlier, Admission):
             if self._authority.knows(host, facts):
                 return
-            by, at_ms, token = earlier.by, earlier.at_ms, earlier.token
+            by = earlier.by
+            at_ms = earlier.at_ms
+            token = earlier.token
         admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
         self._node.merge(admission, None, now)
 
@@ -138,7 +149,8 @@ class MembershipGuard:
 
     def _review_host(self, host: HostId, now: float) -> None:
         """Start ignoring ``host`` if it is no longer admitted, or stop ignoring it once it is admitted."""
-        record, admitted = self._store.get(Kind.MEMBER, host), self._authority.is_member(host)
+        record = self._store.get(Kind.MEMBER, host)
+        admitted = self._authority.is_member(host)
         if record is None or admitted == (host not in self._store.excluded_hosts):
             return
         if admitted:
@@ -190,7 +202,8 @@ class MembershipGuard:
 
     def validate(self, item: Item, source: HostId | None, now: float) -> Item | None:
         """Validate a newer record. Return it for storing, signed if necessary, or None to reject it."""
-        body, authority = item.body, self._authority
+        body = item.body
+        authority = self._authority
         if isinstance(body, MemberFacts):
             return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
         if isinstance(body, RingKeyFacts) and not self._ring.is_version_signed(

@@ -92,7 +92,9 @@ class _Round(msgspec.Struct):
         lost.
         """
         if self.confirming and not self.fragmented and self.carried == self.hint:
-            self.size, self.left, self.fragmented = self.target, MTU_PROBE_TRIES, True
+            self.size = self.target
+            self.left = MTU_PROBE_TRIES
+            self.fragmented = True
             return None
         if self.confirming:
             return self.carried
@@ -109,7 +111,8 @@ class _Round(msgspec.Struct):
             self.size = self.floor
         elif self.carried + 1 == self.lost:
             # Probe the smallest lost size again, in case the loss was random.
-            self.size, self.confirming = self.lost, True
+            self.size = self.lost
+            self.confirming = True
         elif self.carried < self.hint < self.lost:
             self.size = self.hint
         elif self.carried == self.hint:
@@ -128,7 +131,8 @@ class PathMtu:
 
     def __init__(self, rng: Rng, floor: Callable[[HostId], int], answer_s: Callable[[HostId], float]) -> None:
         self._rng = rng
-        self._floor, self._answer_s = floor, answer_s
+        self._floor = floor
+        self._answer_s = answer_s
         self._own_underlay_mtu = 0
         self._peer_underlay_mtu: dict[
             HostId, int
@@ -171,7 +175,8 @@ class PathMtu:
 
     def carries(self, peer: HostId) -> int:
         """Return the largest packet size known to reach ``peer``, even during a measurement; 0 if unknown."""
-        found, known = self._rounds.get(peer), self.paths.get(peer)
+        found = self._rounds.get(peer)
+        known = self.paths.get(peer)
         if found is not None and found.lost <= found.target:
             return found.carried
         return known.mtu if known is not None else 0
@@ -278,10 +283,8 @@ class PathMtu:
         self._next_at = now + max(MTU_PROBE_GAP_S, pause)
         self._recheck_at.pop(peer, None)
         if peer not in self._rounds:
-            target, floor = (
-                min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu),
-                self._floor(peer),
-            )
+            target = min(self._own_underlay_mtu, self._peer_underlay_mtu.get(peer) or self._own_underlay_mtu)
+            floor = self._floor(peer)
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0
                 self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)

@@ -134,9 +134,13 @@ class RingKeys:
     def make(self, authority: Authority, now: float, wall_ms: int) -> Item:
         """Make a new ring key and return its record. Save the keyring before committing the record."""
         latest = max(authority.expelled.items(), key=lambda each: (each[1].number, each[0]), default=None)
-        expelled, signature, number = bytes(ID_BYTES), b"", 0
+        expelled = bytes(ID_BYTES)
+        signature = b""
+        number = 0
         if latest is not None:
-            expelled, signature, number = latest[0], latest[1].signature, latest[1].number
+            expelled = latest[0]
+            signature = latest[1].signature
+            number = latest[1].number
         same = self._wanted.counter + 1 if number == self._wanted.incarnation else 0
         version = Version(number, max(wall_ms, same), self._me)
         taken = {key.id for key in (self._current.key, *self._former_keys)}
@@ -271,7 +275,8 @@ class RingKeys:
         given = VersionedKey(FOUNDING, RingKey(0, bytes(SECRET_BYTES)), b"", b"")
         answer = refusal
         if answer is None:
-            given, answer = self._current, Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
+            given = self._current
+            answer = Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
         return seal_answer(key, question.question, answer, given, self._entropy(NONCE_BYTES))
 
 

@@ -88,8 +88,13 @@ class Routes:
     def __init__(
         self, swim: Swim, store: Store, mark: str, rng: Rng, save: Callable[[Item, float], None], now: float
     ) -> None:
-        self._swim, self._members, self._me = swim, swim.members, swim.me
-        self._store, self._mark, self._rng, self._save = store, mark, rng, save
+        self._swim = swim
+        self._members = swim.members
+        self._me = swim.me
+        self._store = store
+        self._mark = mark
+        self._rng = rng
+        self._save = save
         self._links = {
             item.id: _Link(item.body, due=now)
             for item in store.all(Kind.ROUTE)
@@ -137,11 +142,13 @@ class Routes:
 
     def reach(self, peer: HostId) -> Reach:
         """Return how this host reaches a member."""
-        member, link = self._members[peer], self._links.get(peer)
+        member = self._members[peer]
+        link = self._links.get(peer)
         address = self.address_of(member)
         if link is None:
             return Reach("direct", address)
-        route, lost = link.route, link.lost_at is not None
+        route = link.route
+        lost = link.lost_at is not None
         if route.kind == RELAYED:
             return Reach("relay", address, route.relay, lost)
         if route.seen or self._is_translated(member):
@@ -249,7 +256,8 @@ class Routes:
             self._note_seen(member, seen, now)
         if (source := self._early.pop(peer, None)) is not None:
             self.heard(peer, source, now)
-        facts, route = member.facts, self._route(peer)
+        facts = member.facts
+        route = self._route(peer)
         if facts.hidden or facts.relays or self._other_family(member):
             self._notable.add(peer)
             self._stale = True
@@ -299,7 +307,8 @@ class Routes:
     def set_tunnel(self, up: bool, now: float) -> None:
         """Note whether this host's WireGuard tunnel works. Without it, no relay can be used."""
         if up != self._tunnel_up:
-            self._tunnel_up, self._stale = up, True
+            self._tunnel_up = up
+            self._stale = True
             for peer in self._members:
                 self.check(peer, now)
 
@@ -310,7 +319,8 @@ class Routes:
         """Return whether the path to a member is checked regularly."""
         if not self.takes_part(member):
             return False
-        route, cut = self._route(member.id), member.cut_off and self._tunnel_up
+        route = self._route(member.id)
+        cut = member.cut_off and self._tunnel_up
         return route.kind in _MOVED or cut or self._either_hidden(member) or self._other_family(member)
 
     # --- checks ---------------------------------------------------------------------------------------------
@@ -326,7 +336,10 @@ class Routes:
                 continue
             member = self._members[peer]
             if not link.tries:
-                link.began, link.challenges, link.answered, link.fallback = now, {}, False, None
+                link.began = now
+                link.challenges = {}
+                link.answered = False
+                link.fallback = None
             if link.tries == TRIES:
                 self._end_check(member, link, now)
                 continue
@@ -385,7 +398,8 @@ class Routes:
         current = link.route.relay
         own = self._distances(current) if peers else {}
         link.move.suggest(relaychoice.much_nearer(current, own, peers), now)
-        before, link.nearer = link.nearer, link.move.on_trial(now)
+        before = link.nearer
+        link.nearer = link.move.on_trial(now)
         self._stale |= link.nearer != before
         if link.nearer:
             link.due = now + SEARCH_S
@@ -408,7 +422,9 @@ class Routes:
 
     def _use(self, member: Member, link: _Link, path: Route, now: float) -> None:
         """End a check, because ``path`` works."""
-        was, was_lost, seen = self.address_of(member), link.lost_at is not None, self._seen(member)
+        was = self.address_of(member)
+        was_lost = link.lost_at is not None
+        seen = self._seen(member)
         if path.kind == RECORDED and not (self._either_hidden(member) or self._other_family(member)):
             path = _UNKNOWN  # the usual case needs no record
         if path.kind == RELAYED:
@@ -419,7 +435,8 @@ class Routes:
         link.due = now + CHECK_S if self._is_watched(member) else math.inf
         address = self.address_of(member)
         if address != was or was_lost:
-            link.sources, self._stale = [], True
+            link.sources = []
+            self._stale = True
             self._changed.append(member.id)
             self._swim.excuse(member.id)
         if self._seen(member) not in (seen, b""):  # tell the peer at once how this host sees it
@@ -464,7 +481,8 @@ class Routes:
         link = self._links[member.id]
         if route == link.route:
             return
-        link.route, self._stale = route, True
+        link.route = route
+        self._stale = True
         self._changed.append(member.id)
         before = self._store.get(Kind.ROUTE, member.id)
         version = Version(0, 0 if before is None else before.version.counter + 1, self._me)
@@ -476,7 +494,8 @@ class Routes:
         if not self._stale:
             return False
         routes = [link.route for link in self._links.values()]
-        hidden, was_hidden = bool(self._early_seen) or any(route.seen for route in routes), self._own.hidden
+        hidden = bool(self._early_seen) or any(route.seen for route in routes)
+        was_hidden = self._own.hidden
         hidden = self._was_hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
         used = {route.relay for route in routes if route.relay}
         nearer = {link.nearer for link in self._links.values() if link.nearer}
@@ -485,7 +504,9 @@ class Routes:
             self._swim.describe(replace(self._own, hidden=hidden, relays=relays), now)
         for peer in self._members if hidden != was_hidden else ():
             self.check(peer, now)
-        before, self.topology, self._stale = self.topology, self._topology(), False
+        before = self.topology
+        self.topology = self._topology()
+        self._stale = False
         indirect = (self._members[peer] for peer in self.topology.indirect)
         self._elsewhere = {member.address for member in indirect if member.facts.hidden}
         return before != self.topology
@@ -524,14 +545,20 @@ class Routes:
         return reach.kind not in ("relay", "none") and not unusable
 
     def _topology(self) -> Topology:
-        members, own = self._members, self._own
+        members = self._members
+        own = self._own
         asking = (members[peer].facts for peer in self._notable if not self._is_forgotten(peer))
         named = {*own.relays}.union(*(facts.relays for facts in asking))
         present = (members[relay] for relay in named if relay in members)
         relays = frozenset(m.id for m in present if m.state is not State.LEFT and not m.facts.no_relay)
-        indirect, seen_at, via, keepalive = {*self._departed}, {}, {}, set[HostId]()
+        indirect = {*self._departed}
+        seen_at = {}
+        via = {}
+        keepalive = set[HostId]()
         for peer, link in self._links.items():
-            route, member, kind = link.route, members[peer], self.reach(peer).kind
+            route = link.route
+            member = members[peer]
+            kind = self.reach(peer).kind
             if self._is_indirect(member, route):
                 indirect.add(peer)
             if route.kind == RELAYED:

@@ -30,7 +30,9 @@ class Sender:
         counters: Counter[str],
         now: float,
     ) -> None:
-        self._sealer, self._address_of, self._handshake = sealer, address_of, handshake
+        self._sealer = sealer
+        self._address_of = address_of
+        self._handshake = handshake
         self._counters = counters
         self.outbox = Outbox(now)
         self.datagrams: list[tuple[bytes, Address]] = []

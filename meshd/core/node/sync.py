@@ -111,7 +111,8 @@ def pages(items: Iterable[Item]) -> Iterator[News]:
         length = len(encode_item(item))
         if page and (size + length > _PAGE_BYTES or len(page) >= _ITEMS_PER_PAGE):
             yield News(items=tuple(page))
-            page, size = [], 0
+            page = []
+            size = 0
         page.append(item)
         size += length
     if page:

@@ -18,7 +18,8 @@ class SyncStatus:
     """Tracks the peers whose records equal this host's. ``report`` raises or clears an alarm."""
 
     def __init__(self, swim: Swim, report: Callable[[Alarm], None], now: float) -> None:
-        self._swim, self._report = swim, report
+        self._swim = swim
+        self._report = report
         self._in_sync = False
         self._waiting_since = now
         self.matching: set[HostId] = set()  # the peers whose records were equal at the last comparison
@@ -43,7 +44,8 @@ class SyncStatus:
 
     def reset(self, now: float, *, in_sync: bool = False) -> None:
         """Set the result of ``in_sync``. After False, this host must compare digests with its peers again."""
-        self._in_sync, self._waiting_since = in_sync, now
+        self._in_sync = in_sync
+        self._waiting_since = now
         self.matching.clear()
 
     def distrust(self, why: str, now: float) -> None:

@@ -189,7 +189,8 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     part.devices = devices(view, part, network)
     for share in (part.devices, *part.local_objects.values()):
         set_operations.join(part.kernel, share)
-    links, host = part.kernel.links, names.host(network_id)
+    links = part.kernel.links
+    host = names.host(network_id)
     if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
         links[host] = msgspec.structs.replace(links[host], localnet=True)
     if overlay:
@@ -207,7 +208,9 @@ def _services(part: Part, view: View, network: Network) -> None:
     if network.driver == "overlay":
         add_service_macs(part, view)
         return
-    alias, mtu, far = names.alias(view.cluster, part.id), network_mtu(view, network), names.peer(part.id)
+    alias = names.alias(view.cluster, part.id)
+    mtu = network_mtu(view, network)
+    far = names.peer(part.id)
     part.kernel.links[far] = objects.Link(far, "veth", alias, mtu, peer=part.device, up=False)
     part.kernel.links[part.device] = objects.Link(
         part.device, "veth", alias, mtu, SERVICES_MAC, part.bridge, SERVICES_PORT, up=False, peer=far
@@ -237,7 +240,8 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
             here = [view.endpoints[other] for other in local if other != id_]
             _add_host_access_device(part, view, network, id_, attachment.parent, here)
         elif attachment is not None:
-            name, mark = attachment.host_if, names.container_device_alias(view.cluster, part.id, id_)
+            name = attachment.host_if
+            mark = names.container_device_alias(view.cluster, part.id, id_)
             part.kernel.links[name] = objects.container_device(name, network.driver, mark)
 
 
@@ -249,7 +253,9 @@ def _add_host_access_device(
     Through the parent interface, the host reaches the LAN but not the endpoints on that parent. So the host
     gets a route to each of those endpoints through this device.
     """
-    name, kernel, mine = names.shim(part.id), part.kernel, view.endpoints[id_]
+    name = names.shim(part.id)
+    kernel = part.kernel
+    mine = view.endpoints[id_]
     kernel.links[name] = objects.Link(
         name,
         cast("objects.LinkKind", network.driver),
@@ -290,9 +296,13 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     packet sent through the bridge would have the gateway address as its source. Every host has that address,
     so a remote container's reply would go to the container's own host.
     """
-    kernel, network_id, host = objects.Kernel(), part.id, bool(part.host_access)
-    alias, mtu = names.alias(view.cluster, network_id), network_mtu(view, network)
-    bridge, mac = part.bridge, names.gateway_mac(network_id)
+    kernel = objects.Kernel()
+    network_id = part.id
+    host = bool(part.host_access)
+    alias = names.alias(view.cluster, network_id)
+    mtu = network_mtu(view, network)
+    bridge = part.bridge
+    mac = names.gateway_mac(network_id)
     netfilter = is_kubernetes(network) and view.bridge_netfilter
     publishes = bool(part.publishing) or view.served.get(network_id, False)
     kernel.links[bridge] = objects.Link(
@@ -327,7 +337,9 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     if network.driver == "overlay":
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep
         vxlan = objects.Vxlan(network.vni, here, view.vxlan_port)
-        name, mac, port = part.device, names.vtep_mac(network_id, view.me), _tunnel_port(network)
+        name = part.device
+        mac = names.vtep_mac(network_id, view.me)
+        port = _tunnel_port(network)
         kernel.links[name] = objects.Link(name, "vxlan", alias, mtu, mac, bridge, port, vxlan)
     return kernel
 
@@ -354,13 +366,16 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
 
     Without the FDB entry, other containers would see the frames sent to this endpoint.
     """
-    kernel, attachment = objects.Kernel(), view.attachments.get(id_)
+    kernel = objects.Kernel()
+    attachment = view.attachments.get(id_)
     if attachment is None:
         # Without an attachment, the endpoint is from before the last reboot. It will be released soon.
         return kernel
-    alias, mtu = names.alias(view.cluster, endpoint.network), network_mtu(view, network)
+    alias = names.alias(view.cluster, endpoint.network)
+    mtu = network_mtu(view, network)
     is_host = attachment.netns_cookie == HOST_NETNS
-    port, far = attachment.host_if, names.host(endpoint.network)
+    port = attachment.host_if
+    far = names.host(endpoint.network)
     # If a service's backend connects to that same service, the load balancer may choose the backend itself.
     # br_netfilter then sends the packets back out of the bridge port they came from, which needs hairpin
     # mode. Any endpoint may become a backend.

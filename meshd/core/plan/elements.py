@@ -237,7 +237,8 @@ def value_fields(of: Element, value: bytes) -> list[bytes]:
 
 
 def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
-    found, offset = [], 0
+    found = []
+    offset = 0
     for kind in kinds:
         size = FIELDS[kind].size
         found.append(packed[offset : offset + size])

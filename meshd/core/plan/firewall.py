@@ -563,7 +563,8 @@ def port_elements(
     ``also`` holds the network's virtual addresses, which any endpoint may use. ``allowed`` holds the
     endpoint's extra permissions (state/networks/allowed.py).
     """
-    name, mac = host_if.encode(), endpoint.mac
+    name = host_if.encode()
+    mac = endpoint.mac
     found = {element("ports", name): b"", element("macs", name, mac): b""}
     ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
     if any(len(ip) == 16 for ip in endpoint.ips):
@@ -625,12 +626,14 @@ def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, b
     family = 4 if len(ip) == 4 else 6
     if publication.family not in (0, family):
         return
-    protocol, port_0 = bytes((publication.protocol,)), bytes(2)
+    protocol = bytes((publication.protocol,))
+    port_0 = bytes(2)
     if publication.address is None:
         of = element(f"everywhere{family}", protocol, port_0)
     else:
         of = element(f"publish{family}", publication.address, protocol, port_0)
-    key, value = of.key[:-FIELD_BYTES], data(of.set, ip, port_0)[:-FIELD_BYTES]
+    key = of.key[:-FIELD_BYTES]
+    value = data(of.set, ip, port_0)[:-FIELD_BYTES]
     for host_port, port in publication.ports():
         yield Element(of.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
 
@@ -646,7 +649,8 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     for publication in parse_known(endpoint.published) if ips else ():
         for ip in ips:
             if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
-                name, protocol = for_ip("open", ip), bytes((publication.protocol,))
+                name = for_ip("open", ip)
+                protocol = bytes((publication.protocol,))
                 key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
                 for _, port in publication.ports():
                     found[Element(name, key + _PORT.pack(port))] = b""

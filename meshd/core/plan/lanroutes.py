@@ -20,7 +20,8 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
     local = sorted(id_ for id_ in members if members[id_].host == view.me and id_ in view.attachments)
     if not local:
         return ()
-    parent, own_hops = view.attachments[local[0]].parent, members[local[0]].next_hops
+    parent = view.attachments[local[0]].parent
+    own_hops = members[local[0]].next_hops
     taken = {ip for id_ in local for ip in members[id_].ips}
     found: dict[bytes, Route] = {}
     for _, endpoint in sorted(members.items()):

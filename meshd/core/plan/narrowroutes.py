@@ -37,7 +37,8 @@ class NarrowRoutes:
     """One cluster's tunnel routes and limits. After a restart, each kind stays until it is first put."""
 
     def __init__(self, vxlan_port: int) -> None:
-        self._port, self._table = vxlan_port, FIRST_TUNNEL_TABLE + vxlan_port
+        self._port = vxlan_port
+        self._table = FIRST_TUNNEL_TABLE + vxlan_port
         self.tunnels = RouteSet(lambda each: each.table == self._table, exclusive=True, from_records=False)
         self.limits = RouteSet(_is_limit, tables=_LIMIT_TABLES, from_records=False)
         self.sets = (self.tunnels, self.limits)
@@ -63,7 +64,8 @@ class NarrowRoutes:
 
 def _limit(route: Route, mtu: int) -> TableRoute:
     # Release 0.2.1559 also recognises these routes by their metric and the kernel's protocol.
-    to, hops = Prefix.host(route.ip), (Hop(route.dev),)
+    to = Prefix.host(route.ip)
+    hops = (Hop(route.dev),)
     return TableRoute(route.table, to, hops, LIMIT_METRIC, mtu=mtu, protocol=KERNEL_PROTOCOL)
 
 

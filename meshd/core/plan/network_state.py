@@ -129,7 +129,8 @@ def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]
 
 def _conflicting_endpoints(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
     """Return the endpoints that share a MAC or address with each other or with a local endpoint."""
-    seen, twice = set(part.claims), set[bytes]()
+    seen = set(part.claims)
+    twice = set[bytes]()
     for of in endpoints.values():
         for claim in (of.mac, *of.ips):
             (twice if claim in seen else seen).add(claim)
@@ -142,7 +143,10 @@ def _add_rows(
     part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
 ) -> None:
     """Add the endpoints' FDB entries and then their neighbour entries, which is faster than alternating."""
-    fdb, neigh, device, bridge = part.kernel.fdb, part.kernel.neigh, part.device, part.bridge
+    fdb = part.kernel.fdb
+    neigh = part.kernel.neigh
+    device = part.device
+    bridge = part.bridge
     for of in endpoints.values():
         fdb[FdbKey(device, of.mac, "self")] = targets[of.host]
         fdb[FdbKey(device, of.mac, "master")] = _ON_BRIDGE
@@ -163,7 +167,8 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     Returns None if they need no entries, because the host is this machine, has been failed for a long time,
     or is out of a plain overlay's reach.
     """
-    facts, own_vtep = view.hosts.get(host), view.hosts[view.me].vtep
+    facts = view.hosts.get(host)
+    own_vtep = view.hosts[view.me].vtep
     if facts is None:
         return WHY_HOST_UNKNOWN
     if host in view.long_failed:

@@ -139,7 +139,8 @@ def parse(option: str, text: str) -> PortRange:
     if match is None or (match[1] and option != "publish"):
         hint = portadvice.advice(text) or f"write it as {FORMS[option]}"
         raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", hint)
-    what, protocol = f"{option}: {text[:80]!r}", (match[6] or "tcp").lower()
+    what = f"{option}: {text[:80]!r}"
+    protocol = (match[6] or "tcp").lower()
     if protocol not in PROTOCOLS:
         raise BadRequest(f"{what}: the protocol must be tcp or udp")
     ports = _ports(what, match[2], match[3])
@@ -166,7 +167,8 @@ def to_backends(published: PortRange, ports: Iterable[PortRange]) -> list[PortRa
 
     The result has one range for each of ``ports`` that the published range leads to.
     """
-    found, called = [], published._replace(port=published.target)
+    found = []
+    called = published._replace(port=published.target)
     for own in ports:
         if shared := called.shared(own):
             port = published.port + shared[0] - published.target
@@ -175,7 +177,8 @@ def to_backends(published: PortRange, ports: Iterable[PortRange]) -> list[PortRa
 
 
 def _ports(what: str, first: str, last: str | None) -> range:
-    low, high = int(first), int(last or first)
+    low = int(first)
+    high = int(last or first)
     if not (0 < low <= PORT_HIGHEST and 0 < high <= PORT_HIGHEST):
         raise BadRequest(f"{what}: a port is a number from 1 to {PORT_HIGHEST}")
     if high < low:
@@ -189,7 +192,8 @@ def _subnet(what: str, text: str) -> Subnet:
         given = ip_interface(bare)
     except ValueError:
         raise BadRequest(f"{what}: {bare} is not an address or a subnet") from None
-    ip, subnet = given.ip, given.network
+    ip = given.ip
+    subnet = given.network
     if (ip.version == 6) != text.startswith("["):
         raise BadRequest(f"{what}: an IPv4 address takes no brackets")
     if ip != subnet.network_address:

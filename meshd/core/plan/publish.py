@@ -101,7 +101,8 @@ class Publication(msgspec.Struct, frozen=True):
         """Split the range into ranges of at most PUBLISHED_RANGE_MAX ports."""
         for start in range(0, self.count, PUBLISHED_RANGE_MAX):
             count = min(PUBLISHED_RANGE_MAX, self.count - start)
-            first, inner = self.first + start, self.inner + start
+            first = self.first + start
+            inner = self.inner + start
             yield Publication(self.family, self.address, first, inner, count, self.protocol)
 
 

@@ -85,14 +85,18 @@ def running_endpoints(
     or down and without an address.
     """
     macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
-    guarded, allow, published = _allowed_sources(kernel), _allowed(kernel), _published(kernel)
+    guarded = _allowed_sources(kernel)
+    allow = _allowed(kernel)
+    published = _published(kernel)
     found = []
     for device, far in sorted(far_ends.items()):
         link = kernel.links[device]
-        network, id_ = names.alias_network(link.alias, mark), names.endpoint_in_alias(link.alias)
+        network = names.alias_network(link.alias, mark)
+        id_ = names.endpoint_in_alias(link.alias)
         if network is None or not id_:
             continue
-        ips, host = guarded.get(device, ()), names.host(network)
+        ips = guarded.get(device, ())
+        host = names.host(network)
         if far is None:
             if device in macs and host in kernel.links and kernel.links[host].mac == macs[device]:
                 ips = tuple(addr.ip for addr in kernel.addrs if addr.dev == host)
@@ -171,7 +175,8 @@ def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) ->
     if not usable:
         return None
     index = index_or_hash(layout, usable[0])
-    ips, apart = layout.ips(index), tuple[int, ...]()
+    ips = layout.ips(index)
+    apart = tuple[int, ...]()
     if not ips or not {*ips} <= {*usable}:
         # Keep the first usable address of each IP family.
         ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]
@@ -217,7 +222,9 @@ def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[Network
 
 def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     """Return the network ``bare`` with its settings read from the kernel. Raises BadRequest if invalid."""
-    bridge, host, vxlan = names.bridge(id_), names.host(id_), kernel.links.get(names.vxlan(id_))
+    bridge = names.bridge(id_)
+    host = names.host(id_)
+    vxlan = kernel.links.get(names.vxlan(id_))
     prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
     held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
     gateways = tuple(map(str, _within(held, prefixes)))

@@ -169,7 +169,10 @@ class RouteSet:
         tables: Sequence[int] = (),
         from_records: bool = True,
     ) -> None:
-        self.owns, self.exclusive, self.needed_by, self.tables = owns, exclusive, needed_by, tables
+        self.owns = owns
+        self.exclusive = exclusive
+        self.needed_by = needed_by
+        self.tables = tables
         self.active = from_records  # until this is true, the reconciler leaves the feature's entries alone
         self._by_owner: dict[Hashable, frozenset[Entry]] = {}
         self.on_change: Callable[[], None] = lambda: None  # notifies the reconciler, which sets this callback
@@ -179,7 +182,8 @@ class RouteSet:
 
         A next hop is left out while its device is missing or down.
         """
-        before, wanted = self._by_owner.pop(owner, frozenset()), frozenset(entries)
+        before = self._by_owner.pop(owner, frozenset())
+        wanted = frozenset(entries)
         if wanted:
             self._by_owner[owner] = wanted
         if wanted != before or not self.active:

@@ -189,7 +189,8 @@ class Ruleset:
         while self._deferred:
             self._deferred.popitem()[0]()
         self._taking_changes = False
-        changes, self._changes = self._changes, {}
+        changes = self._changes
+        self._changes = {}
         return changes
 
     def text(self, table: str) -> str:

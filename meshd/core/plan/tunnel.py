@@ -151,7 +151,8 @@ def unreachable_route(tunnel_prefix: bytes) -> TableRoute:
 
 def barrier_entries(want: Tunnel) -> dict[str, Entry]:
     """Return the routes and the routing rule of the routing barrier, by the name of each part."""
-    to, wireguard = Prefix(want.prefix, PREFIX_BITS), (Hop(want.name),)
+    to = Prefix(want.prefix, PREFIX_BITS)
+    wireguard = (Hop(want.name),)
     return {
         UNREACHABLE: unreachable_route(want.prefix),
         MAIN_ROUTE: TableRoute(MAIN_TABLE, to, wireguard, ROUTE_METRIC, want.address),
@@ -203,7 +204,8 @@ def wanted(
     mine = hosts.get(me)
     if mine is None:
         return None
-    topology, peers = topology or Topology(), {}
+    topology = topology or Topology()
+    peers = {}
     for host, facts in hosts.items():
         if host != me and facts.tunnel not in (b"", key):
             keepalive = KEEPALIVE_S if host in called or host in topology.keepalive else 0
@@ -221,7 +223,8 @@ def _rerouted(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
     allowed = {(relay_prefix(host), PREFIX_BITS)} if host in topology.relays else set()
     if me in topology.relays:
         allowed.add((relayed(me, host), 128))
-    endpoint, roams = topology.seen_at.get(host, peer.endpoint), False
+    endpoint = topology.seen_at.get(host, peer.endpoint)
+    roams = False
     if host in topology.via:
         endpoint = relayed(topology.via[host], host)
     elif host in topology.seen_at:
@@ -295,7 +298,8 @@ def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
 
 def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
-    todo, device = steps(want, seen, None, deletions=False), f"dev {want.name}"
+    todo = steps(want, seen, None, deletions=False)
+    device = f"dev {want.name}"
     if todo.device:
         yield Finding(
             "link", device, "not in the kernel" if seen.device is None else "is configured differently"

@@ -55,7 +55,8 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
         more = stamps(store, [bucket], count)
         if held and (len(page) + len(more) > limit or len(held) >= limit):
             yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
-            held, page = [], []
+            held = []
+            page = []
         held.append(bucket)
         page += more
     if held:

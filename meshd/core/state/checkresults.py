@@ -49,7 +49,8 @@ def failed(endpoint: Endpoint) -> Sequence[str]:
 
 def with_results(endpoint: Endpoint, services: Collection[str], results: Sequence[Result]) -> Endpoint:
     """Return the record with the results of these services' check: one for each IP version, IPv4 first."""
-    first, last = results[0], results[-1]
+    first = results[0]
+    last = results[-1]
     rest = _without(endpoint, services)
     is_plain = first is last and first is not Result.SLOW
     details = () if is_plain else (f"{name} {first} {last}" for name in services)

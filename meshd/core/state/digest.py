@@ -113,7 +113,8 @@ class DigestTable:
             self._next_buckets += self._split(bucket)
         if len(self._next_buckets) == 2 * self.count:
             self.count *= 2
-            self._buckets, self._next_buckets = self._next_buckets, []
+            self._buckets = self._next_buckets
+            self._next_buckets = []
 
     def _split(self, bucket: _Bucket) -> tuple[_Bucket, _Bucket]:
         halves = _Bucket(), _Bucket()
@@ -126,7 +127,8 @@ class DigestTable:
     def hashes(self, count: int) -> bytes:
         """Return ``count`` bucket hashes of 8 bytes each, concatenated. ``count`` is any power of two."""
         if count <= self.count:
-            step, own = self.count // count, [bucket.sum for bucket in self._buckets]
+            step = self.count // count
+            own = [bucket.sum for bucket in self._buckets]
             sums = own if step == 1 else [sum(own[i : i + step]) for i in range(0, self.count, step)]
         else:
             sums = [0] * count

@@ -60,7 +60,8 @@ def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]
     Use this where an invalid label must not stop a container from starting. Dropping an invalid label is
     safe, because no selector can name it.
     """
-    valid, problems = {}, []
+    valid = {}
+    problems = []
     for key, value in labels.items():
         try:
             check_label(key, value)
@@ -146,8 +147,10 @@ def mistyped(wanted: Iterable[str], present: Sequence[str]) -> list[str]:
 
 def _differ_by_one_typo(one: str, other: str) -> bool:
     """Return whether two texts differ only in case, in one character, or by two swapped characters."""
-    one, other = one.lower(), other.lower()
+    one = one.lower()
+    other = other.lower()
     for _ in range(2):  # strip the common start, and then the common end
         same = sum(takewhile(bool, map(str.__eq__, one, other)))
-        one, other = one[same:][::-1], other[same:][::-1]
+        one = one[same:][::-1]
+        other = other[same:][::-1]
     return max(len(one), len(other)) <= 1 or (len(one) == 2 and one == other[::-1])

@@ -104,7 +104,8 @@ def mismatches(
         if not limits:
             continue
         limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
-        needed, takers = needs(worst), "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
+        needed = needs(worst)
+        takers = "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
         room = limit_of(worst, mine.vtep, least).room
         fitting = f"--mtu {room}" + (" and without IPv6" if has_ipv6(worst) and room < MTU_MIN_V6 else "")
         effect = "a large UDP datagram may be lost until its sender has adapted"

@@ -206,13 +206,18 @@ def _evaluate_backend(
         checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
         at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, version_of(ip))] for ip in checked}
         own = _combine_results(at)
-    shown, doubt, silence = own, 0, reach.silent.get(id_)
+    shown = own
+    doubt = 0
+    silence = reach.silent.get(id_)
     if endpoint.host in reach.failed:
-        shown, doubt = _HOST_FAILED, 2 if silence else 1
+        shown = _HOST_FAILED
+        doubt = 2 if silence else 1
     elif reach.is_broken(endpoint.host, network):
-        shown, doubt = _UNREACHABLE, 2
+        shown = _UNREACHABLE
+        doubt = 2
     elif silence and endpoint.host in reach.stopped:
-        shown, doubt = _SILENT, 2
+        shown = _SILENT
+        doubt = 2
     if endpoint.link in _BY_LINK or (doubt and silence is Silence.LASTING):
         flows = Flows.RESET
     elif doubt < 2 and (own.state == "draining" or (doubt and own.state == "ready")):

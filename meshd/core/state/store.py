@@ -131,7 +131,8 @@ class Store:
         """
         if not self.is_newer(item):
             return []
-        key, kind = item.key, self._kinds[item.kind]
+        key = item.key
+        kind = self._kinds[item.kind]
         before = kind.get(item.id)
         kind[item.id] = item
         if item.kind < FIRST_LOCAL_KIND:

@@ -49,7 +49,8 @@ class CutLinks:
         """Start a period, and return the (target, nonce) pairs of the pings to send in it."""
         pings = []
         for host in [*itertools.islice(self._suspected, MEMBERS_PER_PERIOD)]:
-            member, doubt = self._roster.members.get(host), self._suspected.pop(host)
+            member = self._roster.members.get(host)
+            doubt = self._suspected.pop(host)
             if member is None or (member.restarting(now) and not member.cut_off):
                 continue
             self._suspected[host] = doubt

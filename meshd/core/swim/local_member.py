@@ -91,7 +91,8 @@ class OwnClaim:
             return ClaimResult.STALE
         if item.version.incarnation >= INCARNATION_MAX:
             return ClaimResult.WILD
-        rank, session = item.version.counter, item.version.writer
+        rank = item.version.counter
+        session = item.version.writer
         first = False
         if rank == Rank.ALIVE and now < self._newcomer_until:
             if self._leapt and item.version.incarnation - self.incarnation <= ANSWERS_WITHIN:
@@ -106,7 +107,8 @@ class OwnClaim:
                 # that another process is running with this host's identity.
                 self._past_sessions.discard(session)
             else:
-                first, self._cloned = now - self.clone_heard_at > CLONE_QUIET_S, True
+                first = now - self.clone_heard_at > CLONE_QUIET_S
+                self._cloned = True
                 self.clone_heard_at = now
         if not self._refute(item.version.incarnation, now, at_once=first):
             return ClaimResult.STALE
@@ -136,7 +138,8 @@ class OwnClaim:
 
     def move(self, facts: MemberFacts, now: float) -> None:
         """Publish new details of this host, such as a new address, at a higher incarnation."""
-        before, self._facts = self._facts, facts
+        before = self._facts
+        self._facts = facts
         self._came_from(before, now)
         if not self.left:
             self._raise_above(self.incarnation)

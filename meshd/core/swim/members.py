@@ -147,7 +147,8 @@ class Roster:
 
         Returns None if the record is not newer than the known version.
         """
-        facts, version = item.body, item.version
+        facts = item.body
+        version = item.version
         if not isinstance(facts, MemberFacts):
             return None
         member = self.members.get(item.id)
@@ -157,11 +158,14 @@ class Roster:
             return member, None, None
         if version <= member.version:
             return None
-        claim, before, old_facts = STATE_OF_RANK[version.counter], member.state, member.facts
+        claim = STATE_OF_RANK[version.counter]
+        before = member.state
+        old_facts = member.facts
         suspicion = member.suspicion
         if suspicion and (claim is not State.ALIVE or version.incarnation > suspicion.incarnation):
             member.suspicion = None
-        member.version, member.facts = version, facts
+        member.version = version
+        member.facts = facts
         self._update_derived_sets(member, before)
         return member, before, old_facts
 

@@ -40,7 +40,8 @@ class Overload:
 
     def acked(self, peer: HostId, late_s: float, now: float) -> None:
         """Note how much longer than usual an ack took. A single slow peer says nothing about the cluster."""
-        before, self._slow_peer = self._slow_peer, peer if late_s > LATE_S else None
+        before = self._slow_peer
+        self._slow_peer = peer if late_s > LATE_S else None
         if self._slow_peer is not None and before not in (None, peer):
             self.delayed(now)
 

@@ -97,7 +97,9 @@ class PeerStates:
         self._prober.wake(now)
         if quiet:
             return
-        was, facts, incarnation = before or "", member.facts, member.incarnation
+        was = before or ""
+        facts = member.facts
+        incarnation = member.incarnation
         if before is State.SUSPECT and member.state is State.ALIVE and facts == old:
             self._health.overload.refuted(now)
         if member.state is not before and member.state is not State.SUSPECT:

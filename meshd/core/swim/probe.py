@@ -264,7 +264,8 @@ class Prober:
         cluster.
         """
         self._retry = None
-        failed, alive = self._roster.failed, max(1, len(self._roster.ring))
+        failed = self._roster.failed
+        alive = max(1, len(self._roster.ring))
         share = RETRY_FAILED_PER_S * PROBE_PERIOD_S * len(failed) / alive
         if failed and self._rng.random() < share:
             self._retry = (self._rng.choice(failed), self.nonce(), now)

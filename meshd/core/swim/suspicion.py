@@ -102,7 +102,8 @@ class Suspicions:
         """Raise the factor for each suspicion's timeout to at least ``scale``."""
         for suspicion in self._by_host.values():
             if suspicion.scale < scale:
-                suspicion.scale, self._next_expiry = scale, None
+                suspicion.scale = scale
+                self._next_expiry = None
 
     def next_expiry(self, k: int) -> float:
         """Return when the next suspicion expires, in monotonic seconds; inf if there is none."""

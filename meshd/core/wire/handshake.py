@@ -85,11 +85,13 @@ class Handshake:
                 raise WireError("not-asked")
             if self._expect not in (None, host):
                 raise WireError("wrong-host")
-            ids, sessions = (self._host, host), (self._session, session)
+            ids = (self._host, host)
+            sessions = (self._session, session)
             return HandshakeResult(host, *stream_keys(key, ids, sessions, (self._challenge, challenge)), b"")
         if more not in (ANYBODY, self._host):
             raise WireError("wrong-host")
-        ids, sessions = (host, self._host), (session, self._session)
+        ids = (host, self._host)
+        sessions = (session, self._session)
         receive, send = stream_keys(key, ids, sessions, (challenge, self._challenge))
         # Encrypt the answer with the ring key that the connecting host used, even if this host normally sends
         # with another key.

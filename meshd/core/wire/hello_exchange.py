@@ -133,7 +133,8 @@ class HelloExchange:
     def _build_ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
         """Build the answer to a handshake request. ``known`` is the requester's recorded incarnation."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
-        to, binding = source_tags(hello.session)[:TAG_SIZE], hello.host + hello.session
+        to = source_tags(hello.session)[:TAG_SIZE]
+        binding = hello.host + hello.session
         return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)
 
     def _handle_ack(self, ack: HelloAck, now: float) -> Greeted:

@@ -49,7 +49,8 @@ def author(item: Item) -> Author | None:
     A mismatch is normal: an earlier version of meshd keeps the old signature when it updates a record.
     """
     proof: bytes = getattr(item.body, "proof", b"")
-    signer, stamp = proof[:KEY_BYTES], proof[KEY_BYTES:-SIGNATURE_BYTES]
+    signer = proof[:KEY_BYTES]
+    stamp = proof[KEY_BYTES:-SIGNATURE_BYTES]
     if len(stamp) not in (0, STAMP_BYTES) or not verify_signature(
         signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)
     ):

@@ -81,7 +81,9 @@ class Datapath:
             self._plan.replace_exclusions(self._exclusions(written))
             networks = written.parts.keys() | self._plan.networks()
             self._plan.follow(written.view, written.parts, dict.fromkeys(networks, frozenset()))
-            self._written, self._usable, self._running = {}, {}, True
+            self._written = {}
+            self._usable = {}
+            self._running = True
             self._read_queues()
             self._write(self._maps.entries)
             self._me = written.view.hosts.get(written.view.me)
@@ -90,7 +92,8 @@ class Datapath:
 
     def missing(self) -> list[Finding]:
         """List the tc filters that another program has deleted. Raises KernelError."""
-        link, where = self._netlink, f"ingress pref {ACCELERATION_PREFERENCE} (acceleration)"
+        link = self._netlink
+        where = f"ingress pref {ACCELERATION_PREFERENCE} (acceleration)"
         return [
             Finding("tc", f"filter dev {device.name} {where}", WHY_ABSENT)
             for index, usable in self._usable.items()

@@ -38,7 +38,8 @@ async def outlast_endpoints(cluster: Cluster, rules: Closing, marker: Path) -> N
 
     The marker lists those endpoints for the next daemon.
     """
-    earlier, file = {id_.hex() for id_ in cluster.endpoints.of(cluster.me)}, trio.Path(marker)
+    earlier = {id_.hex() for id_ in cluster.endpoints.of(cluster.me)}
+    file = trio.Path(marker)
     with suppress(OSError):
         earlier = {*(await file.read_text(errors="replace")).split()} or earlier
         await file.write_text("\n".join(earlier))

@@ -45,6 +45,7 @@ def library() -> ctypes.CDLL:
         raise Unsupported(f"{LIBRARY} is not installed", "install the package libbpf1") from None
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(opened, name)
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments
     opened.libbpf_set_print(None)
     return opened

@@ -72,7 +72,9 @@ def _offers_lookup(module: str) -> bool:
 
 def _verify(loaded: int) -> None:
     """Have the kernel create an opened object's maps and verify its programs."""
-    libbpf, log, program = library(), ctypes.create_string_buffer(_LOG_BYTES), None
+    libbpf = library()
+    log = ctypes.create_string_buffer(_LOG_BYTES)
+    program = None
     while program := libbpf.bpf_object__next_program(loaded, program):
         libbpf.bpf_program__set_log_buf(program, log, len(log))
     if not (code := -libbpf.bpf_object__load(loaded)):

@@ -132,7 +132,8 @@ class Maps:
 
     def _add(self, address: Address, location: Location) -> None:
         vtep = location.vtep and _ipv4(location.vtep)
-        serial, remote = next(self._serials) & 0xFFFF_FFFF, location.remote or bool(vtep)
+        serial = next(self._serials) & 0xFFFF_FFFF
+        remote = location.remote or bool(vtep)
         value = _LOCATION.pack(
             location.device, vtep, serial, location.mac, remote, location.nat_target, *location.source_ports
         )

@@ -90,7 +90,8 @@ class Plan:
     ) -> None:
         """Plan the ``changed`` endpoints again, and all endpoints of a network that was recomputed."""
         for network, ids in changed.items():
-            part, members = parts.get(network), self._members.setdefault(network, set())
+            part = parts.get(network)
+            members = self._members.setdefault(network, set())
             if part is not self._parts.get(network):
                 ids = {*members, *part.local, *part.remote} if part else {*members}
             for id_ in members & ids:
@@ -127,7 +128,8 @@ class Plan:
 
     def take_changes(self) -> dict[EndpointId, Entry | None]:
         """Return the endpoints that may have changed since the last call. None stands for the bridge."""
-        touched, self._touched = self._touched, set()
+        touched = self._touched
+        self._touched = set()
         changes: dict[EndpointId, Entry | None] = dict.fromkeys(touched)
         for id_ in touched & self._candidates.keys():
             entry = self._candidates[id_]
@@ -200,10 +202,8 @@ def _local(network: Network, part: Part, id_: EndpointId) -> Entry | str:
 
 def _remote(view: View, network: Network, part: Part, id_: EndpointId) -> Entry | str:
     endpoint = part.remote[id_]
-    host, target = (
-        view.hosts.get(endpoint.host),
-        part.kernel.fdb.get(FdbKey(part.device, endpoint.mac, "self")),
-    )
+    host = view.hosts.get(endpoint.host)
+    target = part.kernel.fdb.get(FdbKey(part.device, endpoint.mac, "self"))
     if host is None or target != FdbTarget(dst=host.vtep):
         return UNSUPPORTED
     return Entry(network.vni, endpoint.ips, endpoint.mac, part.device, host.vtep)

@@ -44,7 +44,8 @@ class Session:
 
     async def run(self) -> None:
         """Accelerate until cancelled. Failures are reported, and then retried at growing intervals."""
-        cluster, pause_s = self._cluster, RETRY_S[0]
+        cluster = self._cluster
+        pause_s = RETRY_S[0]
         try:
             while True:
                 self._retry = trio.Event()
@@ -70,7 +71,8 @@ class Session:
             self._cluster.reconciler.compare_soon()
 
     async def _accelerate(self) -> None:
-        cluster, reconciler = self._cluster, self._cluster.reconciler
+        cluster = self._cluster
+        reconciler = self._cluster.reconciler
         descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
         datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
         try:
@@ -82,7 +84,8 @@ class Session:
                 await reconciler.settled()
                 if self._rules.error is not None:
                     raise self._rules.error
-                self._datapath, self._failure = datapath, None
+                self._datapath = datapath
+                self._failure = None
                 await self.review_tunnel()
                 await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, datapath.sample_all)
                 await reconciler.set_bypass(datapath)
@@ -99,7 +102,8 @@ class Session:
                 await self._close(datapath)
 
     async def _close(self, datapath: Datapath) -> None:
-        cluster, reconciler = self._cluster, self._cluster.reconciler
+        cluster = self._cluster
+        reconciler = self._cluster.reconciler
         await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, None)
         await reconciler.set_bypass(None)
         self._rules.set_wanted(wanted=False)
@@ -134,14 +138,17 @@ class Session:
 
     def _examine_firewalls(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
         """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
-        others, (inputs, before) = self._cluster.kernel.openings.firewalls(), self._examined
+        others = self._cluster.kernel.openings.firewalls()
+        (inputs, before) = self._examined
         now = (others.generation, bridges, brnetfilter.is_on(4), brnetfilter.is_on(6))
         self._examined = (now, before if now == inputs else firewalls.examine(others, bridges))
         return before and self._examined[1]
 
     def _update_alarm(self) -> None:
         """Raise or clear the alarm that acceleration is not active."""
-        problem, failure, alarm = self._problem(), self._failure, None
+        problem = self._problem()
+        failure = self._failure
+        alarm = None
         summary = f"acceleration is not active: {problem}"
         if isinstance(failure, request.NotLoadedError) and failure.remedy:
             alarm = INACTIVE(summary, failure.hint, remedy=failure.remedy)
@@ -156,7 +163,8 @@ class Session:
         """Describe the state of acceleration."""
         if (problem := self._problem()) or self._datapath is None:
             return AccelerationShape(enabled=True, problem=problem)
-        tunnel, reasons = self._datapath.report.kernel_tunnel, self._datapath.local_reasons()
+        tunnel = self._datapath.report.kernel_tunnel
+        reasons = self._datapath.local_reasons()
         return AccelerationShape(True, True, "", tunnel, reasons.pop("", 0), dict(sorted(reasons.items())))
 
     def counters(self) -> dict[str, int]:

@@ -14,7 +14,8 @@ def alarm(tables: Tables, formers: FormerAddresses, now_ms: int) -> Alarm | None
     """Return an alarm if a recently started container did not get the address that was kept for it."""
     found = []
     for id_, attachment in tables.attachments.items() if formers else ():
-        container, endpoint = attachment.container, tables.endpoints.get(id_)
+        container = attachment.container
+        endpoint = tables.endpoints.get(id_)
         if not (container and container.automatic and endpoint) or now_ms - endpoint.created_ms > SHOWN_MS:
             continue
         had = formers.of(endpoint.network, container, attachment.ifname)

@@ -72,17 +72,18 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         self, endpoints: Iterable[EndpointId], now_ms: int, boot_id: str
     ) -> tuple[list[Item], list[Key]]:
         """Return the records to write and the records to drop when these local endpoints are released."""
-        tables, new, dropped = self._tables, dict[bytes, FormerAddress](), set[bytes]()
+        tables = self._tables
+        new = dict[bytes, FormerAddress]()
+        dropped = set[bytes]()
         for id_ in endpoints:
-            endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
+            endpoint = tables.endpoints.get(id_)
+            attachment = tables.attachments.get(id_)
             if endpoint is None or attachment is None or (container := attachment.container) is None:
                 continue
             if ran_long := bool(container.name) and now_ms - endpoint.created_ms >= LONG_RUN_MS:
                 container = msgspec.structs.replace(container, restartable=True)
-            namesakes, origin = (
-                self._matching(endpoint.network, container, "name"),
-                compose.origin(endpoint.labels),
-            )
+            namesakes = self._matching(endpoint.network, container, "name")
+            origin = compose.origin(endpoint.labels)
             is_service = bool(container.name and origin.service) and not origin.one_off
             self._serial += 1
             former = FormerAddress(

@@ -191,7 +191,8 @@ def _try_reserve(
 
 def in_use(to: Recipient, what: str, holders: Collection[bytes]) -> AddressInUse:
     """Return the error for an address that is taken. The holder's name follows ``what``, "... is in use"."""
-    cluster, id_ = to.cluster, min(holders)
+    cluster = to.cluster
+    id_ = min(holders)
     if (endpoint := cluster.endpoints.get(id_)) is not None:
         # Until Docker has described a new container, its endpoint is named after an id.
         local = cluster.attachments.get(id_) if endpoint.labels_pending else None

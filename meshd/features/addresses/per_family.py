@@ -40,7 +40,9 @@ async def allocate(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool
 
     Raises BadRequest, Conflict or Unavailable, leaving the endpoint's reservations as they were.
     """
-    cluster, layout, had = to.cluster, to.layout, to.cluster.usage.indices_of(to.endpoint)
+    cluster = to.cluster
+    layout = to.layout
+    had = to.cluster.usage.indices_of(to.endpoint)
     to = to._replace(mine=to.mine | {to.endpoint})
     for ip in wanted:
         _check(to, ip)
@@ -105,7 +107,8 @@ def _free_split_addresses(to: Recipient, lengths: Set[int]) -> Iterator[tuple[by
 
     A tuple has one address of each length in ``lengths`` (4 or 16 bytes).
     """
-    cluster, singles = to.cluster, pseudo_network_id(to.network.id)
+    cluster = to.cluster
+    singles = pseudo_network_id(to.network.id)
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
         space = to.layout.space_at(block.start) if owner == singles else None
@@ -127,7 +130,8 @@ async def allocate_within(to: Recipient, within: Prefix) -> Allocation:
     if to.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_within(to, within)
         return Allocation(index, to.layout.ips(index))
-    use, now = to.cluster.usage.of(pseudo_network_id(to.network.id)), to.cluster.clock.now()
+    use = to.cluster.usage.of(pseudo_network_id(to.network.id))
+    now = to.cluster.clock.now()
     full = Unavailable(f"no free address in {within}", "use a larger --ip-range")
     ips = ((first + offset).packed for offset in range(min(within.num_addresses, WITHIN_MAX)))
     free = (
@@ -175,7 +179,8 @@ async def _reserve_pair(to: Recipient, index: int) -> bool:
     It is not possible if the two are allocated separately (addresses/split.py), or if one of them is in use
     or may not be assigned to endpoints.
     """
-    grants, network = to.cluster.grants, to.network
+    grants = to.cluster.grants
+    network = to.network
 
     def is_split() -> bool:
         return not is_local(network) and split_grant(grants, network.id, index) is not None

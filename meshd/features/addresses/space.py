@@ -124,7 +124,8 @@ def _choose_grants(cluster: Cluster, space: IndexSpace, asker: HostId, ask: Bloc
     if cluster.alarms.allocation_stopped:
         name = cluster.host_name(cluster.me)
         raise Unavailable(f"{name} has stopped allocating addresses: {cluster.alarms.allocation_stopped}")
-    use, alive = cluster.usage.of(ask.network), cluster.alive()
+    use = cluster.usage.of(ask.network)
+    alive = cluster.alive()
     # A recently released address is normally not granted, but it is if the peer asks for that very address.
     busy = {*use.used} if ask.exact else use.busy(cluster.clock.now())
     if isinstance(space, SingleSpace):

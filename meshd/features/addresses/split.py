@@ -30,8 +30,11 @@ from meshd.system.agent.tables import Tables
 
 async def reserve_single(to: Recipient, ip: bytes) -> None:
     """Reserve ``ip`` but not the other IP family's address at its index. Raises Conflict, Unavailable."""
-    cluster, network, layout = to.cluster, to.network.id, to.layout
-    singles, index = pseudo_network_id(network), layout.index_of(ip)
+    cluster = to.cluster
+    network = to.network.id
+    layout = to.layout
+    singles = pseudo_network_id(network)
+    index = layout.index_of(ip)
     if is_local(to.network):
         whole = cluster.usage.of(network).holders.get(index_or_hash(layout, ip), ())
         holders = {id_ for id_ in whole if not cluster.usage.uses(id_, singles)}
@@ -49,7 +52,8 @@ async def reserve_single(to: Recipient, ip: bytes) -> None:
 
 async def _acquire_address(to: Recipient, ip: bytes) -> None:
     """Become the owner of the individual address ``ip`` and reserve it, leaving its index untouched."""
-    cluster, place = to.cluster, grant_index_of(ip)
+    cluster = to.cluster
+    place = grant_index_of(ip)
     single = space_of(to.network.id, to.layout.name, place, text_ip(ip))
     if cluster.grants.genesis(single.network) is None:
         await _obtain_root(to, place)
@@ -64,7 +68,8 @@ async def _obtain_root(to: Recipient, place: int) -> None:
     The creator must write the root grant itself. If it received a grant in its own name that it did not
     write, it would conclude that it has lost state. Raises Unavailable.
     """
-    cluster, network = to.cluster, to.network.id
+    cluster = to.cluster
+    network = to.network.id
     host = creator(cluster, network)
     if host is None:
         hint = "retry once this host has synced with the other hosts"
@@ -92,7 +97,8 @@ async def _split(to: Recipient, index: int) -> None:
 
     Raises Conflict if an endpoint uses both addresses, and Unavailable naming a host that does not answer.
     """
-    cluster, network = to.cluster, to.network.id
+    cluster = to.cluster
+    network = to.network.id
     addresses = f"{' and '.join(map(text_ip, to.layout.ips(index)))} of network {to.layout.name}"
     if split_grant(cluster.grants, network, index) is None:
         holders = {*cluster.usage.of(network).holders.get(index, ())} - to.mine
@@ -119,7 +125,8 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
 
     ``using`` maps each endpoint that uses one of the index's addresses to that address.
     """
-    cluster, network = to.cluster, to.network.id
+    cluster = to.cluster
+    network = to.network.id
     keeper = to._replace(endpoint=cluster.entropy(ID_BYTES))
     try:
         for id_, ip in using.items():
@@ -138,7 +145,8 @@ async def _split_here(to: Recipient, index: int, using: dict[EndpointId, bytes])
 
 def _only_used_address(to: Recipient, id_: EndpointId, index: int) -> bytes:
     """Return the one address of an index that an endpoint uses. Raises Conflict if it uses both."""
-    uses, singles = to.cluster.usage.indices_of(id_), pseudo_network_id(to.network.id)
+    uses = to.cluster.usage.indices_of(id_)
+    singles = pseudo_network_id(to.network.id)
     ips = to.layout.ips(index)
     found = [ip for ip in ips if (singles, grant_index_of(ip)) in uses]
     if len(found) != 1:
@@ -156,7 +164,8 @@ async def split_for(ctx: AddressContext, network: NetworkId, index: int) -> Item
     cluster = ctx.cluster
     if network not in cluster.networks:
         return None
-    holders, singles = cluster.usage.of(network).holders.get(index, ()), pseudo_network_id(network)
+    holders = cluster.usage.of(network).holders.get(index, ())
+    singles = pseudo_network_id(network)
     uses_one = any(cluster.usage.uses(id_, singles) for id_ in holders)
     if not uses_one and split_grant(cluster.grants, network, index) is None:
         return None

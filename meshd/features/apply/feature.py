@@ -30,8 +30,10 @@ class ApplyFeature(Feature):
         new_rollout: Callable[[], Rollout],
         sections: Sequence[Callable[[Run], Awaitable[Section]]],
     ) -> None:
-        self.cluster_lock, self.edit_lock = cluster_lock, edit_lock
-        self._new_rollout, self._sections = new_rollout, sections
+        self.cluster_lock = cluster_lock
+        self.edit_lock = edit_lock
+        self._new_rollout = new_rollout
+        self._sections = sections
 
     async def new_run(self, prune: bool) -> Run:
         """Create a run with a new section from each feature."""

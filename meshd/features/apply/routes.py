@@ -128,7 +128,8 @@ async def _execute(run: Run) -> list[str]:
 
 async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: Call) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
-    run, output = await new_run(False), Output()
+    run = await new_run(False)
+    output = Output()
     for section in run.sections:
         await section.fetch()
     async with edit_lock:  # a running `apply` has temporary rules: don't export them

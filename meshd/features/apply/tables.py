@@ -65,7 +65,8 @@ class Table:
     """One TOML table, with methods that read and validate its values."""
 
     def __init__(self, source: Source, place: Place, values: Any) -> None:
-        self.source, self.place = source, place
+        self.source = source
+        self.place = place
         if not isinstance(values, dict):
             raise self.error(f"expected a table, but found {_value_text(values)}")
         self.values: dict[str, Any] = values

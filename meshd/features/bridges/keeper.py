@@ -70,10 +70,8 @@ class PortKeeper:
             port = next((port for port in bridge.ports if port.name == name), None) if bridge else None
             if bridge is None or port is None:
                 return
-            nic, device = (
-                await read_nic_basics(cluster, name),
-                await read_nic_basics(cluster, bridge.name),
-            )
+            nic = await read_nic_basics(cluster, name)
+            device = await read_nic_basics(cluster, bridge.name)
             out = nic.master != bridge.name
             if port.deadline_ms and not nic.missing and (out or device.missing):
                 await ports.roll_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
@@ -117,7 +115,8 @@ class PortKeeper:
             )
         changed = ports.with_port(bridge, joined)
         with trio.CancelScope(shield=True):
-            kernel, bridging = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging
+            kernel = cluster.reconciler.in_kernel_thread
+            bridging = cluster.kernel.bridging
             await kernel(bridging.join, ports.move(bridge, port, restore=lost))
             if changed != bridge:
                 await save(cluster, bridge_id, changed)
@@ -141,9 +140,11 @@ def _alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     """Describe the missing bridge port ``name``. A NIC in no bridge needs no remedy: meshd adds it."""
     hint = remedy = ""
     if nic.missing:
-        hint, remedy = "plug it in, or run", shell.meshctl("bridge", "port", "rm", bridge.name, name)
+        hint = "plug it in, or run"
+        remedy = shell.meshctl("bridge", "port", "rm", bridge.name, name)
     elif nic.master:
-        hint, remedy = "stop that program, then", shell.command("ip", "link", "set", "dev", name, "nomaster")
+        hint = "stop that program, then"
+        remedy = shell.command("ip", "link", "set", "dev", name, "nomaster")
     return ports.port_alarm(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
 
 

@@ -157,10 +157,8 @@ async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
         )
         hint = f"detach them first, and recreate those networks with {shell.command('--parent', device.name)}"
         raise Conflict(f"{what}; nothing was changed", hint)
-    in_kernel_thread, sharing = (
-        cluster.reconciler.in_kernel_thread,
-        cluster.kernel.bridging.macvlans_and_ipvlans,
-    )
+    in_kernel_thread = cluster.reconciler.in_kernel_thread
+    sharing = cluster.kernel.bridging.macvlans_and_ipvlans
     above = [] if nic.missing else await in_kernel_thread(sharing, nic.index)
     rules.check_port(nic, device.name, [*map(str, above)])
     if device.missing:
@@ -198,7 +196,8 @@ async def _manager_of(nic: Nic, device: Nic) -> advice.Owner | None:
 
     Raises Conflict if a manager would undo meshd's changes to the NIC or the bridge.
     """
-    owner, other = await owner_of(nic), await owner_of(device)
+    owner = await owner_of(nic)
+    other = await owner_of(device)
     if owner is not None and owner.watches:
         would = f"watches {nic.name}, and would reconfigure it once it leaves {device.name}"
         remedy = advice.unmanage_commands(owner, device.name, nic.name)
@@ -387,7 +386,8 @@ async def _remove_port(
     mac = bridge.mac if bridge.mac != port.mac else left[0].mac if left else names.lan_bridge_mac(bridge_id)
     nic = await read_nic(cluster, port.name)
     restore = bool(port.deadline_ms) or (nic.master != bridge.name and port.boot_id == cluster.boot_id)
-    kernel, bridging = cluster.reconciler.in_kernel_thread, cluster.kernel.bridging
+    kernel = cluster.reconciler.in_kernel_thread
+    bridging = cluster.kernel.bridging
     with trio.CancelScope(shield=True):
         undone = port.deadline_ms and port.boot_id != cluster.boot_id
         refused = [] if undone else await kernel(bridging.leave, move(bridge, port, restore=restore, mac=mac))
@@ -477,7 +477,8 @@ async def recover(cluster: Cluster) -> None:
 
 async def stop(cluster: Cluster) -> None:
     """Roll back an unconfirmed bridge port before the daemon stops, since nothing would do so afterwards."""
-    waiting, why = pending(cluster), "the daemon was stopped before the change was confirmed"
+    waiting = pending(cluster)
+    why = "the daemon was stopped before the change was confirmed"
     if waiting is not None:
         with trio.move_on_after(STOP_S):
             await revert(cluster, waiting.id, waiting.port, why)

@@ -68,14 +68,18 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
 
     Raises BadRequest, NotFound, Conflict or Unavailable, in which case no client was added.
     """
-    cluster, table, keeper = ctx.cluster, ctx.table, ctx.keeper
-    key, wanted_labels = parse_key(request.public_key), labels.from_mapping(request.labels)
+    cluster = ctx.cluster
+    table = ctx.table
+    keeper = ctx.keeper
+    key = parse_key(request.public_key)
+    wanted_labels = labels.from_mapping(request.labels)
     listed = await list_all(ctx)  # unlike the endpoint records, this includes clients that are down
     async with keeper.lock:
         network = networks.resolve(cluster, request.network)
         check_network(networks.facts(network))
         existing = _existing(ctx, network, request, key, listed)
-        id_, new = existing or cluster.entropy(ID_BYTES), existing is None
+        id_ = existing or cluster.entropy(ID_BYTES)
+        new = existing is None
         if new:
             networks.check_takes_endpoints(cluster, networks.facts(network))
             port = await choose_port(ctx, request.port)
@@ -127,8 +131,11 @@ def _existing(
     ctx: ClientContext, network: Item, request: ClientRequest, key: bytes, listed: Iterable[ClientShape]
 ) -> ClientId | None:
     """Return the client that the request repeats, or None. Raises Conflict if the name is otherwise taken."""
-    cluster, name, network_name = ctx.cluster, request.name.lower(), networks.facts(network).name
-    taken, rename = f"network {network_name} already has", "choose another name"
+    cluster = ctx.cluster
+    name = request.name.lower()
+    network_name = networks.facts(network).name
+    taken = f"network {network_name} already has"
+    rename = "choose another name"
     replace = f"{rename}, or first run: {shell.meshctl('client', 'rm', network_name, request.name)}"
     for id_, client in ctx.table.items():
         if (client.network, client.name.lower()) == (network.id, name):
@@ -193,8 +200,10 @@ async def _warnings(ctx: ClientContext, client: Client, network: Network) -> lis
 
 
 def _settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
-    cluster, client = ctx.cluster, ctx.table[id_]
-    network, me = cluster.networks[client.network], cluster.members[cluster.me].facts
+    cluster = ctx.cluster
+    client = ctx.table[id_]
+    network = cluster.networks[client.network]
+    me = cluster.members[cluster.me].facts
     families = {len(ip) == 16 for ip in client.ips}
     subnets = [each for each in network.subnets if (":" in each.cidr) in families]
     return SettingsShape(

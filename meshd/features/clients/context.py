@@ -21,7 +21,9 @@ class ClientContext:
 
     def hooks(self) -> Iterator[Hooks]:
         """Keep the clients connected, and check their ports."""
-        table, keeper, ports = self.table, self.keeper, PortCheck(self.cluster)
+        table = self.table
+        keeper = self.keeper
+        ports = PortCheck(self.cluster)
 
         async def at_start() -> None:
             if table:

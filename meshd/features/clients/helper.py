@@ -56,7 +56,8 @@ async def ask(run_dir: str, clients: dict[str, Wanted], *, handshakes: bool) -> 
 
     The reports have ``handshake`` and ``received_bytes`` only if ``handshakes`` is set.
     """
-    request, answer = msgspec.json.encode({"clients": clients, "handshakes": handshakes}), b""
+    request = msgspec.json.encode({"clients": clients, "handshakes": handshakes})
+    answer = b""
     try:
         with trio.fail_after(ANSWER_S):
             async with await trio.open_unix_socket(str(Path(run_dir, SOCKET))) as stream:

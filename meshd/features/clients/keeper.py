@@ -79,7 +79,8 @@ class Keeper:
 
         Raises KernelError, or Unavailable on a disk error.
         """
-        table, remedy = self._table, ""
+        table = self._table
+        remedy = ""
         async with self._syncing:
             async with self.lock:
                 for id_ in (obsolete := table.obsolete()):
@@ -116,7 +117,8 @@ class Keeper:
 
     def _report_restored(self, id_: ClientId) -> None:
         """Name a client that comes from a backup. No host may be left that knows of its removal."""
-        alarms, client = self._cluster.alarms, self._table[id_]
+        alarms = self._cluster.alarms
+        client = self._table[id_]
         if client.stamp == self.stamp:
             alarms.clear(RESTORED, text_id(id_))
             return
@@ -132,7 +134,8 @@ class Keeper:
 
     def _report(self, remedy: str) -> None:
         """Raise the alarm if clients are down for the second time in a row. ``remedy`` starts the helper."""
-        cluster, table = self._cluster, self._table
+        cluster = self._cluster
+        table = self._table
         down = [id_ for id_, each in self.served.items() if each.problem and id_ in table]
         self._failures = self._failures + 1 if down else 0
         self._retry_at = 0.0
@@ -151,7 +154,8 @@ class Keeper:
 
         Raises NotFound if the client was removed, and otherwise as an ordinary attach does.
         """
-        cluster, table = self._cluster, self._table
+        cluster = self._cluster
+        table = self._table
         async with self.lock:
             if (client := table.get(id_)) is None:
                 raise NotFound(f"no client has the id {text_id(id_)}")
@@ -186,7 +190,9 @@ class Keeper:
 
         Raises KernelError, or Unavailable on a disk error. The records then remain, so a retry finds them.
         """
-        cluster, table, formers = self._cluster, self._table, self._ctx.former_addresses
+        cluster = self._cluster
+        table = self._table
+        formers = self._ctx.former_addresses
         endpoints = {*strays}.union(*map(table.endpoints_of, ids))
         # A detach only logs a failure to delete the device, which would leave the client connected.
         for device in [cluster.attachments[each].host_if for each in endpoints]:

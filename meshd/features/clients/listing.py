@@ -48,7 +48,8 @@ LIST = Query("clients", EmptyShape, list[ClientShape])
 
 def describe(ctx: ClientContext, id_: ClientId) -> ClientShape:
     """Describe one of this host's clients."""
-    cluster, client = ctx.cluster, ctx.table[id_]
+    cluster = ctx.cluster
+    client = ctx.table[id_]
     served = ctx.keeper.served.get(id_, PENDING)
     return ClientShape(
         name=client.name,
@@ -82,7 +83,8 @@ async def list_all(ctx: ClientContext) -> list[ClientShape]:
         for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(host)):
             if endpoint.ifname == CLIENT_IFNAME:
                 network = cluster.networks.display_name(endpoint.network) or text_id(endpoint.network)
-                ips, labels = [*map(text_ip, endpoint.ips)], to_mapping(endpoint.labels)
+                ips = [*map(text_ip, endpoint.ips)]
+                labels = to_mapping(endpoint.labels)
                 found.append(
                     ClientShape(
                         endpoint.name, network, cluster.host_name(host), ips, labels, "unknown", error

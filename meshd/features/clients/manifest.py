@@ -40,7 +40,9 @@ class ClientSection(Section):
     keys = ("client",)
 
     def __init__(self, run: Run, ctx: ClientContext) -> None:
-        self._run, self._ctx, self._networks = run, ctx, run.section(NetworkSection)
+        self._run = run
+        self._ctx = ctx
+        self._networks = run.section(NetworkSection)
         self._wanted: dict[tuple[str, str], WantedClient] = {}  # by network and lower-case name
         self._needs_list = True  # listing the clients takes a query to each of their hosts
         self._add: list[WantedClient] = []
@@ -63,7 +65,8 @@ class ClientSection(Section):
         self._targets = dict(self._networks.targets)  # by their present names, which the file may restore
 
     async def compare(self, source: Source) -> None:
-        cluster, run = self._ctx.cluster, self._run
+        cluster = self._ctx.cluster
+        run = self._run
         for shape in self._present:
             if client := self._wanted.get(_key(shape)):
                 with source.at(*client.place):
@@ -97,7 +100,8 @@ class ClientSection(Section):
         """The new clients' networks, names and ports must be usable."""
         cluster = self._ctx.cluster
         here = cluster.host_name(cluster.me)
-        freed, taken = {each.port for each in self._remove if each.host == here}, set[int]()
+        freed = {each.port for each in self._remove if each.host == here}
+        taken = set[int]()
         for place, _, request in self._add:
             target = self._networks.targets[request.network]
             with source.at(*place):
@@ -144,7 +148,9 @@ def _key(shape: ClientShape) -> tuple[str, str]:
 
 def _read(network: str, name: str, table: Table) -> WantedClient:
     table.check_keys("host", "public_key", "port", "labels", required=("host", "public_key"))
-    text, pairs, port = table.text("public_key"), table.pairs("labels"), table.number("port", 65535)
+    text = table.text("public_key")
+    pairs = table.pairs("labels")
+    port = table.number("port", 65535)
     with table.source.at(*table.place):
         key = base64.b64encode(add.parse_key(text)).decode()
         labels.from_mapping(pairs)

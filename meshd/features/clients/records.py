@@ -48,7 +48,8 @@ class ClientTable(dict[ClientId, Client]):
 
     def obsolete(self) -> list[ClientId]:
         """Return the clients that were removed, whose network is gone, or that a former identity added."""
-        networks, me = self._tables.networks, self._tables.me
+        networks = self._tables.networks
+        me = self._tables.me
         return [
             id_
             for id_, client in self.items()

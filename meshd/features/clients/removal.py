@@ -42,7 +42,8 @@ REMOVE = Query("client-remove", Target, bool)
 
 async def remove_here(ctx: ClientContext, target: Target) -> bool:
     """Answer the query REMOVE: remove the client if this host serves it, and return whether it did."""
-    cluster, table = ctx.cluster, ctx.table
+    cluster = ctx.cluster
+    table = ctx.table
     if not cluster.ready:
         raise Unavailable("meshd is starting")
     async with ctx.keeper.lock:

@@ -43,7 +43,9 @@ class LostAddresses:
 
     def service_changed(self, change: Change) -> None:
         """Note a service's address as lost if a concurrent creation has replaced its record."""
-        clock, before, after = self._cluster.clock, change.before, change.item
+        clock = self._cluster.clock
+        before = change.before
+        after = change.item
         if after is None or (before and before.version.incarnation == after.version.incarnation):
             return
         is_race = clock.now() < self._racing_until.pop(after.id, 0)
@@ -62,7 +64,8 @@ class LostAddresses:
 
     async def review(self) -> None:
         """Update the alarm, and forget old losses. Raises Unavailable on a disk error."""
-        cluster, now = self._cluster, self._cluster.clock.now()
+        cluster = self._cluster
+        now = self._cluster.clock.now()
         self._racing_until = {id_: until for id_, until in self._racing_until.items() if now < until}
         if not self._lost:
             return
@@ -93,7 +96,8 @@ class LostAddresses:
         return {each.name for each in local if each.created_ms <= lost.lost_ms}
 
     def _alarm(self) -> Alarm | None:
-        changes, callers = [], set[str]()
+        changes = []
+        callers = set[str]()
         for lost in self._lost.values():
             if names := self._callers(lost):
                 callers |= names

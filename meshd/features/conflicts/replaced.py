@@ -40,7 +40,8 @@ class Notices:
     """The lost edits that this host reports. There is one per daemon."""
 
     def __init__(self, cluster: Cluster, kinds: Mapping[int, Editable]) -> None:
-        self._cluster, self.kinds = cluster, kinds
+        self._cluster = cluster
+        self.kinds = kinds
         self._lost: dict[bytes, Item] = {}  # the lost edits, by their record's id
         self._reported: dict[bytes, None] = {}  # the ids of those that have been logged, oldest first
         self._subjects: set[str] = set()  # the subjects of the active alarms
@@ -57,7 +58,9 @@ class Notices:
 
     def changed(self, update: Update) -> None:
         """Check whether a record's new version has replaced an edit, or settles an earlier loss."""
-        item, before, id_ = update.item, update.before, update.key.id
+        item = update.item
+        before = update.before
+        id_ = update.key.id
         if item is None:
             return
         if update.sender is None and item.version.writer == self._cluster.me:
@@ -152,7 +155,8 @@ class Notices:
 
     def _show(self) -> None:
         """Raise an alarm for each of the first few lost edits, and clear the others."""
-        alarms, remedy = dict[str, Alarm](), shell.meshctl("status", "--dismiss")
+        alarms = dict[str, Alarm]()
+        remedy = shell.meshctl("status", "--dismiss")
         for id_ in itertools.islice(self._reported, LISTED_MAX):
             if summary := self._summary(self._lost[id_]):
                 alarms[text_id(id_)] = REPLACED(summary, HINT, remedy=remedy, subject=text_id(id_))
@@ -167,7 +171,9 @@ class Notices:
 
     def _summary(self, lost: Item) -> str | None:
         """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
-        cluster, kind, network_id = self._cluster, self.kinds[lost.kind], describe.network_of(lost)
+        cluster = self._cluster
+        kind = self.kinds[lost.kind]
+        network_id = describe.network_of(lost)
         network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
         heir = twins.heir(cluster, network_id) if network_id else None
         if heir is not None:
@@ -183,7 +189,8 @@ class Notices:
         mine, theirs = describe.contrast(wanted, self._settings(winner))
         if isinstance(winner.body, Removed) and winner.key != lost.key:
             theirs = "network removed"
-        by, instead = cluster.host_name(lost.version.writer), cluster.host_name(winner.version.writer)
+        by = cluster.host_name(lost.version.writer)
+        instead = cluster.host_name(winner.version.writer)
         replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
         return f"{subject}: the change on {by} ({mine}) {replaced}"
 
@@ -196,7 +203,8 @@ class Notices:
             saved = {item.id: item for item in self._cluster.store.all(Kind.REPLACED)}
             items = []
             for id_, lost in self._lost.items():
-                body, before = Replaced(encode_item(lost)), saved.get(id_)
+                body = Replaced(encode_item(lost))
+                before = saved.get(id_)
                 if before is None or before.body != body:
                     items.append(Item(Kind.REPLACED, id_, edits.update(before, self._cluster.me, 0), body))
             forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]

@@ -35,7 +35,8 @@ def describe(cluster: Cluster, run: LastRun) -> tuple[str, str]:
     container = run.container
     what = f"{container.name} last ran on {container.host}"
     if container.stopped_at is not None:
-        then, now = time.localtime(container.stopped_at), time.localtime(cluster.clock.wall_ms() / 1000)
+        then = time.localtime(container.stopped_at)
+        now = time.localtime(cluster.clock.wall_ms() / 1000)
         what += time.strftime(", until %H:%M %Z" if then[:3] == now[:3] else ", until %F %H:%M %Z", then)
     if container.exit_code is not None:
         what += f" (exit code {container.exit_code})"
@@ -71,7 +72,9 @@ async def of_one_project(
 
     ``networks`` has those on which an endpoint or a service is the target.
     """
-    cluster, on, name = context.cluster, context.cluster.endpoints, request.source
+    cluster = context.cluster
+    on = context.cluster.endpoints
+    name = request.source
     live = {
         id_: _Source(_project(cluster, id_), on[id_].network, on[id_].host == cluster.me) for id_ in sources
     }
@@ -108,8 +111,10 @@ async def check_target(
 
     ``named`` has the endpoints with that name. With ``is_service``, another project's service has it too.
     """
-    cluster, on = context.cluster, context.cluster.endpoints
-    project, networks = _project(cluster, sources[0]), {on[id_].network for id_ in sources}
+    cluster = context.cluster
+    on = context.cluster.endpoints
+    project = _project(cluster, sources[0])
+    networks = {on[id_].network for id_ in sources}
     is_reachable = is_service or any(on[id_].network in networks for id_ in named)
     if any(_project(cluster, id_) == project for id_ in named) if project else is_reachable:
         return

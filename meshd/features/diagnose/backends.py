@@ -33,11 +33,13 @@ async def first_fault(
     With ``from_source``, the paths start at the client. Otherwise each backend's own host probes it.
     ``port_closed`` gets a fault of the port and the backend's open ports, and adds the port mapping to it.
     """
-    cluster, found = trace.cluster, list[Fault]()
+    cluster = trace.cluster
+    found = list[Fault]()
     for id_ in ids[:EXAMINED_MAX]:
         if (endpoint := cluster.endpoints.get(id_)) is None:
             continue
-        end, sockets = end_of(cluster, id_, trace.family), trace.request.inside.get(id_.hex(), Survey())
+        end = end_of(cluster, id_, trace.family)
+        sockets = trace.request.inside.get(id_.hex(), Survey())
         source = trace.source if from_source else end
         from_id = bytes.fromhex(source.id)
         if from_id in cluster.endpoints and (fault := barred(cluster, from_id, id_)):

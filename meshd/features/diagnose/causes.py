@@ -50,7 +50,8 @@ def no_route(place: Place, route: Route | None, gateway: str = "", device: str =
     """
     if route is None or route.kind in ("unicast", "local", "refused"):
         return
-    ip, to = _ip(route), route.destination
+    ip = _ip(route)
+    to = route.destination
     if route.kind == "none":
         detail = f"{place} has no route to {to}"
         if route.subnet:
@@ -80,7 +81,8 @@ def reverse_path(place: Place, device: str, what: str) -> Fault:
         f"{place}'s reverse path filter (rp_filter) drops {what}: they arrive on {device}, "
         "but the route back to their source does not use that interface"
     )
-    setting, hint = f"net/ipv4/conf/{device}/rp_filter=2", "correct that route, or loosen the filter"
+    setting = f"net/ipv4/conf/{device}/rp_filter=2"
+    hint = "correct that route, or loosen the filter"
     return place.fault(Cause.RP_FILTER, detail, "sysctl", "-w", setting, hint=hint)
 
 
@@ -96,7 +98,8 @@ def bad_route(place: Place, route: Route, survey: Survey) -> Iterator[Fault]:
 
 def wrong_route(place: Place, route: Route, why: str) -> Fault:
     """Report a wrong route. ``why`` is the end of the message, and says what is wrong with the route."""
-    ip, to = _ip(route), route.destination
+    ip = _ip(route)
+    to = route.destination
     leads = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
     detail = f"{place} routes packets for {to} {leads} (route {_entry(route)}{_by_rule(route)}), {why}"
     if route.rule:
@@ -123,7 +126,8 @@ def misrouted(place: Place, route: Route | None, *, to_endpoint: bool = False) -
     if route is None:
         return
     if route.kind == "local":
-        to, device = route.destination, route.subnet_device or route.device
+        to = route.destination
+        device = route.subnet_device or route.device
         detail = f"{place} has the address {to} itself, on {device}, so packets to it never leave"
         # Any other address may be the host's own, or one that meshd or the runtime gave to the container.
         if to_endpoint and place.inside and device == "lo":
@@ -163,7 +167,8 @@ def _captured_locally(
     if device is None or underlay is None or device.name == underlay.name or route.gateway:
         return
     if route.subnet_device == device.name and (route.neighbour == "failed" or not device.carrier):
-        to, name = route.destination, device.name
+        to = route.destination
+        name = device.name
         silence = f"{to} does not answer {Traffic.resolution(to).label} there"
         detail = (
             f"the likely cause is {place}'s route {_entry(route)} on {name}: that subnet overlaps {to}, so "

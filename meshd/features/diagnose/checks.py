@@ -78,10 +78,8 @@ def look_inside(path: Path, end: End, detail: str) -> Fault:
 def _not_forwarding(leg: Leg) -> Found:
     if not leg.ingress:
         return
-    ipv6, off = (
-        ":" in leg.way.path.source.ip,
-        f"{leg.place} does not forward {leg.what}: IP forwarding is off",
-    )
+    ipv6 = ":" in leg.way.path.source.ip
+    off = f"{leg.place} does not forward {leg.what}: IP forwarding is off"
     if leg.survey.enable_forwarding:
         setting = "net.ipv6.conf.all.forwarding" if ipv6 else "net.ipv4.ip_forward"
         yield leg.place.fault_line(Cause.FORWARDING, f"{off} ({setting} is 0)", leg.survey.enable_forwarding)
@@ -105,7 +103,8 @@ def _no_route(leg: Leg) -> Found:
 
 @check(Part.ROUTER_IN, if_stalled=True)
 def _route_past_bridge(leg: Leg) -> Found:
-    path, bridge = leg.way.path, leg.survey.devices.get("bridge")
+    path = leg.way.path
+    bridge = leg.survey.devices.get("bridge")
     yield from causes.past_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
 
 
@@ -115,7 +114,9 @@ def _route_past_bridge(leg: Leg) -> Found:
 @check(Part.HOST_IN)
 def _nat_between_hosts(leg: Leg) -> Found:
     """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
-    left, came, port = leg.remote.headers.get("leaves"), leg.seen.headers.get("arrives"), leg.traffic.label
+    left = leg.remote.headers.get("leaves")
+    came = leg.seen.headers.get("arrives")
+    port = leg.traffic.label
     if ownrules.is_own(leg.seen.dropped_by) and left and came and left[0] != came[0]:
         detail = (
             f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
@@ -127,7 +128,8 @@ def _nat_between_hosts(leg: Leg) -> Found:
 @check(Part.HOST_OUT, Part.HOST_IN, Part.CONTROL)
 def _banned_host(leg: Leg) -> Found:
     """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
-    seen, sends = leg.seen, leg.span is SEND
+    seen = leg.seen
+    sends = leg.span is SEND
     if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_own(seen.dropped_by):
         return
     address = header[1] if sends else header[0]
@@ -151,7 +153,8 @@ def _is_diverted(leg: Leg) -> bool:
 def _dropping_rule(leg: Leg) -> Found:
     if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_own(leg.seen.dropped_by):
         return  # meshd only drops what the other rule has made of the packets
-    way, own = leg.way, leg.part is Part.CONTAINER_OUT
+    way = leg.way
+    own = leg.part is Part.CONTAINER_OUT
     what = f"its own packets to {way.receiver.name}" if own else leg.what
     # An overlapping route sends bridged packets to another interface, whose firewall rules may rightly drop
     # them, as Docker's do since version 28. The remedy is then the route's.
@@ -180,7 +183,8 @@ def _unseen_nat(leg: Leg) -> Found:
     if not (leg.stalled or (leg.strict and leg.tunnel)):
         return
     for start, end in (("sent", "leaves"), ("arrives", "taken"), ("arrives", "routed")):
-        before, after = leg.seen.headers.get(start), leg.seen.headers.get(end)
+        before = leg.seen.headers.get(start)
+        after = leg.seen.headers.get(end)
         if before and after and before[1:] != after[1:]:
             change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
             yield firewalls.unseen_nat(leg, change)
@@ -188,7 +192,8 @@ def _unseen_nat(leg: Leg) -> Found:
 
 @check(Part.CONTAINER_OUT, Part.HOST_OUT, Part.CONTROL, Part.RELAY)
 def _source_nat(leg: Leg) -> Found:
-    before, after = leg.seen.headers.get("sent"), leg.seen.headers.get("leaves")
+    before = leg.seen.headers.get("sent")
+    after = leg.seen.headers.get("leaves")
     failed = "taken" not in leg.remote.stages if leg.part is Part.HOST_OUT else leg.stalled
     if not (failed and before and after and before[0] != after[0]):
         return
@@ -223,10 +228,13 @@ def _reverse_path(leg: Leg) -> Found:
 @check(Part.ROUTER_OUT)
 def _expired(leg: Leg) -> Found:
     sender = leg.way.sender
-    inside, ipv6 = leg.way.path.container(sender), ":" in sender.ip
-    field, setting = "TTL", "net.ipv4.ip_default_ttl"
+    inside = leg.way.path.container(sender)
+    ipv6 = ":" in sender.ip
+    field = "TTL"
+    setting = "net.ipv4.ip_default_ttl"
     if ipv6:
-        field, setting = "hop limit", f"net/ipv6/conf/{inside.device('interface').name}/hop_limit"
+        field = "hop limit"
+        setting = f"net/ipv6/conf/{inside.device('interface').name}/hop_limit"
     if leg.lost and (inside.device("interface").hop_limit if ipv6 else inside.settings.get(setting)) == 1:
         detail = f"{sender.name} sends packets with a {field} of 1, which expire at its gateway"
         yield Place.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
@@ -271,7 +279,8 @@ def _traffic_control(leg: Leg) -> Found:
 @check(if_stalled=True)
 def _dropped_arp(leg: Leg) -> Found:
     if leg.route is None or leg.route.neighbour == "failed":
-        way, sender = leg.way, leg.way.sender
+        way = leg.way
+        sender = leg.way.sender
         between_hosts = leg.part in (Part.HOST_OUT, Part.UNDERLAY, Part.CONTROL)
         resolution = Traffic.resolution(way.path.address_of_host(sender) if between_hosts else sender.ip)
         what = resolution.label + f" of {sender.name}" * (leg.part is Part.VETH)
@@ -283,8 +292,11 @@ def _dropped_arp(leg: Leg) -> Found:
 
 @check(Part.CONTAINER_OUT, if_stalled=True)
 def _container_route(leg: Leg) -> Found:
-    way, path, place = leg.way, leg.way.path, leg.place
-    route, device = leg.route, leg.survey.devices.get("interface")
+    way = leg.way
+    path = leg.way.path
+    place = leg.place
+    route = leg.route
+    device = leg.survey.devices.get("interface")
     yield from causes.arp_off(place, device if path.routed else None)
     if route is None or route.kind not in ("unicast", "local"):
         return
@@ -309,7 +321,9 @@ def _container_route(leg: Leg) -> Found:
 
 def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeen:
     """Report a route to the outside that does not use the network's gateway."""
-    place, path, default = leg.place, leg.way.path, route.prefix.endswith("/0")
+    place = leg.place
+    path = leg.way.path
+    default = route.prefix.endswith("/0")
     found = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
     if route.device != device.name and route.neighbour != "failed" and default:
         return LastSeen(found.detail, place.host, "trace from the container's endpoint on that interface")
@@ -336,9 +350,12 @@ def _wrong_mac(leg: Leg) -> Found:
 @check(Part.VETH, if_stalled=True)
 def _nothing_sent(leg: Leg) -> Found:
     """Explain why a container sends no packets, with the likeliest cause that its host can see."""
-    way, path, sender = leg.way, leg.way.path, leg.way.sender
+    way = leg.way
+    path = leg.way.path
+    sender = leg.way.sender
     route = path.container(sender).routes.get("out")
-    port, device = leg.survey.device(leg.queue), leg.survey.device(f"interface {sender.id}")
+    port = leg.survey.device(leg.queue)
+    device = leg.survey.device(f"interface {sender.id}")
     if (route is not None and route.neighbour == "failed") or leg.arp.unresolved:
         yield from _unresolved(leg, [route.gateway or route.destination] if route else [*leg.arp.unresolved])
     elif port.xdp or device.xdp or port.filters:
@@ -352,8 +369,12 @@ def _nothing_sent(leg: Leg) -> Found:
 
 def _unresolved(leg: Leg, asked: list[str]) -> Found:
     """Explain why a container gets no answer when it asks for the MACs of the addresses ``asked``."""
-    way, path, sender, receiver = leg.way, leg.way.path, leg.way.sender, leg.way.receiver
-    hop, devices = receiver.ip if way.on_link else path.gateway, leg.survey.devices
+    way = leg.way
+    path = leg.way.path
+    sender = leg.way.sender
+    receiver = leg.way.receiver
+    hop = receiver.ip if way.on_link else path.gateway
+    devices = leg.survey.devices
     resolution = Traffic.resolution(hop)
     if hop not in asked:
         detail = (
@@ -366,7 +387,8 @@ def _unresolved(leg: Leg, asked: list[str]) -> Found:
         yield from causes.ignores_arp(leg.place, devices.get("bridge"), leg.survey)
         yield from causes.traffic_control(leg.place, [devices.get("bridge")], "the gateway's packets")
     elif sender.host == receiver.host:
-        place, inside = Place.of(receiver), path.container(receiver)
+        place = Place.of(receiver)
+        inside = path.container(receiver)
         yield from causes.ignores_arp(place, devices.get(f"interface {receiver.id}"), inside)
         yield from firewalls.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
         yield from causes.traffic_control(leg.place, [devices.get(f"port {receiver.id}")], way.what)
@@ -378,7 +400,8 @@ def _unresolved(leg: Leg, asked: list[str]) -> Found:
 
 def _why_silent(path: Path, device: Device) -> str:
     """Guess why the target, whose interface is ``device``, does not answer the probes that reach it."""
-    name, reply = path.target.name, path.reply
+    name = path.target.name
+    reply = path.reply
     if device.root_qdisc not in ("", "noqueue") and path.target.id not in path.inside:
         return f"its {device.name} has the tc qdisc {device.root_qdisc}, which may drop packets"
     if reply is not None and reply.full is False:
@@ -409,7 +432,8 @@ def _why_silent(path: Path, device: Device) -> str:
 @check(Part.CONTAINER_IN, Part.BEYOND, if_stalled=True)
 def _ignored(leg: Leg) -> Found:
     """Report why the namespace that has the target's address does not answer."""
-    path, place = leg.way.path, leg.place
+    path = leg.way.path
+    place = leg.place
     local = leg.part is Part.CONTAINER_IN or (leg.route is not None and leg.route.kind == "local")
     if not local or leg.way.direction == "back":
         return
@@ -424,7 +448,9 @@ def _ignored(leg: Leg) -> Found:
 @check(Part.LAN)
 def _lost_on_lan(leg: Leg) -> Found:
     """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
-    way, path, sender = leg.way, leg.way.path, leg.way.sender
+    way = leg.way
+    path = leg.way.path
+    sender = leg.way.sender
     inside = path.inside.get(sender.id)
     if inside is None or way.receiver.id in path.inside or inside.seen.get("in", Seen()).stages:
         return
@@ -446,13 +472,11 @@ def _lost_on_lan(leg: Leg) -> Found:
 @check(Part.HOST_OUT, Part.CONTROL, if_stalled=True)
 def _route_to_host(leg: Leg) -> Found:
     """Report a route or neighbour entry that keeps a host's packets from the other host."""
-    way, path, place, route, nic = (
-        leg.way,
-        leg.way.path,
-        leg.place,
-        leg.route,
-        leg.survey.devices.get(leg.link),
-    )
+    way = leg.way
+    path = leg.way.path
+    place = leg.place
+    route = leg.route
+    nic = leg.survey.devices.get(leg.link)
     control = leg.survey.routes.get("control")
     if route is None or control is None or (leg.part is Part.HOST_OUT and "leaves" not in leg.seen.stages):
         return
@@ -475,7 +499,10 @@ def _route_to_host(leg: Leg) -> Found:
 
 def _wrong_machine(leg: Leg, route: Route) -> Found:
     """Report that the neighbour entry for the other host's address has another machine's MAC."""
-    way, near, far, used = leg.way, leg.place, leg.way.far, route.neighbour_mac
+    way = leg.way
+    near = leg.place
+    far = leg.way.far
+    used = route.neighbour_mac
     surveyed = way.far_survey.devices.get("underlay")
     mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, Underlay()).mac
     # Beyond NAT, the address and the MAC are the router's.
@@ -498,7 +525,11 @@ def _wrong_machine(leg: Leg, route: Route) -> Found:
 
 @check(Part.UNDERLAY)
 def _lost_between_hosts(leg: Leg) -> Found:
-    way, path, port, near, far = leg.way, leg.way.path, leg.traffic.label, leg.way.near, leg.place
+    way = leg.way
+    path = leg.way.path
+    port = leg.traffic.label
+    near = leg.way.near
+    far = leg.place
     vxlan = leg.traffic == Traffic.udp(path.vxlan_port)
     if vxlan and path.wireguard_port:
         detail = f"{leg.what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
@@ -539,14 +570,19 @@ def _nic_suspects(leg: Leg) -> list[str]:
 
 @check(Part.HOST_IN)
 def _not_watched(leg: Leg) -> Found:
-    way, path, far = leg.way, leg.way.path, leg.way.receiver
+    way = leg.way
+    path = leg.way.path
+    far = leg.way.receiver
     if leg.tunnel and path.watched(way.sender) and path.answered(far) and not path.watched(far):
         yield LastSeen(f"{way.far} delivered no packet trace", way.near.host, TRACE_AGAIN)
 
 
 @check(Part.TUNNEL_EXIT)
 def _lost_in_tunnel(leg: Leg) -> Found:
-    way, path, near, far = leg.way, leg.way.path, leg.way.near, leg.place
+    way = leg.way
+    path = leg.way.path
+    near = leg.way.near
+    far = leg.place
     left, came = (path.seen(end, f"{way.direction}_container") for end in (way.sender, way.receiver))
     small_arrive = "arrives" in path.seen(way.receiver, way.direction).stages
     if "leaves" in left.stages and not came.stages and small_arrive and not _nic_suspects(leg):
@@ -582,7 +618,10 @@ def _route_outside(leg: Leg) -> Found:
 @check(Part.BEYOND)
 def _unanswered_outside(leg: Leg) -> Found:
     """Explain why no answer comes back to the host, although the probes passed its firewall."""
-    path, place, route, target = leg.way.path, leg.place, leg.route, leg.way.receiver.ip
+    path = leg.way.path
+    place = leg.place
+    route = leg.route
+    target = leg.way.receiver.ip
     if route is None or route.kind == "local":
         return
     if route.neighbour == "failed":
@@ -617,7 +656,8 @@ def _container_unresolved(leg: Leg) -> Found:
 def _silent_resolver(leg: Leg) -> Found:
     if "leaves" not in leg.seen.headers:
         return
-    host, server = leg.place, leg.seen.headers["leaves"][1]
+    host = leg.place
+    server = leg.seen.headers["leaves"][1]
     detail = f"{host} relays the queries to the resolver {server}, and no answer comes back: "
     detail += "that resolver is down, or gets no answer from its own upstream servers"
     if not ip_address(server).is_loopback:
@@ -630,7 +670,9 @@ def _silent_resolver(leg: Leg) -> Found:
 
 @check()
 def _last_seen(leg: Leg) -> Found:
-    host, packets, no_rule = leg.place, leg.packets, "where no nftables rule drops it"
+    host = leg.place
+    packets = leg.packets
+    no_rule = "where no nftables rule drops it"
     not_forwarded = f"{host} receives {packets} and does not forward them"
     detail = {
         Part.BRIDGE: f"{packets} enter the bridge on {host} and do not leave it",

@@ -34,7 +34,9 @@ KEEPALIVE_S = 27
 
 def confinement(trace: Trace) -> Fault | None:
     """Return a fault if the source is a client, and its rules block the target (wgclients/router.py)."""
-    cluster, source, target = trace.cluster, trace.source, trace.target
+    cluster = trace.cluster
+    source = trace.source
+    target = trace.target
     network = cluster.networks.get(trace.network or b"")
     if network is None or not target.ip or not _is_client(cluster, source):
         return None
@@ -109,7 +111,8 @@ async def _is_heard(trace: Trace, end: End, before: ClientShape) -> bool:
 
 def _without_symptoms(trace: Trace, found: list[Finding]) -> list[Finding]:
     """Replace the findings that take a target client's namespace for the client itself."""
-    target, reply = trace.target, trace.request.reply
+    target = trace.target
+    reply = trace.request.reply
     found = [each for each in found if not (isinstance(each, Step) and each.step == "application")]
     if (top := best(found)) is None or not _is_symptom(trace, top):
         return found

@@ -32,8 +32,10 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
     if network_id is None:
         return path
     item = networks.by_id(cluster, network_id)
-    network, mtu = networks.facts(item), networks.mtu(cluster, item)
-    encrypted, overlay = is_encrypted(network), network.driver == "overlay" and mine is not None
+    network = networks.facts(item)
+    mtu = networks.mtu(cluster, item)
+    encrypted = is_encrypted(network)
+    overlay = network.driver == "overlay" and mine is not None
     needed = overlay_needs(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
     subnets = (net for net in network.subnets if source.ip and ip_address(source.ip) in ip_network(net.cidr))
     subnet = next(subnets, None)
@@ -52,7 +54,8 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
 
 def probed(trace: Trace) -> Path:
     """Describe the path that the source's probes take, with the evidence that the request has."""
-    path, request = describe(trace.cluster, trace.source, trace.target, trace.network), trace.request
+    path = describe(trace.cluster, trace.source, trace.target, trace.network)
+    request = trace.request
     udp = request.udp and bool(trace.port)
     return replace(path, port=trace.port, udp=udp, reply=request.reply, inside=request.inside)
 
@@ -94,7 +97,8 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
     measure_loss = cluster.me.hex() in found and (path.reply is None or path.reply.lossy)
     for host, survey in (await hosts.ask(evidence.EXAMINE, questions, measure_loss=measure_loss)).items():
         found[host] = replace(found[host], survey=survey)
-    facts, relayed = {**found, **hosts.silent}, frozenset(hosts.through)
+    facts = {**found, **hosts.silent}
+    relayed = frozenset(hosts.through)
     path = replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
     if path.reply and path.narrow_ends():  # full-size probes cannot pass, which path.py reports as a warning
         return replace(path, reply=replace(path.reply, full=None))

@@ -51,7 +51,8 @@ def _shared_bits(use: Use) -> int:
     mask, low, high = use
     if mask != WHOLE or low == 0:
         return mask & marks.ALL
-    bits, subset = 0, marks.ALL
+    bits = 0
+    subset = marks.ALL
     while subset:
         if low <= subset <= high:
             bits |= subset

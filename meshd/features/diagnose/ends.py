@@ -26,7 +26,8 @@ async def ends(context: Context, source: str, target: str, port: int | None = No
         return _with_backends(trace, call, found)
     if port is None or trace.target.id:
         return found
-    entry, cluster = await published.locate(trace, ask=False), context.cluster
+    entry = await published.locate(trace, ask=False)
+    cluster = context.cluster
     ids = entry.publisher.endpoints if entry and entry.publisher else []
     ids = ids or [each.id for each in sorted(trace.backends, key=lambda each: not each.active)]
     local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
@@ -45,14 +46,19 @@ def _with_backends(trace: Trace, call: Call, found: Ends) -> Ends:
 
 
 async def _describe(trace: Trace) -> Ends:
-    cluster, source, target, text = trace.cluster, trace.source, trace.target, trace.request.target
+    cluster = trace.cluster
+    source = trace.source
+    target = trace.target
+    text = trace.request.target
     if trace.network is None:
         return Ends(source, target, False, 0, watch_s=published.WATCH_S)
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
     if trace.service is not None:
-        port, name = next(iter(trace.tcp_ports), 0), "" if packed(text) else _dns_name(trace, target.name)
+        port = next(iter(trace.tcp_ports), 0)
+        name = "" if packed(text) else _dns_name(trace, target.name)
         ips = [ip for each in trace.context.services.values() if each.name == target.name for ip in each.ips]
-        local, addresses = local if port else [], sorted(map(text_ip, ips)) if name else []
+        local = local if port else []
+        addresses = sorted(map(text_ip, ips)) if name else []
         return Ends(source, target, bool(local), 0, port, local, dns_name=name, addresses=addresses)
     if same_container(cluster, source.id, target.id):
         # One survey covers both ends. The network's MTU does not apply to the loopback interface.
@@ -68,7 +74,9 @@ async def _describe(trace: Trace) -> Ends:
 
 def _with_names(trace: Trace, found: Ends) -> Ends:
     """Add what a target endpoint's name stands for: its DNS name, its addresses and its replicas."""
-    cluster, target, text = trace.cluster, trace.target, trace.request.target
+    cluster = trace.cluster
+    target = trace.target
+    text = trace.request.target
     ipv6 = [end_of(cluster, bytes.fromhex(end.id), 16).ip for end in (trace.source, target)]
     if all(":" in each for each in ipv6) and ipv6[1] != target.ip:
         found = replace(found, ipv6=ipv6[1])
@@ -76,7 +84,8 @@ def _with_names(trace: Trace, found: Ends) -> Ends:
     # A name such as "db" can also be the start of the endpoint's id.
     if target.id.startswith(text.lower()) and text not in (endpoint.name, *endpoint.aliases):
         return found
-    name, named = _dns_name(trace, text), {id_: cluster.endpoints[id_] for id_ in trace.namesakes}
+    name = _dns_name(trace, text)
+    named = {id_: cluster.endpoints[id_] for id_ in trace.namesakes}
     beside = [id_ for id_, each in named.items() if each.network == endpoint.network and not trace.barred]
     addresses = sorted(text_ip(ip) for each in named.values() for ip in each.ips) if name else []
     return replace(found, dns_name=name, replicas=_replicas(trace, beside), addresses=addresses)

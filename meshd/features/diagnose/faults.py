@@ -156,7 +156,9 @@ def best(findings: Iterable[Finding]) -> Fault | None:
 
 def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: int | None = None) -> Verdict:
     """Build the verdict from findings in the order of the path. The best fault is the first failed step."""
-    top, summary, steps = best(findings), Summary(""), list[Step]()
+    top = best(findings)
+    summary = Summary("")
+    steps = list[Step]()
     for each in findings:
         match each:
             case Fault() if top is not None:

@@ -41,7 +41,9 @@ class DiagnoseFeature(Feature):
     )
 
     def __init__(self, examiner: Doctor, context: Context) -> None:
-        self.cluster, self.examiner, self.context = context.cluster, examiner, context
+        self.cluster = context.cluster
+        self.examiner = examiner
+        self.context = context
         self.tables: Tables = self.cluster
         self.reconciler, self.kernel = self.cluster.reconciler, self.cluster.kernel
         self.removals: dict[HostId, float] = {}  # when each host last removed a Docker container's endpoint

@@ -58,8 +58,11 @@ def unseen_nat(leg: Leg, change: str, detail: str = "") -> Fault:
 
 def stale_source_nat(leg: Leg) -> Iterator[Fault]:
     """Report that unanswered probes leave a host from an address that it does not have."""
-    place, seen, own = leg.place, leg.seen, leg.survey.addresses
-    before, after = seen.headers.get("arrives"), seen.headers.get("leaves")
+    place = leg.place
+    seen = leg.seen
+    own = leg.survey.addresses
+    before = seen.headers.get("arrives")
+    after = seen.headers.get("leaves")
     if before and after and own and after[0] not in (before[0], *own):
         detail = f"{place} rewrites the source of {leg.what} to {after[0]} (SNAT), and no answer comes back; "
         detail += f"the likely cause is that {place} does not have that address"

@@ -64,7 +64,8 @@ def findings(cluster: Cluster) -> Iterator[Finding]:
 
 def half_closed() -> Iterator[Finding]:
     """Report a timeout for half-closed connections that meshd's timeout policy extends."""
-    name, default = f"{TCP_TIMEOUT}close_wait", TCP_TIMEOUTS_S["close_wait"]
+    name = f"{TCP_TIMEOUT}close_wait"
+    default = TCP_TIMEOUTS_S["close_wait"]
     if (value := sysctls.read(name)) is not None and value != default and value < HALF_CLOSED_S:
         where = f"networks with services or published ports, where connections may wait {HALF_CLOSED_S} s"
         yield _ignored(name, value, where, warn=value < default)

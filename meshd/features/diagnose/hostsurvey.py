@@ -88,10 +88,8 @@ def _filtered(host: Place, found: Survey, peers: dict[str, str]) -> Iterator[Fau
 
 
 def _faults(tables: Tables, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Fault]:
-    bridge, network = (
-        found.devices.get(names.bridge(endpoint.network)),
-        tables.networks.get(endpoint.network),
-    )
+    bridge = found.devices.get(names.bridge(endpoint.network))
+    network = tables.networks.get(endpoint.network)
     if bridge is None or network is None:
         return
     yield from causes.bridge_port(host, found.devices.get(port), bridge, f"the port of {endpoint.name}")

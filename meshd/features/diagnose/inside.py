@@ -56,7 +56,8 @@ def examine(asked: Inquiry) -> Survey:
     )
     if asked.only_sockets:
         return Survey(listening=listening)
-    own, peer = ip_address(asked.sender or asked.address).packed, ip_address(asked.peer).packed
+    own = ip_address(asked.sender or asked.address).packed
+    peer = ip_address(asked.peer).packed
     with iproute.connect() as ip:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
     device = name_of(indexes[0]) if indexes else ""
@@ -68,7 +69,8 @@ def examine(asked: Inquiry) -> Survey:
     if asked.name and ip_address(asked.peer).is_loopback:
         flows = _forwarder_flows(asked)
     queue: list[int] = []
-    before, own_events = survey.read_counters(), OwnEvents()
+    before = survey.read_counters()
+    own_events = OwnEvents()
     with closing(Firewall(own_events)) as firewall:
         watch = packetwatch.PacketWatch(firewall, own_events, TABLE)
         with suppress(KernelError):  # routes and counters are useful even if packets cannot be traced

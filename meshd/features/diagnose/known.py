@@ -44,7 +44,8 @@ async def connect(ip: str, port: int, timeout_s: float = CONNECT_S, priority: in
 
 async def obstacles(cluster: Cluster, host: HostId, network: NetworkId = b"") -> tuple[Step, ...]:
     """Return the known causes that keep this host and ``host`` apart on a network, the most certain first."""
-    me, other = cluster.members[cluster.me], cluster.members.get(host)
+    me = cluster.members[cluster.me]
+    other = cluster.members.get(host)
     alarms = cluster.alarms.active()
     steps = [
         _reported(cluster, each, ISOLATING[each.kind])
@@ -101,7 +102,8 @@ def _shared_address(tables: Tables, ends: tuple[Member, Member], *, by_turns: bo
             runs = twin.id not in gone and (by_turns or twin.state == State.ALIVE)
             runs &= not twin.facts.hidden or by_turns  # two homes may use the same private addresses
             if twin.address == end.address and twin.id != end.id and runs:
-                name, second = tables.host_name(end.id), tables.host_name(twin.id)
+                name = tables.host_name(end.id)
+                second = tables.host_name(twin.id)
                 detail = f"{name} and {second} both advertise {end.address.host}, so packets for {name} "
                 remedy = f"give each host its own address; if one is permanently off: {shell.forget()}"
                 yield Step("address", "wrong", f"{detail}probably reach {second}", name, remedy)
@@ -113,7 +115,8 @@ def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
     source, at = cluster.node.key_exchange.last_unknown_key
     recent = cluster.clock.now() - at < admission_checks.UNREADABLE_S
     if source == other.address and recent and (other.last_seen is None or other.last_seen < at):
-        name, here = cluster.host_name(other.id), cluster.host_name(cluster.me)
+        name = cluster.host_name(other.id)
+        here = cluster.host_name(cluster.me)
         detail = (
             f"the daemon at {name}'s address {source} uses a ring key that {here} does not have: "
             "it belongs to another cluster, or one of the two hosts has an outdated key"
@@ -131,7 +134,8 @@ async def _wrong_address(cluster: Cluster, other: Member, *, must_answer: bool =
     The difference alone proves nothing, because a host may be reachable at several addresses. With
     ``must_answer``, the host is reported only if it accepts connections at the address that it sends from.
     """
-    source, advertised = cluster.node.heard_from.get(other.id), other.address
+    source = cluster.node.heard_from.get(other.id)
+    advertised = other.address
     if source is None or source.packed == advertised.packed:
         return []
     if (answer := await connect(advertised.host, advertised.port)) == "answered":

@@ -60,7 +60,9 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
 
 def _nodes(tables: Tables, network: NetworkId) -> Finding:
     """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
-    name, device, endpoints = tables.networks[network].name, names.host(network), tables.endpoints
+    name = tables.networks[network].name
+    device = names.host(network)
+    endpoints = tables.endpoints
     missing = sorted(
         tables.host_name(host)
         for host in tables.alive()

@@ -21,7 +21,8 @@ from meshd.model import text_ip
 
 async def locate(trace: Trace) -> Call | Step | None:
     """Return the call if the target is a Service, or a warning if that cannot be known."""
-    cluster, request = trace.cluster, trace.request
+    cluster = trace.cluster
+    request = trace.request
     if trace.target.id or trace.service or trace.barred or not trace.source.ip:
         return None
     port, udp = (DNS_PORT, True) if request.lookup else (request.port, request.udp)
@@ -38,7 +39,8 @@ async def locate(trace: Trace) -> Call | Step | None:
 
 def pods(trace: Trace, call: Call) -> dict[End, Way]:
     """Return the backends that are endpoints."""
-    cluster, ways = trace.cluster, {each.backend: each for each in call.ways}
+    cluster = trace.cluster
+    ways = {each.backend: each for each in call.ways}
     return {
         end_of(cluster, id_, trace.family): ways[ip]
         for id_ in sorted(cluster.endpoints.on(call.network))
@@ -69,7 +71,8 @@ async def diagnose(trace: Trace, call: Call) -> list[Finding]:
 
 async def _search(trace: Trace, call: Call) -> Fault | None:
     """Follow the probes through the source's host, and then examine the paths to the backends."""
-    path, first = collect.probed(trace), call.ways[0]
+    path = collect.probed(trace)
+    first = call.ways[0]
     if path.container(trace.source).routes and (trace.port or trace.request.lookup) and not first.relayed:
         path = replace(
             path, reply=None, proxied=True, port=first.called.first, udp=first.called.protocol == UDP
@@ -92,8 +95,11 @@ async def _search(trace: Trace, call: Call) -> Fault | None:
 
 
 def _outcome(trace: Trace, call: Call) -> Iterator[Finding]:
-    source, request, first = trace.source, trace.request, call.ways[0]
-    reply, udp = request.reply if trace.port else None, ["--udp"] * (first.called.protocol == UDP)
+    source = trace.source
+    request = trace.request
+    first = call.ways[0]
+    reply = request.reply if trace.port else None
+    udp = ["--udp"] * (first.called.protocol == UDP)
     there = call.title + f" {'UDP ' * request.udp}port {trace.port}" * bool(trace.port)
     yield Summary(f"nothing wrong was found up to {there}")
     if trace.network is None:

@@ -47,7 +47,8 @@ class Traffic(NamedTuple):
     @classmethod
     def between(cls, one: str, *others: str) -> "Traffic":
         """Describe the packets between some addresses, in all directions."""
-        ip, ips = "ip6" if ":" in one else "ip", ",".join(dict.fromkeys((one, *others)))
+        ip = "ip6" if ":" in one else "ip"
+        ips = ",".join(dict.fromkeys((one, *others)))
         return cls("these packets", f"{ip} saddr {{ {ips} }} {ip} daddr {{ {ips} }}", f"-s {ips} -d {ips}")
 
     @classmethod
@@ -148,7 +149,8 @@ class Leg(msgspec.Struct, frozen=True):
 
 def legs_of(path: Path) -> Iterator[Leg]:
     """Yield the legs of a container's probes, and then those of the answers."""
-    there, back = Way(path, "out"), Way(path, "back")
+    there = Way(path, "out")
+    back = Way(path, "back")
     if path.looped:
         yield from there.loop()
     elif path.target.host:
@@ -166,11 +168,15 @@ class Way:
     """One direction of a path: "out" for the probes, or "back" for the answers."""
 
     def __init__(self, path: Path, direction: Literal["out", "back"]) -> None:
-        self.path, self.direction = path, direction
+        self.path = path
+        self.direction = direction
         sender, receiver = (path.source, path.target)[:: 1 if direction == "out" else -1]
-        self.sender, self.receiver = sender, receiver
-        self.near, self.far = Place(sender.host_name), Place(receiver.host_name)
-        self.near_survey, self.far_survey = path.survey(sender), path.survey(receiver)
+        self.sender = sender
+        self.receiver = receiver
+        self.near = Place(sender.host_name)
+        self.far = Place(receiver.host_name)
+        self.near_survey = path.survey(sender)
+        self.far_survey = path.survey(receiver)
         # The container's packets on the two hosts, without encapsulation.
         self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
         self.swallowed = "port_in" in self.left.stages - self.came.stages  # they reach only the first bridge
@@ -215,7 +221,8 @@ class Way:
 
     def inside(self, end: End, part: Part, span: Span, flow: str) -> Leg:
         """Return a leg in ``end``'s container. ``flow`` is a key of Survey.seen."""
-        path, survey = self.path, self.path.container(end)
+        path = self.path
+        survey = self.path.container(end)
         with_dns = end is path.source and not (path.looped or (path.translated and path.udp))
         traffic = self.traffic._replace(with_dns=with_dns)
         return Leg(self, part, Place.of(end), survey, span, survey.seen.get(flow, UNSEEN), self.what, traffic)
@@ -231,10 +238,14 @@ class Way:
 
     def out_of_container(self) -> Iterator[Leg]:
         """Yield the legs from the sending program to the container's bridge port."""
-        path, sender, left, port = self.path, self.sender, self.left, f"port {self.sender.id}"
+        path = self.path
+        sender = self.sender
+        left = self.left
+        port = f"port {self.sender.id}"
         leg = self.inside(sender, Part.CONTAINER_OUT, SEND, "out")
         arrived = "port_in" in left.stages and self.next_hop_mac in ("", left.to_mac)
-        stalled, arp = not (left.stages if path.translated else arrived), leg.survey.seen.get("arp", UNSEEN)
+        stalled = not (left.stages if path.translated else arrived)
+        arp = leg.survey.seen.get("arp", UNSEEN)
         yield replace(leg, stalled=stalled, harmless=NOTRACK, via="out", queue="interface", arp=arp)
 
         probed = not path.udp and "port_out" in path.seen(sender, "out_bare").stages
@@ -249,7 +260,9 @@ class Way:
 
     def into_container(self) -> Iterator[Leg]:
         """Yield the legs from the receiver's bridge port to its socket."""
-        path, receiver, handed_over = self.path, self.receiver, "port_out" in self.came.stages
+        path = self.path
+        receiver = self.receiver
+        handed_over = "port_out" in self.came.stages
         answered = self.direction == "out" and "port_in" in path.seen(receiver, "back_bare").stages
         leg = self.on_host(receiver, Part.OTHER, NO_HOOKS)
         yield replace(leg, stalled=handed_over and not answered, queue=f"port {receiver.id}")
@@ -287,7 +300,8 @@ class Way:
         yield from self.into_container()
 
     def _through_tunnel(self) -> Iterator[Leg]:
-        path, flow = self.path, self.direction
+        path = self.path
+        flow = self.direction
         entry = replace(self.bridge(self.sender), stalled=True, queue="vxlan")
         if "vxlan" in self.near_survey.devices and not path.seen(self.sender, flow).stages:
             yield entry
@@ -309,9 +323,13 @@ class Way:
 
         ``via`` is the key of their route in Survey.routes, or "" if they travel inside WireGuard.
         """
-        path, traffic, queue = self.path, Traffic.udp(port), "underlay" if via else "tunnel"
-        left, came = path.seen(self.sender, flow), path.seen(self.receiver, flow)
-        watched, missing = path.watched(self.receiver), not (came.stages or came.dropped)
+        path = self.path
+        traffic = Traffic.udp(port)
+        queue = "underlay" if via else "tunnel"
+        left = path.seen(self.sender, flow)
+        came = path.seen(self.receiver, flow)
+        watched = path.watched(self.receiver)
+        missing = not (came.stages or came.dropped)
         leg = self.on_host(self.sender, Part.HOST_OUT, SEND, left)
         leg = replace(leg, what=what or traffic.label, traffic=traffic, tunnel=via != "control")
         stalled = missing and (watched or not path.answered(self.receiver) or "leaves" not in left.stages)
@@ -324,13 +342,16 @@ class Way:
             unresolved = sending.route is not None and sending.route.neighbour == "failed"
             arp = path.seen(self.receiver, "host_arp") if unresolved else UNSEEN
             yield replace(leg, part=Part.UNDERLAY, span=NO_HOOKS, stalled=True, queue=queue, arp=arp)
-        way, taken = f"{traffic.label} from {self.near} to {self.far}", "taken" in came.stages
+        way = f"{traffic.label} from {self.near} to {self.far}"
+        taken = "taken" in came.stages
         passed = Passed(traffic.label, f"{way} passes", self.far.host, way) if taken else None
         yield replace(leg, part=Part.HOST_IN, span=RECEIVE, strict=True, passed=passed)
 
     def connections(self, *, silent: bool = False) -> Iterator[Leg]:
         """Yield the legs of the sending daemon's TCP connections. ``silent`` says that they get no answer."""
-        path, near, far = self.path, self.near, self.far
+        path = self.path
+        near = self.near
+        far = self.far
         what = f"connections between {near} and {far}" if silent else f"TCP connections from {near} to {far}"
         for end, peer, span, flow in (
             (self.sender, self.receiver, RECEIVE, "control_in"),
@@ -345,7 +366,9 @@ class Way:
     # --- addresses that the host routes or translates -------------------------------------------------------
     def out_of_host(self) -> Iterator[Leg]:
         """Yield the legs of a container's packets through its host, which routes them."""
-        path, seen, via = self.path, self.left, "" if self.path.translated else "out"
+        path = self.path
+        seen = self.left
+        via = "" if self.path.translated else "out"
         kind = route.kind if (route := self.near_survey.routes.get(via)) else ""
         # The host does not route the packets of a macvlan or ipvlan.
         due = bool(seen.stages if path.routed else seen.stages - {"port_in", "port_out"})
@@ -367,12 +390,14 @@ class Way:
 
     def into_host(self) -> Iterator[Leg]:
         """Yield the leg of the answers through the host to the container's bridge."""
-        path, seen = self.path, self.came
+        path = self.path
+        seen = self.came
         span = NO_HOOKS if not path.routed else SEND if "sent" in seen.stages else FORWARD
         out = None if path.translated else self.far_survey.routes.get("out")
         via = f"to {self.receiver.id}" if path.translated else "back"
         leg = replace(self.on_host(self.receiver, Part.ROUTER_IN, span, seen), via=via)
-        queue, ingress = "bridge" if seen.stages else "", "uplink" if out and out.kind != "local" else ""
+        queue = "bridge" if seen.stages else ""
+        ingress = "uplink" if out and out.kind != "local" else ""
         yield replace(leg, stalled="port_out" not in seen.stages, queue=queue, ingress=ingress)
 
     def relay(self) -> Iterator[Leg]:
@@ -381,7 +406,8 @@ class Way:
         # If the container addressed the upstream resolver, its answers were traced as answers to the probes.
         if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
             came = back
-        leg, what = self.on_host(self.sender, Part.RELAY, SEND, left), "the queries that meshd relays"
+        leg = self.on_host(self.sender, Part.RELAY, SEND, left)
+        what = "the queries that meshd relays"
         stalled = not (came.stages or came.dropped)
         yield replace(leg, what=what, traffic=Traffic.udp(DNS_PORT), stalled=stalled, via="relay")
         if "sent" in left.stages:

@@ -39,12 +39,15 @@ NOT_FORWARDED = "without --dns, Docker may send it from the host, or have no rou
 
 async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
     """Diagnose a failed query to the resolver that is the trace's target."""
-    source, local, via = trace.source, trace.target.ip, ""
+    source = trace.source
+    local = trace.target.ip
+    via = ""
     path = replace(collect.probed(trace), port=DNS_PORT, udp=True, reply=None)
     fault = None
     if ip_address(local).is_loopback:
         seen = (inside := path.container(source)).seen
-        forwarded, answers = seen.get("forwarded", Seen()), seen.get("answers", Seen())
+        forwarded = seen.get("forwarded", Seen())
+        answers = seen.get("answers", Seen())
         upstream = forwarded.headers["sent"][1] if "sent" in forwarded.headers else ""
         fault = _forwarder(trace, path, lookup, upstream)
         # meshctl keeps querying the forwarder, so the forwarded queries serve as the probes from here on.
@@ -61,7 +64,8 @@ async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
 
 async def _cluster_dns(trace: Trace, call: Call, lookup: Lookup) -> Fault:
     """Find out why a resolver that is a Kubernetes Service does not answer."""
-    result, host = f"its resolver, {call.title}, {RESULTS[lookup.answer]}", trace.source.host_name
+    result = f"its resolver, {call.title}, {RESULTS[lookup.answer]}"
+    host = trace.source.host_name
     if lookup.answer == "unknown":
         return Fault(Cause.NAME, result, host, "check the name and its DNS record")
     remedy = f"read the logs of its backends: {call.backends(trace.cluster)}"
@@ -71,8 +75,12 @@ async def _cluster_dns(trace: Trace, call: Call, lookup: Lookup) -> Fault:
 
 async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
     """Find out why a resolver outside the container does not answer."""
-    cluster, server, source, resolver = trace.cluster, trace.context.resolver, path.source, path.target.ip
-    result, inner = f"its resolver {resolver} {RESULTS[lookup.answer]}", lookup.name.endswith(DOMAIN)
+    cluster = trace.cluster
+    server = trace.context.resolver
+    source = path.source
+    resolver = path.target.ip
+    result = f"its resolver {resolver} {RESULTS[lookup.answer]}"
+    inner = lookup.name.endswith(DOMAIN)
 
     def wrong(detail: str, remedy: str, certainty: Certainty = Certainty.SEEN) -> Fault:
         return Fault(Cause.NAME, detail, source.host_name, remedy, certainty=certainty)
@@ -114,14 +122,16 @@ async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
 
 async def _follow(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | None:
     """Follow the queries to meshd's name server, and from there to the resolvers ``upstream``."""
-    resolver, inside = path.target.ip, path.container(path.source)
+    resolver = path.target.ip
+    inside = path.container(path.source)
     path = replace(path, upstream=(*upstream[:TRANSLATED_MAX],))
     path = collect.translated(path, NAME_SERVERS, NAME_PORT)
     fault = best(examine(await collect.with_evidence(trace.cluster, path, trace.network)))
     if fault is not None and fault.certainty <= Certainty.SILENCE:
         return fault
     # A routing rule, such as a VPN client's, may divert the queries. Another resolver may be the VPN's own.
-    route, device = inside.routes.get("out"), inside.devices.get("interface")
+    route = inside.routes.get("out")
+    device = inside.devices.get("interface")
     ours = resolver in (*NAME_SERVERS, *trace.context.resolver.redirected)
     if not (ours and route and device) or inside.seen.get("in", Seen()).stages:
         return None
@@ -132,8 +142,11 @@ async def _follow(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | 
 
 def _forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault | None:
     """Report a fault of the container's resolver on loopback, which forwards to ``upstream``."""
-    server, place, local = trace.context.resolver, Place.of(path.source), path.target.ip
-    docker, inside = local == DOCKER_RESOLVER, path.container(path.source)
+    server = trace.context.resolver
+    place = Place.of(path.source)
+    local = path.target.ip
+    docker = local == DOCKER_RESOLVER
+    inside = path.container(path.source)
     resolver = f"Docker's resolver {local}" if docker else f"its resolver {local}"
     remedy = f"put `nameserver {MESHD}` first in {place}'s /etc/resolv.conf"
     way = Way(path, "out")

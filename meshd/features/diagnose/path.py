@@ -55,7 +55,9 @@ def examine(path: Path) -> list[Finding]:
 
 def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
     """Say whether the target answered. ``found`` has the findings so far."""
-    reply, source, target = path.reply, path.source, path.target
+    reply = path.reply
+    source = path.source
+    target = path.target
     there = target.name + f" {path.service}" * bool(path.port)
     if reply is None:
         to = target.ip if ":" in target.ip else target.name  # a name would select IPv4
@@ -91,7 +93,8 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
     if not endpoint:
         source, target = (replace(end, name=end.host_name) for end in (path.source, path.target))
         path = replace(path, source=source, target=target)
-    ways, target = (Way(path, "out"), Way(path, "back")), path.target
+    ways = (Way(path, "out"), Way(path, "back"))
+    target = path.target
     if not (found := [*_membership(path)]):
         found += [*_routes(path), *_narrow_site(path)]
         for way in ways if path.direct else ():
@@ -166,9 +169,13 @@ def _interface(path: Path, end: End) -> Iterator[Finding]:
     found = path.of(end).interfaces.get(end.id)
     if found is None:
         return
-    at, place, devices = end.host_name, Place.of(end), path.survey(end).devices
-    port, device = devices.get(f"port {end.id}"), devices.get(f"interface {end.id}")
-    called, repair = f"{end.name}'s interface {found.name}", partial(_repair, path, end, found.name)
+    at = end.host_name
+    place = Place.of(end)
+    devices = path.survey(end).devices
+    port = devices.get(f"port {end.id}")
+    device = devices.get(f"interface {end.id}")
+    called = f"{end.name}'s interface {found.name}"
+    repair = partial(_repair, path, end, found.name)
     if not found.there:
         what = f"{end.name}'s interface is gone, and its container perhaps with it"
         detach = shell.meshctl("detach", path.network, "--endpoint", end.id[:12])
@@ -198,7 +205,8 @@ def _interface(path: Path, end: End) -> Iterator[Finding]:
 
 def _source(path: Path) -> Iterator[Finding]:
     """Report that the source container has no free port, or chooses a source address which does not work."""
-    source, target = path.source, path.target
+    source = path.source
+    target = path.target
     yield from causes.no_free_port(Place.of(source), path.container(source))
     if path.reply and path.reply.bad_source and (own := path.of(source).interfaces.get(source.id)):
         what = (
@@ -221,7 +229,8 @@ def _shaping(path: Path) -> Iterator[Finding]:
 
 def _application(path: Path) -> Iterator[Finding]:
     """Warn if the target's kernel completes TCP handshakes, but its application does not seem to run."""
-    end, inside = path.target, path.inside.get(path.target.id)
+    end = path.target
+    inside = path.inside.get(path.target.id)
     remedy = f"resume or restart the application in {end.name}"
     if inside is not None and inside.unaccepted:
         what = (
@@ -283,7 +292,8 @@ def _repair(path: Path, end: End, device: str, detail: str, *first: str) -> Faul
 def _devices(path: Path) -> Iterator[Finding]:
     """Check the bridges, the bridge ports on the path, and the tunnel."""
     for end in {end.host: end for end in (path.source, path.target) if end.host}.values():
-        host, devices = Place(end.host_name), path.survey(end).devices
+        host = Place(end.host_name)
+        devices = path.survey(end).devices
         bridge = devices.get("bridge")
         yield from causes.link_down(host, bridge, f"the bridge of {path.network}")
         roles = {f"port {each.id}": f"the port of {each.name}" for each in (path.source, path.target)}
@@ -303,7 +313,8 @@ def _tunnel(path: Path) -> Iterator[Finding]:
         what = f"{ends[0].host_name} uses the VXLAN port {one}, and {ends[1].host_name} uses {other}"
         yield Fault(Cause.TUNNEL, what, "", "set the same [vxlan] port on all hosts, and restart meshd")
     for end in ends if path.wireguard_port else ():
-        host, device = Place(end.host_name), path.survey(end).devices.get("tunnel")
+        host = Place(end.host_name)
+        device = path.survey(end).devices.get("tunnel")
         down = f"{host}'s end of the encrypted tunnel (WireGuard) is down"
         if device is not None and not device.ipv6:
             yield host.fault_line(Cause.TUNNEL, f"{down}: IPv6 is disabled on {device.name}", ENABLE_IPV6)
@@ -354,7 +365,8 @@ def _kernel(path: Path) -> Iterator[Finding]:
 def _closed_chains(path: Path) -> Iterator[Finding]:
     """Report that meshd's accept rules are missing from another firewall, if that may stop the probes."""
     for end in {end.host: end for end in (path.source, path.target)}.values():
-        came, at = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")], end.host_name
+        came = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")]
+        at = end.host_name
         stopped = path.reply is None or any("routed" in each and "leaves" not in each for each in came)
         if not stopped:
             continue
@@ -368,7 +380,8 @@ def _closed_chains(path: Path) -> Iterator[Finding]:
 
 def _probes(path: Path) -> Iterator[Finding]:
     """Follow the probes and their answers."""
-    source, target = path.source, path.target
+    source = path.source
+    target = path.target
     yield from follow(legs_of(path))
     if path.reply is not None and path.reply.answer == "unreachable" and source.id not in path.inside:
         what = f"{source.name} has no route to {target.ip}, or a router reports that it has none"
@@ -412,7 +425,8 @@ def _sizes(path: Path) -> Iterator[Finding]:
     """Look for an MTU problem, if small probes were answered and full-size ones were not."""
     if path.reply is not None and path.reply.full is False:
         for end in (path.source, path.target):
-            host, devices = Place(end.host_name), path.survey(end).devices
+            host = Place(end.host_name)
+            devices = path.survey(end).devices
             inside = devices.get(f"interface {end.id}")
             yield from causes.wrong_mtu(Place.of(end), inside, path.mtu, path.network, exact=True)
             for role in (f"port {end.id}", *["vxlan"] * path.tunnelled):
@@ -500,7 +514,8 @@ def _checksums(path: Path) -> Iterator[Finding]:
 
 def _target_port(path: Path) -> Iterator[Finding]:
     """Judge the target's answer to the source's probes or, if there were none, to its own host's probe."""
-    end, reply = path.target, path.reply
+    end = path.target
+    reply = path.reply
     answer = path.of(end).answer if reply is None else reply.answer
     if path.onward or path.translated:
         return
@@ -549,7 +564,8 @@ def _target_port(path: Path) -> Iterator[Finding]:
     elif reply is None and answer in ("silent", "unreachable"):
         remedy = f"look at the firewall and routes in {end.name}, "
         remedy += f"and at {end.host_name}'s output and input chains"
-        route, bridge = survey.routes.get(f"to {end.id}"), survey.devices.get("bridge")
+        route = survey.routes.get(f"to {end.id}")
+        bridge = survey.devices.get("bridge")
         yield from causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
         devices = [survey.devices.get(f"port {end.id}"), bridge]
         what = f"{end.name} does not answer its own host"
@@ -571,16 +587,19 @@ def listens_only(ports: list[int]) -> str:
 def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
     """Report hosts whose daemon did not answer. That is no fault if the path ``works``."""
     for way in (Way(path, "back"), Way(path, "out")):
-        end, other = way.receiver, way.sender
+        end = way.receiver
+        other = way.sender
         found = path.facts.get(end.host)
         if not isinstance(found, Silence) or (way.direction == "out" and end.host == other.host):
             continue
         if not works and other.host:
             yield from follow(way.connections(silent=True))
-        why, remedy = found.why, found.remedy
+        why = found.why
+        remedy = found.remedy
         route = path.survey(other).routes.get("control")
         if works and path.tunnelled and found.timed_out:
-            port, hosts = path.gossip_port, f"{other.host_name} and {end.host_name}"
+            port = path.gossip_port
+            hosts = f"{other.host_name} and {end.host_name}"
             why = (
                 f"{end.host_name} runs, but TCP port {port} does not answer: either it is blocked between "
                 f"{hosts}, or meshd there is frozen and its listen queue is full"
@@ -665,7 +684,8 @@ def _next_look(path: Path) -> str:
 
 def _tcp(path: Path) -> Iterator[Finding]:
     """Check that each daemon can open a TCP connection to the other."""
-    source, target = path.source, path.target
+    source = path.source
+    target = path.target
     if source.host == target.host or not path.answered(target):
         return
     yield from follow(Way(path, "out").connections())

@@ -30,7 +30,9 @@ CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}
 
 async def review(trace: Trace, behind: Sequence[EndpointId], found: list[Finding]) -> list[Finding]:
     """Add any paused end to a trace's findings. The containers ``behind`` serve the target's port."""
-    cluster, request, target = trace.cluster, trace.request, trace.target
+    cluster = trace.cluster
+    request = trace.request
+    target = trace.target
     if trace.source.id != target.id and (source := await _reported(cluster, trace.source)):
         found = [*found, replace(source, label="application").step("warn")]
     paused = (id_ for id_ in behind if (each := cluster.endpoints.get(id_)) and each.health == Health.PAUSED)
@@ -55,7 +57,8 @@ async def findings(cluster: Cluster) -> list[hooks.Finding]:
 
 async def read_health_log(cluster: Cluster, backend: Backend) -> str:
     """Return the advice for a backend that fails Docker's health check."""
-    name, host = backend.endpoint.name, cluster.host_name(backend.endpoint.host)
+    name = backend.endpoint.name
+    host = cluster.host_name(backend.endpoint.host)
     remedy = f"on {host}, repair {name} or its HEALTHCHECK; Docker's health log shows why the check fails"
     with suppress(MeshdError):
         if command := await queries.ask(cluster, backend.endpoint.host, HEALTH_LOG_QUERY, backend.id):
@@ -83,7 +86,8 @@ def _frozen(cluster: Cluster, end: End, cgroup: str) -> Fault | None:
         return None
     place = Place(end.host_name)
     detail = f"the container that serves this port of {end.name} is paused: its cgroup {cgroup} is frozen"
-    found, attachment = CONTAINER_ID.search(cgroup), cluster.attachments.get(bytes.fromhex(end.id))
+    found = CONTAINER_ID.search(cgroup)
+    attachment = cluster.attachments.get(bytes.fromhex(end.id))
     if found and found["podman"]:
         return place.fault(Cause.PAUSED, detail, "podman", "unpause", found["id"])
     if found and attachment is not None and attachment.owner.startswith("docker/"):

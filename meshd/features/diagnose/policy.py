@@ -8,7 +8,8 @@ from meshd.features.diagnose.targets import Trace, same_container
 
 async def rulings(trace: Trace, port: int) -> list[Ruling]:
     """Return the verdicts of the policies that apply between a trace's ends. ``port`` is 0 for a ping."""
-    cluster, ends = trace.cluster, (trace.source, trace.target)
+    cluster = trace.cluster
+    ends = (trace.source, trace.target)
     source, target = (cluster.endpoints.get(bytes.fromhex(end.id)) for end in ends)
     if source is None or not trace.target.ip or (target is not None and target.network != source.network):
         return []
@@ -19,7 +20,8 @@ async def rulings(trace: Trace, port: int) -> list[Ruling]:
 
 async def diagnose(trace: Trace) -> list[Finding]:
     """Report the policies' verdicts on the traced flow."""
-    reply, found = trace.request.reply, list[Finding]()
+    reply = trace.request.reply
+    found = list[Finding]()
     for each in await rulings(trace, trace.port):
         if each.allowed:
             found.append(Step("policy", "ok", each.reason, remedy=each.remedy))

@@ -55,7 +55,10 @@ class Entry(NamedTuple):
 
 async def locate(trace: Trace, *, ask: bool) -> Entry | None:
     """Find the host that has the target's address, if a TCP port is traced. For ``ask``, see hosts_at."""
-    cluster, source, address, port = trace.cluster, trace.sender, trace.target.ip, trace.port
+    cluster = trace.cluster
+    source = trace.sender
+    address = trace.target.ip
+    port = trace.port
     if trace.target.id or trace.service or trace.request.udp or not port:
         return None
     own = bytes.fromhex(source.host)
@@ -67,7 +70,8 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
         hosts = [own] if translates.get(own) else hosts
     if len(hosts) != 1 or (hosts == [own] and not masqueraded):  # a macvlan does not reach its own host
         return None
-    client, name = source.ip, cluster.host_name(hosts[0])
+    client = source.ip
+    name = cluster.host_name(hosts[0])
     if masqueraded and hosts != [own]:  # the address is not known on the way to a host's further addresses
         sent_from = dict(zip(host_addresses(cluster, hosts[0]), host_addresses(cluster, own), strict=True))
         client = "" if _crosses_nat(cluster, own, hosts[0]) else sent_from.get(address, "")
@@ -88,9 +92,13 @@ def _crosses_nat(tables: Tables, source: HostId, target: HostId) -> bool:
 
 def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[str]]:
     """Find the endpoint or service that publishes a TCP port, and list all published ports of ``host``."""
-    cluster, table, ip, port = trace.cluster, trace.context.services, ip_address(trace.target.ip), trace.port
+    cluster = trace.cluster
+    table = trace.context.services
+    ip = ip_address(trace.target.ip)
+    port = trace.port
     wanted = Publication(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
-    found, listed = None, []
+    found = None
+    listed = []
     for network in sorted(cluster.endpoints.networks_of(host)):
         for id_ in cluster.endpoints.at(network, host):
             for each in parse_known(cluster.endpoints[id_].published):
@@ -99,7 +107,8 @@ def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[st
                 if each.clash(wanted) is not None:
                     found = Publisher(name, [id_], each.inner + port - each.first)
     for id_, service in table.items():
-        name, has_family = f"service {service.name}", any(len(each) == len(ip.packed) for each in service.ips)
+        name = f"service {service.name}"
+        has_family = any(len(each) == len(ip.packed) for each in service.ips)
         for public in portranges.parse_known(service.published):
             listed.append(f"{public} by {name}")
             for ports in portranges.to_backends(public, portranges.parse_known(service.ports)):
@@ -128,7 +137,9 @@ def untested_backends(entry: Entry) -> Iterator[Step]:
 
 async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
     """Follow the connections from the target host to the containers behind its port. Raises NotFound."""
-    cluster, publisher, outsider = trace.cluster, entry.publisher, trace.network is None
+    cluster = trace.cluster
+    publisher = entry.publisher
+    outsider = trace.network is None
     if publisher is None and outsider:
         hint = "if another program serves it, trace from any container to the host's address"
         raise NotFound(entry.mapping, hint)
@@ -167,15 +178,20 @@ async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
 
 def _legs(path: Path, *, published: bool, outsider: bool) -> Iterator[Leg]:
     """Yield the target host's legs. An outside client's remedies exempt no other client from a rule."""
-    client, port = path.source.ip, path.port
+    client = path.source.ip
+    port = path.port
     seen, answers = (path.seen(path.target, flow) for flow in ("out_bare", "back_bare"))
-    label, what = f"TCP port {port}", f"connections from {path.source.name} to port {port}"
+    label = f"TCP port {port}"
+    what = f"connections from {path.source.name} to port {port}"
     plain = Traffic(label, f"tcp dport {port}", f"-p tcp --dport {port}")
-    nft, iptables = f"ct original proto-dst {port}", f"--ctorigdstport {port}"
+    nft = f"ct original proto-dst {port}"
+    iptables = f"--ctorigdstport {port}"
     if outsider:
-        label, sender = f"{label} for {client}", Traffic.of("from", client)
+        label = f"{label} for {client}"
+        sender = Traffic.of("from", client)
         plain = Traffic(label, f"{sender.nft} {plain.nft}", f"{sender.iptables} {plain.iptables}")
-        nft, iptables = f"ct original {sender.nft} {nft}", f"--ctorigsrc {client} {iptables}"
+        nft = f"ct original {sender.nft} {nft}"
+        iptables = f"--ctorigsrc {client} {iptables}"
     tracked = Traffic(label, f"meta l4proto tcp {nft}", f"-p tcp -m conntrack {iptables}")
     traffic = tracked if "routed" in seen.stages else plain  # DNAT has changed the port by the forward hook
     leg = Way(path, "out").on_host(path.target, Part.OTHER, FORWARD, seen)
@@ -213,12 +229,15 @@ def _no_backend(trace: Trace, service: Service) -> Fault:
 
 async def _watch(trace: Trace, path: Path, server: End) -> Path:
     """Have the publishing host trace an outside client's packets for WATCH_S, and survey the way back."""
-    cluster, host, hosts = trace.cluster, path.target.host, relay.Hosts(trace.cluster, [path.target.host])
+    cluster = trace.cluster
+    host = path.target.host
+    hosts = relay.Hosts(trace.cluster, [path.target.host])
     inward = replace(collect.question(cluster, path, None, watch=True), handshake=True)
     network = cluster.endpoints[bytes.fromhex(server.id)].network
     back = evidence.Question((replace(server, host=host), path.source), network.hex(), inward.watch)
 
-    counted, deadline = Survey(), trio.current_time() + WATCH_S
+    counted = Survey()
+    deadline = trio.current_time() + WATCH_S
     began = (await hosts.ask(evidence.BEGIN, inward, required=True)).get(host)
     # Each survey covers about a second, and the client's packets may come at any time.
     while began and trio.current_time() < deadline:
@@ -237,7 +256,9 @@ async def _watch(trace: Trace, path: Path, server: End) -> Path:
 
 def _arrival(path: Path) -> Iterator[Finding]:
     """Say whether an outside client's packets arrived. Yield a summary last if it completed a handshake."""
-    client, port, place = path.source.ip, path.port, Place(path.target.host_name)
+    client = path.source.ip
+    port = path.port
+    place = Place(path.target.host_name)
     seen, answers, acks = (path.seen(path.target, flow) for flow in ("out_bare", "back_bare", "acknowledged"))
     route = (survey := path.survey(path.target)).routes.get("out")
     misrouted = best(causes.bad_route(place, route, survey)) if route else None
@@ -259,25 +280,30 @@ def _arrival(path: Path) -> Iterator[Finding]:
 
 def _unexplained(trace: Trace, entry: Entry, path: Path, servers: list[End]) -> Fault:
     """Describe a failed connection for which the target host's evidence shows no cause."""
-    host, client, reply = entry.host.host_name, entry.client, trace.request.reply
+    host = entry.host.host_name
+    client = entry.client
+    reply = trace.request.reply
     seen, answers = (path.seen(entry.host, flow) for flow in ("out_bare", "back_bare"))
     result = "is refused" if reply is not None and reply.answer == "refused" else "gets no answer"
     symptom = f"{trace.source.name}'s connection to {entry.host.ip} port {path.port} {result}"
     if not trace.source.id:
         symptom = f"{client} was not seen to connect to {entry.host.ip} port {path.port}"
     remedy = f"on {host}: meshctl status; meshctl diff; nft list ruleset"
-    before, after = seen.headers.get("arrives"), seen.headers.get("leaves")
+    before = seen.headers.get("arrives")
+    after = seen.headers.get("leaves")
     if entry.publisher is None and before and after and before[1] != after[1]:
         return _forwarded_by_others(Place(host), seen, symptom, path.port)
     if isinstance(facts := path.facts.get(entry.host.host), Silence):
-        last, remedy = f"{host} could not be asked ({facts.why})", facts.remedy
+        last = f"{host} could not be asked ({facts.why})"
+        remedy = facts.remedy
     elif not client:
         last = f"the probes were not watched on {host}"
     elif not seen.stages:
         last = f"{host} saw no probe arrive from {client}"
         remedy = f"check the firewalls and NAT between the hosts, and the tc filters on {host}"
     elif not trace.source.id and "leaves" in answers.stages:
-        came, left = seen.devices.get("arrives"), answers.devices.get("leaves")
+        came = seen.devices.get("arrives")
+        left = answers.devices.get("leaves")
         last = f"the answers leave {host} by {left or 'several interfaces'}"
         last += f", although the connections arrive on {came}" if came and left and came != left else ""
         last += ", and no acknowledgement was seen"
@@ -291,7 +317,8 @@ def _unexplained(trace: Trace, entry: Entry, path: Path, servers: list[End]) -> 
             f"the probes reach the container, and no answer to {client} comes out: it may lack a default "
             "route, answer through another interface, or have a firewall that drops that address"
         )
-        end, look = servers[0], shell.meshctl("trace", servers[0].id[:12], client)
+        end = servers[0]
+        look = shell.meshctl("trace", servers[0].id[:12], client)
         remedy = f"check the routes and firewall in {end.name}, as root on {end.host_name}: {look}"
     elif "leaves" in seen.stages:
         last = f"{host} forwards the probes out of {seen.devices.get('leaves') or 'an interface'}"

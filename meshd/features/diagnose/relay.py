@@ -114,7 +114,8 @@ class Hosts:
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
-        address, answers = stream_address(self._cluster.node, bytes.fromhex(host)), dict[int, Answer]()
+        address = stream_address(self._cluster.node, bytes.fromhex(host))
+        answers = dict[int, Answer]()
         if address is None or (member := self._cluster.members.get(bytes.fromhex(host))) is None:
             return False
         timeout_s = max(ATTEMPT_S, (member.rtt_s or 0) + ATTEMPT_S / 2)
@@ -171,7 +172,8 @@ async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
 
 async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address, name = stream_address(cluster.node, host), cluster.host_name(host)
+    address = stream_address(cluster.node, host)
+    name = cluster.host_name(host)
     if address is None or host == cluster.me:
         return None
     back = shell.meshctl("ping", cluster.host_name(cluster.me))
@@ -217,7 +219,8 @@ async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> S
         blocked = await _only_port_blocked(cluster, host)
     if blocked is not None or len(silent) < len(others):
         return blocked or closed
-    me, name = cluster.host_name(cluster.me), cluster.host_name(host)
+    me = cluster.host_name(cluster.me)
+    name = cluster.host_name(host)
     here = f"on {me} (its link, a firewall, or another machine with its address)"
     if not others:  # with two hosts, silence does not show which of them is at fault
         return msgspec.structs.replace(closed, why=f"{closed.why}, unless the fault is {here}")
@@ -234,7 +237,8 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
     """
     if (address := stream_address(cluster.node, host)) is None:
         return None
-    name, back = cluster.host_name(host), shell.meshctl("ping", cluster.host_name(cluster.me))
+    name = cluster.host_name(host)
+    back = shell.meshctl("ping", cluster.host_name(cluster.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
     if await connect(address.host, PROBE_PORT) in SILENT:
         member = cluster.members.get(host)

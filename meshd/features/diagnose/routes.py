@@ -63,7 +63,8 @@ async def _list_paths(cluster: Cluster, call: Call) -> paths.Paths:
 
 async def _resolve_trace_ends(context: Context, call: Call) -> Ends:
     """Resolve the two ends of a trace."""
-    query, port = call.request.query, call.request.query.get("port")
+    query = call.request.query
+    port = call.request.query.get("port")
     if port is not None and (not re.fullmatch("[0-9]{1,5}", port) or int(port) > 65535):
         raise BadRequest("port: not a number from 0 to 65535")
     return await ends.ends(context, query["from"], query["to"], None if port is None else int(port))

@@ -66,8 +66,11 @@ def look_up(
 def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
     """Describe the route of a packet. Raises KernelError if the kernel rejects the packet."""
     flags = hostroutes.RTM_F_FIB_MATCH | (0 if ":" in packet.destination else hostroutes.RTM_F_LOOKUP_TABLE)
-    resolved, entry = _get(link, packet, 0), _get(link, packet, flags)
-    table, index, gateway = entry.get("RTA_TABLE"), resolved.get("RTA_OIF") or 0, resolved.get("RTA_GATEWAY")
+    resolved = _get(link, packet, 0)
+    entry = _get(link, packet, flags)
+    table = entry.get("RTA_TABLE")
+    index = resolved.get("RTA_OIF") or 0
+    gateway = resolved.get("RTA_GATEWAY")
     rules = () if table in (MAIN, LOCAL) else _rules(ip, packet)
     rule = next((_priority(each) for each in rules if each.get("FRA_TABLE") == table), None)
     kind = "local" if resolved["type"] == RTN_LOCAL else "unicast"
@@ -80,7 +83,8 @@ def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
 
 def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
     """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
-    kind, routes = REJECT_BY_ERRNO.get(error), []
+    kind = REJECT_BY_ERRNO.get(error)
+    routes = []
     if kind is not None:
         request = frames.request(RTM_GETROUTE, 0, hostroutes.header(_family(packet), kind=kind))
         routes = [
@@ -96,10 +100,8 @@ def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | Non
         table = rule.get("FRA_TABLE")
         found = [each for each in covering if each.get("RTA_TABLE") == table and each["type"] == kind]
         if rule["action"] == FR_ACT_TO_TBL and found:
-            best, via = (
-                max(found, key=lambda each: each["dst_len"]),
-                None if table == MAIN else _priority(rule),
-            )
+            best = max(found, key=lambda each: each["dst_len"])
+            via = None if table == MAIN else _priority(rule)
             return Route(packet.destination, REJECTS[best["type"]], "", "", _prefix(best), table, via)
     return None
 

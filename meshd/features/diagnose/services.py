@@ -30,7 +30,8 @@ async def diagnose(trace: Trace, service: Service) -> list[Finding]:
     """Diagnose the path to a service. Raises BadRequest."""
     if trace.request.udp:
         raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
-    cluster, reply = trace.cluster, trace.request.reply
+    cluster = trace.cluster
+    reply = trace.request.reply
     failures = await required.failures(cluster, service, trace.backends[:LISTED_MAX])
     found: list[Finding] = [*_backend_steps(trace, failures)]
     if trace.port and trace.port not in trace.tcp_ports:
@@ -45,7 +46,9 @@ async def diagnose(trace: Trace, service: Service) -> list[Finding]:
 
 async def _search(trace: Trace, service: Service) -> Fault | None:
     """Follow the probes through the source's host, and then examine the paths to the backends."""
-    cluster, path, to = trace.cluster, collect.probed(trace), trace.tcp_ports.get(trace.port, 0)
+    cluster = trace.cluster
+    path = collect.probed(trace)
+    to = trace.tcp_ports.get(trace.port, 0)
     if path.container(trace.source).routes:  # a list of sockets alone has no routes
         ips = (text_ip(ip) for each in active(trace) for ip in each.ips)
         path = replace(collect.translated(path, ips, to), reply=None)
@@ -62,7 +65,9 @@ async def _search(trace: Trace, service: Service) -> Fault | None:
 
 
 def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Finding]:
-    source, reply, port = trace.source, trace.request.reply, trace.port
+    source = trace.source
+    reply = trace.request.reply
+    port = trace.port
     there = f"service {service.name}" + f" port {port}" * bool(port)
     what = f"{there} does not answer {source.name}"
     if reply is None:
@@ -98,7 +103,8 @@ def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Fi
 
 async def _none_ready(trace: Trace, service: Service, failures: dict[EndpointId, str]) -> Fault:
     """Report that a service has no ready backend. ``failures`` says why their health checks fail."""
-    cluster, to = trace.cluster, trace.tcp_ports.get(trace.port, 0)
+    cluster = trace.cluster
+    to = trace.tcp_ports.get(trace.port, 0)
     if not trace.backends:
         return backends.missing(cluster, service, f"service {service.name} has no backend")
     if any(each.active for each in trace.backends):
@@ -106,10 +112,13 @@ async def _none_ready(trace: Trace, service: Service, failures: dict[EndpointId,
         what = f"no backend of service {service.name} passes the health check over {version}"
         return Fault(Cause.BACKENDS, what, remedy=f"make the backends listen on {version} too")
     backend = next((each for each in trace.backends if each.id in failures), trace.backends[0])
-    id_, name, host = backend.id.hex()[:12], backend.endpoint.name, cluster.host_name(backend.endpoint.host)
+    id_ = backend.id.hex()[:12]
+    name = backend.endpoint.name
+    host = cluster.host_name(backend.endpoint.host)
     what = f"no backend of service {service.name} is ready"
     look = shell.meshctl("trace", trace.source.id[:12], id_, *(("--port", to) if to else ()))
-    remedy, in_docker = f"examine {name}, as root on {host}: {look}", _failing_in_docker(trace.backends)
+    remedy = f"examine {name}, as root on {host}: {look}"
+    in_docker = _failing_in_docker(trace.backends)
     refused = probe.connect_failure(to, errno.ECONNREFUSED)
     if backend.endpoint.draining:
         remedy = shell.meshctl("endpoint", "undrain", id_)
@@ -140,7 +149,8 @@ def _failing_in_docker(among: Sequence[Backend]) -> Backend | None:
 def _backend_steps(trace: Trace, failures: dict[EndpointId, str]) -> Iterator[Step]:
     """Describe the backends. ``failures`` has the results of their failed health checks."""
     for backend in trace.backends[:LISTED_MAX]:
-        endpoint, host = backend.endpoint, trace.cluster.host_name(backend.endpoint.host)
+        endpoint = backend.endpoint
+        host = trace.cluster.host_name(backend.endpoint.host)
         detail = f"{endpoint.name} ({', '.join(map(text_ip, endpoint.ips[:1]))}) is {backend.state}"
         detail += f": {backend.reason}" if backend.reason else ""
         detail += f" ({failures[backend.id]})" if failures.get(backend.id) else ""

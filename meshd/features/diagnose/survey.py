@@ -64,7 +64,8 @@ def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], be
     is the host's end of a veth; the container's end is added as "interface ID".
     """
     with iproute.connect() as ip, closing(netlink.Netlink()) as link:
-        after, held = _counters(ip), _addresses(link)
+        after = _counters(ip)
+        held = _addresses(link)
         drops = {key: count - before.qdiscs.get(key, count) for key, count in after.qdiscs.items()}
         routes = _routes(ip, link, packets, held)
         if "out" in routes:
@@ -110,7 +111,8 @@ def _routes(
 def _counters(ip: Any) -> Counters:
     qdiscs = {}
     for each in ip.get_qdiscs():
-        kind, statistics = each.get("TCA_KIND"), each.get("TCA_STATS")
+        kind = each.get("TCA_KIND")
+        statistics = each.get("TCA_STATS")
         if statistics and each["parent"] in (TC_H_ROOT, TC_H_INGRESS):
             qdiscs[each["index"], kind, "root" if each["parent"] == TC_H_ROOT else kind] = statistics["drop"]
     errors = {name: count for name, count in _statistics() if ERRORS.fullmatch(name)}
@@ -158,7 +160,8 @@ def _link(ip: Any, **selector: object) -> Any:
 
 
 def _device(link: Any, held: Addresses, drops: Mapping[tuple[int, str, str], int]) -> Device:
-    index, flags = link["index"], link["flags"]
+    index = link["index"]
+    flags = link["flags"]
     is_port = link.get(("IFLA_LINKINFO", "IFLA_INFO_SLAVE_KIND")) == "bridge"
     port = link.get(("IFLA_LINKINFO", "IFLA_INFO_SLAVE_DATA")) if is_port else None
     ipv4 = link.get(("IFLA_AF_SPEC", "AF_INET")) or {}

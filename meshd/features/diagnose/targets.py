@@ -101,14 +101,19 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     If a name is ambiguous, prefer endpoints that share a network, then local ones. With ``any_replica``, a
     name that several endpoints on the source's network share means the first of them.
     """
-    cluster, text, ip, on = context.cluster, request.target, packed(request.target), context.cluster.endpoints
-    sources, named = await endpoints_named(cluster, request.source), await endpoints_named(cluster, text)
+    cluster = context.cluster
+    text = request.target
+    ip = packed(request.target)
+    on = context.cluster.endpoints
+    sources = await endpoints_named(cluster, request.source)
+    named = await endpoints_named(cluster, text)
     # Endpoints may be removed during each await.
     networks = frozenset(on[id_].network for id_ in named).union(_services_named(context, text))
     sources = await absent.of_one_project(context, request, _live(cluster, sources), networks)
     if ip is None and (sources := _live(cluster, sources)):
         await _check_not_stopped(context, text, sources, _live(cluster, named))
-    sources, named = _live(cluster, sources), _live(cluster, named)
+    sources = _live(cluster, sources)
+    named = _live(cluster, named)
     if not sources:
         return await _from_outside(context, request)
     if service := _service(context, request, sources, named):
@@ -140,7 +145,8 @@ async def _check_not_stopped(
     context: Context, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
 ) -> None:
     """Raise NotFound if a name means a stopped container, unless the source's own service has the name."""
-    on, services = context.cluster.endpoints, _services_named(context, name)
+    on = context.cluster.endpoints
+    services = _services_named(context, name)
     project = compose.origin(on[sources[0]].labels).project
     ids = [services[on[id_].network] for id_ in sources if on[id_].network in services]
     if all("/" not in name and context.services.is_foreign(id_, project) for id_ in ids):
@@ -149,7 +155,8 @@ async def _check_not_stopped(
 
 def _services_named(context: Context, text: str) -> dict[NetworkId, bytes]:
     """Return the ids of the services with an address, NAME or NETWORK/NAME, by network."""
-    ip, shown = packed(text), context.cluster.networks.display_name
+    ip = packed(text)
+    shown = context.cluster.networks.display_name
     network, _, name = text.rpartition("/")
     return {
         service.network: id_
@@ -166,7 +173,9 @@ def _service(
     context: Context, request: TraceRequest, sources: Sequence[EndpointId], named: Sequence[EndpointId]
 ) -> Trace | None:
     """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
-    cluster, table, ip = context.cluster, context.services, packed(request.target)
+    cluster = context.cluster
+    table = context.services
+    ip = packed(request.target)
     ids = _services_named(context, request.target)
     if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
         return None
@@ -185,7 +194,9 @@ def _service(
 
 async def _from_outside(context: Context, request: TraceRequest) -> Trace:
     """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
-    cluster, client, ip = context.cluster, packed(request.source), packed(request.target)
+    cluster = context.cluster
+    client = packed(request.source)
+    ip = packed(request.target)
     name = text_ip(client) if client else request.source
     is_inside = not client or any(
         is_ours(each) and contains(each, client) for each in cluster.networks.values()
@@ -205,7 +216,8 @@ async def _from_outside(context: Context, request: TraceRequest) -> Trace:
 
 def host_addresses(tables: Tables, host: HostId) -> list[str]:
     """Return a host's tunnel address and gossip address, or two empty strings if the host is away."""
-    facts, member = tables.hosts.get(host), tables.members.get(host)
+    facts = tables.hosts.get(host)
+    member = tables.members.get(host)
     if facts is None or member is None or host in tables.forgotten or str(member.state) in AWAY:
         return ["", ""]
     return [text_ip(facts.vtep), member.address.host]
@@ -252,7 +264,8 @@ def _removed(events: EventBus, text: str) -> str:
     """
     for event in reversed(events.recent()):
         if event["kind"] == "endpoint-removed" and text in (event["name"], *event["ips"]):
-            when, host = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"])), event["host"]
+            when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(event["time"]))
+            host = event["host"]
             return (
                 f"its endpoint on {host} was removed from network {event['network']} at {when}. "
                 f"On {host}, check whether the container has stopped or keeps restarting "
@@ -300,7 +313,8 @@ def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | 
 
 async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
     """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
-    ip, start = packed(text), text.lower()
+    ip = packed(text)
+    start = text.lower()
     by_id: list[EndpointId] = []
     named: list[EndpointId] = []
     by_prefix: list[EndpointId] = []
@@ -334,7 +348,8 @@ def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
         hint = "meshctl members and meshctl endpoint ls list them"
         raise NotFound(f"no host or endpoint {text[:80]!r}", hint)
     if len(found) > 1:
-        on, shown = tables.endpoints, tables.networks.display_name
+        on = tables.endpoints
+        shown = tables.networks.display_name
         each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {tables.host_name(on[i].host)}" for i in found]
         listed = text_first(each, NAMED_MAX, str)
         raise Conflict(f"{text[:80]} means {len(found)} endpoints: {listed}", "give the id")
@@ -369,7 +384,8 @@ def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
 
 def host_end(tables: Tables, host: HostId) -> End:
     """Describe a host itself, rather than one of its endpoints, as one end of a path."""
-    member, name = tables.members.get(host), tables.host_name(host)
+    member = tables.members.get(host)
+    name = tables.host_name(host)
     state = "forgotten" if host in tables.forgotten else "unknown" if member is None else str(member.state)
     return End(name, "", host=host.hex(), host_name=name, host_state=state)
 
@@ -378,7 +394,8 @@ def barred(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | No
     """Return a fault if the networks' settings keep two endpoints apart."""
     if same_container(tables, source.hex(), target.hex()):
         return None
-    one, other = tables.endpoints[source], tables.endpoints[target]
+    one = tables.endpoints[source]
+    other = tables.endpoints[target]
     mine, theirs = (tables.networks.display_name(each.network) or each.network.hex() for each in (one, other))
     if one.network != other.network:
         what = f"{one.name} is on network {mine}, {other.name} on {theirs}: networks do not reach each other"
@@ -396,7 +413,8 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | No
     """Return a fault if ``source`` cannot reach ``ip``, which is not an endpoint's."""
     endpoint = tables.endpoints[source]
     network = tables.networks.get(endpoint.network)
-    name, address = tables.networks.display_name(endpoint.network), ip_address(ip)
+    name = tables.networks.display_name(endpoint.network)
+    address = ip_address(ip)
     if all(len(each) != len(ip) for each in endpoint.ips):
         what = f"{endpoint.name} has no IPv{address.version} address on network {name}"
         return Fault(

@@ -65,15 +65,18 @@ async def diagnose(context: Context, request: TraceRequest) -> Verdict:
 
 async def _stopped_target(trace: Trace) -> Fault | None:
     """Return a fault for a stopped container's address, or for a service whose backends have all stopped."""
-    cluster, service = trace.cluster, trace.service
+    cluster = trace.cluster
+    service = trace.service
     if service is not None and not trace.backends:
-        cause, symptom = Cause.BACKENDS, f"service {service.name} has no backend"
+        cause = Cause.BACKENDS
+        symptom = f"service {service.name} has no backend"
         runs, _ = await stopped.last_runs(
             cluster, stopped.Question(() if service.selector else (service.name,))
         )
         runs = [run for run in runs if run.exists and labels.matches(run.labels, service.selector)]
     elif trace.barred is not None and not trace.target.id:
-        cause, symptom = Cause.RULES, trace.barred.detail
+        cause = Cause.RULES
+        symptom = trace.barred.detail
         runs = await absent.runs_of(cluster, trace.target.ip)
     else:
         return None
@@ -85,7 +88,9 @@ async def _stopped_target(trace: Trace) -> Fault | None:
 
 
 def _ends(trace: Trace) -> Iterator[Finding]:
-    source, target, service = trace.source, trace.target, trace.service
+    source = trace.source
+    target = trace.target
+    service = trace.service
     if trace.network is None:
         yield Passed("from", f"{source.ip}, which is not an endpoint")
     else:
@@ -126,7 +131,8 @@ async def _from_source(trace: Trace, path: Path) -> Path:
     If they leave the container through an endpoint, or without reaching the host, the path starts at the
     source's own endpoint, because the container's routes are then the likelier fault.
     """
-    cluster, sender = trace.cluster, trace.sender
+    cluster = trace.cluster
+    sender = trace.sender
     if not (path.target.id or sender == path.source or (path.reply is not None and path.reply.well)):
         left = "leaves" in path.inside[sender.id].seen["out"].stages
         if not (left and await targets.endpoints_named(cluster, sender.ip)):

@@ -39,7 +39,8 @@ def read(reply: bytes) -> Resolution | None:
         for _ in range(count):
             owner, at = _name(reply, at)
             kind, class_, ttl, length = _RECORD.unpack_from(reply, at)
-            start, at = at + _RECORD.size, at + _RECORD.size + length
+            start = at + _RECORD.size
+            at = at + _RECORD.size + length
             ttl = ttl if ttl <= _TTL_MAX else 0
             if at > len(reply):
                 return None
@@ -49,7 +50,8 @@ def read(reply: bytes) -> Resolution | None:
                 addresses.setdefault(owner, {})[reply[start:at]] = ttl
     except (IndexError, ValueError, struct.error):
         return None
-    last, aliases = name, dict[str, int]()
+    last = name
+    aliases = dict[str, int]()
     while last in targets and len(aliases) < ALIASES_MAX:
         last, ttl = targets.pop(last)
         aliases[last] = ttl
@@ -58,15 +60,19 @@ def read(reply: bytes) -> Resolution | None:
 
 def _name(packet: bytes, at: int) -> tuple[str, int]:
     """Return the name at an offset, and the offset behind it. Raises IndexError, ValueError."""
-    labels, end, size = [], 0, 0
+    labels = []
+    end = 0
+    size = 0
     while length := packet[at]:
         if length >= _POINTER:
-            end, at = end or at + 2, (length - _POINTER) << 8 | packet[at + 1]
+            end = end or at + 2
+            at = (length - _POINTER) << 8 | packet[at + 1]
             size += 1  # so that a loop of pointers ends too
         elif length <= message.LABEL_MAX:
             # A dot within a label must not pass for the boundary between two labels.
             labels.append(packet[at + 1 : at + 1 + length].replace(b".", b"\\046"))
-            at, size = at + 1 + length, size + 1 + length
+            at = at + 1 + length
+            size = size + 1 + length
         else:
             raise ValueError("unknown type of label")
         if size > message.NAME_MAX + ALIASES_MAX:

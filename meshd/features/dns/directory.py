@@ -100,7 +100,8 @@ class Directory:
         """Drop the cached DNS answers and the cached information about clients."""
         for cache in (self.replies, self._answers, self._clients, self._reachable):
             cache.clear()
-        self._zone, self._cached_bytes = None, 0
+        self._zone = None
+        self._cached_bytes = 0
         self.outdated.set()
 
     def remember(self, container: Proxied, question: Question) -> None:
@@ -146,7 +147,8 @@ class Directory:
         return View([id_.hex() for id_ in client.networks], client.search, packed, vacant)
 
     def _names_on(self, id_: NetworkId) -> NetworkNames:
-        network, services = self._cluster.networks[id_], self._services.on(id_) if self._services else []
+        network = self._cluster.networks[id_]
+        services = self._services.on(id_) if self._services else []
         subnets = [each.cidr for each in network.subnets]
         return NetworkNames(f".{network.name.lower()}", subnets, self._names.on(id_), services)
 
@@ -184,7 +186,8 @@ class Directory:
 
     def reply(self, source: str, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a DNS request, or None if the request must be relayed upstream."""
-        client, question = self.client(source), message.read(request)
+        client = self.client(source)
+        question = message.read(request)
         if client is None or question is None:
             return message.error(request, message.REFUSED) if client is None or client.internal else None
         self.askers.add(source)
@@ -218,7 +221,8 @@ class Directory:
         cluster = self._cluster
         if self._zone is None:
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
-            static, reach = self._static_names, Reach(failed | self._off, self._broken)
+            static = self._static_names
+            reach = Reach(failed | self._off, self._broken)
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 
@@ -240,7 +244,8 @@ class Directory:
         cluster = self._cluster
         if source in HOST_SOURCES:
             return Client(tuple(sorted(cluster.networks)))
-        ip, local = Address(source, 0).packed, self._local_networks()
+        ip = Address(source, 0).packed
+        local = self._local_networks()
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
         ids = [
             other for id_ in ids for other in cluster.attachments.in_same_namespace(cluster.attachments[id_])
@@ -280,7 +285,8 @@ class Directory:
         """
         if (source, server) not in self._reachable:
             self._count_cached_bytes(0)
-            client, ip = self.client(source), Address(server, 0).packed
+            client = self.client(source)
+            ip = Address(server, 0).packed
             self._reachable[source, server] = client is not None and all(
                 (id_ in client.networks and not isolates_ports(network))
                 or server in [subnet.gateway for subnet in network.subnets]

@@ -17,7 +17,9 @@ class DnsSection(Section):
     keys = ("dns",)
 
     def __init__(self, run: Run, cluster: Cluster, static_names: StaticNames) -> None:
-        self._run, self._cluster, self._static_names = run, cluster, static_names
+        self._run = run
+        self._cluster = cluster
+        self._static_names = static_names
 
     def read(self, top: Table) -> None:
         self._wanted = set(_read(top.table("dns"), ""))

@@ -56,7 +56,8 @@ def read(packet: bytes) -> Question | None:
     flags, questions, answers, authorities, additional = _HEADER.unpack_from(packet)
     if flags & (RESPONSE | OPCODE) or questions != 1 or answers or authorities or additional > 1:
         return None
-    end, labels = _HEADER.size, []
+    end = _HEADER.size
+    labels = []
     try:
         while length := packet[end]:
             if length > LABEL_MAX or end - _HEADER.size + length + 2 > NAME_MAX:
@@ -70,7 +71,8 @@ def read(packet: bytes) -> Question | None:
         return None
     if class_ != IN:
         return None
-    name, section = b".".join(labels).lower().decode("latin-1"), packet[_HEADER.size : end]
+    name = b".".join(labels).lower().decode("latin-1")
+    section = packet[_HEADER.size : end]
     if opt is None:
         return Question(flags, name, kind, section) if end == len(packet) else None
     owner, record, size, _, version, edns_flags, length = opt
@@ -101,7 +103,9 @@ class Answer:
     """A response code with packed records. Many replies can share one answer."""
 
     def __init__(self, code: int, records: Sequence[bytes] = (), authority: bytes = b"") -> None:
-        self.code, self.count, self.authority = code, len(records), authority
+        self.code = code
+        self.count = len(records)
+        self.authority = authority
         self.longest = max(map(len, records), default=1)
         # The records are stored twice in a row, so that any rotation of them is one slice.
         self.data = b"".join(records) * 2
@@ -126,7 +130,8 @@ class Reply:
 
     def __init__(self, question: Question, answer: Answer, limit: int) -> None:
         edns = question.edns is not None
-        self._answer, self._tail = answer, answer.authority
+        self._answer = answer
+        self._tail = answer.authority
         if edns:
             echoed = question.edns_flags & DNSSEC_OK
             self._tail += _OPT.pack(0, OPT, EDNS_MAX_BYTES, answer.code >> 4, 0, echoed, 0)

@@ -30,10 +30,13 @@ _ROOT_QUERY = b"\1\0\0\1" + bytes(6) + b"\0\0\2\0\1"  # a recursive query for ".
 
 async def watch(cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence[str]]) -> None:
     """Keep the alarm up to date until cancelled. ``resolvers`` returns the host's current resolvers."""
-    failed, asked_at = 0, 0.0
+    failed = 0
+    asked_at = 0.0
     while True:
         await trio.sleep_until(wakeups.after(PERIOD_S))
-        asked, answered, servers = relay.asked, relay.answered, resolvers()
+        asked = relay.asked
+        answered = relay.answered
+        servers = resolvers()
         relay.asked = relay.answered = False
         asked_at = trio.current_time() if asked else asked_at
         if answered or not servers or trio.current_time() - asked_at > IDLE_S:

@@ -34,7 +34,9 @@ class ProjectNames:
     """The names that are reserved in each project. ``changed`` is called after each change."""
 
     def __init__(self, me: HostId, state_dir: str, changed: Callable[[], None]) -> None:
-        self._me, self._path, self._changed = me, Path(state_dir, FILE), changed
+        self._me = me
+        self._path = Path(state_dir, FILE)
+        self._changed = changed
         self._seen: dict[str, list[compose.Reserved]] = {}  # by project, oldest first
         self._local: set[str] = set()  # the projects that have run on this host
         # By Docker's id: the project of each local container, and its service unless it is running.

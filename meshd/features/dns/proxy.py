@@ -64,7 +64,9 @@ class Proxy:
         watched: Watched | None = None,
     ) -> None:
         self._watched = watched
-        self._container, self._connections, self._answered = container, connections, answered
+        self._container = container
+        self._connections = connections
+        self._answered = answered
         self._udp, self._tcp = listeners
         self._docker: _Exchange | None = None
         self._opening = trio.Lock()  # held while ``_docker`` is being replaced
@@ -214,7 +216,8 @@ class _Exchange:
     """
 
     def __init__(self, sock: Socket, respond: Callable[[bytes, Any], Awaitable[None]]) -> None:
-        self._sock, self._respond = sock, respond
+        self._sock = sock
+        self._respond = respond
         # The unanswered queries, oldest first, by the DNS id under which they were passed on. Each has its
         # sender and the start of the original query.
         self._open: dict[bytes, tuple[Any, bytes]] = {}
@@ -231,7 +234,8 @@ class _Exchange:
         """Pass a query on. It keeps its id, unless another open query has the same. Raises OSError."""
         if self.is_closed():
             raise ConnectionRefusedError
-        id_, query = request[:2], (peer, request[: message.PLAIN_MAX_BYTES])
+        id_ = request[:2]
+        query = (peer, request[: message.PLAIN_MAX_BYTES])
         while self._open.get(id_, query) != query:
             id_ = os.urandom(2)
         if len(self._open) >= OPEN_QUERIES_MAX:

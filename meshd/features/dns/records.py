@@ -31,7 +31,8 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
 
     Raises BadRequest, Unavailable (disk).
     """
-    name, ip = read_name(request.name), read_address(request.address)
+    name = read_name(request.name)
+    ip = read_address(request.address)
     item = cluster.store.get(Kind.RECORD, _id(name, ip))
     new = item is None or item.dead
     if new or cluster.may_miss_edits:

@@ -54,7 +54,10 @@ class _Query:
     __slots__ = ("due", "failure", "flow", "ids", "packet", "peer", "respond", "servers", "sockets")
 
     def __init__(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
-        self.peer, self.packet, self.respond, self.flow = peer, packet, respond, route.flow
+        self.peer = peer
+        self.packet = packet
+        self.respond = respond
+        self.flow = route.flow
         self.ids = [packet[:2]]  # DNS ids of the unanswered queries that share this query's socket
         self.servers = route.servers[::-1]  # servers not asked yet, in reverse order
         self.sockets: list[_socket.socket] = []
@@ -125,7 +128,8 @@ class Relay:
                     self._fail(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)
-        self._unsent, self._replies = [], []
+        self._unsent = []
+        self._replies = []
         if self._waiting:
             self._busy.set()
 

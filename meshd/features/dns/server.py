@@ -204,7 +204,8 @@ class Resolver:
         return not (cluster.attachments or cluster.kept) and cluster.activity.is_quiet
 
     async def _keep_redirect(self) -> None:
-        cluster, reported = self._cluster, self.refused()
+        cluster = self._cluster
+        reported = self.refused()
         while not self._stopping:
             self._check_now = trio.Event()
             check_at = wakeups.after(UNUSED_CHECK_S if self._is_unused() else CHECK_S)
@@ -213,7 +214,8 @@ class Resolver:
                 cluster.alarms.clear(ALARM)
             except KernelError as error:
                 self._alarm(error.problem, error.hint, error.remedy)
-            before, reported = reported, self.refused()
+            before = reported
+            reported = self.refused()
             for reason in (each for each in REFUSALS if reported[each] > before[each]):
                 log.warning("DNS queries were refused; see docs/internals/dns.md", reason=reason, seldom=True)
             with trio.move_on_at(check_at):

@@ -16,7 +16,8 @@ class FairSlots(Generic[T]):
     """A pool of slots. When it is full, the client that holds the most loses its least recently used slot."""
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:
-        self._free, self._evict = slots, evict
+        self._free = slots
+        self._evict = evict
         # For each client: its open queries or connections with the time of their last use, oldest first.
         self._slots_by_client: dict[str, dict[T, float]] = {}
 

@@ -36,7 +36,8 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     def has(self, view: View, question: Question) -> bool:
         """Return whether the cluster, and not the site's resolver, has the answer to a question."""
-        name, networks = question.name, [self.networks[each] for each in view.networks]
+        name = question.name
+        networks = [self.networks[each] for each in view.networks]
         if f".{name}".endswith(f".{DOMAIN}"):
             return True
         if question.type == message.PTR and (ip := message.reversed_address(name)):

@@ -51,7 +51,10 @@ class Standby:
     def __init__(
         self, key: str, namespace: Namespace, snapshot: Snapshot, is_local: Callable[[str], bool]
     ) -> None:
-        self.key, self._namespace, self._snapshot, self._is_local = key, namespace, snapshot, is_local
+        self.key = key
+        self._namespace = namespace
+        self._snapshot = snapshot
+        self._is_local = is_local
         self._view = snapshot.views[key]
         self._replies = dict(self._view.replies)
         self._answered = {question.name for question in self._replies}

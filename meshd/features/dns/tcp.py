@@ -28,7 +28,10 @@ class TcpServer:
     def __init__(
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
     ) -> None:
-        self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
+        self._directory = directory
+        self._router = router
+        self._queries = queries
+        self._refused = refused
         self._shares = FairSlots(slots, self._evict)
         self._turns: weakref.WeakValueDictionary[str, trio.Lock] = weakref.WeakValueDictionary()
 
@@ -62,7 +65,8 @@ class TcpServer:
     async def _serve_connection(
         self, client: trio.SocketStream, source: str, scope: trio.CancelScope
     ) -> None:
-        turn, sending = self._turns.setdefault(source, trio.Lock()), trio.Lock()
+        turn = self._turns.setdefault(source, trio.Lock())
+        sending = trio.Lock()
 
         async def receive(stream: trio.SocketStream) -> bytes | None:
             packet = await receive_message(stream)

@@ -42,7 +42,10 @@ class UdpServer:
     def __init__(
         self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
     ) -> None:
-        self._directory, self._router, self._queries, self._refused = directory, router, queries, refused
+        self._directory = directory
+        self._router = router
+        self._queries = queries
+        self._refused = refused
         self.relay = Relay(slots, refused)
         self._epoll = select.epoll()
         self._pacer = Pacer(self._epoll)
@@ -90,7 +93,10 @@ class UdpServer:
     def _read(self, sock: socket.socket, local: Any, client: str, most: int) -> None:
         if client in self._queues:
             self._queues[client] = self._queues.pop(client)
-        listening, replies, answers, unknown = not client, self._directory.replies, [], []
+        listening = not client
+        replies = self._directory.replies
+        answers = []
+        unknown = []
         while most > 0:
             most -= 1
             try:
@@ -148,7 +154,8 @@ class UdpServer:
         return True
 
     def _relay_all(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
-        relay, now = self.relay, trio.current_time()
+        relay = self.relay
+        now = trio.current_time()
         relay.asked = True
         peers = {peer for _, peer in queries if not relay.is_open(peer)}
         routes = {peer: self._router(socket.IPPROTO_UDP, local, peer) for peer in peers}

@@ -116,7 +116,8 @@ class Zone:
 
     def _for_full_name(self, name: str, client: Client) -> Client:
         """Remove the client's project: a full name means the same in all, unless it lists replicas."""
-        anybody, (label, _, rest) = client._replace(project="", reserved=frozenset()), name.partition(".")
+        anybody = client._replace(project="", reserved=frozenset())
+        (label, _, rest) = name.partition(".")
         if label == ALL and self.meaning(rest.partition(".")[0], client.networks, anybody).services:
             return anybody
         return client if label in (ALL, TASKS) else anybody
@@ -228,10 +229,12 @@ class Zone:
 
     def _srv_records(self, name: str, client: Client) -> list[bytes] | None:
         """Return an SRV record for each active backend and port, or None if the name does not exist."""
-        services, asked = self.services, _SRV_NAME.fullmatch(name)
+        services = self.services
+        asked = _SRV_NAME.fullmatch(name)
         if services is None or asked is None:
             return None
-        records, exists = [], False
+        records = []
+        exists = False
         for network in client.networks:
             suffix = self._suffix(network)
             short = asked["service"].removesuffix(suffix)

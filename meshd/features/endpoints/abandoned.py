@@ -41,7 +41,9 @@ class Abandoned:
 
     async def find(self) -> list[EndpointId]:
         """List the endpoints whose veth still has both ends on the host after their grace period."""
-        cluster, since, now = self._cluster, self._since, self._cluster.clock.now()
+        cluster = self._cluster
+        since = self._since
+        now = self._cluster.clock.now()
         cluster.locks.left &= cluster.attachments.keys()
         cluster.locks.joined &= cluster.attachments.keys()
         for gone in cluster.locks.callers.keys() - cluster.attachments.keys():

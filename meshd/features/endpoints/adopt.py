@@ -175,7 +175,8 @@ async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
     """
-    ask, waiting = cluster.reconciler.in_kernel_thread, adoption.waiting
+    ask = cluster.reconciler.in_kernel_thread
+    waiting = adoption.waiting
     for each in [*waiting.values()]:
         if not each.own and await ask(cluster.kernel.far_end, each.device) is None:
             waiting.pop(each.device, None)
@@ -213,7 +214,8 @@ def _candidates(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]
 
 def _records(tables: Tables, adoption: Adoption) -> dict[str, Item]:
     """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
-    found, outdated = dict[str, Item](), adoption.outdated
+    found = dict[str, Item]()
+    outdated = adoption.outdated
     for device, item in _candidates(tables, adoption):
         if outdated.get(item.id) != item.version and (device not in found or not item.dead):
             found[device] = item

@@ -35,7 +35,8 @@ async def publish_ports(
     Raises NotFound, BadRequest, Conflict naming the holder of a port, Unavailable on a disk error, or
     KernelError. If the new ports cannot be published, the endpoint loses its old ones too.
     """
-    texts, endpoint = tuple(map(str, published)), cluster.endpoints.get(endpoint_id)
+    texts = tuple(map(str, published))
+    endpoint = cluster.endpoints.get(endpoint_id)
     if endpoint is not None and endpoint.published == texts:
         return
     await _amend(cluster, endpoint_id, published=())

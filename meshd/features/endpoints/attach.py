@@ -101,7 +101,8 @@ async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
         reserved = await _reserve(ctx, network, wanted, until_recorded)
-        new, where = _build_records(cluster, network, wanted, reserved), reserved.where
+        new = _build_records(cluster, network, wanted, reserved)
+        where = reserved.where
         try:
             await hostaccess.keep(ctx, network)
             async with cluster.locks.endpoint_lock(new.id):
@@ -134,13 +135,17 @@ async def _reserve(
 ) -> _Reserved:
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     cluster = ctx.cluster
-    facts, layout, earlier = networks.facts(network), Layout.of(network), wanted.reserved
+    facts = networks.facts(network)
+    layout = Layout.of(network)
+    earlier = wanted.reserved
     id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
     until_recorded.enter_context(publish.reserved(cluster, ctx.address_ctx.served, wanted.published, id_))
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
-    ips, mac, where = layout.parse_requested(wanted.request.ips), wanted.mac, None
+    ips = layout.parse_requested(wanted.request.ips)
+    mac = wanted.mac
+    where = None
     if mac is not None:
         _check_mac(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
@@ -153,11 +158,14 @@ async def _reserve(
         warnings += where.warnings
     allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allocate, to)
     if earlier is not None:
-        allotted, is_chosen = earlier.allocation, earlier.named
+        allotted = earlier.allocation
+        is_chosen = earlier.named
     elif not ips and (recovered := await former.recover(to, wanted.requester.formers, allot)):
-        allotted, is_chosen = recovered, True
+        allotted = recovered
+        is_chosen = True
     else:
-        allotted, is_chosen = await allot(ips), bool(ips)
+        allotted = await allot(ips)
+        is_chosen = bool(ips)
     if is_chosen and (former_id := _former_id(cluster, network, allotted)) is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
         cluster.usage.transfer_reservation(id_, former_id)
@@ -201,7 +209,9 @@ def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointI
 
 
 def _build_records(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _Reserved) -> Attached:
-    request, id_, where = wanted.request, reserved.id, reserved.where
+    request = wanted.request
+    id_ = reserved.id
+    where = reserved.where
     endpoint = Endpoint(
         network=network.id,
         host=cluster.me,
@@ -233,7 +243,8 @@ def _build_records(cluster: Cluster, network: Item, wanted: CheckedRequest, rese
         container=wanted.requester.container,
         pod_labels=wanted.pod_labels,
     )
-    facts, warnings = networks.facts(network), reserved.warnings
+    facts = networks.facts(network)
+    warnings = reserved.warnings
     if where is not None:
         endpoint = inherited.with_parent_values(endpoint, facts, where.parent)
         if is_routed(facts):

@@ -47,7 +47,8 @@ async def detach(
     Raises Conflict for another host's endpoint, and for a --host-access endpoint unless ``force`` is set.
     """
     cluster = ctx.cluster
-    endpoint, attachment = cluster.endpoints.get(endpoint_id), cluster.attachments.get(endpoint_id)
+    endpoint = cluster.endpoints.get(endpoint_id)
+    attachment = cluster.attachments.get(endpoint_id)
     if endpoint is not None and endpoint.host != cluster.me:
         host = cluster.host_name(endpoint.host)
         raise Conflict(f"endpoint {endpoint.name} is on {host}, not on this host", f"detach it on {host}")

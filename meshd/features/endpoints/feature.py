@@ -58,8 +58,11 @@ class EndpointsFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Release, adopt and update endpoints."""
-        cluster, adoption, propagation = self.cluster, self.adoption, self.propagation
-        abandoned, orphans = Abandoned(self.ctx), Orphans(self.ctx)
+        cluster = self.cluster
+        adoption = self.adoption
+        propagation = self.propagation
+        abandoned = Abandoned(self.ctx)
+        orphans = Orphans(self.ctx)
 
         def alarm_raised(alarm: Alarm) -> None:
             adoption.lost_state |= alarm.kind is ROLLED_BACK

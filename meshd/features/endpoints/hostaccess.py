@@ -100,7 +100,8 @@ async def resume_after_boot(cluster: Cluster) -> None:
     The reconciler then creates their devices again. Raises Unavailable on a disk error.
     """
     for id_ in [*cluster.attachments.host_access()]:
-        endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
+        endpoint = cluster.endpoints.get(id_)
+        attachment = cluster.attachments[id_]
         if endpoint and attachment.boot_id != cluster.boot_id and _is_permanent(cluster, endpoint.network):
             endpoint = msgspec.structs.replace(endpoint, name=own_name(cluster))
             await _rewrite(
@@ -182,8 +183,12 @@ async def _create(ctx: EndpointContext, network: Item) -> None:
 
 
 async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = None) -> None:
-    cluster, network, id_ = to.cluster, to.network, to.endpoint
-    name, now, mac = _device(network), cluster.clock.wall_ms(), names.endpoint_mac(id_)
+    cluster = to.cluster
+    network = to.network
+    id_ = to.endpoint
+    name = _device(network)
+    now = cluster.clock.wall_ms()
+    mac = names.endpoint_mac(id_)
     host = own_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now

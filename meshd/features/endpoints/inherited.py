@@ -48,7 +48,8 @@ async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
     """
     parents: dict[str, Parent] = {}
     for id_ in endpoint_ids:
-        attachment, endpoint = cluster.attachments.get(id_), cluster.endpoints.get(id_)
+        attachment = cluster.attachments.get(id_)
+        endpoint = cluster.endpoints.get(id_)
         network = cluster.networks.get(endpoint.network) if endpoint else None
         if attachment is None or not attachment.parent or network is None or not shares_parents_mac(network):
             continue

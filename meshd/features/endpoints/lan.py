@@ -131,7 +131,8 @@ async def _parent(cluster: Cluster, network: Item) -> Parent:
 
 
 async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
-    make, alias = cluster.kernel.lan.make_vlan, names.alias(cluster.mark, network)
+    make = cluster.kernel.lan.make_vlan
+    alias = names.alias(cluster.mark, network)
     await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 
 
@@ -167,7 +168,8 @@ async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> Async
     if not has_ipv6(facts) or not _is_own_vlan(cluster, parent):
         yield await _wait_until_solicitable(cluster, parent, facts)
         return
-    kernel, ip = cluster.reconciler.in_kernel_thread, LINK_LOCAL + cluster.entropy(8)
+    kernel = cluster.reconciler.in_kernel_thread
+    ip = LINK_LOCAL + cluster.entropy(8)
     try:
         await kernel(cluster.kernel.lan.add_link_local, parent.index, ip)
         seen = await _read(cluster, parent.name)
@@ -209,7 +211,8 @@ async def _network_ids_on_parent(
     cluster: Cluster, parent: str, but: Set[EndpointId] = frozenset()
 ) -> dict[bytes, Network]:
     """Return the networks that have local endpoints on a parent interface, ignoring those in ``but``."""
-    noted, unnoted = cluster.attachments.on_parent(parent), cluster.attachments.on_parent("")
+    noted = cluster.attachments.on_parent(parent)
+    unnoted = cluster.attachments.on_parent("")
     found: dict[bytes, Network] = {}
     for network_id in cluster.endpoints.networks_of(cluster.me):
         other = cluster.networks.get(network_id)
@@ -232,7 +235,9 @@ async def claim(
     address that is in use is skipped, and not tried again during the reuse delay. Raises KernelError if the
     LAN cannot be probed.
     """
-    cluster, network, endpoint = to.cluster, to.network, to.endpoint
+    cluster = to.cluster
+    network = to.network
+    endpoint = to.endpoint
     passed_over: list[EndpointId] = []
     try:
         for _ in range(STRANGERS_MAX):
@@ -275,7 +280,8 @@ async def _addresses_in_use(cluster: Cluster, parent: Parent, ips: Sequence[byte
     taken = {ip: parent.mac for ip in ips if ip in mine}
     if taken:
         return taken
-    kernel, lan = cluster.reconciler.in_kernel_thread, cluster.kernel.lan
+    kernel = cluster.reconciler.in_kernel_thread
+    lan = cluster.kernel.lan
     try:
         until = trio.current_time()
         for _ in range(PROBES):
@@ -315,7 +321,8 @@ async def create(
 
     Raises Conflict, Unavailable, KernelError.
     """
-    facts, host_if = networks.facts(endpoint.network), endpoint.attachment.host_if
+    facts = networks.facts(endpoint.network)
+    host_if = endpoint.attachment.host_if
     device = ContainerDevice(
         name=host_if,
         kind=facts.driver,
@@ -391,7 +398,8 @@ async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
                 addressed = any(each.version == 4 or not each.is_link_local for each in addresses)
                 if device.missing or device.master or addressed:
                     continue
-                kernel, dependent = cluster.reconciler.in_kernel_thread, cluster.kernel.lan.dependent
+                kernel = cluster.reconciler.in_kernel_thread
+                dependent = cluster.kernel.lan.dependent
                 if upper := await _wait_until_gone(partial(kernel, dependent, device.index)):
                     log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
                 else:

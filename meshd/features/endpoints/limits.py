@@ -62,7 +62,8 @@ def neighbour_alarm(
         name = _SYSCTL.get(family)
         if name is None:
             continue
-        since, count = limit.refused - before.get(family, limit).refused, needed.get(family, 0)
+        since = limit.refused - before.get(family, limit).refused
+        count = needed.get(family, 0)
         if since > 0:
             summary = f"the kernel's neighbour table has overflowed {since} times since meshd started"
         elif count >= NEIGHBOURS_ALARM * limit.maximum:

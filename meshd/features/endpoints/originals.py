@@ -33,7 +33,8 @@ async def copy_original(cluster: Cluster, original_id: EndpointId) -> None:
     if (original := cluster.endpoints.get(original_id)) is None:
         return
     id_ = names.id_with_mac(original_id[: names.NAME_HEX // 2], original.mac)
-    adopted, attachment = cluster.endpoints.get(id_), cluster.attachments.get(id_)
+    adopted = cluster.endpoints.get(id_)
+    attachment = cluster.attachments.get(id_)
     if adopted is None or attachment is None or adopted.created_ms == original.created_ms:
         return
     # A container that was attached later may have reused the id. Its record is complete.

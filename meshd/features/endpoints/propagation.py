@@ -105,7 +105,8 @@ class Propagation:
 
     async def _until_port_passes(self, endpoint: EndpointId) -> None:
         cluster = self._cluster
-        network, port = cluster.endpoints[endpoint].network, cluster.attachments[endpoint].host_if
+        network = cluster.endpoints[endpoint].network
+        port = cluster.attachments[endpoint].host_if
         bridge = names.bridge(network)
         pause = LOOK_S  # poll, because the kernel sends no event when the port starts to pass packets
         while not await cluster.reconciler.in_kernel_thread(cluster.kernel.passes, port, bridge):

@@ -247,7 +247,8 @@ def reserved(
     coming = cluster.locks.publishing
     for one in wanted:
         for service, ports in served.clashing(one):
-            port, name = f"{ports.clash(one)}/{ports.protocol}", served.services[service].name
+            port = f"{ports.clash(one)}/{ports.protocol}"
+            name = served.services[service].name
             where = "all hosts" if ports.where is None else ports.called()
             what = f"port {port} is published on {where} by service {name}"
             raise Conflict(f"published: {what}", "choose another host port, or unpublish that service")

@@ -22,7 +22,9 @@ from meshd.system.agent.tables import Tables
 
 def matching_endpoint(tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
     """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
-    endpoint, attachment, request = tables.endpoints[there], tables.attachments[there], wanted.request
+    endpoint = tables.endpoints[there]
+    attachment = tables.attachments[there]
+    request = wanted.request
     here = f"{request.ifname} of this namespace is"
     if wanted.owner and attachment.owner != wanted.owner:
         whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
@@ -66,12 +68,15 @@ async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) ->
 
     The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
     """
-    id_, network, endpoint = found.id, found.network, found.endpoint
+    id_ = found.id
+    network = found.network
+    endpoint = found.endpoint
     async with cluster.locks.endpoint_lock(id_), lan.choose_parent(cluster, adoption, network, None) as where:
         attachment = msgspec.structs.replace(
             found.attachment, parent=where.parent.name, parent_index=where.parent.index
         )
-        before, item = cluster.store.get(Kind.ATTACHMENT, id_), own_item(cluster, id_)
+        before = cluster.store.get(Kind.ATTACHMENT, id_)
+        item = own_item(cluster, id_)
         if before is None or item is None:
             raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
         current = cluster.endpoints[id_]

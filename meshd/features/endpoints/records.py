@@ -34,7 +34,8 @@ def first_item(
     ``local`` is true if the network exists only on this host. ``since`` is the record's lowest incarnation,
     by default the time of the endpoint's creation.
     """
-    former, since = item_of(cluster, endpoint_id), endpoint.created_ms if since is None else since
+    former = item_of(cluster, endpoint_id)
+    since = endpoint.created_ms if since is None else since
     if former is not None:
         since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks
     version = Version(since, 0, cluster.me)

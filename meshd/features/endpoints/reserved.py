@@ -74,7 +74,8 @@ async def reserve(
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
         recovered = await former.recover(to, formers, allot)
         allotted = recovered or await allot(() if want is None else (want,))
-    until, families = cluster.clock.now() + RESERVED_S, frozenset((subnet.version,))
+    until = cluster.clock.now() + RESERVED_S
+    families = frozenset((subnet.version,))
     named = want is not None or recovered is not None
     made = Reserved(network.id, to.endpoint, allotted, until, families, named, container, requester.container)
     cluster.locks.reserved[to.endpoint] = made

@@ -54,7 +54,8 @@ async def _list_endpoints(
     cookie = query.get("netns_cookie")
     if cookie is not None and not (cookie.isascii() and cookie.isdigit() and len(cookie) <= U64_DIGITS):
         raise BadRequest("netns_cookie: not a decimal number")
-    name, host = query.get("network"), query.get("host")
+    name = query.get("network")
+    host = query.get("host")
     wanted = views.EndpointFilter(
         network=None if name is None else networks.of_endpoints(tables, name),
         hosts=None if host is None else frozenset(hosts_named(tables, host)),

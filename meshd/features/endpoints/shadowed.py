@@ -43,7 +43,8 @@ def _shadowing_ports(tables: Tables, socket: Listener) -> Iterator[str]:
     family = socket.families[0] if len(socket.families) == 1 else 0
     wanted = Publication(family, socket.address, socket.port, 1, 1, socket.protocol)
     for id_, one in tables.published.clashing(wanted):
-        endpoint, attachment = tables.endpoints.get(id_), tables.attachments.get(id_)
+        endpoint = tables.endpoints.get(id_)
+        attachment = tables.attachments.get(id_)
         network = tables.networks.get(endpoint.network) if endpoint is not None else None
         if endpoint is None or attachment is None or network is None:
             continue

@@ -33,7 +33,9 @@ class StaleFlows:
 
     def changed(self, change: Change) -> None:
         """Follow a change to an endpoint's record."""
-        id_, before, after = change.key.id, change.former, change.body
+        id_ = change.key.id
+        before = change.former
+        after = change.body
         # A host may miss the tombstone between two endpoints that have the same id.
         is_same = (
             isinstance(before, Endpoint)

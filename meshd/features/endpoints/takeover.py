@@ -49,7 +49,8 @@ def _rebuild_record(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     Returns None if the endpoint has no address that its network could have assigned, or if its address is
     taken.
     """
-    network, now = networks.by_id(cluster, found.network), cluster.clock.wall_ms()
+    network = networks.by_id(cluster, found.network)
+    now = cluster.clock.wall_ms()
     body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
     if body is None or any(endpoints_with_address(cluster, network, ip) for ip in body.ips):
         return None
@@ -58,7 +59,8 @@ def _rebuild_record(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
     # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
     since = now if former_identities(cluster) else 0
-    id_, local = recovered.endpoint_id(found), networks.is_local(network)
+    id_ = recovered.endpoint_id(found)
+    local = networks.is_local(network)
     return first_item(cluster, id_, body, local=local, since=since)
 
 

@@ -165,7 +165,8 @@ class EndpointView:
         return [f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in endpoint.ips]
 
     def _plumb(self, found: Attached) -> PlumbShape:
-        body, endpoint = networks.facts(found.network), found.endpoint
+        body = networks.facts(found.network)
+        endpoint = found.endpoint
         return PlumbShape(
             link=found.attachment.peer_if,
             ifname=found.attachment.ifname,
@@ -183,7 +184,8 @@ class EndpointView:
 
     def _source_routes(self, found: Attached) -> Iterator[Way]:
         """Yield the source routing for each address in a namespace, those of ``found`` first."""
-        attachments, attachment = self._cluster.attachments, found.attachment
+        attachments = self._cluster.attachments
+        attachment = found.attachment
         there = attachments.in_namespace(attachment.boot_id, attachment.netns_cookie)
         ids = (found.id, *(other for other in there if other != found.id))
         endpoints = [each for id_ in ids if (each := self._cluster.endpoints.get(id_)) is not None]
@@ -224,7 +226,8 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
             yield from found
             return
         for endpoint_id in found:
-            endpoint, attachment = cluster.endpoints[endpoint_id], cluster.attachments.get(endpoint_id)
+            endpoint = cluster.endpoints[endpoint_id]
+            attachment = cluster.attachments.get(endpoint_id)
             cookie, boot = (attachment.netns_cookie, attachment.boot_id) if attachment else (None, None)
             if (
                 self.network in (None, endpoint.network)
@@ -245,7 +248,8 @@ async def endpoints(cluster: Cluster, resolver: Resolver, wanted: EndpointFilter
     There may be 100,000, so this yields to the event loop after every LISTED_AT_ONCE. Endpoints that are
     removed meanwhile are left out.
     """
-    view, there = EndpointView(cluster, resolver), cluster.endpoints
+    view = EndpointView(cluster, resolver)
+    there = cluster.endpoints
     runs: list[list[bytes]] = []
     for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
         runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))

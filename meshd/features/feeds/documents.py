@@ -30,14 +30,17 @@ class Documents:
         self, cluster: Cluster, resolver: Resolver, table: ServiceTable, host_names: HostNames
     ) -> None:
         self._resolver = resolver
-        self._cluster, self._table, self._host_names = cluster, table, host_names
+        self._cluster = cluster
+        self._table = table
+        self._host_names = host_names
         self._builders = {"traefik": self._traefik, "prometheus": self._prometheus}
         self._turns = {feed: trio.Lock() for feed in self._builders}
         self._next_at = dict.fromkeys(self._builders, float("-inf"))
 
     async def answer(self, source: str, request: Request) -> Response:
         """Answer a request from the address ``source``. Raises MeshdError."""
-        cluster, feed = self._cluster, request.path.removeprefix("/")
+        cluster = self._cluster
+        feed = request.path.removeprefix("/")
         client = self._resolver.directory.client(source)
         if client is None:
             raise Forbidden(
@@ -85,7 +88,8 @@ class Documents:
         return msgspec.json.encode(self._host_names.configuration(networks))
 
     async def _prometheus(self, networks: Collection[NetworkId]) -> bytes:
-        endpoints, parts = self._cluster.endpoints, list[bytes]()
+        endpoints = self._cluster.endpoints
+        parts = list[bytes]()
         ids = [id_ for network in sorted(networks) for id_ in endpoints.on(network)]
         for start in range(0, len(ids), TARGETS_AT_ONCE):
             if groups := [
@@ -96,7 +100,8 @@ class Documents:
         return b"".join([b"[", *parts[1:], b"]"])  # copy only once: 100,000 endpoints take about 50 MB
 
     def _group(self, id_: EndpointId) -> prometheus.TargetGroup:
-        cluster, table = self._cluster, self._table
+        cluster = self._cluster
+        table = self._table
         endpoint = cluster.endpoints[id_]
         services = [table[service].name for service in table.selecting(id_)]
         network = cluster.networks.display_name(endpoint.network) or ""

@@ -30,7 +30,9 @@ class FeedsFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Run the listener, and report host names that several services claim."""
-        cluster, table, guard = self.cluster, self.service_table, Guard(os.geteuid())
+        cluster = self.cluster
+        table = self.service_table
+        guard = Guard(os.geteuid())
         listener = Listener(cluster, self.resolver, self.documents, guard)
 
         def conflict() -> Alarm | None:

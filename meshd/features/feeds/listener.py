@@ -36,7 +36,9 @@ class Listener:
 
     def __init__(self, cluster: Cluster, resolver: Resolver, documents: Documents, guard: Guard) -> None:
         self._resolver = resolver
-        self._cluster, self._documents, self._guard = cluster, documents, guard
+        self._cluster = cluster
+        self._documents = documents
+        self._guard = guard
         self._current = trio.CancelScope()  # cancelled when the port is to be opened or closed
         self._open = False
 

@@ -62,7 +62,8 @@ class HostNames:
         owned: dict[ServiceId, list[str]] = {}
         for name, (owner, *_) in self.claims(networks).items():
             owned.setdefault(owner, []).append(name)
-        routers, services = {}, {}
+        routers = {}
+        services = {}
         for id_, names in owned.items():
             key = f"{self._table[id_].name}-{text_id(id_)[:12]}"
             # Traefik prefers the longest rule. One rule for all names would outrank a route by path.

@@ -37,7 +37,8 @@ _SOME_HOST = End(Party("host", "any host"), frozenset())
 
 def container_end(party: Party, origin: compose.Origin, known_as: Iterable[str], *, expand: bool) -> End:
     """Describe a container. Unless ``expand`` is set, it takes the name of its Compose service."""
-    found, argument = [party.name, *known_as], party.name
+    found = [party.name, *known_as]
+    argument = party.name
     if namespace := pods.namespace_of(party.name):
         found.append(party.name.removesuffix(f".{namespace}{pods.SUFFIX}"))
         party = replace(party, kind="pod", project=namespace)
@@ -60,13 +61,15 @@ class Ends:
     """A copy of this host's records. Create it in the event loop, and then call ``index`` in a thread."""
 
     def __init__(self, tables: Tables, services: ServiceTable, *, expand: bool) -> None:
-        self.me, self.expand = tables.me, expand
+        self.me = tables.me
+        self.expand = expand
         self.endpoints = dict(tables.endpoints)
         self.networks = dict(tables.networks)
         self.network_names = {id_: tables.networks.display_name(id_) or "" for id_ in self.networks}
         self.hosts = dict(tables.hosts)
         self._host_names = {id_: tables.host_name(id_) for id_ in (self.me, *self.hosts)}
-        self._services, self._backends = dict(services), services.backend_ids()
+        self._services = dict(services)
+        self._backends = services.backend_ids()
         self._holders: dict[tuple[NetworkId | None, bytes], bytes] = {}  # the id of an endpoint or a service
         self._host_at: dict[bytes, HostId] = {}
         self._subnets: dict[NetworkId, list[tuple[bytes, bytes]]] = defaultdict(list)
@@ -121,7 +124,8 @@ class Ends:
         """Describe an address, as seen from a network."""
         if id_ := self._holders.get((network, ip)) or self._host_at.get(ip):
             return self.of(id_)
-        text, shown = text_ip(ip), self.network_names[network]
+        text = text_ip(ip)
+        shown = self.network_names[network]
         if self.is_on(network, ip):
             return self._stopped.get((shown, text)) or End(
                 Party("unknown", text, shown), frozenset([text]), text
@@ -199,7 +203,8 @@ class Ends:
 
     def _service(self, id_: ServiceId) -> End:
         """Describe a service. A filter for one of its backends selects it too."""
-        service, backends = self._services[id_], [*map(self.of, self._backends[id_])]
+        service = self._services[id_]
+        backends = [*map(self.of, self._backends[id_])]
         projects = {each.party.project for each in backends}
         project = projects.pop() if len(projects) == 1 else service.owner.partition("/")[0]
         hosts = tuple(sorted({host for each in backends for host in each.party.hosts}))

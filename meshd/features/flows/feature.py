@@ -28,7 +28,8 @@ class FlowsFeature(Feature):
 
     def __init__(self, policy_ctx: PolicyContext, recorder: Recorder) -> None:
         self.cluster = policy_ctx.cluster
-        self._policy_ctx, self._recorder = policy_ctx, recorder
+        self._policy_ctx = policy_ctx
+        self._recorder = recorder
         self._one_reader = trio.CapacityLimiter(1)
 
     def hooks(self) -> Iterator[Hooks]:

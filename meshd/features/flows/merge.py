@@ -104,10 +104,8 @@ def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
             if theirs := calls.get(key):
                 shared = min(flow.open, theirs.open)
                 calls[key] = replace(theirs, open=theirs.open - shared)
-                closed, unanswered = (
-                    _excess(flow.closed, theirs.closed),
-                    _excess(flow.unanswered, theirs.unanswered),
-                )
+                closed = _excess(flow.closed, theirs.closed)
+                unanswered = _excess(flow.unanswered, theirs.unanswered)
                 state = "ok" if flow.state == "unanswered" and not unanswered else flow.state
                 flow = replace(
                     flow, open=flow.open - shared, closed=closed, unanswered=unanswered, state=state
@@ -128,7 +126,8 @@ def _with_denials_at_callers(rows: list[Row], expand: bool) -> Iterator[FlowTota
         calls[_identity(flow.source, expand), flow.destination.called(flow.port)].append(flow)
         yield flow
     for row in (row for row in rows if not row.flow.connections):
-        denial, caller = row.flow, _identity(row.flow.source, expand)
+        denial = row.flow
+        caller = _identity(row.flow.source, expand)
         ways = sorted(row.reached_as | {denial.destination.called(denial.port)})
         for call in [each for way in ways for each in calls.get((caller, way), ())] or [denial]:
             callee = (

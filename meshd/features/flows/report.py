@@ -89,10 +89,13 @@ class _Reporter:
     """Builds one report, in a thread."""
 
     def __init__(self, ends: Ends, devices: Mapping[bytes, EndpointId], question: Question) -> None:
-        self._ends, self._devices, self._question = ends, devices, question
+        self._ends = ends
+        self._devices = devices
+        self._question = question
 
     def report(self, reading: tracked.Reading, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Report:
-        ends, question = self._ends, self._question
+        ends = self._ends
+        question = self._question
         ends.index(question.stopped)
         counted = reading.count(self._routed_from) if self._devices else {}
         totals = {calls: counts for calls, counts in counted.items() if calls.device in self._devices}
@@ -106,7 +109,8 @@ class _Reporter:
         return Report(rows, reading.cut or merge.CUT in warnings, warnings, matched)
 
     def _warnings(self, reading: tracked.Reading, totals: Mapping[Calls, Counts]) -> Iterator[str]:
-        ends, question = self._ends, self._question
+        ends = self._ends
+        question = self._question
         host = ends.of(ends.me).party.name
         if self._devices and not reading.found:
             yield f"{host} lacks the nftables table that tracks connections: run meshctl status there"
@@ -120,7 +124,8 @@ class _Reporter:
                 )
         for id_, endpoint in ends.endpoints.items():
             if endpoint.host == ends.me and endpoint.network in ends.networks:
-                end, driver = ends.of(id_), ends.networks[endpoint.network].driver
+                end = ends.of(id_)
+                driver = ends.networks[endpoint.network].driver
                 if end.party.network and not end.tracked and question.wants(end, end):
                     yield f"connections on the {driver} network {end.party.network} are not visible to meshd"
 
@@ -161,7 +166,8 @@ class _Reporter:
 
     def _peer(self, own: EndpointId, calls: Calls) -> tuple[End, int, str]:
         """Return the other end, the server's port, and what was called if it only leads there."""
-        ends, network = self._ends, self._ends.endpoints[own].network
+        ends = self._ends
+        network = self._ends.endpoints[own].network
         if not calls.outgoing:
             return ends.caller_at(own, calls.peer), calls.port, ""
         peer = ends.at(network, calls.peer)
@@ -171,7 +177,8 @@ class _Reporter:
         return (*behind, str(Address(peer.party.name, calls.port))) if behind else (peer, calls.port, "")
 
     def _row(self, calls: Calls, counts: Counts, peer: End, port: int, via: str) -> Row:
-        own, protocol = self._ends.of(self._devices[calls.device]), protocol_name(calls.protocol)
+        own = self._ends.of(self._devices[calls.device])
+        protocol = protocol_name(calls.protocol)
         caller, callee = (own, peer) if calls.outgoing else (peer, own)
         flow = FlowTotal(
             own.party.network, caller.party, callee.party, str(Ports(protocol, port, port)), via,

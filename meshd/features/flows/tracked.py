@@ -93,7 +93,8 @@ class Reading:
     ) -> Iterator[tuple[_Entry, Outcome]]:
         """Yield all flows except TCP connection attempts, and remove them from ``attempts``."""
         # Connections move from ``open`` to ``closed``, so this order misses none.
-        opened, closed = self._entries(f"open_{way}"), self._entries(f"closed_{way}")
+        opened = self._entries(f"open_{way}")
+        closed = self._entries(f"closed_{way}")
         yield from ((entry, "closed") for entry in closed)
         for entry, left_s in opened.items():
             timeout_s = IDLE_S if left_s > HALF_CLOSED_S else HALF_CLOSED_S if left_s > LINGER_S else LINGER_S

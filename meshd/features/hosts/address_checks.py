@@ -55,7 +55,9 @@ def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, 
     silent = [member for member in others if member.degraded and not member.cut_off]
     # If this host knows that it is behind NAT, its peers follow it, and NAT is not the cause.
     seen = {} if me.facts.hidden else seen
-    astray, heard, unheard = [], [], []
+    astray = []
+    heard = []
+    unheard = []
     for member in silent:
         if seen.get(member.id, me.facts.address) != me.facts.address:
             astray.append(member)
@@ -195,7 +197,8 @@ class AddressChecks:
     """Runs all of this module's periodic checks."""
 
     def __init__(self) -> None:
-        self._shared, self._translated = SharedAddresses(), NatDetector()
+        self._shared = SharedAddresses()
+        self._translated = NatDetector()
         self._forwarded: set[HostId] = set()  # the hidden peers that could advertise their public address
 
     async def test_public_addresses(self, cluster: Cluster) -> None:
@@ -218,7 +221,9 @@ class AddressChecks:
         ``heard`` maps each host to the source address of its latest datagram. ``settled`` means that this
         host is in sync with its peers.
         """
-        me, now, gone = cluster.members[cluster.me], cluster.clock.now(), cluster.gone()
+        me = cluster.members[cluster.me]
+        now = cluster.clock.now()
+        gone = cluster.gone()
         others = [member for member in cluster.members.values() if member is not me and member.id not in gone]
         routes = cluster.node.routes
         # Hosts at other sites may have the same private addresses as those at this one. They are not marked

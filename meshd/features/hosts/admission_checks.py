@@ -70,7 +70,8 @@ def update_alarm(cluster: Cluster) -> None:
 
 def join_refusal(cluster: Cluster) -> JoinRefusal | None:
     """Return the current refusal to admit this host, if `meshctl join` can report or resolve it."""
-    refusal, alarm = cluster.node.key_exchange.refusal, _refusal_alarm(cluster)
+    refusal = cluster.node.key_exchange.refusal
+    alarm = _refusal_alarm(cluster)
     if refusal is None or alarm is None:
         nat = (each for each in cluster.alarms.active() if each.kind == NAT_REFUSED)
         return next((JoinRefusal("nat", each.summary, each.advice) for each in nat), None)
@@ -114,7 +115,8 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
     The cause may be a wrong ring key: a peer that cannot decrypt this host's datagrams cannot even refuse
     them.
     """
-    node, now = cluster.node, cluster.clock.now()
+    node = cluster.node
+    now = cluster.clock.now()
     # A peer's records arrive over TCP, and can precede its first datagram.
     silent_s = now - max(node.heard_at, node.records_read_at, cluster.started_at)
     if silent_s < UNANSWERED_S or cluster.alarms.is_active(NAT_REFUSED):

@@ -19,7 +19,8 @@ def predict(cluster: Cluster, wanted: Settings) -> list[str]:
 
 
 def _advertise(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
-    new, own = wanted.gossip.advertise, cluster.members[cluster.me].address.host
+    new = wanted.gossip.advertise
+    own = cluster.members[cluster.me].address.host
     if new == cluster.settings.gossip.advertise or (new or cluster.bound.host) == own:
         return
     direct = [peer for peer in peers if peer.id not in cluster.node.routes.topology.indirect]
@@ -54,7 +55,8 @@ def _relay(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[
 
 def _ip_versions(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
     def versions(settings: Settings) -> set[int]:
-        bind, second = settings.gossip.bind, settings.gossip.second_bind
+        bind = settings.gossip.bind
+        second = settings.gossip.second_bind
         main = cluster.bound.host if bind is None or is_interface(bind) else bind
         return {ip_address(each).version for each in (main, second) if each}
 
@@ -79,7 +81,9 @@ def _vxlan_port(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iter
 
 def _shared(cluster: Cluster, peers: Iterable[Member], *, only_plain: bool = False) -> str:
     """Name the overlays that this host shares with any of ``peers``, and those peers. Return "" for none."""
-    ids, names, hosts = {peer.id for peer in peers}, [], set()
+    ids = {peer.id for peer in peers}
+    names = []
+    hosts = set()
     for id_ in cluster.networks_in_use():
         network = cluster.networks.get(id_)
         if network is None or network.driver != "overlay" or (only_plain and is_encrypted(network)):

@@ -47,7 +47,8 @@ def former_address(record: Item | None, here: Address) -> Address | None:
 
 def handle_duplicate(cluster: Cluster, event: Cloned) -> None:
     """Stop this daemon or raise an alarm, because another daemon has the same identity."""
-    where, state = text_ip(event.facts.address), cluster.settings.host.state_dir
+    where = text_ip(event.facts.address)
+    state = cluster.settings.host.state_dir
     if event.yields:
         cluster.tasks.spawn(stop_as_copy, state, where)
         return

@@ -37,12 +37,14 @@ async def settings(cluster: Cluster) -> list[Setting]:
         wanted, said = await in_thread(_read, cluster.source)
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
-    running, default = msgspec.to_builtins(cluster.settings), msgspec.to_builtins(Settings())
+    running = msgspec.to_builtins(cluster.settings)
+    default = msgspec.to_builtins(Settings())
     found = _detected_values(cluster)
     settings = []
     for table, keys in running.items():
         for name, value in keys.items():
-            key, after = f"{table}.{name}", wanted[table][name]
+            key = f"{table}.{name}"
+            after = wanted[table][name]
             from_file = value != default[table][name] or (value == after and name in said.get(table, {}))
             settings.append(
                 Setting(

@@ -80,10 +80,8 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
 
     ``without`` names further hosts to leave off the roll (the list of hosts that stay).
     """
-    member, others = (
-        _find_host(cluster, host),
-        {_find_host(cluster, other).id for other in without},
-    )
+    member = _find_host(cluster, host)
+    others = {_find_host(cluster, other).id for other in without}
     if not cluster.operator:
         raise Conflict(
             "this cluster has no operator key, which `expel` needs; nothing was changed",
@@ -94,7 +92,8 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     packed = roll_text = b""
     if (roll := records.build_roll(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
         item = rolls.roll_item(roll, cluster.me)
-        packed, roll_text = encode_item(item), rolls.text(cluster.cluster_id, member.id, item.id)
+        packed = encode_item(item)
+        roll_text = rolls.text(cluster.cluster_id, member.id, item.id)
     elif others:
         raise Conflict(
             "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
@@ -113,10 +112,14 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
     """List the hosts that get the new ring key, in the order in which they joined."""
     found = []
     for member in records.staying(cluster.node, expelled, without):
-        joined, through, token = None, "", ""
+        joined = None
+        through = ""
+        token = ""
         item = cluster.store.get(Kind.ADMISSION, member.id)
         if item is not None and isinstance(item.body, Admission):
-            joined, through, token = item.body.at_ms / 1000, cluster.bare_name(item.body.by), item.body.token
+            joined = item.body.at_ms / 1000
+            through = cluster.bare_name(item.body.by)
+            token = item.body.token
         where = member.facts.name, text_id(member.id), member.address.host, str(member.state)
         found.append(Staying(*where, joined, through, token, bool(member.facts.signer)))
     return sorted(found, key=lambda each: (each.joined or 0, each.name, each.id))
@@ -128,7 +131,8 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
     hosts, or if the earlier roll is missing. Raises NotFound, BadRequest, Conflict, Unavailable.
     """
-    member, node = _find_host(cluster, request.host), cluster.node
+    member = _find_host(cluster, request.host)
+    node = cluster.node
     signature = bytes.fromhex(request.signature)
     if not verify_signature(
         cluster.operator, signature, expulsion_text(cluster.cluster_id, member.id, request.number)
@@ -166,7 +170,8 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
     try:
         roll, signature = decode_item(bytes.fromhex(request.roll)).body, bytes.fromhex(request.roll_signature)
     except (WireError, ValueError):
-        roll, signature = None, b""
+        roll = None
+        signature = b""
     if isinstance(roll, Roll) and roll.expelled == host:
         text = rolls.text(cluster.cluster_id, host, rolls.roll_id(roll))
         if verify_signature(cluster.operator, signature, text):

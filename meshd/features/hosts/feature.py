@@ -85,13 +85,12 @@ class HostsFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Check this host's identity, keys and address, and follow the other hosts' departures."""
-        cluster, own_record, own_address, expiry = (
-            self.cluster,
-            self.own_record,
-            self.own_address,
-            self.expiry,
-        )
-        no_peers, address_checks = NoPeersWatch(), AddressChecks()
+        cluster = self.cluster
+        own_record = self.own_record
+        own_address = self.own_address
+        expiry = self.expiry
+        no_peers = NoPeersWatch()
+        address_checks = AddressChecks()
 
         def forgotten(change: Change) -> None:
             if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:

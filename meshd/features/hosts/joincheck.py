@@ -45,7 +45,8 @@ def _is_newcomer(cluster: Cluster) -> bool:
 
 async def _check(cluster: Cluster, peer: HostId, address: Address) -> bool:
     """Mark this host as hidden if it is behind NAT, or return False if it must not join yet."""
-    streams, own = cluster.peers.streams, cluster.members[cluster.me].facts.address
+    streams = cluster.peers.streams
+    own = cluster.members[cluster.me].facts.address
     try:
         seen, facts = await streams.ask_address(peer, address)
     except FAILURES:  # without TCP, a host joins by datagrams, and `status` reports both faults

@@ -244,7 +244,9 @@ async def commit_removal(cluster: Cluster, member: Member, records: Sequence[Ite
 
     Raises Unavailable (disk).
     """
-    book, networks, forgotten = cluster.grants, _networks(cluster), cluster.forgotten
+    book = cluster.grants
+    networks = _networks(cluster)
+    forgotten = cluster.forgotten
     earlier = [
         host for host in sorted(forgotten) if takeover.inherited(book, networks, host, member.id, forgotten)
     ]
@@ -257,7 +259,8 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
 
     Covers the blocks that no host has taken over yet, and those that this host has taken over.
     """
-    book, forgotten = tables.grants, tables.forgotten
+    book = tables.grants
+    forgotten = tables.forgotten
     due = transfers(book, _networks(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten))
     return _describe_grants(tables, map(_grant, due)) + _taken_over(tables, giver)
 
@@ -322,7 +325,9 @@ async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> No
     Each successor must first confirm that it has all of the network's grants on disk. Call periodically,
     because membership changes. Raises Unavailable (disk).
     """
-    book, hosts, gone = cluster.grants, {*grant_recipients(cluster)}, cluster.gone()
+    book = cluster.grants
+    hosts = {*grant_recipients(cluster)}
+    gone = cluster.gone()
 
     def due(network: bytes) -> Item | None:
         return (
@@ -408,7 +413,8 @@ def _describe_grants(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
     for grant in grants:
         if grant.network in singles:
             continue
-        last, begins = found[-1] if found else None, (grant.network, grant.start, grant.owner)
+        last = found[-1] if found else None
+        begins = (grant.network, grant.start, grant.owner)
         if last is not None and (last.network, last.start + last.size, last.owner) == begins:
             found[-1] = msgspec.structs.replace(last, size=last.size + grant.size)
         else:
@@ -418,7 +424,8 @@ def _describe_grants(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
 
 def _describe_grant(tables: Tables, grant: Grant) -> Handed:
     network = tables.store.get(Kind.NETWORK, grant.network)
-    name, block = text_id(grant.network), f"{grant.size} addresses"
+    name = text_id(grant.network)
+    block = f"{grant.size} addresses"
     if network is not None and (facts := tables.networks.get(grant.network)) is not None:
         name = facts.name
         space = Layout.of(msgspec.structs.replace(network, body=facts)).space_at(grant.start)

@@ -15,6 +15,7 @@ class ModuleWatch:
 
     def check(self) -> None:
         """Request the comparison if a module was loaded since the last call."""
-        before, self._modules = self._modules, loaded_modules()
+        before = self._modules
+        self._modules = loaded_modules()
         if self._modules - before:
             self._reconciler.compare_soon()

@@ -61,7 +61,8 @@ class MtuWatch:
     def check(self, cluster: Cluster) -> None:
         """Check the paths again, and publish an event for each new or resolved mismatch."""
         paths = {host: path.mtu for host, path in cluster.node.paths.items()}
-        alive, name = cluster.alive(), cluster.host_name
+        alive = cluster.alive()
+        name = cluster.host_name
         whole_only = {host for host, path in cluster.node.paths.items() if path.fragments is False}
         indirect = cluster.node.routes.topology.indirect
         wrong = mismatches(
@@ -76,7 +77,8 @@ class MtuWatch:
             indirect,
         )
         found = {msgspec.structs.replace(each, text=""): each for each in wrong}
-        before, self._found = self._found, found
+        before = self._found
+        self._found = found
         for key, each in found.items():
             if key not in before:
                 log.warning("alarm", kind="mtu-mismatch", text=each.text)
@@ -87,7 +89,8 @@ class MtuWatch:
                 cluster.events.publish("mtu-mended", **_fields(each))
         needed = max((each.needed for each in wrong if each.kind == "narrow"), default=0)
         if not needed:
-            self._elsewhere, self._ask_at = 0, 0.0
+            self._elsewhere = 0
+            self._ask_at = 0.0
         elif (now := cluster.clock.now()) < self._ask_at:
             if found.keys() != before.keys():
                 self._ask_at = min(self._ask_at, now + ASK_AGAIN_S)

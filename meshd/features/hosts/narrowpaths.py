@@ -72,7 +72,8 @@ class NarrowPaths:
     def path_changed(self, event: PathChanged) -> None:
         """Start a round now if a path has become narrower than this host's interface, or was narrow."""
         cluster = self._cluster
-        path, mine = cluster.node.paths.get(event.peer), cluster.hosts.get(cluster.me)
+        path = cluster.node.paths.get(event.peer)
+        mine = cluster.hosts.get(cluster.me)
         if event.peer in self._mtus or (path and mine and path.mtu < mine.underlay_mtu):
             self._wake.set()
 
@@ -152,7 +153,8 @@ class NarrowPaths:
 
     def received(self, errors: Iterable[bytes]) -> None:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
-        me, peers = self._cluster.me, {ip: host for host, ip in self._underlay(self._cluster.hosts).items()}
+        me = self._cluster.me
+        peers = {ip: host for host, ip in self._underlay(self._cluster.hosts).items()}
         for sender, destination in map(_addresses, errors):
             if sender == destination and peers.get(sender, me) == me:
                 self._stale_sockets = True
@@ -164,7 +166,8 @@ class NarrowPaths:
 
     async def withdraw(self) -> None:
         """Delete the routes and their rules, because this host has left the cluster."""
-        self._ended, self._mtus = True, {}
+        self._ended = True
+        self._mtus = {}
         self._limits.replace({})
         try:
             await self._program(b"", 0)
@@ -187,9 +190,11 @@ class NarrowPaths:
         if (mine := cluster.hosts.get(cluster.me)) is None:
             return
         needed = max(self._needs(mine.vtep).values(), default=0)
-        reported, self._reported = self._reported, {}
+        reported = self._reported
+        self._reported = {}
         await self._read_learned(mine.vtep, needed, reported)
-        needs, paths = self._needs(mine.vtep), cluster.node.paths
+        needs = self._needs(mine.vtep)
+        paths = cluster.node.paths
         if self._ended:
             return
         mtus = {host: mtu for host, mtu in self._mtus.items() if needs and host not in paths}
@@ -217,7 +222,8 @@ class NarrowPaths:
 
     def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], Limit]:
         """Return the limits of the paths through relays. Without them, each full packet would be split."""
-        cluster, found = self._cluster, {}
+        cluster = self._cluster
+        found = {}
         for peer, relay in cluster.node.routes.topology.via.items():
             ends = [cluster.hosts[host] for host in (cluster.me, relay, peer) if host in cluster.hosts]
             limit = relayed_limit(ends, self._mtus.get(relay, 0))
@@ -228,7 +234,8 @@ class NarrowPaths:
 
     def _underlay(self, hosts: Iterable[HostId]) -> dict[HostId, bytes]:
         """Return the addresses to which packets for ``hosts`` are sent. Relayed hosts have none."""
-        known, topology = self._cluster.hosts, self._cluster.node.routes.topology
+        known = self._cluster.hosts
+        topology = self._cluster.node.routes.topology
         found = {host: topology.seen_at.get(host, known[host].vtep) for host in hosts if host in known}
         return {host: ip for host, ip in found.items() if ip and host not in topology.via}
 
@@ -246,7 +253,8 @@ class NarrowPaths:
 
     async def _read_learned(self, own: bytes, needed: int, reported: Iterable[HostId]) -> None:
         """Read some of the kernel's path MTUs, and measure each path whose MTU has newly dropped."""
-        cluster, before = self._cluster, self._learned
+        cluster = self._cluster
+        before = self._learned
         if not needed:
             self._learned = {}
             return
@@ -266,16 +274,21 @@ class NarrowPaths:
         mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
         if not mtus and not self._programmed:
             return
-        cluster, self._programmed = self._cluster, True
-        kernel, ports = cluster.kernel, (wireguard_port, cluster.settings.gossip.port)
+        cluster = self._cluster
+        self._programmed = True
+        kernel = cluster.kernel
+        ports = (wireguard_port, cluster.settings.gossip.port)
         limited = [(host, limit) for (host, _), limit in self._limits.limits.items() if limit.needs_errors]
-        routes, wireguard = self._limits.routes(), names.tunnel(cluster.me)
+        routes = self._limits.routes()
+        wireguard = names.tunnel(cluster.me)
         for host in (host for host, limit in limited if limit.encrypted and host in self._mtus):
             route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
             routes[route] = tunnel_room(self._mtus[host], own)
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
-        filtered, known = {*self._used} if limited else set(), [*cluster.networks]
-        refresh, self._stale_sockets = self._stale_sockets, False
+        filtered = {*self._used} if limited else set()
+        known = [*cluster.networks]
+        refresh = self._stale_sockets
+        self._stale_sockets = False
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         copies = await in_kernel_thread(kernel.tunnel_routes.copies, own, mtus) if mtus else []
         self.routes.put_tunnels(copies, ports)
@@ -285,7 +298,8 @@ class NarrowPaths:
             await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
         self._filtered = self._filtered & filtered
         await in_kernel_thread(kernel.second_pass, filtered, known)
-        self._programmed, self._filtered = bool(mtus), filtered
+        self._programmed = bool(mtus)
+        self._filtered = filtered
 
     async def missing(self) -> list[Finding]:
         """List the tc filters that have been deleted since the last round. Raises KernelError."""

@@ -57,7 +57,9 @@ class Operator(msgspec.Struct, frozen=True):
 
 def operator(cluster: Cluster) -> Operator:
     """Show which operator's key this host trusts."""
-    key, expelled, rolls = cluster.operator.hex(), [], []
+    key = cluster.operator.hex()
+    expelled = []
+    rolls = []
     for item, text in expulsion.signed_by_operator(cluster.node, cluster.cluster_id):
         if isinstance(item.body, Forgotten):
             expelled.append(Draft(item.body.name, text_id(item.id), item.body.number, text.hex(), key))
@@ -118,7 +120,8 @@ async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
 
 async def drop_former(cluster: Cluster, own_record: OwnRecord) -> None:
     """Drop former operator keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
-    former, since = cluster.former_operators, own_record.operator_since
+    former = cluster.former_operators
+    since = own_record.operator_since
     needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
     if needed != former:
         await own_record.trust(cluster.operator, needed)

@@ -72,7 +72,8 @@ class OwnRecord:
         cluster = self._cluster
         if operator != cluster.operator:
             self.operator_since = cluster.clock.now() + OPERATOR_SPREADS_S
-        cluster.operator, cluster.former_operators = operator, former
+        cluster.operator = operator
+        cluster.former_operators = former
         await self.publish(self.facts)
 
     async def drain(self, draining: bool) -> None:

@@ -30,7 +30,8 @@ class PathLimits:
     """Keeps the clamping rules' set elements, and sends the ICMP errors that the kernel does not."""
 
     def __init__(self, cluster: Cluster, served: Served) -> None:
-        self._cluster, self._served = cluster, served
+        self._cluster = cluster
+        self._served = served
         self.ruleset = clamp.ruleset(cluster.settings.vxlan.port)
         self.limits: Limits = {}
         self._targets: dict[Target, tuple[HostId, NetworkId]] = {}
@@ -39,7 +40,8 @@ class PathLimits:
     def replace(self, limits: Limits) -> None:
         """Set the limit of each network on each narrow path."""
         if limits != self.limits or not self.ruleset.active:
-            self.limits, self._targets = limits, {}
+            self.limits = limits
+            self._targets = {}
             behind = {id_ for host, network in limits for id_ in self._cluster.endpoints.at(network, host)}
             for id_ in behind | self._clamped.keys():
                 self.update(id_)
@@ -53,7 +55,8 @@ class PathLimits:
         for host in self._cluster.hosts.keys() - {self._cluster.me} if reply_room else ():
             entries |= clamp.mss_elements(self.ruleset, entry_mac(host), reply_room)
         for (host, network), limit in sorted(self.limits.items(), key=lambda each: -each[1].room):
-            device, mac = names.vxlan(network), entry_mac(host)
+            device = names.vxlan(network)
+            mac = entry_mac(host)
             self._targets[device, mac] = host, network
             entries |= clamp.elements(self.ruleset, mac, device, limit)
             if 0 < reply_room < limit.room:
@@ -87,7 +90,8 @@ class PathLimits:
         br_netfilter reassembles a container's datagram, and the host then forgets how small the fragments
         were. It splits the datagram by its route's MTU instead, whatever the sender has learned.
         """
-        cluster, found = self._cluster, dict[Route, int]()
+        cluster = self._cluster
+        found = dict[Route, int]()
         for (host, id_), limit in self.limits.items():
             if not limit.needs_errors or id_ not in self._served.networks:
                 continue
@@ -122,7 +126,8 @@ class PathLimits:
             for each in oversized:
                 behind = self._targets.get((devices.get(each.out_ifindex, ""), each.link_header[:6]))
                 if behind and (network := cluster.networks.get(behind[1])) and cluster.me in cluster.hosts:
-                    limit, over_ipv4 = self.limits[behind], len(cluster.hosts[cluster.me].vtep) == 4
+                    limit = self.limits[behind]
+                    over_ipv4 = len(cluster.hosts[cluster.me].vtep) == 4
                     here = "127.0.0.1" if over_ipv4 and not limit.encrypted else "::1"
                     error = too_big(each.link_header, each.packet, limit.room)
                     frames.send_frame(here, Address(here, cluster.settings.vxlan.port), network.vni, error)
@@ -141,6 +146,7 @@ def too_big(link_header: bytes, packet: bytes, mtu: int) -> bytes:
         return back + frames.with_checksum(header, 10) + message
     quoted = (packet[:6] + packet[40:41] + packet[7:40] + packet[48:])[:QUOTED_BYTES]
     message = struct.pack("!B3xI", 2, max(mtu, MTU_MIN_V6)) + quoted
-    addresses, pseudo = packet[24:40] + packet[8:24], struct.pack("!HH", len(message), socket.IPPROTO_ICMPV6)
+    addresses = packet[24:40] + packet[8:24]
+    pseudo = struct.pack("!HH", len(message), socket.IPPROTO_ICMPV6)
     header = struct.pack("!IHBB", 6 << 28, len(message), socket.IPPROTO_ICMPV6, 64) + addresses
     return back + header + frames.with_checksum(message, 2, addresses + pseudo)

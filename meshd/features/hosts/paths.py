@@ -67,10 +67,12 @@ QUERY = Query("paths", NoneType, dict[str, Measured])
 
 async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[str, Measured]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
-    found, outages = {}, prober.outages()
+    found = {}
+    outages = prober.outages()
     for host in cluster.alive():
         if host != cluster.me:
-            member, path = cluster.members[host], cluster.node.paths.get(host)
+            member = cluster.members[host]
+            path = cluster.node.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
@@ -84,7 +86,9 @@ async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     queries.check_survey_size(hosts, "path measurements", "to test one path: meshctl ping HOST")
     told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]
-    rows, flaws, relayed = [], [], []
+    rows = []
+    flaws = []
+    relayed = []
     broken: list[BrokenPath] = []
     for host, start in zip(hosts, ids, strict=True):
         known = [told.get(host, {}).get(to) for to in ids]

@@ -101,13 +101,15 @@ class NoPeersWatch:
 
         If this host is behind NAT and knows servers, only those count: it reaches other sites through them.
         """
-        mine, gone = cluster.members[cluster.me], cluster.gone()
+        mine = cluster.members[cluster.me]
+        gone = cluster.gone()
         others = [each for each in cluster.members.values() if each is not mine and each.id not in gone]
         alive = {*cluster.alive()} - {cluster.me}
         servers = servers_of(cluster)
         lost = "none of the other hosts is reachable"
         if servers and alive:
-            others, alive = servers, alive & {member.id for member in servers}
+            others = servers
+            alive = alive & {member.id for member in servers}
             lost = "this host is behind NAT, and no host with a public address is reachable"
         if not others or alive:
             self._since = None

@@ -88,7 +88,8 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
 async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], request: Request) -> Answer:
     """Send a query to ``host``, which may be this host. Raises Unavailable, with the reason, if it fails."""
     body = msgspec.json.encode(request)
-    address, called = cluster.peers.address_of(host), cluster.host_name(host)
+    address = cluster.peers.address_of(host)
+    called = cluster.host_name(host)
     if host == cluster.me:
         replies = await answer(cluster.peers, query.name, body)
     elif address is None:
@@ -128,7 +129,8 @@ async def ask_live(
 
     The query must change nothing, because a host may be asked twice.
     """
-    wanted, alive = set(hosts), set(cluster.alive())
+    wanted = set(hosts)
+    alive = set(cluster.alive())
     answers, errors = await ask_all(cluster, wanted & alive, query, request)
     if (answers and len(answers) + len(errors) > QUERIES_AT_ONCE) or cluster.node.slowdown > 1:
         # After a change, all hosts are busy at once. Those that were asked last had longer to finish than

@@ -45,7 +45,8 @@ def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
 
 def same_machine(tables: Tables, before: Member, now: Member) -> bool:
     """Return whether two hosts with the same address are certainly the same machine."""
-    was, am = tables.hosts.get(before.id), tables.hosts.get(now.id)
+    was = tables.hosts.get(before.id)
+    am = tables.hosts.get(now.id)
     # Behind NAT, a copy of a virtual machine may run at another site with the same address, name and MAC.
     if was is None or am is None or not am.hardware or before.facts.hidden or now.facts.hidden:
         return False

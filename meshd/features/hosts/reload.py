@@ -75,7 +75,8 @@ class Reloaded(msgspec.Struct, frozen=True):
 
 def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
     """Yield each setting whose value differs between ``running`` and ``wanted``."""
-    before, after = msgspec.to_builtins(running), msgspec.to_builtins(wanted)
+    before = msgspec.to_builtins(running)
+    after = msgspec.to_builtins(wanted)
     for table in before:
         for key in before[table]:
             if before[table][key] != after[table][key]:
@@ -122,7 +123,8 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
     told = await in_thread(founding.read, Path(wanted.gossip.keyring))
     result = _compare(cluster, wanted, named)
-    changed, restart = result.changed, result.restart
+    changed = result.changed
+    restart = result.restart
     for warning in result.warnings:
         log.warning("a new setting endangers a network", text=warning)
     settings = with_changes(cluster.settings, changed)
@@ -141,7 +143,8 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart)
     summary = f"{source} has settings that need a restart of meshd: {text}"
     cluster.alarms.update(RESTART, RESTART(summary, remedy="systemctl restart meshd") if restart else None)
-    used, later = {each.key: each.after for each in changed}, [each.key for each in restart]
+    used = {each.key: each.after for each in changed}
+    later = [each.key for each in restart]
     log.info("reloaded", config=str(source), changed=used, restart_needed=later, notes=result.notes)
     if changed:
         cluster.events.publish("reloaded", changed=[each.key for each in changed])

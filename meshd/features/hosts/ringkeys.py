@@ -71,7 +71,8 @@ class RingFile:
 
 def list_keys(cluster: Cluster) -> list[ListedKey]:
     """List the ring keys of this host."""
-    ring, sealer = cluster.node.sealer.keyring, cluster.node.sealer
+    ring = cluster.node.sealer.keyring
+    sealer = cluster.node.sealer
     alive = [host for host in cluster.alive() if host != cluster.me]
     used = Counter([ring.primary.id, *(sealer.ring_key_of(host) for host in alive)])
     # The newest ring key is listed as "installed" only during a rotation. Otherwise it is also the key that

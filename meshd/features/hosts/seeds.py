@@ -94,7 +94,8 @@ class Seeds:
         return [*self._usable_extra(cluster), *self.addresses]
 
     def _usable_extra(self, cluster: Cluster) -> list[Address]:
-        configured, own = self.addresses, cluster.members[cluster.me].address
+        configured = self.addresses
+        own = cluster.members[cluster.me].address
         # A cluster's first and only host would take any seed to mean that it has not joined yet.
         if len(cluster.members) == 1 and all(found == (own,) for found in self._found.values()):
             return []
@@ -115,7 +116,8 @@ class Seeds:
 
     async def resolve(self, at_most_s: float = LOOKUP_S) -> None:
         """Resolve the seeds' DNS names concurrently. A seed whose lookup fails keeps its old addresses."""
-        deadline, room = trio.current_time() + at_most_s, trio.Semaphore(AT_ONCE)
+        deadline = trio.current_time() + at_most_s
+        room = trio.Semaphore(AT_ONCE)
 
         async def look_up(seed: Seed) -> None:
             await self._look_up(seed, deadline, at_most_s)
@@ -165,7 +167,8 @@ class Seeds:
 
         Once this host has met a peer, silent seeds raise no alarm: peers.py reports lost contact instead.
         """
-        own, met = cluster.members[cluster.me].address, len(cluster.members) > 1
+        own = cluster.members[cluster.me].address
+        met = len(cluster.members) > 1
         away = [] if met or cluster.alarms.is_active(NAT_REFUSED) else self.other_than(own)
         if away:
             away = [*map(str, self._usable_extra(cluster)), *away]

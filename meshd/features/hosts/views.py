@@ -98,9 +98,11 @@ class DrainShape(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
     """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
-    now, mine = cluster.clock.now(), found.id == cluster.me
+    now = cluster.clock.now()
+    mine = found.id == cluster.me
     seen = 0.0 if mine else None if found.last_seen is None else round(max(0.0, now - found.last_seen), 3)
-    routes, runs = cluster.node.routes, found.state in PARTICIPATES
+    routes = cluster.node.routes
+    runs = found.state in PARTICIPATES
     reach = routes.reach(found.id) if runs and not mine else None
     return MemberShape(
         id=text_id(found.id),
@@ -166,7 +168,8 @@ def seeds(cluster: Cluster) -> list[Address]:
 
 
 def _own_addresses(cluster: Cluster) -> list[Address]:
-    port, second = cluster.bound.port, cluster.settings.gossip.second_bind
+    port = cluster.bound.port
+    second = cluster.settings.gossip.second_bind
     here = Address.unpack(cluster.members[cluster.me].facts.address, port)
     return [here] if second is None else [here, Address(second, port)]
 
@@ -178,7 +181,8 @@ def token(cluster: Cluster) -> TokenShape:
     # no longer admits new hosts.
     key = cluster.node.ring.key
     secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
-    v6, former = list(cluster.settings.pools.v6), [each.hex() for each in cluster.former_operators]
+    v6 = list(cluster.settings.pools.v6)
+    former = [each.hex() for each in cluster.former_operators]
     return TokenShape(addresses, format_key(key), v6, cluster.operator.hex(), secret, former)
 
 
@@ -196,5 +200,6 @@ def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
 
     Only this host knows the token's key, so the token lists this host as its only seed.
     """
-    shown, own = token(cluster), [str(address) for address in _own_addresses(cluster)]
+    shown = token(cluster)
+    own = [str(address) for address in _own_addresses(cluster)]
     return msgspec.structs.replace(shown, seeds=own, key=format_key(key), secret=cluster.secret.hex())

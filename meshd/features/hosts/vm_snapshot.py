@@ -25,12 +25,14 @@ class Clocks:
         wall: Callable[[], float] = time.time,
         since_boot: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME),
     ) -> None:
-        self._wall, self._since_boot = wall, since_boot
+        self._wall = wall
+        self._since_boot = since_boot
         self._apart = wall() - since_boot()
 
     def step(self) -> float:
         """Return the size of the wall clock's step since the last call, or 0.0 if there was none."""
-        before, self._apart = self._apart, self._wall() - self._since_boot()
+        before = self._apart
+        self._apart = self._wall() - self._since_boot()
         step = self._apart - before
         return step if abs(step) >= STEP_S else 0.0
 
@@ -39,7 +41,8 @@ class ClockJumpWatch:
     """Starts a new session, and so new encryption keys, after the wall clock has jumped."""
 
     def __init__(self, cluster: Cluster, clocks: Clocks) -> None:
-        self._cluster, self._clocks = cluster, clocks
+        self._cluster = cluster
+        self._clocks = clocks
         self._rests_until = -math.inf
 
     def check(self) -> None:

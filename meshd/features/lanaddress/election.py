@@ -78,7 +78,8 @@ class Election:
     """This host's part in the election for one address. ``term`` is that of its claim before a restart."""
 
     def __init__(self, me: HostId, rng: Rng, term: int = 0) -> None:
-        self._me, self._rng = me, rng
+        self._me = me
+        self._rng = rng
         self.deadline = math.inf
         """When to call ``step`` again, unless the situation changes first."""
         self._term = term
@@ -118,7 +119,8 @@ class Election:
         return self._stand_by(now, situation)
 
     def _hold(self, now: float, situation: Situation) -> Action:
-        own, self._term = situation.own, self._term or 1
+        own = situation.own
+        self._term = self._term or 1
         rivals = {host: claim.term for host, claim in situation.peers.items() if claim.term}
         self._unwanted_at = math.inf if situation.wanted else min(self._unwanted_at, now)
         outranked = any((term, host) > (self._term, self._me) for host, term in rivals.items())
@@ -134,14 +136,16 @@ class Election:
             # The address was found in the kernel. Another host may have taken it while the daemon was down.
             self._announce_at = now + ANNOUNCE_S
         # A rival's announcements may have drawn clients to it.
-        due, self._rivals = now >= self._announce_at or rivals != self._rivals, rivals
+        due = now >= self._announce_at or rivals != self._rivals
+        self._rivals = rivals
         if not due:
             return Action.NONE
         self._announce_at = now + ANNOUNCE_S
         return Action.ANNOUNCE
 
     def _choose_heir(self, now: float, situation: Situation) -> bytes:
-        own, peers = situation.own, situation.peers
+        own = situation.own
+        peers = situation.peers
         better = [host for host in candidates(peers) if fitness(peers[host]) > fitness(own)]
         if not better or not situation.wanted:
             self._outmatched_at = math.inf
@@ -152,11 +156,16 @@ class Election:
         return self._heir if self._heir in better else better[0]
 
     def _resign(self) -> None:
-        self._term, self._heir, self._announce_at, self._rivals = 0, b"", None, {}
+        self._term = 0
+        self._heir = b""
+        self._announce_at = None
+        self._rivals = {}
         self._outmatched_at = self._unwanted_at = math.inf
 
     def _forget_probes(self) -> None:
-        self._probed_at, self._misses, self._answer = None, 0, b""
+        self._probed_at = None
+        self._misses = 0
+        self._answer = b""
 
     def _stand_by(self, now: float, situation: Situation) -> Action:
         peers = situation.peers
@@ -190,7 +199,8 @@ class Election:
         """Evaluate the last probe. Silence is counted in probes, so a stall of this daemon does not count."""
         if self._probed_at is None or now < self._probed_at + PROBE_S:
             return
-        self._misses, self._answer = 0 if answer else self._misses + 1, answer
+        self._misses = 0 if answer else self._misses + 1
+        self._answer = answer
         settled = answer or self._misses >= UNANSWERED_PROBES
         if self._watched is None:
             self._probe_at = self._probed_at + WATCH_S if answer else now
@@ -200,7 +210,8 @@ class Election:
 
     def _take(self, now: float, situation: Situation) -> Action:
         self._forget_probes()
-        self._term, self._watched = situation.next_term, None
+        self._term = situation.next_term
+        self._watched = None
         self._rivals = {host: claim.term for host, claim in situation.peers.items() if claim.term}
         self._announce_at, self.deadline = now + ANNOUNCE_S, now + LISTEN_S
         return Action.TAKE

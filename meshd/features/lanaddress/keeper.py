@@ -36,7 +36,10 @@ class Keeper:
     """Holds, hands over and releases this host's LAN addresses."""
 
     def __init__(self, cluster: Cluster, lan: Lan, wanted: Wanted, data_plane: DataPlane) -> None:
-        self._cluster, self._lan, self._wanted, self._data_plane = cluster, lan, wanted, data_plane
+        self._cluster = cluster
+        self._lan = lan
+        self._wanted = wanted
+        self._data_plane = data_plane
         self._rng = random.Random(cluster.entropy(16))
         self._elections: dict[bytes, Election] = {}
         self._troubles: dict[bytes, tuple[float, str]] = {}  # until when this host is excused, and why
@@ -71,7 +74,8 @@ class Keeper:
     def translate(self) -> None:
         """Update the addresses that this host translates for its containers."""
         cluster = self._cluster
-        claims, indirect = lanholders.all_claims(cluster), cluster.node.routes.topology.indirect
+        claims = lanholders.all_claims(cluster)
+        indirect = cluster.node.routes.topology.indirect
         found = {ip for ip in self._wanted if is_translated(cluster, indirect, claims.get(ip, {}))}
         self._data_plane.translate(found)
 
@@ -84,7 +88,8 @@ class Keeper:
                     deadline = await self._step()
             except MeshdError as error:
                 log.warning("LAN addresses not updated", error=error.what, seldom=True)
-                deadline, self._survey_at = self._cluster.clock.now() + RETRY_S, 0.0
+                deadline = self._cluster.clock.now() + RETRY_S
+                self._survey_at = 0.0
             self._stepped.set()
             self._stepped = trio.Event()
             with trio.move_on_after(max(0.0, deadline - self._cluster.clock.now())):
@@ -122,7 +127,8 @@ class Keeper:
 
     def _heirs(self, ip: bytes) -> list[HostId]:
         """Return the hosts to which this host would hand an address."""
-        peers, own = self._peers(lanholders.all_claims(self._cluster).get(ip, {})), self._own(ip)
+        peers = self._peers(lanholders.all_claims(self._cluster).get(ip, {}))
+        own = self._own(ip)
         return [host for host in candidates(peers) if fitness(peers[host]) > fitness(own)]
 
     def _why_kept(self, ip: bytes) -> str:
@@ -137,10 +143,13 @@ class Keeper:
     async def _step(self) -> float:
         """Run each election once, publish the claims, and return the time of the next step."""
         self.translate()
-        cluster, lan = self._cluster, self._lan
-        wanted, claims = {*self._wanted}, lanholders.all_claims(cluster)
+        cluster = self._cluster
+        lan = self._lan
+        wanted = {*self._wanted}
+        claims = lanholders.all_claims(cluster)
         if cluster.clock.now() >= self._survey_at or wanted != self._surveyed:
-            self._survey_at, self._surveyed = cluster.clock.now() + UNDERLAY_CHECK_S, wanted
+            self._survey_at = cluster.clock.now() + UNDERLAY_CHECK_S
+            self._surveyed = wanted
             held = {*lan.survey.held}
             # A claim shows an address that a service gave up while this daemon was down.
             await lan.look(wanted | {ip for ip in claims if cluster.me in claims[ip]})
@@ -157,7 +166,8 @@ class Keeper:
             except KernelError as error:
                 log.warning("LAN address failed", address=text_ip(ip), error=error.what, seldom=True)
                 self._troubles[ip] = cluster.clock.now() + EXCUSED_S, error.what[:200]
-                election.deadline, self._survey_at = cluster.clock.now() + RETRY_S, 0.0
+                election.deadline = cluster.clock.now() + RETRY_S
+                self._survey_at = 0.0
         for ip in self._elections.keys() - wanted - lan.survey.held.keys():
             del self._elections[ip]
             self._troubles.pop(ip, None)
@@ -180,7 +190,8 @@ class Keeper:
 
     def _witnesses(self, claims: Mapping[HostId, LanClaim]) -> list[LanClaim]:
         """Return the claims of the other hosts on the LAN that may still be running, the holder's last."""
-        cluster, found = self._cluster, []
+        cluster = self._cluster
+        found = []
         for host, claim in sorted(claims.items(), key=lambda each: (each[1].term, each[0])):
             if host != cluster.me and claim.mac and (member := cluster.members.get(host)):
                 silent_s = cluster.clock.now() - (member.last_seen or self._started_at)
@@ -191,10 +202,12 @@ class Keeper:
     async def _elect(
         self, ip: bytes, election: Election, claims: Mapping[HostId, LanClaim], *, silenced: bool
     ) -> None:
-        cluster, lan = self._cluster, self._lan
+        cluster = self._cluster
+        lan = self._lan
         # A host that has lost its records must not conclude that no service has the address.
         current = state_is_current(cluster)
-        held, now = ip in lan.survey.held, cluster.clock.now()
+        held = ip in lan.survey.held
+        now = cluster.clock.now()
         situation = Situation(
             self._own(ip),
             self._peers(claims),
@@ -217,7 +230,8 @@ class Keeper:
 
     def _own(self, ip: bytes) -> LanClaim:
         """Describe how well this host is suited for an address."""
-        cluster, survey = self._cluster, self._lan.survey
+        cluster = self._cluster
+        survey = self._lan.survey
         until, trouble = self._troubles.get(ip, (0.0, ""))
         if cluster.clock.now() < until:
             return LanClaim(ip, trouble=f"on {cluster.host_name(cluster.me)}, {trouble}"[:255])
@@ -241,7 +255,9 @@ class Keeper:
 
     def _peers(self, claims: Mapping[HostId, LanClaim]) -> dict[HostId, LanClaim]:
         """Return the claims of the other live daemons. Those from another site are about another LAN."""
-        cluster, far, found = self._cluster, self._lan.elsewhere(), {}
+        cluster = self._cluster
+        far = self._lan.elsewhere()
+        found = {}
         for host, claim in claims.items():
             member = cluster.members.get(host)
             if member is None or host == cluster.me or (host in far and not claim.routed):
@@ -258,9 +274,12 @@ class Keeper:
     async def _publish(self) -> None:
         """Write this host's claims if they have changed. Raises Unavailable (disk)."""
         cluster = self._cluster
-        known, far, claims = lanholders.all_claims(cluster), self._lan.elsewhere(), []
+        known = lanholders.all_claims(cluster)
+        far = self._lan.elsewhere()
+        claims = []
         for ip, election in sorted(self._elections.items()):
-            own, theirs = election.claim(self._own(ip)), known.get(ip, {})
+            own = election.claim(self._own(ip))
+            theirs = known.get(ip, {})
             rivals = (host for host in far if host in theirs and _on_subnet(theirs[host]))
             claims.append(replace(own, elsewhere=next(rivals, b"")) if _on_subnet(own) else own)
         body = LanClaims(tuple(claim for claim in claims if claim != LanClaim(claim.ip)))

@@ -39,7 +39,8 @@ class Lan:
 
         ``doubtful`` has the claims of the other hosts on each of those LANs.
         """
-        in_kernel, kernel = self._reconciler.in_kernel_thread, self._cluster.kernel.lan_addresses
+        in_kernel = self._reconciler.in_kernel_thread
+        kernel = self._cluster.kernel.lan_addresses
         nics = {ip: nic for ip, nic in self.survey.nics.items() if nic.gateway}
         asked = {each for ip in doubtful.keys() & nics.keys() for each in _witnesses(nics[ip], doubtful[ip])}
         kept = asked | {(nic.gateway, nic.ifindex) for nic in nics.values()}
@@ -86,7 +87,9 @@ class Lan:
 
     async def take(self, ip: bytes, udp_ports: Set[int]) -> None:
         """Add an address to its NIC and announce it. ``udp_ports`` are the ports published on the address."""
-        reconciler, kernel, ifindex = self._reconciler, self._cluster.kernel, self.survey.nics[ip].ifindex
+        reconciler = self._reconciler
+        kernel = self._cluster.kernel
+        ifindex = self.survey.nics[ip].ifindex
         try:
             self._put_rules([*self.survey.held, ip])
             await reconciler.settled()
@@ -115,7 +118,8 @@ class Lan:
 
     def elsewhere(self) -> list[HostId]:
         """Return the live hosts from which NAT separates this one."""
-        routes, members = self._cluster.node.routes, self._cluster.members
+        routes = self._cluster.node.routes
+        members = self._cluster.members
         alive = (
             host
             for host in sorted(routes.topology.indirect & members.keys())
@@ -128,11 +132,10 @@ class Lan:
 
     async def examine(self, texts: list[str]) -> dict[str, Found]:
         """Answer the query about addresses that a service is about to get."""
-        ips, kernel = (
-            lanspec.packed(tuple(texts[: lanspec.PER_SERVICE_MAX])),
-            self._cluster.kernel.lan_addresses,
-        )
-        survey, answers = await self._survey(ips), dict[bytes, bytes]()
+        ips = lanspec.packed(tuple(texts[: lanspec.PER_SERVICE_MAX]))
+        kernel = self._cluster.kernel.lan_addresses
+        survey = await self._survey(ips)
+        answers = dict[bytes, bytes]()
         for _ in range(SILENT_PROBES // 2):
             silent = [ip for ip in ips if ip in survey.nics and ip not in survey.held and not answers.get(ip)]
             for ip in silent:

@@ -35,7 +35,8 @@ class LanAddressPart:
 
     def hooks(self) -> Iterator[Hooks]:
         """Run the elections whenever a claim, a member or an interface changes, and report their results."""
-        keeper, reporter = self.keeper, self.reporter
+        keeper = self.keeper
+        reporter = self.reporter
         yield Hooks(
             on_record=dict.fromkeys((Kind.LAN_CLAIMS, Kind.HOST, Kind.MEMBER), keeper.changed),
             on_event={

@@ -16,7 +16,9 @@ class Reporter:
     """Follows all hosts' claims, so that every host reports the same."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, wanted: Wanted) -> None:
-        self._cluster, self._table, self._wanted = cluster, table, wanted
+        self._cluster = cluster
+        self._table = table
+        self._wanted = wanted
         self._holders: dict[bytes, tuple[int, HostId]] = {}  # each address's latest term, and its holder
         self.troubled_at: dict[bytes, float] = {}  # since when each address has not been "held"
 
@@ -45,7 +47,8 @@ class Reporter:
         """Return the addresses with a new term, each with its former holder (or b"") and its new one."""
         moves = []
         for ip, claims in lanholders.all_claims(self._cluster).items():
-            latest, before = max((each.term, host) for host, each in claims.items()), self._holders.get(ip)
+            latest = max((each.term, host) for host, each in claims.items())
+            before = self._holders.get(ip)
             # A failed host's claim remains when its successor releases the address, which is no move.
             is_news = before is None or latest > before or lanholders.takes_part(self._cluster, latest[1])
             if latest[0] and latest != before and is_news:
@@ -55,7 +58,8 @@ class Reporter:
 
     def review(self) -> None:
         """Update the alarms. Call periodically."""
-        cluster, now = self._cluster, self._cluster.clock.now()
+        cluster = self._cluster
+        now = self._cluster.clock.now()
         claims = lanholders.all_claims(cluster) if self._wanted else {}
         states = {ip: lanholders.describe(cluster, ip, claims.get(ip, {})) for ip in self._wanted}
         troubled = {ip: each for ip, each in states.items() if each.state != "held"}

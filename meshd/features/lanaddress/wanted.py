@@ -15,7 +15,9 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
     """Maps each packed LAN address to the services that have it."""
 
     def __init__(self, me: HostId, table: ServiceTable, publishing: Publishing) -> None:
-        self._me, self._table, self._publishing = me, table, publishing
+        self._me = me
+        self._table = table
+        self._publishing = publishing
         self._services: dict[bytes, set[ServiceId]] = {}
         self._addresses: dict[ServiceId, tuple[bytes, ...]] = {}
         self.listeners: list[Callable[[], None]] = []
@@ -38,12 +40,14 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
 
         Also return whether one of those backends is on this host.
         """
-        count, local = 0, False
+        count = 0
+        local = False
         for id_ in self.get(ip, ()):
             if any(each.has_address(ip) for each in self._publishing.forwarded(id_)):
                 ready = (each for each in self._table.backends(id_) if each.state == "ready")
                 hosts = {each.endpoint.host for each in ready if each.address(version_of(ip))}
-                count, local = count + bool(hosts), local or self._me in hosts
+                count = count + bool(hosts)
+                local = local or self._me in hosts
         return count, local
 
     async def translates(self, asked: lancheck.Port) -> bool:
@@ -64,7 +68,8 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
         }
 
     def _service_changed(self, id_: ServiceId) -> None:
-        service, before = self._table.get(id_), self._addresses.pop(id_, ())
+        service = self._table.get(id_)
+        before = self._addresses.pop(id_, ())
         after = lanspec.packed(service.lan_addresses) if service else ()
         for ip in {*before} - {*after}:
             self._services[ip].remove(id_)

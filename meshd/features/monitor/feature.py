@@ -42,7 +42,8 @@ class MonitorFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Probe the paths, and answer other hosts' probes."""
-        cluster, prober = self.cluster, self.prober
+        cluster = self.cluster
+        prober = self.prober
         path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
         yield Hooks(
             jobs=[Job(self.local_checks.run, polls=lambda: cluster.attachments)],
@@ -56,5 +57,6 @@ class MonitorFeature(Feature):
 
 
 def _broken(tables: Tables, prober: Prober) -> dict[tuple[str, str, str], float]:
-    name, outages = tables.host_name, prober.outages()
+    name = tables.host_name
+    outages = prober.outages()
     return {(name(each.source), name(each.target), transport(each.encrypted)): 1 for each in outages}

@@ -91,7 +91,8 @@ class LocalChecks:
 
     async def _check_endpoints(self, *, thorough: bool) -> None:
         cluster = self._cluster
-        suspects, self._suspects = self._suspects, []
+        suspects = self._suspects
+        self._suspects = []
         batch = [*cluster.attachments] if thorough else [*suspects, *self._next_batch()]
         batch += [id_ for id_ in self._faults if id_ not in cluster.attachments]
         if not batch:
@@ -132,7 +133,8 @@ class LocalChecks:
 
     async def _inspect(self, ids: Sequence[EndpointId]) -> dict[EndpointId, str]:
         """Return each endpoint's fault, or "" if it has none. Other kernel work can run between batches."""
-        cluster, faults = self._cluster, dict.fromkeys(ids, "")
+        cluster = self._cluster
+        faults = dict.fromkeys(ids, "")
 
         def read(devices: dict[EndpointId, str]) -> dict[EndpointId, PeerDevice | None]:
             return {id_: cluster.kernel.far_end(device) for id_, device in devices.items()}
@@ -146,7 +148,8 @@ class LocalChecks:
 
     def _fault(self, id_: EndpointId, found: PeerDevice | None) -> str:
         """Describe what is wrong with an endpoint's interface, or return ""."""
-        at, endpoint = self._cluster.attachments.get(id_), self._cluster.endpoints.get(id_)
+        at = self._cluster.attachments.get(id_)
+        endpoint = self._cluster.endpoints.get(id_)
         # A missing interface is no fault. Either it has not been moved into its container yet, or it was
         # deleted and the endpoint will be released.
         if at is None or endpoint is None or found is None:

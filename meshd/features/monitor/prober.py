@@ -127,10 +127,12 @@ class Prober:
         """Recompute which paths are in use, and drop the outages of unused paths."""
         if not self._stale:
             return
-        cluster, self._stale = self._cluster, False
+        cluster = self._cluster
+        self._stale = False
         able = {host for host in cluster.alive() if not capabilities.is_too_old(cluster.members[host])}
         able = (able & cluster.hosts.keys()) - {cluster.me}
-        networks, indirect = defaultdict(list), cluster.node.routes.topology.indirect
+        networks = defaultdict(list)
+        indirect = cluster.node.routes.topology.indirect
         for id_ in sorted(cluster.networks_in_use()):
             network = cluster.networks.get(id_)
             if network is not None and network.driver == "overlay":
@@ -150,8 +152,11 @@ class Prober:
 
     async def _test(self, path: Path) -> None:
         """Probe one path until a probe arrives or ATTEMPTS tries are reported lost. Record the result."""
-        cluster, networks = self._cluster, self._networks.get(path, [])
-        nonce, lost, refusal = cluster.entropy(frames.NONCE_BYTES), 0, ""
+        cluster = self._cluster
+        networks = self._networks.get(path, [])
+        nonce = cluster.entropy(frames.NONCE_BYTES)
+        lost = 0
+        refusal = ""
         network = networks[next(self._network_rotation) % len(networks)] if networks else b""
         self._answers[path.host, nonce], answers = trio.open_memory_channel[bool](1)
         try:
@@ -246,7 +251,8 @@ class Prober:
             return None
         if not was_listening or self.ruleset.error is not None:
             return None
-        probe, asked_at = self.ruleset.key("arrived", frames.source_mac(ask.nonce)), trio.current_time()
+        probe = self.ruleset.key("arrived", frames.source_mac(ask.nonce))
+        asked_at = trio.current_time()
         try:
             arrived = probe in await cluster.reconciler.learned(self.ruleset, "arrived")
             if not arrived:  # the question may have overtaken the probe

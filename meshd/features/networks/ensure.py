@@ -39,10 +39,12 @@ async def ensure_network(
     Raises the errors of networks.create_network, or Conflict listing the differences if a different network
     has that name.
     """
-    there, new = _find_by_name(cluster, request.name), False
+    there = _find_by_name(cluster, request.name)
+    new = False
     if there is None:
         try:
-            there, new = await create_once(cluster, cluster_lock, request), True
+            there = await create_once(cluster, cluster_lock, request)
+            new = True
         except Conflict:
             there = _find_by_name(cluster, request.name)  # a concurrent request may have created it
             if there is None:
@@ -58,7 +60,8 @@ async def ensure_network(
             and first.id != there.id
             and (not new or await _merge_into_earlier(cluster, there, first))
         ):
-            there, new = first, False
+            there = first
+            new = False
     differing = [] if new else differences(networks.facts(there), request)
     if differing:
         what = (

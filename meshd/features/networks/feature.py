@@ -47,7 +47,8 @@ class NetworksFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Complete removals, and report conflicts between networks."""
-        cluster, grant_requests = self.cluster, self.grant_requests
+        cluster = self.cluster
+        grant_requests = self.grant_requests
 
         def network_changed(change: Change) -> None:
             if change.before and isinstance(change.former, Network) and change.item and change.item.dead:

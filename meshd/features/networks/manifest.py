@@ -61,7 +61,10 @@ class NetworkSection(Section):
     keys = ("network",)
 
     def __init__(self, run: Run, cluster: Cluster, grants: GrantRequests, cluster_lock: ClusterLock) -> None:
-        self._run, self._cluster, self._grants, self._cluster_lock = run, cluster, grants, cluster_lock
+        self._run = run
+        self._cluster = cluster
+        self._grants = grants
+        self._cluster_lock = cluster_lock
         self._wanted: dict[str, NetworkRequest] = {}
         self.targets: dict[str, Target] = {}  # all networks by name; ``compare`` adds the new ones
 
@@ -79,7 +82,8 @@ class NetworkSection(Section):
                 self.targets[network.name] = Target(id_, network, endpoints, prune=prune)
 
     async def compare(self, source: Source) -> None:
-        cluster, targets = self._cluster, self.targets
+        cluster = self._cluster
+        targets = self.targets
         for name, request in self._wanted.items():
             with source.at("network", name):
                 self._find_adopted(request)
@@ -108,7 +112,8 @@ class NetworkSection(Section):
         if item and (former := networks.facts(item).name) in self.targets.keys() - self._wanted.keys():
             target = self.targets[request.name] = self.targets.pop(former)
             fields = adopted.lost_fields(self._cluster, item, request)
-            target.network, target.restore = msgspec.structs.replace(networks.facts(item), **fields), True
+            target.network = msgspec.structs.replace(networks.facts(item), **fields)
+            target.restore = True
 
     def _report(self, name: str, target: Target) -> None:
         if target.new:
@@ -180,7 +185,8 @@ def _read(name: str, table: Table) -> NetworkRequest:
 
 
 def _settings(network: Network) -> dict[str, object]:
-    options, on_lan = user_options(network), network.driver in LAN_DRIVERS
+    options = user_options(network)
+    on_lan = network.driver in LAN_DRIVERS
     # IPv4 first, as in a newly created network.
     subnets = sorted(network.subnets, key=lambda subnet: ":" in subnet.cidr)
     return {

@@ -245,7 +245,8 @@ def first_records(tables: Tables, network_id: NetworkId, network: Network) -> li
     item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, tables.me), network)
     if is_local(item):
         return [item]
-    layout, hosts = Layout.of(item), grant_recipients(tables)
+    layout = Layout.of(item)
+    hosts = grant_recipients(tables)
     root = genesis(network_id, layout.end, tables.me, hosts)
     return [
         item,

@@ -48,7 +48,8 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
         users = blocking_endpoints(cluster, item, cluster.endpoints.on(item.id))
         if users:
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
-            total, told = len(users), ", ".join(_describe_users(cluster, by_host))
+            total = len(users)
+            told = ", ".join(_describe_users(cluster, by_host))
             raise InUse(
                 f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",

@@ -65,7 +65,8 @@ async def wait_for_isolations(tables: Tables, name: str) -> None:
     deadline = trio.current_time() + MERGE_WAIT_S
     while name in tables.networks.shared_names and (twin := _stricter_twin(tables, name)):
         if trio.current_time() >= deadline:
-            shown, keeper = tables.networks.display_name(twin), tables.networks.all_named(name)[0]
+            shown = tables.networks.display_name(twin)
+            keeper = tables.networks.all_named(name)[0]
             setting = lost_protection(tables.networks[twin], tables.networks[keeper])
             lack = f"is not {setting}, unlike" if setting else "lacks isolations of"
             raise Conflict(

@@ -145,7 +145,8 @@ def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
 
     Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
     """
-    last, network = tables.grants.last_root(item.id), networks.facts(item).name
+    last = tables.grants.last_root(item.id)
+    network = networks.facts(item).name
     if last is None:
         what = f"this host does not know yet which host created network {network}"
         raise Unavailable(what, "retry once this host has synced with the other hosts")
@@ -213,8 +214,10 @@ async def _open(
         last = cluster.grants.last_root(item.id)
         if last is None or _subnet_adder(cluster, last) != cluster.me:
             raise Conflict("only the host that created a network, or its successor, can add subnets to it")
-        creator, me = last[1].owner, cluster.me
-        size, start = space_size(opens), opens[0].start
+        creator = last[1].owner
+        me = cluster.me
+        size = space_size(opens)
+        start = opens[0].start
         root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
         wider = Layout.build(item.id, with_added_subnets(networks.facts(item), [root]))
         space = wider.space_at(start)

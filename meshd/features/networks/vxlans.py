@@ -23,7 +23,8 @@ async def foreign_vnis(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
 
 async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxlan]:
     me = cluster.hosts.get(cluster.me)
-    port, family = cluster.settings.vxlan.port, 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
+    port = cluster.settings.vxlan.port
+    family = 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.foreign_vxlans, cluster.mark)
     return [one for one in found if one.has_port(port, family)]
 
@@ -33,7 +34,8 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
 
     Returns a Conflict that names the cause, or else ``error`` unchanged.
     """
-    port, encrypted = cluster.settings.vxlan.port, is_encrypted(network)
+    port = cluster.settings.vxlan.port
+    encrypted = is_encrypted(network)
     if error.hint:
         return error  # the error already explains that another program's device has the same name
     if error.errno == errno.EEXIST:

@@ -32,7 +32,8 @@ class Editor:
     """Changes the policy on behalf of this host's operator. There is one per daemon."""
 
     def __init__(self, cluster: Cluster, policies: Policies) -> None:
-        self._cluster, self._policies = cluster, policies
+        self._cluster = cluster
+        self._policies = policies
         self.lock = trio.Lock()
         """Serialises policy changes: held from a change's validation until all hosts confirm the change."""
 
@@ -42,7 +43,8 @@ class Editor:
         """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
-            facts, policy = networks.facts(item), self._policies.of(item.id)
+            facts = networks.facts(item)
+            policy = self._policies.of(item.id)
             wanted = requests.isolations_of(
                 item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit, reject=reject
             )
@@ -71,7 +73,8 @@ class Editor:
         """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
-            facts, policy = networks.facts(item), self._policies.of(item.id)
+            facts = networks.facts(item)
+            policy = self._policies.of(item.id)
             asked = requests.rule_of(item.id, source, destination, ports, exceptions)
             rule = spelling.existing(asked, policy.rules, policy.services)
             if records.id_of(rule) in policy.rules:
@@ -115,7 +118,8 @@ class Editor:
         Pass the same ``now_ms`` for all steps of a command. Otherwise, if two hosts replace an isolation in
         opposite directions, both removals could win and leave the endpoints open.
         """
-        me, now_ms = self._cluster.me, now_ms or self._cluster.clock.wall_ms()
+        me = self._cluster.me
+        now_ms = now_ms or self._cluster.clock.wall_ms()
         items = [
             records.entry_record(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
             for each in step.add
@@ -131,7 +135,8 @@ class Editor:
         return [record for item in items for record in rulehistory.split(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
-        rollout, now_ms = Rollout(self._cluster), self._cluster.clock.wall_ms()
+        rollout = Rollout(self._cluster)
+        now_ms = self._cluster.clock.wall_ms()
         for step in steps:
             await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
         return rollout.warnings()

@@ -82,7 +82,8 @@ class PolicyFeature(Feature):
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
         self.policies = policies = Policies()
-        services, publishing = service_ctx.service_table, self.data_plane.balancer.publishing
+        services = service_ctx.service_table
+        publishing = self.data_plane.balancer.publishing
         self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing)
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
@@ -156,7 +157,10 @@ class PolicyFeature(Feature):
 
     def _record_hooks(self) -> Hooks:
         """Follow the records, merge those of twins, and answer other hosts."""
-        cluster, policies, recorder, merger = self.cluster, self.policies, self.recorder, self.merger
+        cluster = self.cluster
+        policies = self.policies
+        recorder = self.recorder
+        merger = self.merger
 
         def entry_changed(change: Change) -> None:
             _publish(cluster, change)
@@ -215,7 +219,8 @@ class PolicyFeature(Feature):
 
     def _enforcement_hooks(self) -> Hooks:
         """Feed record changes to the policy's nftables table."""
-        cluster, enforcer = self.cluster, self.enforcer
+        cluster = self.cluster
+        enforcer = self.enforcer
         tables = enforcer.tables
         table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
@@ -266,7 +271,9 @@ class PolicyFeature(Feature):
 
     def _outside_hooks(self) -> Hooks:
         """Keep the addresses behind the selectors ``domain:NAME`` and ``internet`` current."""
-        cluster, rules, tables = self.cluster, self.domain_rules, self.enforcer.tables
+        cluster = self.cluster
+        rules = self.domain_rules
+        tables = self.enforcer.tables
         tables.lookups, rules.on_change = rules.lookups, tables.lookups_changed
         tables.host_addresses = lambda: host_addresses(cluster.hosts.values())
 
@@ -298,7 +305,8 @@ def _publish(cluster: Cluster, change: Change) -> None:
     entry = change.body or change.former
     if not isinstance(entry, (Rule, Isolation)) or (change.body and change.former):
         return
-    id_, text = text_id(change.key.id), requests.describe_entry(entry)
+    id_ = text_id(change.key.id)
+    text = requests.describe_entry(entry)
     network = cluster.networks.display_name(entry.network) or text_id(entry.network)
     what = records.noun(entry)
     if change.body:

@@ -82,7 +82,8 @@ def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Polic
         if policy.isolations or policy.rules:
             requests.check_enforceable(keeper)
         for service in _operator_services(service_table.on(pair.twin).values()):
-            settings, other = spec.settings_of(service), service_table.named(pair.keeper, service.name)
+            settings = spec.settings_of(service)
+            other = service_table.named(pair.keeper, service.name)
             spec.check_network(keeper, settings)
             if other is not None and spec.settings_of(other) != settings:
                 return f"both have a service {service.name}, with different settings"
@@ -143,7 +144,8 @@ def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
 
 
 def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
-    name, shown = tables.networks[pair.keeper].name, tables.networks.display_name(pair.twin)
+    name = tables.networks[pair.keeper].name
+    shown = tables.networks.display_name(pair.twin)
     summary = f"two networks are called {name}, and {shown} is not merged into {name}"
     summary += f": {why}" if why else " yet"
     if tables.has_containers(pair.twin):
@@ -228,7 +230,8 @@ class Merger:
                 await self._merge(pair, synced)
             except MeshdError as error:
                 self._back_off(pair.twin, error.cause)
-        late, self._late = self._late, False
+        late = self._late
+        self._late = False
         for pair in {*_late_records(cluster)} if late else ():
             try:
                 await self._copy(pair)
@@ -272,7 +275,8 @@ class Merger:
         """
         cluster = self._cluster
         async with self._editor.lock:
-            rollout, services = Rollout(cluster), _missing_services(cluster, pair)
+            rollout = Rollout(cluster)
+            services = _missing_services(cluster, pair)
             names = {service.name for service in services}
 
             def names_a_service(item: Item) -> bool:
@@ -297,8 +301,10 @@ class Merger:
         self._failures[twin] = _Failure(why, pause, self._rounds.get(twin, 0) + pause)
 
     def _report(self) -> None:
-        cluster, found = self._cluster, [*twins.pairs(self._cluster)]
-        before, self._rounds = self._rounds, {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
+        cluster = self._cluster
+        found = [*twins.pairs(self._cluster)]
+        before = self._rounds
+        self._rounds = {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
         self._failures = {twin: each for twin, each in self._failures.items() if twin in self._rounds}
         for twin in before.keys() - self._rounds.keys():
             cluster.alarms.clear(TWINS, text_id(twin))
@@ -311,7 +317,8 @@ class Merger:
 
 async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
     """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
-    synced, limiter = {cluster.me}, trio.CapacityLimiter(SYNCS_AT_ONCE)
+    synced = {cluster.me}
+    limiter = trio.CapacityLimiter(SYNCS_AT_ONCE)
 
     async def sync(host: HostId, address: Address) -> None:
         async with limiter:
@@ -378,10 +385,12 @@ def _lost_settings(twin: Network, keeper: Network) -> list[str]:
 
 def _announce(cluster: Cluster, change: Change) -> None:
     """Tell the operator that a twin was merged, and which of its settings no longer apply."""
-    twin, heir = change.former, twins.heir(cluster, change.key.id)
+    twin = change.former
+    heir = twins.heir(cluster, change.key.id)
     if not isinstance(twin, Network) or heir is None:
         return
-    keeper, subnets = cluster.networks[heir], ", ".join(subnet.cidr for subnet in twin.subnets)
+    keeper = cluster.networks[heir]
+    subnets = ", ".join(subnet.cidr for subnet in twin.subnets)
     text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
     if lost := _lost_settings(twin, keeper):
         text += f", which differs in: {', '.join(lost)}"

@@ -26,7 +26,8 @@ class RelaysFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the topology and the setting [wireguard] relay, and report the paths that do not work."""
-        cluster, routes = self.cluster, self.cluster.node.routes
+        cluster = self.cluster
+        routes = self.cluster.node.routes
         path_watch = PathWatch(cluster)
         yield Hooks(
             on_event={
@@ -56,7 +57,8 @@ class RelaysFeature(Feature):
         self._upkeep.changed()
 
     def _reloaded(self, _: Reloaded) -> None:
-        cluster, offered = self.cluster, self.cluster.settings.wireguard.relay
+        cluster = self.cluster
+        offered = self.cluster.settings.wireguard.relay
         if cluster.members[cluster.me].facts.no_relay == offered:
             cluster.node.offer_relay(offered, cluster.clock.now())
             cluster.gossip.pump()

@@ -37,7 +37,8 @@ class RelayFirewall:
 
 async def examine(cluster: Cluster) -> Alarm | None:
     """Return an alarm if a firewall on this host would drop relayed packets. Raises KernelError."""
-    device, ports = names.tunnel(cluster.me), (cluster.settings.wireguard.port, cluster.settings.gossip.port)
+    device = names.tunnel(cluster.me)
+    ports = (cluster.settings.wireguard.port, cluster.settings.gossip.port)
 
     def look() -> dict[str, str]:
         return dict(blockers(cluster.kernel.openings.firewalls(), device, ports))

@@ -38,7 +38,8 @@ class PathWatch:
 
     def route_changed(self, event: RouteChanged) -> None:
         """Publish an event if a peer is now reached in another way."""
-        cluster, peer = self._cluster, event.peer
+        cluster = self._cluster
+        peer = event.peer
         if peer not in cluster.members:
             self._announced.pop(peer, None)
             return
@@ -52,7 +53,8 @@ class PathWatch:
 
     def check(self) -> None:
         """Update the alarms."""
-        cluster, now = self._cluster, self._cluster.clock.now()
+        cluster = self._cluster
+        now = self._cluster.clock.now()
         # A cluster whose hosts all reach each other has nothing to check.
         involved = cluster.node.routes.topology.needs_tunnel
         peers = [host for host in cluster.alive() if host != cluster.me] if involved else []
@@ -92,7 +94,8 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
 
     With ``in_diagnosis``, the advice is not to run `meshctl ping`, because that is running.
     """
-    routes, members = cluster.node.routes, cluster.members
+    routes = cluster.node.routes
+    members = cluster.members
     summary = f"{cluster.host_name(cluster.me)} has no path to {_names(cluster, peers)}"
     if (trouble := cluster.reconciler.tunnels.trouble) is not None:
         return NO_PATH(f"{summary}, and cannot use a relay without WireGuard: {trouble.what}", trouble.hint)
@@ -120,7 +123,8 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
 
 def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[HostId]) -> Alarm | None:
     """Return an alarm if a network is a plain overlay, and any of ``peers`` is beyond NAT or a relay."""
-    network, routes = cluster.networks.get(id_), cluster.node.routes
+    network = cluster.networks.get(id_)
+    routes = cluster.node.routes
     apart = routes.topology.indirect.intersection(peers)
     if not apart or network is None or not _is_plain_overlay(network):
         return None

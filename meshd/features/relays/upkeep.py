@@ -57,7 +57,8 @@ class Upkeep:
 
     def report_tunnel(self, _: object = None) -> None:
         """Tell the gossip core whether the tunnel works."""
-        cluster, up = self._cluster, self._tunnel_up()
+        cluster = self._cluster
+        up = self._tunnel_up()
         if up != self._reported_up:
             self._reported_up = up
             cluster.node.set_tunnel(up, cluster.clock.now())
@@ -72,7 +73,8 @@ class Upkeep:
     def _addresses(self) -> set[Address]:
         """Return the addresses on which gossip must listen, other than the host's main address."""
         cluster = self._cluster
-        topology, second = cluster.node.routes.topology, cluster.settings.gossip.second_bind
+        topology = cluster.node.routes.topology
+        second = cluster.settings.gossip.second_bind
         own = [second] if second is not None else []
         if topology.uses_tunnel and self._tunnel_up():
             own.append(text_ip(tunnel.address(cluster.mark, cluster.me)))

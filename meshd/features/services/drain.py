@@ -75,7 +75,8 @@ async def answer_drain(
     cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _Question
 ) -> Drained:
     """Drain or undrain a local endpoint."""
-    id_, draining = asked.endpoint, asked.draining
+    id_ = asked.endpoint
+    draining = asked.draining
     await amend.update(cluster, id_, partial(_changed, draining))
     name = _endpoint(cluster, id_).name
     await data_plane.settled()
@@ -98,7 +99,8 @@ def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
 
 async def connections(cluster: Cluster, service_table: ServiceTable, id_: EndpointId) -> Connections:
     """Count an endpoint's connections, by asking each host that may forward some. Raises NotFound."""
-    endpoint, hosts = _endpoint(cluster, id_), cluster.members.keys() - cluster.gone()
+    endpoint = _endpoint(cluster, id_)
+    hosts = cluster.members.keys() - cluster.gone()
     # Ask only the hosts on the endpoint's network, unless a cluster-wide service there has a published port.
     # Such a service accepts connections on every host, and they outlast a change of its selector.
     published = any(each.published for each in service_table.on(endpoint.network).values())

@@ -138,7 +138,9 @@ class ServicesFeature(Feature):
 
     def _balancing_hooks(self) -> Hooks:
         """Keep the lookup table and the kernel in step with the records."""
-        cluster, table, plane = self.cluster, self.service_table, self.data_plane
+        cluster = self.cluster
+        table = self.service_table
+        plane = self.data_plane
         exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
 
         def index_service(change: Change) -> None:
@@ -151,7 +153,8 @@ class ServicesFeature(Feature):
         def index_endpoint(change: Change) -> None:
             if not (table or self.served.services or plane.balancer.gone):
                 return  # most hosts have no services, and this runs for every endpoint of the cluster
-            id_, before = change.key.id, cast("Endpoint | None", change.former)
+            id_ = change.key.id
+            before = cast("Endpoint | None", change.former)
             table.endpoint_changed(id_, before, cluster.endpoints.get(id_))
             plane.balancer.endpoint_changed(id_, before)
 
@@ -199,8 +202,13 @@ class ServicesFeature(Feature):
 
     def _backend_hooks(self) -> Hooks:
         """Check and drain backends, and create the services that their labels declare."""
-        cluster, table, checker, monitor = self.cluster, self.service_table, self.checker, self.monitor
-        declarations, declared, projects = self.declarations, self.declared, self.projects
+        cluster = self.cluster
+        table = self.service_table
+        checker = self.checker
+        monitor = self.monitor
+        declarations = self.declarations
+        declared = self.declared
+        projects = self.projects
         ports = PortWatch(cluster, table)
 
         def index_endpoint(change: Change) -> None:

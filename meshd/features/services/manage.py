@@ -60,14 +60,13 @@ async def create(
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
     cluster = ctx.cluster
-    name, settings = (
-        spec.parse_name(request.name),
-        spec.parse_settings(request, interim=phase is not Phase.COMMAND),
-    )
+    name = spec.parse_name(request.name)
+    settings = spec.parse_settings(request, interim=phase is not Phase.COMMAND)
     table = ctx.service_table
     async with cluster.locks.services:
         network = networks.resolve(cluster, request.network)
-        facts, id_ = networks.facts(network), service_id(network.id, name)
+        facts = networks.facts(network)
+        id_ = service_id(network.id, name)
         spec.check_network(facts, settings)
         if id_ not in table:
             _check_new(ctx.service_table, network)
@@ -90,7 +89,8 @@ async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Ite
     """
     cluster = ctx.cluster
     async with cluster.locks.services:
-        item, settings = networks.by_id(cluster, network), spec.settings_of(service)
+        item = networks.by_id(cluster, network)
+        settings = spec.settings_of(service)
         spec.check_network(networks.facts(item), settings)
         await _write_new(ctx, item, service.name, settings, records.source_of(service))
         return _record(cluster, service_id(network, service.name))
@@ -137,7 +137,8 @@ async def _write_update(
     phase: Phase = Phase.COMMAND,
 ) -> list[str]:
     """Check a service's new settings, write them, and return warnings."""
-    cluster, service = ctx.cluster, records.body_of(item)
+    cluster = ctx.cluster
+    service = records.body_of(item)
     network = networks.by_id(cluster, service.network)
     spec.check_network(networks.facts(network), settings)
     check_versions(cluster, network, service.name, settings, spec.settings_of(service))
@@ -191,7 +192,8 @@ def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
 
 def index_address(cluster: Cluster, change: Change) -> None:
     """Mark a service's address as used. When the service is removed, delay the address's reuse."""
-    before, after = change.former, change.body
+    before = change.former
+    after = change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
         cluster.usage.unreserve(change.key.id)
         cluster.usage.start_cooldown(before.network, before.index, cluster.clock.now())
@@ -224,7 +226,8 @@ async def clean_up_local(ctx: ServiceContext) -> None:
                 await cluster.writer.commit([], forget=[item.key])
             elif any(id_ in cluster.endpoints for id_ in holders):
                 network = networks.by_id(cluster, service.network)
-                settings, source = spec.settings_of(service), records.source_of(service)
+                settings = spec.settings_of(service)
+                source = records.source_of(service)
                 await _write_new(ctx, network, service.name, settings, source, replace=True)
 
 
@@ -318,7 +321,9 @@ async def _write_new(
     Returns False, with nothing written, if another host's record of the service has arrived meanwhile.
     """
     cluster = ctx.cluster
-    layout, local, id_ = Layout.of(network), networks.is_local(network), service_id(network.id, name)
+    layout = Layout.of(network)
+    local = networks.is_local(network)
+    id_ = service_id(network.id, name)
     to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
@@ -355,7 +360,8 @@ def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None
     After a downgrade, an earlier version of meshd considers the service's address free. But that version
     assigns the highest address last, so a clash is unlikely.
     """
-    use, now = cluster.usage.of(network.id), cluster.clock.now()
+    use = cluster.usage.of(network.id)
+    now = cluster.clock.now()
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.is_cooling_down(index, now)

@@ -45,7 +45,9 @@ class ServiceSection(Section):
     keys = ("service",)
 
     def __init__(self, run: Run, ctx: ServiceContext, declarations: Declarations) -> None:
-        self._run, self._ctx, self._declarations = run, ctx, declarations
+        self._run = run
+        self._ctx = ctx
+        self._declarations = declarations
         self._networks = run.section(NetworkSection)
         self.changes: dict[str, ServiceChange] = {}  # for every network, by its name
 
@@ -60,7 +62,8 @@ class ServiceSection(Section):
 
     async def compare(self, source: Source) -> None:
         for network, target in self._networks.targets.items():
-            now, after = {}, {}
+            now = {}
+            after = {}
             for id_, each in self._present.get(target.id, {}).items():
                 now[each.name] = spec.settings_of(each)
                 if not target.remove and (not target.prune or id_ in self._declared):
@@ -72,7 +75,9 @@ class ServiceSection(Section):
                 after[name] = now[name] if same else settings
             self.changes[network] = ServiceChange(target, now, after)
             for name in sorted(now.keys() | after.keys()):
-                old, new, path = now.get(name), after.get(name), f"{network}/{name}"
+                old = now.get(name)
+                new = after.get(name)
+                path = f"{network}/{name}"
                 if new is None:
                     self._run.report("remove", "service", path, group=network)
                 elif old != new:
@@ -100,7 +105,8 @@ class ServiceSection(Section):
 
     async def check(self, source: Source) -> None:
         """The hosts must support the settings, and new ports and LAN addresses must be free."""
-        cluster, table = self._ctx.cluster, self._ctx.service_table
+        cluster = self._ctx.cluster
+        table = self._ctx.service_table
         now = [each for change in self.changes.values() for each in change.now.values()]
         after = [each for change in self.changes.values() for each in change.after.values()]
         published = {ports for each in now for ports in portranges.parse_known(each.published)}
@@ -189,7 +195,8 @@ def _read(network: Table) -> Services:
             lan_addresses=table.texts("lan_addresses"),
         )
         with table.source.at(*table.place):
-            name, settings = spec.parse_name(key), spec.parse_settings(given)
+            name = spec.parse_name(key)
+            settings = spec.parse_settings(given)
         if name in found:
             raise table.error(f"service {name} appears twice, because case does not matter in its name")
         found[name] = settings

@@ -177,7 +177,8 @@ async def _check_label(ctx: ServiceContext, call: Call) -> ServiceLabel:
     """Check a label meshd.service for a Compose service, without applying it.
 
     If it is invalid, the status is 400. If it publishes a port that is in use, the status is 409."""
-    cluster, given = ctx.cluster, call.request.query
+    cluster = ctx.cluster
+    given = call.request.query
     declared = labelspec.parse(given.get("label", ""), call.path_value)
     own = (one for one in ctx.service_table.values() if one.owner.startswith(f"{given.get('project', '')}/"))
     had = [port for each in own for port in portranges.parse_known(each.published)]

@@ -24,7 +24,8 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
 
     An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
     """
-    endpoints, attachments = cluster.endpoints, cluster.attachments
+    endpoints = cluster.endpoints
+    attachments = cluster.attachments
     adopted = [
         id_
         # This set includes every adopted endpoint, and is faster to scan than all endpoints.
@@ -47,7 +48,8 @@ async def in_use_since_start(ctx: EndpointContext) -> set[EndpointId]:
     a backup can name an old container, while a newer container uses the device. That happens if the newer
     container requested the same address, and so got the same device name. Raises KernelError.
     """
-    cluster, inherited = ctx.cluster, ctx.adoption.inherited
+    cluster = ctx.cluster
+    inherited = ctx.adoption.inherited
     same = {id_: at for id_, at in cluster.attachments.items() if inherited.get(id_) == at}
     ends = {at.host_if: at.parent_index for at in same.values()}
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, ends)
@@ -63,7 +65,8 @@ async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, pat
     seen = inside.parse_state(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
     for id_ in unclaimed(cluster, config):
-        endpoint, item = cluster.endpoints[id_], cluster.store.get(Kind.ATTACHMENT, id_)
+        endpoint = cluster.endpoints[id_]
+        item = cluster.store.get(Kind.ATTACHMENT, id_)
         if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):
             claimed = msgspec.structs.replace(
                 cluster.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path

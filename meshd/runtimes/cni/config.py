@@ -266,7 +266,8 @@ def parse_add(
     """
     runtime = _object(config.raw.get("runtimeConfig"), "runtimeConfig")
     conventions = _object(config.raw.get("args"), "args")
-    said, task = _object(conventions.get("cni"), "args.cni"), mesos.read(conventions)
+    said = _object(conventions.get("cni"), "args.cni")
+    task = mesos.read(conventions)
     ips = _either(runtime, said, "ips", Texts) or task.ips or filter(None, args.get("IP", "").split(","))
     name, aliases = names.names_of(args, container)
     aliases += _aliases(runtime.get("aliases"), config) + _cloud_foundry_aliases(config)

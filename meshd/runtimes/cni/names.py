@@ -12,7 +12,8 @@ RANDOM_ID = re.compile(r"[0-9a-f]{12}$")  # the end of a generated container id
 
 def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple[str, ...]]:
     """Return the endpoint's name (None lets meshd choose one) and aliases. `args` is CNI_ARGS."""
-    pod, namespace = args.get("K8S_POD_NAME", ""), args.get("K8S_POD_NAMESPACE", "")
+    pod = args.get("K8S_POD_NAME", "")
+    namespace = args.get("K8S_POD_NAMESPACE", "")
     # Recognise Kubernetes by the pod's UID, because podman 4 also sends a pod name and a namespace.
     if pod and namespace and args.get("K8S_POD_UID"):
         return pods.full_name(_sanitise(pod), _sanitise(namespace)), ()
@@ -33,7 +34,8 @@ def _nomad_names(args: Mapping[str, str]) -> list[str]:
 
     A group's bare name is left out because unrelated jobs often have groups of the same name.
     """
-    job, group = args.get("NOMAD_JOB_ID"), args.get("NOMAD_GROUP_NAME")
+    job = args.get("NOMAD_JOB_ID")
+    group = args.get("NOMAD_GROUP_NAME")
     if not job:
         return []
     namespace = args.get("NOMAD_NAMESPACE") or "default"

@@ -245,8 +245,10 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         raise CniRefusal(Code.CONFLICT, what, "choose another name")
     network = networks.facts(networks.resolve(cluster, asked.request.network))
     _check_network(network, asked)
-    wanted, warnings = await check(asked.request), [*asked.warnings]
-    requested, siblings = wanted.published, _siblings(cluster, owner, call.cookie)
+    wanted = await check(asked.request)
+    warnings = [*asked.warnings]
+    requested = wanted.published
+    siblings = _siblings(cluster, owner, call.cookie)
     if requested and (why := publish.unsupported_error(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
@@ -319,7 +321,8 @@ def _check_network(network: Network, asked: AddRequest) -> None:
 
 async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
     """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
-    endpoint, attachment = cluster.endpoints.get(id_), cluster.attachments[id_]
+    endpoint = cluster.endpoints.get(id_)
+    attachment = cluster.attachments[id_]
     if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
         return False
     if seen.ifindex:
@@ -329,7 +332,8 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerStat
 
 def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
     """Return the metric of an endpoint's default routes, and whether the container should prefer them."""
-    podman, ifname = asked.netavark, found.attachment.ifname
+    podman = asked.netavark
+    ifname = found.attachment.ifname
     if podman is not None and podman.metric is not None:
         # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
         return max(podman.metric, 1), False
@@ -355,7 +359,8 @@ def _configuration_steps(
     ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
     published ports from the container's other endpoints.
     """
-    plumb, host_if = EndpointView(cluster, resolver).attached(found).plumb, found.attachment.host_if
+    plumb = EndpointView(cluster, resolver).attached(found).plumb
+    host_if = found.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
     metric, is_way_out = _default_metric(found, asked)
     ranked = routes.with_metric(
@@ -388,7 +393,8 @@ def _configuration_steps(
         )
     steps += ways
     limits = asked.bandwidth
-    into, out = (limits.ingressrate, limits.ingressburst), (limits.egressrate, limits.egressburst)
+    into = (limits.ingressrate, limits.ingressburst)
+    out = (limits.egressrate, limits.egressburst)
     steps += inside.rate_limit_steps(host_if, plumb.ifname, into, out)
     dns = asked.dns
     if plumb.name_server and not dns.nameservers:
@@ -402,7 +408,8 @@ def _configuration_steps(
 
 # --- DEL, GC --------------------------------------------------------------------------------------------
 async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
-    cluster, owner = ctx.cluster, owner_of(call, config)
+    cluster = ctx.cluster
+    owner = owner_of(call, config)
     id_ = await _find_or_claim(cluster, call, config)
     if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.

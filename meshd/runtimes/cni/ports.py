@@ -54,7 +54,8 @@ async def transfer(cluster: Cluster, id_: EndpointId, siblings: Sequence[Endpoin
 async def _move(
     cluster: Cluster, source: EndpointId, target: EndpointId, some: Sequence[Publication]
 ) -> None:
-    endpoint, held = cluster.endpoints.get(target), _published(cluster, source)
+    endpoint = cluster.endpoints.get(target)
+    held = _published(cluster, source)
     if endpoint is None or publish.unsupported_error(
         networks.facts(networks.by_id(cluster, endpoint.network))
     ):

@@ -111,10 +111,12 @@ def parse_result(
     The addresses include the prefix length, and the routes are (dst, gateway).
     """
     found = lower_keys(dict(before))
-    mac, numbers = "", set()
+    mac = ""
+    numbers = set()
     for number, one in enumerate(found.get("interfaces") or ()):
         if one.get("name") == ifname and one.get("sandbox") == sandbox:
-            mac, numbers = str(one.get("mac", "")).lower(), {number}
+            mac = str(one.get("mac", "")).lower()
+            numbers = {number}
     ips = {str(one.get("address", "")) for one in found.get("ips") or () if one.get("interface") in numbers}
     routes = {(str(one.get("dst", "")), str(one.get("gw", ""))) for one in found.get("routes") or ()}
     return mac, ips, {route for route in routes if route[0] in ("0.0.0.0/0", "::/0")}

@@ -32,7 +32,8 @@ class DeferredCni:
     """Loads the CNI operations when the first request arrives or is found in the queue."""
 
     def __init__(self, ctx: CniContext, run_dir: Path) -> None:
-        self._ctx, self._run_dir = ctx, run_dir
+        self._ctx = ctx
+        self._run_dir = run_dir
         self._cni: Cni | None = None
         self._loading = trio.StrictFIFOLock()  # a DEL must not overtake the ADD that began the load
 
@@ -71,7 +72,8 @@ async def open_cni(
         standing.close()
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
-    cni, access = DeferredCni(ctx, run_dir), Access(os.geteuid(), None)
+    cni = DeferredCni(ctx, run_dir)
+    access = Access(os.geteuid(), None)
     limit = config.CNI_BODY_MAX_BYTES
     server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)
     return ApiServer(standing, server), cni

@@ -88,7 +88,8 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     None means that the network was created for Docker and has since been removed. Raises NotFound if this
     host has no record of the Docker network, or if a network chosen with ``-o network=NAME`` was removed.
     """
-    binding, short_id = binding_of(tables, docker_id), docker_id[:SHORT_ID]
+    binding = binding_of(tables, docker_id)
+    short_id = docker_id[:SHORT_ID]
     if binding is None:
         raise NotFound(
             f"meshd has no record of Docker network {short_id}: "
@@ -264,7 +265,8 @@ async def _store_binding(
     endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
 ) -> None:
     cluster = endpoint_ctx.cluster
-    facts, layout = networks.facts(item), Layout.of(item)
+    facts = networks.facts(item)
+    layout = Layout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:
         if not reserved.find(cluster.locks, item.id, (ip,)):
@@ -289,7 +291,8 @@ def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
     item = existing_network(tables, binding.docker_id)
     if item is None:
         return
-    layout, singles = Layout.of(item), pseudo_network_id(item.id)
+    layout = Layout.of(item)
+    singles = pseudo_network_id(item.id)
     kept = [(item.id, index, index) for index in binding.aux]
     kept += [(singles, grant_index_of(ip), index_or_hash(layout, ip)) for ip in binding.aux_ips]
     for network, place, index in kept:

@@ -39,7 +39,9 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     ``networks`` maps each of the container's endpoints to its network.
     """
     one_off = given.get(compose.ONE_OFF) == "True"
-    valid, services, problems = {}, {}, {}
+    valid = {}
+    services = {}
+    problems = {}
     for key, value in given.items():
         try:
             if FOR_MESHD.match(key) and not networks:

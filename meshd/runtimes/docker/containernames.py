@@ -73,7 +73,8 @@ class ContainerNames:
         self._policies = policies
         self._projects = resolver.directory.projects
         self._propagation = propagation
-        self._cluster, self._socket = cluster, Path(cluster.settings.host.run_dir, SOCKET)
+        self._cluster = cluster
+        self._socket = Path(cluster.settings.host.run_dir, SOCKET)
         self.wanted = trio.Event()
         self.describer = Describer(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
@@ -100,7 +101,8 @@ class ContainerNames:
     async def _repeat(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
         """Call ``follow`` again whenever it ends. ``is_source`` says whether the names depend on it."""
         while True:
-            began, failure = trio.current_time(), Exception("the connection was closed")
+            began = trio.current_time()
+            failure = Exception("the connection was closed")
             try:
                 await follow()
             except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
@@ -121,7 +123,8 @@ class ContainerNames:
 
     def review(self) -> None:
         """Raise the alarm docker-names if Docker's containers have been without names for a while."""
-        cluster, now = self._cluster, trio.current_time()
+        cluster = self._cluster
+        now = trio.current_time()
         if any(cluster.store.live(Kind.DOCKER_NETWORK)) and self._socket.exists():
             self.wanted.set()  # containers that were meant to join the network may have labels to report
         # Endpoints that were rebuilt from the kernel do not count: the host may have no Docker at all.
@@ -132,7 +135,8 @@ class ContainerNames:
         cluster.alarms.update(ALARM, alarm if is_denied or now - self._failing_since >= PATIENCE_S else None)
 
     def _alarm(self) -> Alarm | None:
-        settings, failure = self._cluster.settings.docker, self._failure
+        settings = self._cluster.settings.docker
+        failure = self._failure
         start_docker = f"start Docker, or correct [docker] socket in {self._cluster.source} and run"
         if self.proxies.trouble and not settings.names:
             return ALARM(f"{UNREAD}: {self.proxies.trouble}", start_docker, remedy=RESTART)

@@ -104,7 +104,8 @@ class ContainerFiles:
     """One container's files. If they are missing or unreadable, the container counts as not starting."""
 
     def __init__(self, installation: Installation, id_: str) -> None:
-        self.id, self._installation = id_, installation
+        self.id = id_
+        self._installation = installation
         # Paths are strings, because pathlib is too slow for a survey of a thousand containers.
         self.folder = f"{installation.DockerRootDir}/containers/{id_}"
 

@@ -99,7 +99,8 @@ class Describer:
             if not endpoints or any(id_ in self._cluster.endpoints for id_ in endpoints):
                 for problem in problems:
                     names.setdefault(problem, []).append(name)
-        shown, count = [*names][:SHOWN_MAX], sum(map(len, names.values()))
+        shown = [*names][:SHOWN_MAX]
+        count = sum(map(len, names.values()))
         parts = [f"container {text_first(names[each], SHOWN_MAX)}: {each.what}" for each in shown]
         total = f"{count} labels have no effect{', among them' * (len(names) > SHOWN_MAX)}: " * (count > 1)
         hints = dict.fromkeys(hint for each in shown for hint in each.hints if hint)
@@ -108,7 +109,8 @@ class Describer:
 
     def _endpoint(self, called: ContainerFacts) -> EndpointId | None:
         """Find an endpoint by Docker's id. If meshd has lost that id with its state, find it by its MAC."""
-        endpoints, by_mac = self._cluster.endpoints, []
+        endpoints = self._cluster.endpoints
+        by_mac = []
         for id_, attachment in self._cluster.attachments.items():
             if id_ not in endpoints or not may_be_dockers(attachment):
                 continue
@@ -126,7 +128,8 @@ def _updated(called: ContainerFacts, known: Labels | None, declares: str, endpoi
     """
     if called.labels is not None:
         endpoint = msgspec.structs.replace(endpoint, declares=declares)
-    name, service = called.name or endpoint.name, declared_name(endpoint)
+    name = called.name or endpoint.name
+    service = declared_name(endpoint)
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
     data = (path for path, kind in called.mounts.items() if volumes.holds_data(path, bind=kind == "bind"))
     return msgspec.structs.replace(

@@ -55,7 +55,8 @@ class DnsHelper:
     _nursery: trio.Nursery
 
     def __init__(self, channel: trio.socket.SocketType, engine_socket: str) -> None:
-        self._channel, self._engine = channel, engine_socket
+        self._channel = channel
+        self._engine = engine_socket
         self._sending = trio.StrictFIFOLock()
         self._open: dict[str, Interception] = {}
         self._errors: dict[str, str] = {}  # why a key is not in ``_open``
@@ -121,7 +122,8 @@ class DnsHelper:
 
     async def _execute(self, request: Request, sockets: list[socket.socket]) -> list[str] | None:
         """Return the words of the reply, and add its sockets to ``sockets``."""
-        verb, key = request.verb, request.subject
+        verb = request.verb
+        key = request.subject
         if verb == "ping":
             stale = [each for each, interception in self._open.items() if interception.is_stale()]
             for each in stale:
@@ -138,7 +140,8 @@ class DnsHelper:
         if verb == "snapshot":
             self._parts.append(request.subject)
             if not request.subject:
-                self._snapshot, self._parts = "".join(self._parts), []
+                self._snapshot = "".join(self._parts)
+                self._parts = []
         elif verb == "compose":
             await self._send_project(request)
         elif verb == "release":

@@ -57,7 +57,8 @@ class _Container:
     """A container with an endpoint on a meshd network. ``key`` is the path of its network namespace."""
 
     def __init__(self, key: str, owner: "DnsProxies") -> None:
-        self.key, self._owner = key, owner
+        self.key = key
+        self._owner = owner
         self.endpoints: frozenset[EndpointId] = frozenset()
         self.id = ""  # Docker's id for the container, once it is known
         self.life = trio.CancelScope()  # cancelled when the container has no endpoint left
@@ -78,7 +79,8 @@ class _Container:
 
     async def reply(self, request: bytes, *, tcp: bool) -> bytes | None:
         """Return meshd's reply to a request, or None if Docker's resolver must answer."""
-        owner, directory = self._owner, self._owner.resolver.directory
+        owner = self._owner
+        directory = self._owner.resolver.directory
         question = message.read(request)
         if question and self.awaits_labels and self._needs_labels(question):
             await self._wait_for_labels()
@@ -113,7 +115,8 @@ class _Container:
 
     async def _wait_for_labels(self) -> None:
         """Wait for a starting container's labels, because its project decides what a short name means."""
-        owner, known = self._owner, self._owner.cluster.endpoints
+        owner = self._owner
+        known = self._owner.cluster.endpoints
         if any(known[id_].labels_pending for id_ in self.endpoints if id_ in known):
             await owner.until(lambda: bool(self.id or owner.trouble), LABELS_S)
         owner.resolver.directory.publish(self.endpoints)
@@ -121,7 +124,8 @@ class _Container:
 
     def _ours(self, client: Client, question: message.Question, *, tcp: bool) -> message.Reply | None:
         """Return the cluster's reply. Like Docker, say that a container's short name has no MX record."""
-        cluster, directory = self._owner.cluster, self._owner.resolver.directory
+        cluster = self._owner.cluster
+        directory = self._owner.resolver.directory
         is_mx = question.type == message.MX and "." not in shortnames.short_form(
             cluster, client, question.name
         )
@@ -154,7 +158,8 @@ class _Container:
 
     def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
         """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
-        owner, holders = self._owner, self._holders(sandbox, name)
+        owner = self._owner
+        holders = self._holders(sandbox, name)
         return name in sandbox.links or (
             bool(holders)
             and not shortnames.meshd_answers(
@@ -183,7 +188,8 @@ class _Container:
 
     def watched(self) -> WatchedLookups:
         """Return the object that resolves the names in domain rules for this container."""
-        resolver, known = self._owner.resolver, self._owner.cluster.endpoints
+        resolver = self._owner.resolver
+        known = self._owner.cluster.endpoints
         return WatchedLookups(
             resolver,
             lambda: resolver.directory.watch_of(self.endpoints),
@@ -208,7 +214,8 @@ class _Container:
 
     async def read_forwarders(self, container: str) -> None:
         """Ask Docker where it forwards the container's queries, unless that is known."""
-        settings, link = self._owner.cluster.settings.docker, self._owner.link
+        settings = self._owner.cluster.settings.docker
+        link = self._owner.link
         if self.forwarders_known or not (settings.names or link):
             return
         with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
@@ -240,7 +247,9 @@ class DnsProxies:
         # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
         self._reported: dict[EndpointId, tuple[str, str]] = {}
         self._connections = FairSlots(connections_max(), trio.CancelScope.cancel)
-        self._changed, self._progress, self._beat_now = trio.Event(), trio.Event(), trio.Event()
+        self._changed = trio.Event()
+        self._progress = trio.Event()
+        self._beat_now = trio.Event()
         self.expected = False  # whether a starting container should wait for the helper
         self.backoff: trio.CancelScope | None = None  # the wait for the next helper, unless the last one hung
         self.link: HelperLink | None = None
@@ -291,7 +300,8 @@ class DnsProxies:
         """Try the helper again now, and have starting containers wait for the result."""
         if self.backoff is not None:
             self.backoff.cancel()
-            self.backoff, self.expected = None, True
+            self.backoff = None
+            self.expected = True
 
     def note_helper_unreachable(self) -> None:
         """Note that the helper cannot be reached, so that starting containers do not wait for it."""
@@ -350,12 +360,14 @@ class DnsProxies:
                 await link.run(self._on_news)
                 nursery.cancel_scope.cancel()
         finally:
-            self.link, self.trouble = None, ""
+            self.link = None
+            self.trouble = ""
             self._restart_all()
 
     def _restart_all(self) -> None:
         for container in self._containers.values():
-            container.intercepted, container.failures = False, 0
+            container.intercepted = False
+            container.failures = 0
             container.session.cancel()
         self._review()
         self._notify()
@@ -423,7 +435,9 @@ class DnsProxies:
         self._notify()
         sockets = await link.sockets("listeners", container.key)
         proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched())
-        container.proxy, container.error, container.starting = proxy, "", False
+        container.proxy = proxy
+        container.error = ""
+        container.starting = False
         container.serving.deadline, container.serving = trio.current_time() + DRAIN_S, trio.CancelScope()
         self._nursery.start_soon(_serve, container, proxy, sockets, container.serving)
         try:
@@ -432,7 +446,8 @@ class DnsProxies:
                 await self._check(container, lambda: self._uses_proxy(container, link, proxy))
                 await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
         finally:
-            container.proxy, container.bypass = None, ""
+            container.proxy = None
+            container.bypass = ""
             container.serving.deadline = trio.current_time() + ORPHAN_S
 
     async def _uses_proxy(self, container: _Container, link: HelperLink, proxy: Proxy) -> bool:
@@ -453,7 +468,8 @@ class DnsProxies:
         """Return False if Docker does not forward the queries of a container without a proxy to meshd."""
         if container.id:
             await container.read_forwarders(container.id)
-        client, endpoints = self.resolver.directory.container(container.endpoints), self.cluster.endpoints
+        client = self.resolver.directory.container(container.endpoints)
+        endpoints = self.cluster.endpoints
         # Without a source of facts there is nothing to judge by, and the alarm docker-names says so.
         if client is None or not container.forwarders_known:
             return True

@@ -64,7 +64,8 @@ def alarm(failing: Sequence[Failing]) -> Alarm | None:
     if not group:
         return None
     names = text_first([each.name for each in group], SHOWN_MAX)
-    symptom, first = f"Docker containers cannot resolve the cluster's names ({names})", group[0]
+    symptom = f"Docker containers cannot resolve the cluster's names ({names})"
+    first = group[0]
     if first.bypass:
         return ALARM(
             f"{symptom}: the /etc/resolv.conf of {first.name} names {first.bypass}, which bypasses meshd",

@@ -199,7 +199,8 @@ async def _detach_stale_holders(
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
     tables = endpoint_ctx.cluster
-    others, mine = docker.owner(ask.NetworkID), docker.owner(ask.NetworkID, ask.EndpointID)
+    others = docker.owner(ask.NetworkID)
+    mine = docker.owner(ask.NetworkID, ask.EndpointID)
     for id_ in dict.fromkeys(id_ for ip in ips for id_ in endpoints_with_address(tables, network, ip)):
         attachment = tables.attachments.get(id_)
         if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
@@ -245,7 +246,8 @@ async def _release_put_back(endpoint_ctx: EndpointContext, docker_network: str) 
     have the id of an earlier container. Returns whether any endpoint was released.
     """
     cluster = endpoint_ctx.cluster
-    mine, inherited = docker.owner(docker_network), endpoint_ctx.adoption.inherited
+    mine = docker.owner(docker_network)
+    inherited = endpoint_ctx.adoption.inherited
     peers = {
         at.peer_if: id_
         for id_, at in cluster.attachments.items()

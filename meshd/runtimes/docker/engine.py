@@ -287,8 +287,10 @@ async def _inspect(path: str, container: str) -> _Running:
     labels = await labels_of(path, found)
     given = (found.Config.Labels or {}) if labels is not None and len(labels) < LABELS_MAX else {}
     inherited = _limited({k: v for k, v in given.items() if FOR_MESHD.match(k) and k not in (labels or ())})
-    name, key = found.Name.removeprefix("/"), found.NetworkSettings.SandboxKey
-    paused, running = name if found.State.Paused else "", name if found.State.Status in RUNNING else ""
+    name = found.Name.removeprefix("/")
+    key = found.NetworkSettings.SandboxKey
+    paused = name if found.State.Paused else ""
+    running = name if found.State.Status in RUNNING else ""
     unhealthy = name if checked == Health.UNHEALTHY else ""
     health = Health.PAUSED if paused else checked
     kept = (each for each in found.Mounts or () if each.RW and not re.fullmatch("[0-9a-f]{64}", each.Name))
@@ -357,7 +359,8 @@ def _signal_number(text: str) -> int:
 
 def names_of(container: Container, plugged: NetworkAttachment) -> tuple[str, tuple[str, ...]]:
     """Return an endpoint's name ("" if --driver-opt named it) and aliases. Invalid names are skipped."""
-    name, options = container.Name.removeprefix("/"), plugged.DriverOpts or {}
+    name = container.Name.removeprefix("/")
+    options = plugged.DriverOpts or {}
     told = [*options.get("alias", "").split(","), *(plugged.Aliases or []), *(plugged.DNSNames or [])]
     aliases = [alias for alias in dict.fromkeys(told) if NAME.fullmatch(alias) and alias != name]
     return "" if "name" in options or not NAME.fullmatch(name) else name, tuple(aliases[:ALIASES_MAX])

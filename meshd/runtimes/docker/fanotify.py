@@ -50,12 +50,14 @@ class OpenWatch:
         stack.callback(lambda: [*map(os.close, self._suspended)])
         flags = FAN_CLOEXEC | FAN_NONBLOCK | FAN_CLASS_CONTENT
         self._opens = owned(_call("fanotify_init", flags, os.O_NONBLOCK | os.O_CLOEXEC | os.O_LARGEFILE))
-        self._created, self._stop = owned(_call("inotify_init1", os.O_CLOEXEC)), owned(os.eventfd(0))
+        self._created = owned(_call("inotify_init1", os.O_CLOEXEC))
+        self._stop = owned(os.eventfd(0))
         folder = bytes(Path(installation.DockerRootDir, "containers"))
         for action in (FAN_MARK_ADD, FAN_MARK_REMOVE):  # fails if the kernel has no permission events
             _call("fanotify_mark", self._opens, action, OPENS_IN_FOLDER, AT_FDCWD, folder)
         _call("inotify_add_watch", self._created, folder, IN_CREATE)
-        self._timer, kill = ctypes.c_void_p(), struct.pack("Pi56x", 0, signal.SIGKILL)
+        self._timer = ctypes.c_void_p()
+        kill = struct.pack("Pi56x", 0, signal.SIGKILL)
         _call("timer_create", time.CLOCK_MONOTONIC, kill, ctypes.byref(self._timer))
         stack.callback(_call, "timer_delete", self._timer)
         self._wake: Callable[[], None] | None = None  # set while ``run`` sleeps, with the timer stopped
@@ -96,7 +98,8 @@ class OpenWatch:
         ``review`` is called every REVIEW_S while any container is watched.
         """
         async with trio.open_nursery() as nursery:
-            token, reading = trio.lowlevel.current_trio_token(), trio.Event()
+            token = trio.lowlevel.current_trio_token()
+            reading = trio.Event()
             nursery.start_soon(trio.to_thread.run_sync, self._read, token, on_open, reading)
             try:
                 await reading.wait()  # until then, this process must not open a file of a watched container

@@ -76,7 +76,9 @@ class DockerFeature(Feature):
         from meshd.runtimes.docker.context import DockerContext
 
         if self.ctx is None:
-            cluster, endpoint_ctx, resolver = self.cluster, self._endpoint_ctx, self.resolver
+            cluster = self.cluster
+            endpoint_ctx = self._endpoint_ctx
+            resolver = self.resolver
             names = ContainerNames(
                 cluster, endpoint_ctx, resolver, self._propagation, self._service_table, self._policies
             )

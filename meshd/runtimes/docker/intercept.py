@@ -68,7 +68,8 @@ class Interception:
     """The table and the listening sockets in the namespace at ``key``. Raises OSError."""
 
     def __init__(self, key: str) -> None:
-        self._key, self._inode = key, identity(key)
+        self._key = key
+        self._inode = identity(key)
         with contextlib.ExitStack() as stack, _in_namespace(key):
             self.listeners = [
                 stack.enter_context(_with_high_fd(socket.socket(socket.AF_INET, kind)))

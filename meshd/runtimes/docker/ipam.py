@@ -94,7 +94,8 @@ def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
 
     Raises BadRequest or Conflict if the network has no such subnet.
     """
-    name, subnets = networks.facts(item).name, [subnet.prefix for subnet in Layout.of(item).subnets]
+    name = networks.facts(item).name
+    subnets = [subnet.prefix for subnet in Layout.of(item).subnets]
     if wanted in subnets:
         return wanted
     if wanted is not None:
@@ -112,7 +113,8 @@ def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
 def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
     """Pick a random unused prefix. Raises Unavailable."""
     taken = taken_prefixes(cluster.claims, cluster.hosts.values())
-    pools, draw = cluster.settings.pools, cluster.entropy(ID_BYTES)
+    pools = cluster.settings.pools
+    draw = cluster.entropy(ID_BYTES)
     if v6:
         return default_v6(draw, "overlay", pools.v6, cluster.secret, taken)
     return default_v4(draw, "overlay", pools.v4, taken)

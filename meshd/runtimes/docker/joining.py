@@ -77,7 +77,8 @@ async def _describe(path: str, asked: Question, network: _Network, name: str) ->
     )
     if len(listed) != 1:
         return None
-    id_, root = listed[0].Id, asked.root or (await engine.get(path, "/info", Installation)).DockerRootDir
+    id_ = listed[0].Id
+    root = asked.root or (await engine.get(path, "/info", Installation)).DockerRootDir
     root = Installation(root).verified().DockerRootDir
     text = await trio.Path(root, "containers", id_, "config.v2.json").read_bytes()
     container = msgspec.json.decode(text, type=engine.Container)

@@ -51,7 +51,8 @@ class NetworkSync:
 
     def start_if_due(self) -> None:
         """Start `meshctl docker sync` if it is due."""
-        cluster, now = self._cluster, self._cluster.clock.now()
+        cluster = self._cluster
+        now = self._cluster.clock.now()
         if not cluster.settings.docker.sync_networks:
             cluster.alarms.clear(OUT_OF_STEP)
             self._due = 0.0

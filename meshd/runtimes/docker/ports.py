@@ -88,7 +88,8 @@ def _port(said: cnm.Binding) -> publish.Choice:
         raise BadRequest(f"-p: protocol {said.Proto} is not one of tcp, udp, sctp")
     first, last = PORTS
     if said.HostPort:
-        first, last = said.HostPort, max(said.HostPort, said.HostPortEnd)
+        first = said.HostPort
+        last = max(said.HostPort, said.HostPortEnd)
     where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
     one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
     return publish.Choice(one, last, anywhere=not said.HostPort)

@@ -48,7 +48,9 @@ class Requesters:
         self, cluster: Cluster, endpoint_ctx: EndpointContext, proxies: DnsProxies, wake: Callable[[], None]
     ) -> None:
         self._endpoint_ctx = endpoint_ctx
-        self._cluster, self._proxies, self._wake = cluster, proxies, wake
+        self._cluster = cluster
+        self._proxies = proxies
+        self._wake = wake
         self._installation = self._load()
         self._turn = trio.StrictFIFOLock()
         self._starts = starts.Starts(cluster.settings.docker.socket)
@@ -58,7 +60,8 @@ class Requesters:
 
         ``name`` is the container's name, if dockerd has sent it.
         """
-        cluster, formers = self._cluster, self._endpoint_ctx.former_addresses
+        cluster = self._cluster
+        formers = self._endpoint_ctx.former_addresses
         async with self._turn:
             free = [each for each in formers.on(network, RUNTIME) if formers.is_free(each)]
             survey = await self._survey(network, free)
@@ -95,7 +98,8 @@ class Requesters:
 
         That can happen if `docker network connect`, which takes no turn, overtakes a starting container.
         """
-        assumed, found = self._cluster.attachments[id_].container, self._cluster.endpoints[id_]
+        assumed = self._cluster.attachments[id_].container
+        found = self._cluster.endpoints[id_]
         formers = self._endpoint_ctx.former_addresses.of(found.network, assumed or ANONYMOUS, DOCKER_IFNAME)
         if assumed and any(each.index == found.index for each in formers):
             names = await self._ask("member", joining.Question("", network, endpoint))
@@ -107,7 +111,8 @@ class Requesters:
         """Ask which containers are starting, and return None if the helper cannot read dockerd's files."""
         if self._installation is None:
             return None
-        cluster, kept = self._cluster, _restartable(free)
+        cluster = self._cluster
+        kept = _restartable(free)
         requested = binding.with_own_ipam(cluster, network)
         question = Question(self._installation, binding.with_own_ipam(cluster), (*kept,), requested)
         if not (words := await self._ask("survey", question)):
@@ -167,7 +172,8 @@ class Requesters:
         self, verb: Verb, asked: str | msgspec.Struct = "", patience_s: float = engine.ANSWER_S
     ) -> list[str] | None:
         """Ask the helper unit, or Docker itself if the daemon may. Return None if there is no answer."""
-        proxies, settings = self._proxies, self._cluster.settings.docker
+        proxies = self._proxies
+        settings = self._cluster.settings.docker
         subject = asked if isinstance(asked, str) else msgspec.json.encode(asked).decode()
         self._wake()
         await proxies.until(lambda: proxies.link is not None or not proxies.expected, JOIN_S)

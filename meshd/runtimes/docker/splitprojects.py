@@ -38,7 +38,8 @@ def alarm(tables: Tables) -> Alarm | None:
 
 def _projects(tables: Tables, host: HostId) -> set[str]:
     """Return the projects on the overlay networks that Docker created and that only ``host`` uses."""
-    endpoints, found = tables.endpoints, set[str]()
+    endpoints = tables.endpoints
+    found = set[str]()
     for id_ in endpoints.networks_of(host) & tables.networks.keys():
         network = tables.networks[id_]
         if LABEL not in network.labels or network.driver != "overlay":

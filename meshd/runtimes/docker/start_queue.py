@@ -37,7 +37,9 @@ class Turns:
         lacks_address: Callable[[ContainerFiles], Awaitable[bool]],
         unlocked: Callable[[str], Awaitable[None]],
     ) -> None:
-        self.installation, self._lacks_address, self._unlocked = installation, lacks_address, unlocked
+        self.installation = installation
+        self._lacks_address = lacks_address
+        self._unlocked = unlocked
         self.overdue: set[str] = set()  # containers whose turn ran out, as it does during a `docker cp`
         self._passed: set[str] = set()  # watched containers that may be sending a request
         self._queued: dict[str, list[int]] = {}  # each waiting container's suspended calls of open()

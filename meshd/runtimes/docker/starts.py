@@ -60,7 +60,8 @@ class Starts:
         self._is_up = is_up  # false if dockerd may still be booting, when it leaves all requests unanswered
         self._networks = frozenset[str]()
         self._turns: Turns | None = None
-        self._turns_scope, self._lock = trio.CancelScope(), trio.Lock()
+        self._turns_scope = trio.CancelScope()
+        self._lock = trio.Lock()
         # The networks on which each start of a container has yet to request an address.
         self._unrequested: dict[tuple[object, ...], set[str]] = {}
 
@@ -82,7 +83,8 @@ class Starts:
             if asked.booting or self._turns is None or self._turns.installation != installation:
                 self._turns_scope.cancel()
                 self._turns, turns = None, Turns(installation, self._lacks_address, self._unlocked)
-                self._turns_scope, self._turns = await self.nursery.start(turns.run), turns
+                self._turns_scope = await self.nursery.start(turns.run)
+                self._turns = turns
         ours = (each for each in stopped if {"", *asked.networks} & {*each.networks().values()})
         self._turns.hold(ours, filter(CONTAINER_ID.fullmatch, asked.containers))
         return []
@@ -90,7 +92,9 @@ class Starts:
     async def _survey(
         self, asked: Question, running: list[ContainerFiles], stopped: list[ContainerFiles]
     ) -> Survey:
-        turns, has_traces, ids = self._turns, asked.installation.leaves_traces, {each.id for each in stopped}
+        turns = self._turns
+        has_traces = asked.installation.leaves_traces
+        ids = {each.id for each in stopped}
         found = [
             each
             for each in stopped

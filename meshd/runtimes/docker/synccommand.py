@@ -19,7 +19,8 @@ def command(settings: Settings) -> list[str]:
     meshctl = shutil.which("meshctl", path=os.pathsep.join(filter(os.path.isabs, folders)))
     if meshctl is None:
         raise ConfigError("meshctl is not installed beside meshd or on PATH")
-    api, engine = Path(settings.host.run_dir, "api.sock"), f"unix://{settings.docker.socket}"
+    api = Path(settings.host.run_dir, "api.sock")
+    engine = f"unix://{settings.docker.socket}"
     return [meshctl, "--socket", str(api), "-o", "json", "docker", "sync", "--host", engine]
 
 

@@ -28,12 +28,10 @@ class WatchedLookups:
         forwarders: Callable[[str], Awaitable[Sequence[str] | None]],
         addresses: Callable[[], Sequence[str]],
     ) -> None:
-        self._resolver, self._watch, self._forwarders, self._addresses = (
-            resolver,
-            watch,
-            forwarders,
-            addresses,
-        )
+        self._resolver = resolver
+        self._watch = watch
+        self._forwarders = forwarders
+        self._addresses = addresses
 
     def wants(self, request: bytes) -> bool:
         """Return whether a request must go through ``resolve``."""
@@ -41,7 +39,8 @@ class WatchedLookups:
 
     async def resolve(self, request: bytes, ours: bytes | None, *, tcp: bool) -> bytes | None:
         """Return the admitted reply, or None if Docker must answer. ``ours`` is meshd's own reply, if any."""
-        reply, question = ours, message.read(request)
+        reply = ours
+        question = message.read(request)
         if reply is None and question and (listed := await self._forwarders(question.name)) is not None:
             reply = await client.ask(self._servers(listed), request, tcp=tcp)
         if reply is not None and (watch := self._watch()):
@@ -50,7 +49,8 @@ class WatchedLookups:
 
     def _servers(self, forwarders: Sequence[str]) -> list[str]:
         """Return the servers that the host must ask to get the answer that Docker would get."""
-        resolver, found = self._resolver, list[str]()
+        resolver = self._resolver
+        found = list[str]()
         for each in forwarders or NAME_SERVERS[:1]:
             if each.startswith("host("):
                 found += servers([each.removeprefix("host(").removesuffix(")")])

@@ -258,7 +258,8 @@ update @m_denied_$opened$v { $own . $peer . meta l4proto . $server_port } drop
 
 
 def _inet_chains() -> str:
-    text, masqueraded = _INET, f"{OWN_CALL_TTL}-{MASQUERADED_TTL}"
+    text = _INET
+    masqueraded = f"{OWN_CALL_TTL}-{MASQUERADED_TTL}"
     for version in ADDRESSES:
         ip = words(IN, version)["ip"]
         query = f"{ip} saddr . ct original {ip} daddr"

@@ -144,7 +144,8 @@ class PodEnforcer:
         cluster = self._cluster
         if self.pods is None or (id_ in self._coming and id_ not in cluster.endpoints):
             return
-        endpoint, port = cluster.endpoints.get(id_), ""
+        endpoint = cluster.endpoints.get(id_)
+        port = ""
         if endpoint is not None and endpoint.network not in self._networks:
             endpoint = None
         if endpoint is not None and endpoint.host == cluster.me:
@@ -157,7 +158,8 @@ class PodEnforcer:
         A node that is too old does not mark its NodePorts' clients, so admitting it would admit them too.
         """
         if self.pods is not None:
-            facts, member = self._cluster.hosts.get(id_), self._cluster.members.get(id_)
+            facts = self._cluster.hosts.get(id_)
+            member = self._cluster.members.get(id_)
             marks = member is not None and not capabilities.is_too_old(member)
             self.pods.put_host(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
 
@@ -224,7 +226,8 @@ class PodEnforcer:
             raise Unavailable(f"{error.cause}; nothing was changed", error.hint) from None
 
     def _start(self) -> None:
-        entries, self.since = self._saved.read(), self._cluster.clock.now()
+        entries = self._saved.read()
+        self.since = self._cluster.clock.now()
         self.pods = pods = Pods(self.tables)
         for entry in entries:
             if isinstance(entry, Update):

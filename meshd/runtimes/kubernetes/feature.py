@@ -33,7 +33,8 @@ class KubernetesFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of pod networks, and report the state of the rules."""
-        cluster, enforcer = self.cluster, self.enforcer
+        cluster = self.cluster
+        enforcer = self.enforcer
         yield Hooks(
             rulesets=[enforcer.tables],
             on_record={

@@ -74,7 +74,8 @@ def findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding]:
 
 def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
     """Raise or clear the alarms about outdated rules, and about rules that do not work as written."""
-    stale, age_s = None, enforcer.age_s()
+    stale = None
+    age_s = enforcer.age_s()
     if (
         enforcer.enforcing
         and enforcer.problem

@@ -26,9 +26,11 @@ def combine(given: Labels, of_pod: Mapping[str, str]) -> Combined:
 
     If not all fit, the shortest are kept, because controllers generate the long ones.
     """
-    found, own = [*given], labels.to_mapping(given)
+    found = [*given]
+    own = labels.to_mapping(given)
     new = {key: value for key, value in of_pod.items() if key not in own}
-    copied, room = [], labels.TOTAL_MAX_CHARS - sum(map(len, given))
+    copied = []
+    room = labels.TOTAL_MAX_CHARS - sum(map(len, given))
     for key, value in sorted(
         labels.split_invalid(new)[0].items(), key=lambda each: (len("".join(each)), each)
     ):
@@ -48,7 +50,8 @@ def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Comb
 async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
     async with cluster.locks.endpoint_lock(id_):
-        first, second = own_item(cluster, id_), cluster.store.get(Kind.ATTACHMENT, id_)
+        first = own_item(cluster, id_)
+        second = cluster.store.get(Kind.ATTACHMENT, id_)
         if not (
             first and isinstance(first.body, Endpoint) and second and isinstance(second.body, Attachment)
         ):

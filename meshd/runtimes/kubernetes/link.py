@@ -115,7 +115,9 @@ class Link:
         return why
 
     async def _listen(self, stream: trio.SocketStream) -> None:
-        decoder, buffer, has_full = msgspec.json.Decoder(FromWatcher), bytearray(), False
+        decoder = msgspec.json.Decoder(FromWatcher)
+        buffer = bytearray()
+        has_full = False
         while True:
             with trio.fail_after(SILENT_S):
                 chunk = await stream.receive_some()

@@ -163,8 +163,10 @@ class Permissions:
         naming = {
             key: each.blocks for key, each in permits.items() if each.direction == "egress" and each.names
         }
-        new_lists, new_naming = lists.items() ^ self._blocks.items(), naming != self._naming
-        self._blocks, self._naming = lists, naming
+        new_lists = lists.items() ^ self._blocks.items()
+        new_naming = naming != self._naming
+        self._blocks = lists
+        self._naming = naming
         self._put_anywhere()
         if any(any(each.ranges()) for _, each in new_lists):
             self._put_ranges()
@@ -173,7 +175,8 @@ class Permissions:
                 self._classify(remote)
 
     def _put_ranges(self) -> None:
-        key, users = self._ruleset.key, Index[BlockList, PermitKey]()
+        key = self._ruleset.key
+        users = Index[BlockList, PermitKey]()
         for permit, each in self._blocks.items():
             users.add([each], permit)
         classes: dict[frozenset[BlockList], _Class] = {}
@@ -181,7 +184,8 @@ class Permissions:
         for (first, end), lists in blocks.disjoint(self._blocks.values()):
             if lists not in classes:
                 classes[lists] = frozenset(permit for each in lists for permit in users[each])
-            low, high = blocks.packed(first), blocks.packed(end - 1)
+            low = blocks.packed(first)
+            high = blocks.packed(end - 1)
             found[key(for_ip("ranges", low), (low, high))] = classes[lists]
         self._assign("ranges", found)
 
@@ -194,7 +198,9 @@ class Permissions:
 
     def _classify(self, remote: Remote) -> None:
         """Put an address into its class. Only the first and last member of a class change other elements."""
-        ip, key, found = remote.ip, self._ruleset.key, dict[Element, _Class]()
+        ip = remote.ip
+        key = self._ruleset.key
+        found = dict[Element, _Class]()
         if remote.node:
             admitting = (permit for permit, each in self._blocks.items() if each.admits_node(ip, remote.node))
             found = {key(for_ip("nodes", ip), ip): frozenset(admitting)} if self._blocks else {}
@@ -233,7 +239,8 @@ class Permissions:
                 found[element] = audience
         for audience in self._audiences.use(peers, {*found.values()}):
             self._stale_ports.update(*(self._ports_of[each] for each in audience))
-        value, numbers = self._ruleset.value, self._audiences.numbers
+        value = self._ruleset.value
+        numbers = self._audiences.numbers
         self._ruleset.put(
             peers, {element: value(element.set, numbers[each]) for element, each in found.items()}
         )

@@ -85,7 +85,8 @@ class Pods:
 
     def apply(self, update: Update) -> set[str]:
         """Enforce an update, and return the keys of the local pods that it has changed."""
-        first, self.rules = self.rules is None, self.rules or Rules()
+        first = self.rules is None
+        self.rules = self.rules or Rules()
         changed = self.rules.apply(update)
         self._put_remotes(
             ip for key in changed.peers for id_ in self._named[key] for ip in self._endpoints[id_].ips
@@ -111,7 +112,8 @@ class Pods:
 
     def put_endpoint(self, id_: EndpointId, endpoint: Endpoint | None, port: str = "") -> None:
         """Add, change or remove an endpoint of a pod network. ``port`` is its bridge port, if it is local."""
-        before, former_port = self._endpoints.pop(id_, None), self._ports.pop(id_, "")
+        before = self._endpoints.pop(id_, None)
+        former_port = self._ports.pop(id_, "")
         if before is not None:
             self._named.remove([before.name], id_)
             self._holders.remove(before.ips, id_)

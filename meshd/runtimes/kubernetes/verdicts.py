@@ -172,7 +172,8 @@ class Verdicts:
 
     async def _ask(self, network: NetworkId, flows: Sequence[Flows]) -> tuple[list[SideVerdict], set[HostId]]:
         """Return the nodes' verdicts, and the nodes that did not answer."""
-        cluster, sides = self._cluster, dict[HostId, list[Side]]()
+        cluster = self._cluster
+        sides = dict[HostId, list[Side]]()
         owners = self._owners(network) if self.covers(network) else {}
         for sources, destinations, ports, directions, masqueraded in flows:
             for direction, own, others in (
@@ -198,7 +199,8 @@ class Verdicts:
 
     def _opinion(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> Opinion:
         """Describe the first of some denials, or else the policies that allow the flows."""
-        first, owners = verdicts[0], self._owners(network)
+        first = verdicts[0]
+        owners = self._owners(network)
         if first.allowed:
             allowing = sorted({policy for each in verdicts for policy in each.policies})
             return Opinion(True, f"{_named(allowing)} allow{'s' * (len(allowing) == 1)} it", (*allowing,))
@@ -224,7 +226,8 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
         ip = ipaddress.ip_address(own).packed
         if (interface := pods.interfaces.get(pods.port_at(ip))) is None or pods.rules is None:
             continue
-        pod, judged = pods.entry(interface), set[object]()
+        pod = pods.entry(interface)
+        judged = set[object]()
         isolating = pods.rules.isolating(pod, side.direction) if pod else []
         if pod and not isolating:
             continue

@@ -180,7 +180,8 @@ async def _read_body(response: httpx.Response, max_bytes: float) -> bytearray | 
 async def _read_events(
     response: httpx.Response, kind: type[Object], on_event: Callable[[Event], None]
 ) -> None:
-    rest, failure = b"", None
+    rest = b""
+    failure = None
     with trio.CancelScope() as scope:
         # Not aiter_lines(), which also splits at characters that JSON may contain, such as U+0085.
         async for chunk in response.aiter_bytes():

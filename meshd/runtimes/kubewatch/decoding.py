@@ -44,7 +44,9 @@ def envelope(text: bytes | bytearray, kind: type[E]) -> E:
 
 def _pruned(text: bytes | bytearray) -> bytes:
     """Return JSON with null in place of all values below DEPTH_MAX."""
-    kept, start, depth = [], 0, 0
+    kept = []
+    start = 0
+    depth = 0
     for token in _STRING_OR_BRACKET.finditer(text):
         if token.lastgroup == "open" and (depth := depth + 1) == DEPTH_MAX + 1:
             kept.append(text[start : token.start()])

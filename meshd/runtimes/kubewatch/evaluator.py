@@ -59,7 +59,8 @@ class Evaluator:
     def put_policy(self, key: tuple[str, str], policy: objects.NetworkPolicy | None) -> None:
         """Take a NetworkPolicy."""
         name = "/".join(key)
-        old, new = self._policies.get(name), translate(policy) if policy else None
+        old = self._policies.get(name)
+        new = translate(policy) if policy else None
         if old == new:
             return
         if old is not None:
@@ -88,7 +89,8 @@ class Evaluator:
 
     def update(self) -> Update | None:
         """Return what has changed since the last call, if anything. The first call returns everything."""
-        full, self._told_anything = not self._told_anything, True
+        full = not self._told_anything
+        self._told_anything = True
         pods = self._update_local()
         policies, toggled_groups = self._update_policies()
         peers = self._update_peers(toggled_groups)
@@ -97,7 +99,8 @@ class Evaluator:
     def _update_local(self) -> dict[str, LocalPod | None]:
         changes: dict[str, LocalPod | None] = {}
         for key in _drain(self._stale_local):
-            old, new = self._local.get(key), None
+            old = self._local.get(key)
+            new = None
             if key in self._tracked and (pod := self._inventory.pods.get(key)):
                 selecting = self._by_subject.matching({NAMESPACE_NAME: pod.namespace}, pod.labels)
                 new = LocalPod(pod.uid, pod.labels, tuple(sorted(selecting)), pod.ports)
@@ -113,7 +116,8 @@ class Evaluator:
         toggled: dict[str, Selector] = {}
         toggled_ports: set[str] = set()
         for name in _drain(self._stale_policies):
-            old, new = self._active.get(name), self._policies[name] if name in self._policy_uses else None
+            old = self._active.get(name)
+            new = self._policies[name] if name in self._policy_uses else None
             if not _replace(self._active, name, new):
                 continue
             changes[name] = new.rules if new else None

@@ -24,7 +24,8 @@ class Pod(NamedTuple):
     @classmethod
     def of(cls, pod: objects.Pod) -> "Pod":
         """Summarise an API object."""
-        metadata, spec = pod.metadata, pod.spec
+        metadata = pod.metadata
+        spec = pod.spec
         sidecars = (each for each in spec.init_containers if each.restart_policy == "Always")
         ports = (
             NamedPort(port.name, cast("Protocol", port.protocol), port.container_port)

@@ -37,7 +37,9 @@ class Translated(NamedTuple):
 
 def translate(policy: objects.NetworkPolicy) -> Translated:
     """Translate a policy. If that is impossible, it still isolates its pods, but allows nothing."""
-    spec, namespace, why = policy.spec, policy.metadata.namespace, policy.problem
+    spec = policy.spec
+    namespace = policy.metadata.namespace
+    why = policy.problem
     spec = replace(
         spec, policy_types=spec.policy_types or (("Ingress", "Egress") if spec.egress else ("Ingress",))
     )

@@ -92,7 +92,8 @@ class Reflector(Generic[T]):
 
     async def _watch(self) -> None:
         """Run one watch. Return if the next can simply resume it, and otherwise raise ApiError."""
-        start, silent = self._version, True
+        start = self._version
+        silent = True
         seconds = TRIAL_S if self._on_trial else random.randint(*WATCH_S)
         try:
             with trio.CancelScope() as self._renewal:
@@ -107,7 +108,8 @@ class Reflector(Generic[T]):
             if self.watching:
                 self.watching, self._on_trial, self._closed_at = False, silent, trio.current_time()
                 if self._closed_at >= self._opened_at + STEADY_S and not silent:
-                    self.current_at, self._failures = self._closed_at, 0
+                    self.current_at = self._closed_at
+                    self._failures = 0
         if self._version == start and self._closed_at < self._opened_at + STEADY_S:
             raise Disconnected("the API server, or a load balancer before it, closes each watch at once")
 
@@ -129,7 +131,8 @@ class Reflector(Generic[T]):
 
     async def _list(self) -> None:
         """Replace the copy. Nothing is reported before the last page, so it is never half old, half new."""
-        listing, page = self._listing, self._listing.next_page
+        listing = self._listing
+        page = self._listing.next_page
         try:
             self._version = await self._api.list(self._path, listing)
         except ApiError as error:
@@ -156,7 +159,8 @@ class Reflector(Generic[T]):
             self._opened_at = trio.current_time()
             if self._problem:
                 self.current_at = self._opened_at
-            self.watching, self._problem = True, ""
+            self.watching = True
+            self._problem = ""
             return
         self.current_at = trio.current_time()
         if event.type in ("ADDED", "MODIFIED"):

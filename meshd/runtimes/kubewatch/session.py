@@ -83,7 +83,8 @@ class Session:
 
     async def _report(self) -> None:
         """Send updates, answers and the state of the contact. Changes accumulate while the daemon is busy."""
-        told_problem, contact_due = None, 0.0
+        told_problem = None
+        contact_due = 0.0
         with contextlib.suppress(trio.BrokenResourceError):  # ``run`` notices it too
             while True:
                 self._news = trio.Event()
@@ -122,7 +123,8 @@ class Session:
 
     async def _answer(self, track: protocol.Track) -> None:
         """Answer once the pod's rules are known. kubelet may hear of a pod before our own watch does."""
-        problem, pause_s = "the API server does not answer", RECHECK_S
+        problem = "the API server does not answer"
+        pause_s = RECHECK_S
         overdue_at = trio.current_time() + SUSPECT_S
         with trio.move_on_after(TRACK_S):
             while problem := await self._why_unknown(track):

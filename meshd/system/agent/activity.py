@@ -14,7 +14,8 @@ class Activity:
     """
 
     def __init__(self, now: Callable[[], float], alarms: Sized = ()) -> None:
-        self._now, self._alarms = now, alarms
+        self._now = now
+        self._alarms = alarms
         self._waiting = trio.lowlevel.ParkingLot()
         self._noted_at = now()
 

@@ -25,7 +25,8 @@ class Alarms(Mapping[str, str]):
 
         Pass ``event=False`` if the caller publishes an event of its own.
         """
-        kind, key = alarm.kind, _key(alarm.kind, alarm.subject)
+        kind = alarm.kind
+        key = _key(alarm.kind, alarm.subject)
         if self._active.get(key) == alarm:
             return
         if kind.ends is None:

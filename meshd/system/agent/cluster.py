@@ -287,13 +287,16 @@ class Cluster(LiveTables):
 
         ``encrypted`` is true if one of the networks needs the WireGuard tunnel.
         """
-        before, self.kept, self._keeps_tunnel = self.kept, frozenset(networks), encrypted
+        before = self.kept
+        self.kept = frozenset(networks)
+        self._keeps_tunnel = encrypted
         for network in before ^ self.kept:
             self.reprogram(network)
 
     def use(self, settings: Settings) -> None:
         """Apply new settings. hosts/reload.py lists the settings that can change at run time."""
-        before, self.settings = self.settings, settings
+        before = self.settings
+        self.settings = settings
         if before.firewall != settings.firewall:
             self.reprogram(None)
 

@@ -69,7 +69,8 @@ class ClusterLock:
     @asynccontextmanager
     async def held(self, name: str, wait_s: float = WAIT_S) -> AsyncIterator[None]:
         """Run the ``with`` block under a lock, or without it if it cannot be taken within ``wait_s``."""
-        cluster, released = self._cluster, trio.Event()
+        cluster = self._cluster
+        released = trio.Event()
         lock = hashlib.blake2b(name.encode(errors="replace"), digest_size=ID_BYTES).digest()
         request = Request(lock, cluster.me, cluster.entropy(ID_BYTES))
         taken = await self._take(request, wait_s)
@@ -110,7 +111,8 @@ class ClusterLock:
 
     async def _take(self, request: Request, wait_s: float) -> tuple[HostId, HostId] | None:
         """Wait for a lock. Return its arbiter and its previous holder, or None if it was not granted."""
-        deadline, pause = trio.current_time() + wait_s, POLL_FIRST_S
+        deadline = trio.current_time() + wait_s
+        pause = POLL_FIRST_S
         while trio.current_time() < deadline:
             arbiter = self.arbiter()
             answer = await self._ask(arbiter, request)

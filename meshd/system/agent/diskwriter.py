@@ -129,7 +129,8 @@ class DiskWriter:
 
     async def _write(self) -> None:
         waiters = [*self._waiters]
-        noted, self._deferred = self._deferred, {}
+        noted = self._deferred
+        self._deferred = {}
         batch = [entry for waiter in waiters for entry in waiter.entries]
         error: OSError | None = None
         try:

@@ -94,7 +94,10 @@ class EventLog:
     def changed(self, change: Change) -> None:
         """Report a forgotten host, or a network or endpoint that was created, changed or removed."""
         kind, item_id = change.key
-        now, before, body, was = change.item, change.before, change.body, change.former
+        now = change.item
+        before = change.before
+        body = change.body
+        was = change.former
         match kind:
             case Kind.FORGOTTEN if isinstance(body, Forgotten) and was is None:
                 self._publish("host-forgotten", host=body.name, id=text_id(item_id), by=body.by)
@@ -120,7 +123,9 @@ class EventLog:
     def network_updated(self, network_id: NetworkId, network: Network) -> None:
         """Report a network's new subnets and labels."""
         subnets = [subnet.cidr for subnet in network.subnets]
-        name, id_, labels = network.name, text_id(network_id), network.labels
+        name = network.name
+        id_ = text_id(network_id)
+        labels = network.labels
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
     def grant_stored(self, grant: Grant) -> None:
@@ -166,7 +171,8 @@ class EventLog:
         space = layout.space_at(start) if layout is not None else None
         if space is None:
             return f"{size} addresses"
-        first, last = space.text(start), space.text(min(start + size, space.end) - 1)
+        first = space.text(start)
+        last = space.text(min(start + size, space.end) - 1)
         return first if first == last else f"{first} to {last}"
 
     # --- members --------------------------------------------------------------------------------------------

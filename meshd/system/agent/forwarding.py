@@ -77,7 +77,9 @@ class ForwardingManager:
 
     def repair(self) -> list[Named]:
         """Follow other programs' changes, and return the rules that one of them had removed."""
-        self.failed, repaired, internal = False, [], None
+        self.failed = False
+        repaired = []
+        internal = None
         with self._logging_errors():
             forwards = self._in_use or bool(self.relay_device)
             edits = self._openings.ensure("forward", wanted=forwards and self._may_open)

@@ -130,7 +130,8 @@ class Gossip:
 
     def rebind(self, sock: socket.socket) -> None:
         """Switch to another bound socket and close the old one."""
-        before, self._sock = self._sock, sock
+        before = self._sock
+        self._sock = sock
         trio.lowlevel.notify_closing(before)
         before.close()
 
@@ -170,7 +171,8 @@ class Gossip:
         self._pumping = True
         try:
             while True:
-                datagrams, events = self.node.take_datagrams(), self.node.take_events()
+                datagrams = self.node.take_datagrams()
+                events = self.node.take_events()
                 probes = self.node.take_probes()
                 if not (datagrams or events or probes):
                     break
@@ -204,7 +206,8 @@ class Gossip:
                 return  # such an address is only being tried
             self.send_errors += 1
             self.unsent_to = address
-            times, words = self.send_errors, error.strerror
+            times = self.send_errors
+            words = error.strerror
             self._last_send_error = self.now(), f"a datagram to {address} could not be sent: {words}"
             if times & (times - 1) == 0:
                 log.warning("datagram not sent", to=str(address), error=words, times=times)
@@ -284,7 +287,8 @@ class Gossip:
 
         A timer that has already expired is left alone, so that it still fires.
         """
-        now, armed = self.now(), self._timer.deadline
+        now = self.now()
+        armed = self._timer.deadline
         if armed > now:
             due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))
             if due != armed:

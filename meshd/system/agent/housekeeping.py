@@ -30,14 +30,17 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: A
     """
     started_at = full_round_at = trio.current_time()
     last_run: dict[int, float] = {}
-    rest, cost = HOUSEKEEPING_S, 0.0
+    rest = HOUSEKEEPING_S
+    cost = 0.0
     while True:
         await trio.sleep_until(wakeups.after(rest))
-        now, used = trio.current_time(), time.process_time()
+        now = trio.current_time()
+        used = time.process_time()
         if activity.is_quiet and now + rest - full_round_at <= QUIET_S + wakeups.SHIFT_S and in_sync(now):
             due = [number for number, job in enumerate(jobs) if job.polls and job.polls()]
         else:
-            due, full_round_at = [*range(len(jobs))], now
+            due = [*range(len(jobs))]
+            full_round_at = now
         for number in due:
             job = jobs[number]
             if now - last_run.get(number, started_at) >= job.every_s - wakeups.SHIFT_S and (
@@ -46,7 +49,8 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: A
                 last_run[number] = now
                 await _attempt(job, activity)
         # Other tasks and threads run during a round, so a single expensive round says nothing about the jobs.
-        before, cost = cost, time.process_time() - used
+        before = cost
+        cost = time.process_time() - used
         rest = rest_after(min(before, cost))
 
 

@@ -62,7 +62,8 @@ class LiveTables(Tables):
     def derive(self, change: Change, now: float) -> None:
         """Update the lookup tables after one record in the store has changed."""
         kind, item_id = change.key
-        item, body = change.item, change.body
+        item = change.item
+        body = change.body
         if item is not None:
             self.usage.observe(item, now)
         elif kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):

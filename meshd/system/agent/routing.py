@@ -47,12 +47,14 @@ class RouteSets:
 
     def take_changes(self) -> Wanted | None:
         """Return the wanted entries of all active sets, or None if none has changed since the last call."""
-        changed, self._changed = self._changed, False
+        changed = self._changed
+        self._changed = False
         return {each: each.wanted() for each in self._sets if each.active} if changed else None
 
     def release(self) -> list[RouteSet]:
         """Stop managing all sets, and return them so that the caller can delete their entries."""
-        released, self._sets = self._sets, []
+        released = self._sets
+        self._sets = []
         return released
 
 
@@ -63,7 +65,8 @@ class RouteKeeper:
     """
 
     def __init__(self, kernel: Routing, host_is_shared: Callable[[], bool]) -> None:
-        self._kernel, self._host_is_shared = kernel, host_is_shared
+        self._kernel = kernel
+        self._host_is_shared = host_is_shared
         self._cluster = ""
         self._wanted: Wanted = {}
         self._devices: set[str] = set()  # the devices of the wanted routes
@@ -87,7 +90,8 @@ class RouteKeeper:
 
     def take_repaired(self) -> list[Named]:
         """Return the entries that were restored or deleted, since the last call, to undo others' changes."""
-        repaired, self._repaired = self._repaired, []
+        repaired = self._repaired
+        self._repaired = []
         return repaired
 
     def begin(self, wanted: Wanted | None, cluster: str, *, check: bool = False) -> None:
@@ -185,7 +189,9 @@ class RouteKeeper:
 
     def _compare(self) -> Difference:
         """Read the rules, and only those tables that may have the features' routes. Raises KernelError."""
-        kernel, wanted, known = self._kernel, self._wanted, self._present | self._surplus.keys()
+        kernel = self._kernel
+        wanted = self._wanted
+        known = self._present | self._surplus.keys()
         rules = self._read_rules()
         owned = [rule for rule in rules if may_be_ours(rule) and any(each.owns(rule) for each in wanted)]
         tables = {rule.table for rule in owned} - HOST_TABLES

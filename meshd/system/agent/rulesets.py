@@ -98,7 +98,8 @@ class Rulesets:
 
     def take_changes(self) -> list[tuple[Ruleset, Changes]]:
         """Return the rulesets' changes since the last call, to pass to ``write``. Call on the event loop."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         return [(ruleset, ruleset.take_changes()) for ruleset in changed]
 
     def active(self) -> list[Ruleset]:
@@ -137,7 +138,8 @@ class Rulesets:
 
     def release(self) -> list[RulesetTables]:
         """Stop managing all rulesets, and return their nftables tables so that the caller can delete them."""
-        self._released, self._changed = True, {}
+        self._released = True
+        self._changed = {}
         for ruleset in self._tables:
             ruleset.on_change = lambda: None
         return [*self._tables.values()]

@@ -41,13 +41,15 @@ class Tunnels:
         """Why the routes that confine encrypted traffic to the tunnel do not work, or "" if they do."""
         self._told_at = 0.0
         self._kernel = kernel
-        self._name, self._address = names.tunnel(me), tunnel.address(cluster, me)
+        self._name = names.tunnel(me)
+        self._address = tunnel.address(cluster, me)
         self._sink = names.sink(me)
         self._applied: Tunnel | None = None
         # Whether a tunnel may exist in the kernel; true at first, because the daemon's previous run may have
         # left one.
         self._left = True
-        self._me, self._mark = me, cluster
+        self._me = me
+        self._mark = cluster
         self._may_have_former = True  # whether the devices of a former identity's tunnel may exist
 
     def ensure(self, want: Tunnel | None, *, deletions: bool, look: bool = False) -> Sequence[Named]:
@@ -73,10 +75,12 @@ class Tunnels:
             self.by = self._kernel.kind(self._name)
             self.barrier_fault = self._kernel.detour(want)
         except KernelError as error:
-            self._left, self.trouble = True, error
+            self._left = True
+            self.trouble = error
             self._block_cleartext(want)
             return []
-        self._left, self.trouble = True, None
+        self._left = True
+        self.trouble = None
         if want != self._applied:
             self._applied, self._told_at = want, time.monotonic()
             return []
@@ -112,7 +116,9 @@ class Tunnels:
         except KernelError as error:
             self.trouble = error
             return
-        self._applied, self._left, self.trouble = None, False, None
+        self._applied = None
+        self._left = False
+        self.trouble = None
 
     def findings(self, want: Tunnel) -> list[Finding]:
         """Return the differences between the tunnel and ``want``, for diagnosis. Raises KernelError."""

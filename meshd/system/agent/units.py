@@ -56,7 +56,8 @@ class _Systemd:
     """Reads the properties of units whose names have only letters and dots. Raises OSError."""
 
     def __init__(self, sock: trio.socket.SocketType) -> None:
-        self._sock, self._serial = sock, 0
+        self._sock = sock
+        self._serial = 0
 
     async def open(self) -> None:
         uid = os.geteuid()

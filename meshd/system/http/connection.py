@@ -153,7 +153,8 @@ class Connection:
                 raise too_large
         if self.http.they_are_waiting_for_100_continue:
             await self._send(h11.InformationalResponse(status_code=100, headers=[]))
-        body, until = bytearray(), trio.current_time() + REQUEST_S
+        body = bytearray()
+        until = trio.current_time() + REQUEST_S
         try:
             while isinstance(event := await self._event(until), h11.Data):
                 body += event.data

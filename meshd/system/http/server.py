@@ -38,7 +38,8 @@ IDLE_S = 30.0  # a connection is closed after being idle for this long
 
 def _raw_response(response: Response) -> bytes:
     """Serialise a complete response without h11, for connections that are turned away."""
-    body, form = response.body, response.content_type
+    body = response.body
+    form = response.content_type
     head = (
         f"HTTP/1.1 {response.status} \r\nContent-Type: {form}\r\nContent-Length: {len(body)}\r\n"
         "Connection: close\r\n\r\n"
@@ -127,7 +128,8 @@ class Server:
         if len(response.body) < LONG_BYTES:
             yield response
             return
-        sizes, client = {id(body): len(body) for body in self._sending.values()}, object()
+        sizes = {id(body): len(body) for body in self._sending.values()}
+        client = object()
         if id(response.body) not in sizes and sum(sizes.values()) > SENDING_BYTES:
             yield self.refuse(_SLOW_READERS)
             return

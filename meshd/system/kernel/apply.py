@@ -237,7 +237,8 @@ class Applier:
             index = self._links.indices([*devices], there)
             if index.keys() >= devices:
                 refused = self._write_runs(kind, keys, values, index)
-                keys, values = itertools.compress(keys, refused), itertools.compress(values, refused)
+                keys = itertools.compress(keys, refused)
+                values = itertools.compress(values, refused)
             self._rows([(kind, [*map(kind, keys, values)])], failures, there)
 
     def _write_runs(
@@ -248,11 +249,13 @@ class Applier:
         A second thread packs the next buffer while the kernel processes the current one.
         """
         answers: list[KernelError | None] = []
-        pack, is_fdb = cast("RunPacker", MESSAGES[kind].run), issubclass(kind, PutFdb)
+        pack = cast("RunPacker", MESSAGES[kind].run)
+        is_fdb = issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
 
         def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.Run | None]:
-            some, of_some = keys[start : start + PACKED_ROWS], values[start : start + PACKED_ROWS]
+            some = keys[start : start + PACKED_ROWS]
+            of_some = values[start : start + PACKED_ROWS]
             return some, of_some, pack(some, of_some, index)
 
         with self._own_events.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:

@@ -41,5 +41,6 @@ def no_device(name: str) -> KernelError:
 
 def name_taken(name: str) -> KernelError:
     """Return the error for another program's device that has one of our names."""
-    what, hint = f"device {name} was not changed", "delete or rename it, if nothing else needs it"
+    what = f"device {name} was not changed"
+    hint = "delete or rename it, if nothing else needs it"
     return KernelError(what, hint, errno=errno.EEXIST, words="it exists without meshd's mark")

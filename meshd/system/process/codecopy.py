@@ -57,7 +57,8 @@ class _Finder:
     """Writes the copy to ``file``, and finds modules in it."""
 
     def __init__(self, packages: Collection[str], file: int) -> None:
-        self._packages, self._file = packages, file
+        self._packages = packages
+        self._file = file
         self._entries: dict[str, _Entry] = {}
         try:
             self._write()
@@ -99,7 +100,8 @@ class _Loader(SourceFileLoader):
 
     def __init__(self, name: str, entry: _Entry, file: int) -> None:
         super().__init__(name, entry.path)
-        self._entry, self._file = entry, file
+        self._entry = entry
+        self._file = file
 
     def get_code(self, _name: str) -> CodeType:
         data = os.pread(self._file, self._entry.size, self._entry.offset)

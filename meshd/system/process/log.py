@@ -57,7 +57,8 @@ class _Output:
         Such lines come from operations that are retried every few seconds and keep failing in the same way.
         """
         if line.pop("seldom", False):
-            now, text = time.monotonic(), repr(line)
+            now = time.monotonic()
+            text = repr(line)
             self._last_logged = {said: at for said, at in self._last_logged.items() if now - at < SELDOM_S}
             if text in self._last_logged:
                 raise structlog.DropEvent

@@ -154,7 +154,8 @@ class BootCopy:
 
     def _copy_file(self, name: str, state_dir: Path) -> None:
         """Copy one file atomically. If it is the journal, also open it for appending."""
-        source, target = state_dir / name, self.folder / name
+        source = state_dir / name
+        target = self.folder / name
         if not source.exists():
             target.unlink(missing_ok=True)
             return

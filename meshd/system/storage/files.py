@@ -64,9 +64,11 @@ def read_config_text(path: Path) -> str:
         what = f"larger than {OPERATORS_MAX_BYTES // 1024} KiB"
         hint = "check that this is the right file"
     except FileNotFoundError:
-        what, hint = "no such file", "run: meshctl init (first host) or meshctl join TOKEN"
+        what = "no such file"
+        hint = "run: meshctl init (first host) or meshctl join TOKEN"
     except ValueError as error:
-        what, hint = str(error), "save the file as UTF-8: an editor may have chosen another encoding"
+        what = str(error)
+        hint = "save the file as UTF-8: an editor may have chosen another encoding"
     except OSError as error:
         what = f"cannot be read: {error.strerror}"
         hint = "" if isinstance(error, IsADirectoryError) else "the daemon's user must be able to read it"

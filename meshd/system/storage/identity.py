@@ -130,7 +130,8 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
 
     Return a description of the problem, or "" if there was none. Raises StateError.
     """
-    path, kept = state_dir / "identity", copy.read("identity")
+    path = state_dir / "identity"
+    kept = copy.read("identity")
     text = files.read(path)
     if not kept or text == kept or (text is not None and not _is_damaged(path, text, copy)):
         return ""

@@ -104,7 +104,8 @@ class Journal:
 
     def _load_snapshot(self) -> list[Entry]:
         """Read the snapshot. If it is damaged or missing, read the previous snapshot and journal instead."""
-        previous, since = self._snapshot.with_suffix(".prev"), self._path.with_suffix(".prev")
+        previous = self._snapshot.with_suffix(".prev")
+        since = self._path.with_suffix(".prev")
         try:
             if since.exists() and not self._snapshot.exists():
                 raise ValueError("missing, although the journal that it was built from exists")

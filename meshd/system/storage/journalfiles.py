@@ -63,9 +63,11 @@ def pack_entries(entries: Iterable[Entry]) -> bytes:
     parts = []
     for entry in entries:
         if isinstance(entry, Item):
-            body, what = encode_item(entry), _ITEM
+            body = encode_item(entry)
+            what = _ITEM
         else:
-            body, what = _KEY.pack(entry.kind, entry.id), _FORGOTTEN
+            body = _KEY.pack(entry.kind, entry.id)
+            what = _FORGOTTEN
         parts.append(_ENTRY.pack(len(body), what) + body)
     return b"".join(parts)
 
@@ -137,7 +139,8 @@ def read_journal(path: Path) -> JournalRead:
     data = path.read_bytes() if path.exists() else b""
     if len(data) < len(JOURNAL_MAGIC) and JOURNAL_MAGIC.startswith(data):
         return JournalRead([])
-    offset, damaged = len(JOURNAL_MAGIC), ""
+    offset = len(JOURNAL_MAGIC)
+    damaged = ""
     records: list[tuple[int, int]] = []
     if not data.startswith(JOURNAL_MAGIC):
         _check_magic(data[:offset], JOURNAL_MAGIC, any_record=_next_record(data, offset) < len(data))

@@ -58,7 +58,8 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
     The cluster is the same if the file yields the same cluster secret, or if the file's primary key is in the
     copy's keyring. Raises ConfigError.
     """
-    who, live = identity.from_boot_copy(copy), _ring(copy.read("keyring"))
+    who = identity.from_boot_copy(copy)
+    live = _ring(copy.read("keyring"))
     if who is None:
         return False
     key = keys.parse_keyring(files.read_config_text(seed), str(seed)).primary
@@ -74,7 +75,8 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     journal has lost data too. A missing keyring is not restored if the operator's keyring file ``seed`` is
     for another cluster, because the operator is then moving this host there.
     """
-    path, kept = state_dir / "keyring", copy.read("keyring")
+    path = state_dir / "keyring"
+    kept = copy.read("keyring")
     text = files.read(path)
     if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
         return ""

@@ -25,7 +25,8 @@ class ActualState:
 
         Call this before recomputing the desired state, which then reuses that memory.
         """
-        have, read = self.kernel, Kernel()
+        have = self.kernel
+        read = Kernel()
         if found.fdb == have.fdb:
             read.fdb, found.fdb = found.fdb, have.fdb.copy()
         if found.neigh == have.neigh:
@@ -34,7 +35,8 @@ class ActualState:
 
     def replace(self, found: Kernel, wanted: Kernel) -> Kernel:
         """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
-        before, self.kernel = self.kernel, found
+        before = self.kernel
+        self.kernel = found
         self._fdb_by_port = _fdb_by_port(found)
         self.unwanted = set_operations.difference(found, wanted)
         return before
@@ -45,7 +47,8 @@ class ActualState:
         This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
         entry.
         """
-        have, read = self.kernel, Kernel()
+        have = self.kernel
+        read = Kernel()
         # Compare the sizes too: a desired FDB entry whose bridge port is missing is absent from the kernel,
         # although no operation is pending for it.
         if not self.unwanted.fdb and len(have.fdb) == len(wanted.fdb):
@@ -56,7 +59,8 @@ class ActualState:
 
     def record_entries(self, kind: type, written: Iterable[Any]) -> None:
         """Record written FDB or neighbour entries, whose ops all have the type ``kind``."""
-        fdb, neigh = self.kernel.fdb, self.kernel.neigh
+        fdb = self.kernel.fdb
+        neigh = self.kernel.neigh
         for op in written:
             if kind is ops.PutNeigh:
                 neigh[op.key] = op.value
@@ -81,7 +85,8 @@ class ActualState:
         if isinstance(op, ops.Delete):
             set_operations.apply_op(self.unwanted, op)
         elif isinstance(op, ops.SetFirewall):
-            self.unwanted.firewall, self.unwanted.elements = "", {}
+            self.unwanted.firewall = ""
+            self.unwanted.elements = {}
 
     def drop_devices(self, gone: Set[str]) -> None:
         """Remove deleted devices, and all objects on them, from the cache.

@@ -87,7 +87,8 @@ class DesiredState:
 
     def to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
         """Return the desired objects that an update affects, and their counterparts in the kernel."""
-        wanted, actual = delta.wanted, set_operations.intersection(have, delta.previous)
+        wanted = delta.wanted
+        actual = set_operations.intersection(have, delta.previous)
         set_operations.join(actual, set_operations.intersection(have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self.parts.values())
@@ -112,7 +113,8 @@ class DesiredState:
 
         Returns False, leaving ``delta.wanted`` unchanged, if the whole network must be recomputed.
         """
-        part, rows = self.parts.get(network_id), Kernel()
+        part = self.parts.get(network_id)
+        rows = Kernel()
         if part is None and not any(_is_local(view, id_) for id_ in endpoints):
             return True  # this host has no endpoint of the network, so it needs no entries for remote ones
         if part is None or part.unknown or not (part.local or part.has_services):
@@ -168,7 +170,9 @@ class DesiredState:
         removed = {id_ for id_, endpoint in endpoints.items() if endpoint is None}
         if part.local.keys() <= removed:
             return False
-        network, before, after = view.networks[part.id], Kernel(), Kernel()
+        network = view.networks[part.id]
+        before = Kernel()
+        after = Kernel()
         was = bool(part.host_access), bool(part.publishing)
         for id_, endpoint in endpoints.items():
             set_operations.join(before, part.local_objects.pop(id_, Kernel()))
@@ -179,7 +183,8 @@ class DesiredState:
                     return False  # another endpoint in this batch has the same MAC or address
                 add_local(part, id_, endpoint)
                 set_operations.join(after, desired.add_end(part, view, id_, endpoint, network))
-        now, host = (bool(part.host_access), bool(part.publishing)), names.host(part.id)
+        now = (bool(part.host_access), bool(part.publishing))
+        host = names.host(part.id)
         if now != was:
             set_operations.join(before, part.devices)
             part.devices = desired.devices(view, part, network)
@@ -216,7 +221,8 @@ class DesiredState:
         """
         self._firewall = wanted.firewall = desired.firewall_text(view, self.parts)
         actual.firewall = have.firewall
-        before, self._members = self._members, desired.member_elements(view) if wanted.firewall else {}
+        before = self._members
+        self._members = desired.member_elements(view) if wanted.firewall else {}
         if wanted.firewall != actual.firewall:
             wanted.elements = dict(self._members)
             for part in self.parts.values():
@@ -250,7 +256,8 @@ def keep_existing(part: Part, found: Kernel, mark: str) -> None:
     If the kernel has lost the network's nftables set elements, the elements for its endpoints are restored,
     and the network is isolated like an internal one.
     """
-    guards, part.kernel = part.kernel.elements, set_operations.of_network(found, mark, part.id)
+    guards = part.kernel.elements
+    part.kernel = set_operations.of_network(found, mark, part.id)
     guards |= firewall.closed_elements(part.kernel.links.values())
     if part.kernel.elements:
         guards = {element: data for element, data in guards.items() if element in found.elements}

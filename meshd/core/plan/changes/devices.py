@@ -57,7 +57,8 @@ def describe_mismatch(found: str, desired: str) -> str:
 def _describe_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
     told = []
     for field in fields:
-        desired, found = getattr(want, field), getattr(have, field)
+        desired = getattr(want, field)
+        found = getattr(have, field)
         if desired == found:
             continue
         if isinstance(found, msgspec.Struct) and isinstance(desired, msgspec.Struct):

@@ -33,7 +33,8 @@ def findings(
     This modifies ``dump``, so do not use it afterwards. ``refused`` holds the errors of failed kernel
     operations, by the object's display name. ``table`` is the name that all of meshd's nftables tables share.
     """
-    actual, refused = msgspec.structs.replace(dump.ours), refused or {}
+    actual = msgspec.structs.replace(dump.ours)
+    refused = refused or {}
     renamed = renames(desired, actual)
     if renamed:
         set_operations.rename(actual, renamed)

@@ -106,10 +106,8 @@ class KernelCache:
         clear = True
         for key, told in rows.items():
             key, told = self._as_displaced_entry(key, told)
-            op, have = (
-                rowevents.desired_put_op(self.desired.parts.values(), key),
-                rowevents.put_op(self.have, key),
-            )
+            op = rowevents.desired_put_op(self.desired.parts.values(), key)
+            have = rowevents.put_op(self.have, key)
             if op is None and told.gone:
                 if have is not None:
                     self.done([rowevents.delete_op(key)], ())
@@ -206,7 +204,8 @@ class KernelCache:
 
     def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
         """Update the cache with the outcome of ops, in the order in which they were applied."""
-        failures, gone = dict(refused), set[str]()
+        failures = dict(refused)
+        gone = set[str]()
         for kind, alike in itertools.groupby(ops.expand_bulk(todo) if failures else todo, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
                 self._actual.record_entries(kind, alike)  # fast path, because there may be 300,000 such ops

@@ -84,14 +84,16 @@ class Difference:
         host_is_shared: Callable[[], bool],
     ) -> None:
         self.state = state
-        self._known, self._host_is_shared = known, host_is_shared
+        self._known = known
+        self._host_is_shared = host_is_shared
         aliases = {name: device.alias for name, device in state.devices.items()}
         self._ours = {name for name in aliases if aliases[name].startswith(names.alias_prefix(cluster))}
         self._theirs = {name for name in aliases if aliases[name].startswith(f"{names.MARK}:")} - self._ours
         entries = {entry for some in wanted.values() for entry in possible(some, state.devices)}
         entries |= early_copies(entries, state.rules)
         found: set[Entry] = {*state.rules, *state.routes}
-        self.present, self.missing = entries & found, entries - found
+        self.present = entries & found
+        self.missing = entries - found
         by_key = {route.key: route for route in state.routes}
         self.altered: dict[Entry, TableRoute] = {
             each: by_key[each.key]

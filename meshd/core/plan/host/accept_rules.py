@@ -72,7 +72,8 @@ def plan(
     theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
     places = defaultdrop.insertion_points(base, theirs)
     if base["hook"] == "input":
-        exceptions, accepts = [], list(_dns_accepts(base["family"]))
+        exceptions = []
+        accepts = list(_dns_accepts(base["family"]))
     elif base["hook"] == "output":
         exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
         accepts = list(_own_packets((_OWN_MARK, *more_marks)))

@@ -52,7 +52,8 @@ def _find(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str
         return None  # a drop in front of all other rules is an emergency stop, not a default
     for last in [index for index in deciding if index < end][-1:] if jumps else ():
         action = _unconditional(own[last])
-        target, falls_through = _target(action), ends_in_drop and "goto" in action
+        target = _target(action)
+        falls_through = ends_in_drop and "goto" in action
         inner = _find(rules, target, falls_through, jumps - 1) if target else None
         if inner is not None and not _is_explicit(rules, target):
             return inner

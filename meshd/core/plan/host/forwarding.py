@@ -52,7 +52,8 @@ def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[s
         (6, seen.v6, "net/ipv6/conf/all/forwarding", v6_networks),
     ):
         # Restore the value that meshd had set, which does not make the host a router.
-        family, knob = f"IPv{version}", f"{switch}={FOR_MESHD if version in seen.limited else 1}"
+        family = f"IPv{version}"
+        knob = f"{switch}={FOR_MESHD if version in seen.limited else 1}"
         if not on and (names := sorted(networks)):
             # The suggested command sets accept_ra=2 first. Otherwise enabling forwarding would delete the
             # IPv6 default route.

@@ -132,7 +132,8 @@ def have_it_make(owner: Owner, bridge: str, nic: str, mac: str) -> list[str]:
             "netplan try",
         ]
     if owner.program == NETWORK_MANAGER:
-        name, old = quote(bridge), quote(owner.file)
+        name = quote(bridge)
+        old = quote(owner.file)
         # Without "autoconnect no", the bridge would come up at once and use DHCP.
         as_is = f"bridge.stp no bridge.mac-address {mac} connection.autoconnect no"
         show = f"nmcli -e no -t -f ipv4,ipv6 connection show {old} | grep -v ':$'"

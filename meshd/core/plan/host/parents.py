@@ -85,7 +85,8 @@ def _subnet_mismatch(asked: ParentRequest) -> str:
 
 def parent_problems(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     """Yield each reason why the parent cannot carry the network, with a hint."""
-    parent, mtu = asked.parent, asked.network.mtu
+    parent = asked.parent
+    mtu = asked.network.mtu
     if parent.missing:
         hint = "`ip link` lists this host's interfaces; --parent names the same interface on all hosts"
         yield "does not exist on this host", hint

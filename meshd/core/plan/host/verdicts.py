@@ -187,7 +187,8 @@ def decide(condition: Mapping[str, Any], packet: Packet) -> bool | None:
                 return _decide_flags(condition, flags, _flag_bits(mask))
             case left if _field(left) == "tcp flags":
                 return _decide_flags(condition, flags, 0xFF)
-    value, wanted = packet.get(_field(condition["left"])), condition["right"]
+    value = packet.get(_field(condition["left"]))
+    wanted = condition["right"]
     is_named_set = isinstance(wanted, str) and wanted.startswith("@")
     if value is None or is_named_set or condition["op"] not in ("==", "!=", "in"):
         return None
@@ -198,7 +199,8 @@ def decide(condition: Mapping[str, Any], packet: Packet) -> bool | None:
 def _decide_flags(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
     if mask is None or (wanted := _flag_bits(condition["right"])) is None:
         return None
-    equal, any_set = flags & mask == wanted, bool(flags & mask & wanted)
+    equal = flags & mask == wanted
+    any_set = bool(flags & mask & wanted)
     return {"==": equal, "!=": not equal, "in": any_set, "!": not any_set}.get(condition["op"])
 
 

@@ -267,7 +267,8 @@ def _exhausted_error(
 
 def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
     """Count each owner's free indices for automatic allocation. Owners that can grant most come first."""
-    used, nobody = usage.of(space.network).used, (pseudo_network_id(space.network), SERVICES)
+    used = usage.of(space.network).used
+    nobody = (pseudo_network_id(space.network), SERVICES)
     free: Counter[HostId] = Counter()
     givable: Counter[HostId] = Counter()
     for owner, block in book.blocks(space.network):
@@ -307,7 +308,8 @@ def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockV
     The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
     (state/addresses/singles.py).
     """
-    used, nobody = usage.of(space.network).used, (pseudo_network_id(space.network), SERVICES)
+    used = usage.of(space.network).used
+    nobody = (pseudo_network_id(space.network), SERVICES)
     runs: list[tuple[HostId | None, int, int]] = []
     for owner, block in book.blocks(space.network):
         start, end = space.part(block.start, block.end)

@@ -98,7 +98,8 @@ def transfer(
     if exact is not None:
         return [_grant_exact_range(book, space, me, to, exact, exact + max(1, size), busy, alive)]
     for grant in _resendable_grants(book, space, me, to):
-        start, end = grant.start, grant.start + grant.size
+        start = grant.start
+        end = grant.start + grant.size
         usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
         if usable and not any(start <= index < end for index in busy):
             # The requester uses no address of this earlier grant, so it probably never received the grant.

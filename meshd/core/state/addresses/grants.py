@@ -195,7 +195,8 @@ class GrantBook:
 
         Grants that passed on parts of the removed grant's block no longer have any effect.
         """
-        grants, self._grants = self._grants, {}
+        grants = self._grants
+        self._grants = {}
         for decided in (self._waiting, self._undecided, self._held_in, self._spaces, self.invalid):
             decided.clear()
         for other, grant in grants.items():
@@ -386,7 +387,8 @@ class GrantBook:
         shown = {pair.grants for pair in found}
         opening = sorted(key for key in ground.roots if self._grants[key].opens)
         for first, second in itertools.combinations(opening, 2):
-            one, other = self._grants[first], self._grants[second]
+            one = self._grants[first]
+            other = self._grants[second]
             if (first, second) not in shown and added_subnets.overlap(one, other):
                 pair = Quarantine(one.start, one.size, one.donor, (first, second), (one.owner, other.owner))
                 found.append(pair)

@@ -217,7 +217,8 @@ class Layout(msgspec.Struct, frozen=True):
         subnets = tuple(PlacedSubnet(_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
-        kept, spaces = _reserved_addresses(network), _spaces(network, subnets)
+        kept = _reserved_addresses(network)
+        spaces = _spaces(network, subnets)
         if RANGE_FIRST in network.options:
             turned = _aligned_to_v4_range(network, spaces)
             subnets = tuple(turned.get(subnet, subnet) for subnet in subnets)
@@ -418,7 +419,8 @@ def _space(
     kept: Mapping[Ip, str],
     of: tuple[PlacedSubnet, ...],
 ) -> IndexSpace:
-    start, size = of[0].start, _size(of)
+    start = of[0].start
+    size = _size(of)
     candidates = [(subnet.index(subnet.prefix.network_address), OWN_ADDRESS) for subnet in of]
     if of[0].prefix.version == 4:
         candidates.append((start + size - 1, BROADCAST))
@@ -450,11 +452,13 @@ def _reserved_addresses(network: Network) -> dict[Ip, str]:
 def _auto_range(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
     """Return the range [start, end) of indices that lie in both the IPv4 and the IPv6 ``--ip-range``."""
     start = of[0].start
-    low, high = start, start + _size(of)
+    low = start
+    high = start + _size(of)
     for text in ip_range:
         inner = _prefix(text)
         for subnet in of:
             at = subnet.index(inner.network_address)
             if at is not None:
-                low, high = max(low, at), min(high, at + inner.num_addresses)
+                low = max(low, at)
+                high = min(high, at + inner.num_addresses)
     return (low, high) if low < high else (start, start)

@@ -29,7 +29,8 @@ class SpanMap:
         if first > 0:
             runs.append((self._starts[first - 1], self._values[first - 1]))
         for at in range(first, last):
-            run_start, value = self._starts[at], self._values[at]
+            run_start = self._starts[at]
+            value = self._values[at]
             run_end = self._starts[at + 1] if at + 1 < len(self._starts) else SPACE_END
             if run_start < start:
                 runs.append((run_start, value))

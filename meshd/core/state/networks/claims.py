@@ -17,7 +17,8 @@ class Claims(IndexedDict[NetworkId, Network]):
 
     def __init__(self, networks: Iterable[tuple[NetworkId, Network]] = ()) -> None:
         super().__init__()
-        self._routed, self._on_lans = Prefixes(), Prefixes()
+        self._routed = Prefixes()
+        self._on_lans = Prefixes()
         self._on_lan: dict[str, Prefixes] = {}
         for id_, network in networks:
             self[id_] = network

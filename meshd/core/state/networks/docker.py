@@ -58,7 +58,8 @@ def read(wanted: CreateArguments) -> NetworkRequest:
             f"known: network, {', '.join((*OWN_KEYS, *OPTIONS))}",
         )
     driver = options.pop("driver", "overlay")
-    parent, mode = options.pop("parent", None), options.pop("mode", None)
+    parent = options.pop("parent", None)
+    mode = options.pop("mode", None)
     mtu = next((options.pop(key) for key in MTU_KEYS if key in options), None)
     vni = options.pop("vni", None)
     flags = {key: _flag(key, options.pop(key, "no")) for key in ("host-access", "broadcast")}

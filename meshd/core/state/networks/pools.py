@@ -100,7 +100,8 @@ def _choose(
     draw = int.from_bytes(hashlib.blake2b(network_id, digest_size=8, person=b"meshd pool").digest(), "big")
     halves = ((0, (total + 1) // 2), ((total + 1) // 2, total // 2))
     for low, count in reversed(halves) if upper else halves:
-        at, seen = draw % count if count else 0, 0
+        at = draw % count if count else 0
+        seen = 0
         while seen < count:
             pool, size, offset, left = _locate(pools, lengths, counts, low + at)
             bits = pool.max_prefixlen - size
@@ -110,7 +111,8 @@ def _choose(
             if end is None:
                 return candidate
             step = min(left, count - at, max(1, -(-(end - first) >> bits)))
-            at, seen = (at + step) % count, seen + step
+            at = (at + step) % count
+            seen = seen + step
     raise PoolExhausted(
         key,
         f"no subnet is free: all {total} prefixes in {key} ({', '.join(map(str, pools))}) overlap "

@@ -64,7 +64,9 @@ class Prefixes:
         That is the largest used prefix that contains ``prefix`` or, if there is none, the first one inside
         it.
         """
-        version, first, bits = prefix.version, int(prefix.network_address), prefix.max_prefixlen
+        version = prefix.version
+        first = int(prefix.network_address)
+        bits = prefix.max_prefixlen
         for length in sorted(self._lengths[version]):
             if length > prefix.prefixlen:
                 break
@@ -78,7 +80,8 @@ class Prefixes:
 
     def free_from(self, taken: UsedPrefix) -> int:
         """Return the first unused address after ``taken``, which must be in this set."""
-        version, first = taken.prefix.version, int(taken.prefix.network_address)
+        version = taken.prefix.version
+        first = int(taken.prefix.network_address)
         if version in self._removed:
             self._removed.remove(version)
             self._used_ranges[version] = []
@@ -98,7 +101,8 @@ def _merge_range(stretches: list[tuple[int, int]], start: int, end: int) -> None
     low = bisect_left(stretches, start, key=lambda stretch: stretch[1])
     high = bisect_right(stretches, end, key=lambda stretch: stretch[0])
     if low < high:
-        start, end = min(start, stretches[low][0]), max(end, stretches[high - 1][1])
+        start = min(start, stretches[low][0])
+        end = max(end, stretches[high - 1][1])
     stretches[low:high] = [(start, end)]
 
 

@@ -31,7 +31,8 @@ OTHER_GATEWAY = "choose an address between the subnet's first and last addresses
 
 def parse_prefix(text: str, what: str) -> Prefix:
     """Parse strict CIDR notation. Raises BadRequest, which names the field ``what`` and shows the syntax."""
-    quoted, form = f"{what} {text[:QUOTED_MAX_CHARS]!r}", "write it like 10.1.0.0/24"
+    quoted = f"{what} {text[:QUOTED_MAX_CHARS]!r}"
+    form = "write it like 10.1.0.0/24"
     address, slash, length = text.partition("/")
     if not slash:
         raise BadRequest(f"{quoted} has no prefix length", form)

@@ -75,7 +75,8 @@ async def collect(ctx: PolicyContext, network: NetworkId | None) -> Denials:
 
     All hosts are asked, because a host keeps the flows of endpoints that have ended.
     """
-    cluster, policies = ctx.cluster, ctx.policies
+    cluster = ctx.cluster
+    policies = ctx.policies
     isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
     isolated |= any(ctx.other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
     hosts = propagation.policy_hosts(cluster) if isolated else set()
@@ -121,7 +122,8 @@ async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | Non
 
 async def recent(ctx: PolicyContext, recorder: Recorder, within_s: float) -> list[tuple[Flow, DeniedFlow]]:
     """Return the flows that this host has denied lately and would still deny, each with its description."""
-    since, found = ctx.cluster.clock.wall_ms() / 1000 - within_s, []
+    since = ctx.cluster.clock.wall_ms() / 1000 - within_s
+    found = []
 
     def add(flow: Flow, each: DeniedFlow, seen: Seen) -> None:
         found.append((flow, msgspec.structs.replace(each, packets=seen.packets)))
@@ -140,7 +142,8 @@ async def _describe(
     """Call ``add`` for each wanted flow that is still denied. Return the history's gaps."""
     await recorder.read()
     async with recorder.lock:
-        kept, gaps = [*recorder.history.flows.items(), *recorder.waiting], dict(recorder.history.gaps)
+        kept = [*recorder.history.flows.items(), *recorder.waiting]
+        gaps = dict(recorder.history.gaps)
     by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
     for flow, seen in kept:
         if wanted(flow, seen):
@@ -163,7 +166,8 @@ def _still_denied(
     running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
     ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
-    suggester, ends = (Suggester(ctx.policies.of(network), [*running, *ended]), recorder.ends())
+    suggester = Suggester(ctx.policies.of(network), [*running, *ended])
+    ends = recorder.ends()
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
     for flow, _ in flows:
@@ -171,12 +175,14 @@ def _still_denied(
         for end in (flow.source, flow.destination):
             if end.role is Role.OUTSIDE:
                 outsiders.setdefault(_own_port(flow), set()).add(end.ip)
-    shown, host = tables.networks.display_name(network) or "", tables.host_name(tables.me)
+    shown = tables.networks.display_name(network) or ""
+    host = tables.host_name(tables.me)
     for flow, seen in flows:
         if not ends.is_denied(flow, ctx.cluster.clock.wall_ms() / 1000 - seen.last):
             yield None
             continue
-        source, destination = flow.source, flow.destination
+        source = flow.source
+        destination = flow.destination
         group = text_ip(flow.group) if flow.group else ""
         exact = (
             suggester.caller(source.peer(), callers[_called_address(flow)]),

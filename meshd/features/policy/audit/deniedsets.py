@@ -33,9 +33,12 @@ def parse_denied(element: Element, usage: Usage) -> Denied:
     """Decode an element of one of DENIED_SETS."""
     _, second, ip, (number,), *port = key_fields(element, SETS)
     if "_group" in element.set:
-        sender, direction, audit = second, INGRESS, element.set.startswith("audited")
+        sender = second
+        direction = INGRESS
+        audit = element.set.startswith("audited")
     else:
-        sender, (direction, audit) = b"", _OUTCOME_OF[int.from_bytes(second, sys.byteorder)]
+        sender = b""
+        (direction, audit) = _OUTCOME_OF[int.from_bytes(second, sys.byteorder)]
     return Denied(
         port_of(element), direction, ip, protocol_name(number), int.from_bytes(b"".join(port), "big"),
         audit, usage.packets, max(DENIED_S - usage.expires_s, 0), sender,

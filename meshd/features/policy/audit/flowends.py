@@ -38,7 +38,9 @@ class FlowEnds:
         self._tables = ctx.cluster
         self._lan_ports = cache(ctx.publishing.lan_ports)
         self._former = [*former]
-        self._policies, self._domains, self._other = ctx.policies, domain_rules, ctx.other
+        self._policies = ctx.policies
+        self._domains = domain_rules
+        self._other = ctx.other
         self._networks: dict[NetworkId, _Holders] = {}
 
     def flow(self, denied: Denied, at: float) -> Flow | None:
@@ -49,7 +51,9 @@ class FlowEnds:
         own = _holder(self._devices, denied.device, at)
         if own is None or (network := own.endpoint.network) not in self._tables.networks:
             return None
-        egress, size, group = denied.direction == EGRESS, len(denied.ip), None
+        egress = denied.direction == EGRESS
+        size = len(denied.ip)
+        group = None
         near = _endpoint_end(own.endpoint, size)
         if denied.sender:
             far = self._sender(network, denied.sender, size, at)
@@ -67,7 +71,8 @@ class FlowEnds:
         for name, ip, ports in self._lan_ports(network) if egress else ():
             called = (ip, ports.protocol) == (denied.ip, denied.protocol) and denied.port in ports.ports
             if called and (service := self._policies.of(network).services.get(name)):
-                destination, target = End.of(name, service.peer_for(ip)), ports.target_of(denied.port)
+                destination = End.of(name, service.peer_for(ip))
+                target = ports.target_of(denied.port)
         flow = Flow(
             network, "egress" if egress else "ingress", denied.audit, source, destination,
             denied.protocol, denied.port, target, group,
@@ -84,7 +89,8 @@ class FlowEnds:
         if flow.network_policies is not None:
             return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
         policy = self._policies.of(flow.network)
-        source, destination = self._peer(flow.source), self._peer(flow.destination)
+        source = self._peer(flow.source)
+        destination = self._peer(flow.destination)
         if flow.group and groups.allows(policy, source, flow.group, flow.protocol, flow.target):
             return False
         if policy.selectors.domains and destination.role is Role.OUTSIDE:

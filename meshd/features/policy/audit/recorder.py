@@ -53,7 +53,8 @@ class Recorder:
         self._former: list[Holder] = []
         self._ended = trio.Event()
         self._path: Path | None = None  # set once the file has been read
-        self._changed, self._saved_at = False, 0.0
+        self._changed = False
+        self._saved_at = 0.0
 
     @property
     def in_use(self) -> bool:
@@ -62,7 +63,9 @@ class Recorder:
 
     def endpoint_changed(self, change: Change) -> None:
         """Remember an endpoint that has ended, and have its flows read before its addresses are reused."""
-        before, after, cluster = change.former, change.body, self._ctx.cluster
+        before = change.former
+        after = change.body
+        cluster = self._ctx.cluster
         if not isinstance(before, Endpoint) or not self._ctx.policies.of(before.network).isolations:
             return
         if isinstance(after, Endpoint) and after.created_ms == before.created_ms:
@@ -98,9 +101,11 @@ class Recorder:
 
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""
-        cluster, tables = self._ctx.cluster, self._enforcer.tables
+        cluster = self._ctx.cluster
+        tables = self._enforcer.tables
         async with self.lock:
-            began, found = self._now(), dict[Element, tuple[Denied, float]]()
+            began = self._now()
+            found = dict[Element, tuple[Denied, float]]()
             in_use = any(policy.isolations for policy in self._ctx.policies.networks.values())
             overflowed = False
             for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
@@ -113,7 +118,8 @@ class Recorder:
                 await trio.lowlevel.checkpoint()
             if overflowed:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
-            others, now = await self._ctx.other.denied(), self._now()
+            others = await self._ctx.other.denied()
+            now = self._now()
             found |= {each: (denied, now) for each, denied in others.items() if denied}
             if len(others) >= DENIED_MAX:
                 self.history.gaps |= dict.fromkeys(filter(self._ctx.other.covers, cluster.networks), began)
@@ -130,8 +136,12 @@ class Recorder:
 
     async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
         """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
-        history, ends = self.history, self.ends(self._former)
-        earlier, self._waiting_since, self.waiting, is_new = self._waiting_since, {}, [], False
+        history = self.history
+        ends = self.ends(self._former)
+        earlier = self._waiting_since
+        self._waiting_since = {}
+        self.waiting = []
+        is_new = False
         for number, (element, (denied, read_at)) in enumerate(found.items(), 1):
             if not number % AT_ONCE:
                 await trio.lowlevel.checkpoint()
@@ -158,7 +168,8 @@ class Recorder:
         return False  # a port scan must not keep the disk busy
 
     async def _save(self) -> None:
-        count, self._saved_at = len(self.history.flows), self._now()
+        count = len(self.history.flows)
+        self._saved_at = self._now()
         self.history.expire(self._saved_at)
         if self._path is None or not (self._changed or len(self.history.flows) < count):
             return

@@ -44,7 +44,8 @@ class DomainRules:
     ) -> None:
         self._resolver = resolver
         self._static_names = static_names
-        self._cluster, self._policies = cluster, policies
+        self._cluster = cluster
+        self._policies = policies
         self.lookups: dict[EndpointId, Lookups] = lookupfiles.load(self._folder(), self._clocks)
         self.on_change: Callable[[EndpointId, Set[bytes]], None] = lambda *_: None
         """Called with an endpoint and the addresses whose names have changed."""
@@ -113,7 +114,8 @@ class DomainRules:
         if endpoint is None:
             return {}
         # meshd answers for a static name also if the client has appended a search domain to it.
-        static, parts = self._static_names, asked.split(".")
+        static = self._static_names
+        parts = asked.split(".")
         starts = (".".join(parts[:end]) for end in range(1, len(parts)))
         found: dict[str, Set[bytes] | None] = {name: set(static[name]) for name in starts if name in static}
         aliases = (
@@ -143,11 +145,13 @@ class DomainRules:
     def _record(
         self, id_: EndpointId, names: dict[str, Set[bytes] | None], found: answers.Resolution
     ) -> bool:
-        endpoint, now = self._cluster.endpoints.get(id_), self._cluster.clock.now()
+        endpoint = self._cluster.endpoints.get(id_)
+        now = self._cluster.clock.now()
         network = None if endpoint is None else self._cluster.networks.get(endpoint.network)
         if network is None:
             return False
-        lookups, changed = self.lookups.setdefault(id_, Lookups()), set[bytes]()
+        lookups = self.lookups.setdefault(id_, Lookups())
+        changed = set[bytes]()
         outside = [ip for ip in found.addresses if address_peer(network, ip).role is Role.OUTSIDE]
         for name, only in names.items():
             for target, ttl in found.aliases.items() if only is None else ():
@@ -178,7 +182,8 @@ class DomainRules:
             self._read_at = cluster.clock.now()
 
     def _save(self) -> None:
-        unsaved, self._unsaved = self._unsaved, set()
+        unsaved = self._unsaved
+        self._unsaved = set()
         for id_ in unsaved:
             try:
                 lookupfiles.save(self._folder(), id_, self.lookups.get(id_), self._clocks)
@@ -201,7 +206,8 @@ class DomainRules:
     def _addresses(self) -> dict[str, frozenset[EndpointId]]:
         """Map each address of a watched container, on any of its networks, to all of its endpoints."""
         if self._by_address is None:
-            endpoints, attachments = self._cluster.endpoints, self._cluster.attachments
+            endpoints = self._cluster.endpoints
+            attachments = self._cluster.attachments
             here = (id_ for network in self._with_rules() for id_ in endpoints.at(network, self._cluster.me))
             containers = {
                 frozenset(attachments.in_same_namespace(attachments[id_]))
@@ -228,7 +234,8 @@ class _Watch:
     """Watches the lookups of the container that has these endpoints."""
 
     def __init__(self, rules: DomainRules, ids: list[EndpointId]) -> None:
-        self._rules, self._ids = rules, ids
+        self._rules = rules
+        self._ids = ids
 
     def wants(self, request: bytes) -> bool:
         question = message.read(request)

@@ -56,7 +56,8 @@ class Period(msgspec.Struct, array_like=True):
 
     def record(self, chunks: Iterable[bytes]) -> None:
         """Add buffers to the log. Discard those that exceed its limit."""
-        compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED), []
+        compressor = zlib.compressobj(zlib.Z_BEST_SPEED)
+        parts = []
         limit = 3 * LOG_BYTES - sum(map(len, self.log))
         for chunk in chunks:
             if self.compressed_from < limit:
@@ -217,12 +218,15 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
 
 def _change(logged: nflog.LoggedPacket, devices: Mapping[int, str]) -> tuple[str, Element] | None:
     """Return "+" or "-" and the entry that a logged packet has added or deleted. None if it is not ours."""
-    words, packet = logged.prefix.split(), logged.packet
+    words = logged.prefix.split()
+    packet = logged.packet
     if len(words) != 3 or words[1] not in LASTING or len(packet) < (20 if words[1][-1] == "4" else 41):
         return None
     sign, name, way = words
     if name.endswith("4"):
-        protocol, ends, at = packet[9], (packet[12:16], packet[16:20]), 4 * (packet[0] & 0xF)
+        protocol = packet[9]
+        ends = (packet[12:16], packet[16:20])
+        at = 4 * (packet[0] & 0xF)
     else:
         protocol, at = (packet[40], 48) if packet[6] == _IPV6_FRAGMENT else (packet[6], 40)
         ends = packet[8:24], packet[24:40]

@@ -49,7 +49,8 @@ class Enforcer:
 
         Raises KernelError.
         """
-        cluster, tables = self._cluster, self.tables
+        cluster = self._cluster
+        tables = self.tables
         tables.release_lost()
         tables.shrink()
         self._update_alarms()
@@ -66,7 +67,8 @@ class Enforcer:
             await self._read_counters()
 
     async def _read_counters(self) -> None:
-        cluster, tables = self._cluster, self.tables
+        cluster = self._cluster
+        tables = self.tables
         in_use = bool(tables.ports or any(tables.lost.values()))
         found = await cluster.reconciler.learned(tables, "totals") if in_use else {}
         counters = {int.from_bytes(each.key, sys.byteorder): usage.packets for each, usage in found.items()}
@@ -80,7 +82,11 @@ class Enforcer:
         self._last_read = counters
 
     def _update_alarms(self) -> None:
-        cluster, error, refused, lost, full = self._cluster, self.tables.error, None, None, None
+        cluster = self._cluster
+        error = self.tables.error
+        refused = None
+        lost = None
+        full = None
         fate = "are not protected" if cluster.reconciler.refused_filters() else "are cut off"
         if isinstance(error, MissingOptionError):
             refused = REFUSED(f"isolated endpoints on this host {fate}: {error.what}", error.hint)

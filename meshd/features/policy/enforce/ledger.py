@@ -30,17 +30,21 @@ class Ledger(Ruleset):
 
     def __init__(self, store: Store, networks: Container[NetworkId], lost: Container[NetworkId]) -> None:
         super().__init__("ledger", SETS, {"inet": ""})
-        self._store, self._networks, self._lost = store, networks, lost
+        self._store = store
+        self._networks = networks
+        self._lost = lost
         self._entries: dict[NetworkId, dict[bytes, Element]] = {}
         self._stale: set[tuple[NetworkId, bytes]] = set()
 
     def follow(self, change: Change) -> None:
         """List a rule that was removed or an isolation that was added, or take it off the list."""
-        item, id_ = change.item, change.key.id
+        item = change.item
+        id_ = change.key.id
         body = getattr(item or change.before, "body", None)
         if not isinstance(body, (Rule, Isolation)):
             return
-        entries, is_rule = self._entries.setdefault(body.network, {}), isinstance(body, Rule)
+        entries = self._entries.setdefault(body.network, {})
+        is_rule = isinstance(body, Rule)
         changed = [id_] if entries.pop(id_, None) else []
         if item is not None and item.dead == is_rule:
             name = "removed" if is_rule else "isolations"
@@ -72,7 +76,8 @@ class Ledger(Ruleset):
 
     def compare(self, held: Mapping[Element, bytes]) -> tuple[list[Item], set[NetworkId]]:
         """Return the live rules that ``held`` lists as removed, and the networks that lack an isolation."""
-        revived, incomplete = [], set()
+        revived = []
+        incomplete = set()
         for element in held:
             network, id_, counter = key_fields(element, SETS)
             item = next(filter(None, (self._store.get(kind, id_) for kind in _KINDS[element.set])), None)
@@ -90,7 +95,8 @@ class Ledger(Ruleset):
             self.defer(self._flush)
 
     def _flush(self) -> None:
-        stale, self._stale = self._stale, set()
+        stale = self._stale
+        self._stale = set()
         for network, id_ in stale:
             element = self._entries.get(network, {}).get(id_) if network in self._networks else None
             self.put(id_, {} if element is None else {element: b""})

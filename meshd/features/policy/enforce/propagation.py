@@ -79,7 +79,8 @@ async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], stamp
 
     Returns the kernel's error message, or "" on success. Raises Unavailable if the records do not arrive.
     """
-    missing, pause = stamps, POLL_FIRST_S
+    missing = stamps
+    pause = POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
     while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:
         if trio.current_time() > deadline:

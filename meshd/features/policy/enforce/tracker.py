@@ -83,7 +83,8 @@ class Tracker:
             self._copy.close()
 
     async def _step(self) -> None:
-        released, self._released = self._released, set()
+        released = self._released
+        self._released = set()
         if released:
             await self._delete(await trio.to_thread.run_sync(self._flows_of, released))
         if not self._tables.tracked:
@@ -171,5 +172,6 @@ def _fair_limit(counts: list[int], most: int) -> int:
     for count in sorted(counts):
         if count * left > most:
             return max(1, most // left)
-        most, left = most - count, left - 1
+        most = most - count
+        left = left - 1
     return max(counts)

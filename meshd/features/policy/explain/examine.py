@@ -69,7 +69,8 @@ class PolicySnapshot(NamedTuple):
         Of the flows that the policy treats alike, only one sample is judged. With ``direct``, flows that
         bypass a service and go straight to its backends are judged too.
         """
-        callers, called = self.parties(source), self.parties(destination)
+        callers = self.parties(source)
+        called = self.parties(destination)
         outcomes = [
             outcome
             for caller in callers
@@ -143,7 +144,8 @@ class PolicySnapshot(NamedTuple):
         kinds: dict[object, FlowEnd] = {}
         asked = {own: names for (own, _), names in self.resolved.items()}
         for party in self.all_parties(selector):
-            peer, policy = party.peer, self.policy
+            peer = party.peer
+            policy = self.policy
             modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
             selectors = policy.selectors.matching(peer), asked.get(peer.ip)
             kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
@@ -229,7 +231,8 @@ class PolicySnapshot(NamedTuple):
 
     def _ports(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> list[Ports]:
         """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
-        policy, service = self.policy, self.policy.services.get(destination.service)
+        policy = self.policy
+        service = self.policy.services.get(destination.service)
         flows = {(ICMP, 0), (TCP, 1), (UDP, 1), (asked.protocol or ICMP, asked.first)}
         flows |= {
             (protocol, port + n) for protocol, port in (service.targets if service else ()) for n in (0, 1)

@@ -154,7 +154,8 @@ async def judge_with_lookups(
     )
     if not found.allowed:
         return found
-    unknown, address = "the NetworkPolicy verdict is not known", _single_address(ends[1])
+    unknown = "the NetworkPolicy verdict is not known"
+    address = _single_address(ends[1])
     if ctx.other.is_active() and (absent := unmatched(ends, scene.endpoints, scene.policy.services)):
         hint = "meshd's own policy allows the flow; start the pod, and test again"
         raise NotFound(f"{unknown}, because {absent[0]} does not run", hint)
@@ -194,7 +195,8 @@ async def _with_arrivals(
     found = []
     for each in arrivals:
         source = parse_selector(text_ip(each.source)) if each.source else OUTSIDE
-        scene, ends = snapshot_of(ctx, each.network), (source, parse_selector(text_ip(each.destination)))
+        scene = snapshot_of(ctx, each.network)
+        ends = (source, parse_selector(text_ip(each.destination)))
         one = _judgement(ctx.cluster, each.network, scene, scene.examine(*ends, each.ports), ends, each.ports)
         found.append(msgspec.structs.replace(one, reason=f"{one.reason} ({each.note})") if each.note else one)
         await trio.lowlevel.checkpoint()
@@ -231,7 +233,8 @@ async def _service_call(
 
 async def judge_call(ctx: PolicyContext, call: Call, source: str) -> tuple[Judgement, str]:
     """Judge a call to a Kubernetes Service by both policies, and say how to allow it. Raises Unavailable."""
-    cluster, scene = ctx.cluster, snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
+    cluster = ctx.cluster
+    scene = snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
     if call.problem:
         network = cluster.networks.display_name(call.network) or ""
         return Judgement(False, f"{call.problem}; {call.remedy}", network), call.remedy
@@ -302,7 +305,8 @@ def _flows(scene: PolicySnapshot, ends: Sequence[Selector], ports: Ports) -> lis
         if end.form is Form.PREFIX:
             yield str(prefix_of(end)), ports
 
-    sources, called = [ip for ip, _ in addresses(ends[0])], [*addresses(ends[1])]
+    sources = [ip for ip, _ in addresses(ends[0])]
+    called = [*addresses(ends[1])]
     return [
         Flows(sources, [ip for ip, its in called if its == each], each)
         for each in dict.fromkeys(its for _, its in called)
@@ -351,7 +355,9 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
     Returns None if the network has no isolation, if the target is a service without backends, or if the
     verdict depends on a host that does not answer.
     """
-    source, target, ip = flow.source, flow.target, flow.target_ip
+    source = flow.source
+    target = flow.target
+    ip = flow.target_ip
     if (end := source or target) is None or not ctx.policies.of(end.network).isolations:
         return None
     if source is None:
@@ -379,10 +385,12 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> Ruling | None:
 
 def notes_on(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> list[str]:
     """Return a note for each selector in the rule or the isolations of one command that matches nothing."""
-    first, network = entries[0], entries[0].network
+    first = entries[0]
+    network = entries[0].network
     if network not in tables.networks:
         return []
-    shown, services = tables.networks.display_name(network) or "", policies.of(network).services
+    shown = tables.networks.display_name(network) or ""
+    services = policies.of(network).services
     endpoints = [tables.endpoints[id_] for id_ in tables.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]
@@ -438,7 +446,9 @@ def _judgement(
     ):
         return Judgement(False, f"network {network} keeps its endpoints apart (isolate-ports)", network)
     worst = max(outcomes, key=lambda each: [*map(bool, each.verdict[:3])])
-    verdict, reason, remedy = worst.verdict, explain(worst), ""
+    verdict = worst.verdict
+    reason = explain(worst)
+    remedy = ""
     if verdict.dropped or verdict.audited:
         reason += _describe_near_miss(
             scene.policy, worst, [tables.endpoints[each] for each in tables.endpoints.on(id_)]

@@ -146,7 +146,8 @@ class _Search(NamedTuple):
 
     async def entries(self, callers: Mapping[HostId | None, list[str]]) -> dict[HostId | None, _Entry]:
         """Find the translating node for the callers of each node."""
-        cluster, owners = self.cluster, [*_nodes_at(self.cluster, text_ip(self.address))]
+        cluster = self.cluster
+        owners = [*_nodes_at(self.cluster, text_ip(self.address))]
         if owners and not self._port:
             return {}
         own = await self._ask({home: ips[0] for home, ips in callers.items() if home})
@@ -168,7 +169,8 @@ class _Search(NamedTuple):
         return found | {home: _Entry(home, usual) for home in clients if home}
 
     async def _ask(self, sources: Mapping[HostId, str]) -> dict[HostId, Forwarding]:
-        protocol, alive = self.ports.protocol_number(4) if self._port else 0, set(self.cluster.alive())
+        protocol = self.ports.protocol_number(4) if self._port else 0
+        alive = set(self.cluster.alive())
 
         async def ask(node: HostId) -> Forwarding:
             if node not in alive:
@@ -192,7 +194,8 @@ def host_port_pod(tables: Tables, network: NetworkId, address: bytes, ports: Por
     """Return the name of the pod that has one of ``ports`` as a hostPort at a node's address, or ""."""
     if not ports.first:
         return ""
-    count, version = ports.last - ports.first + 1, ip_address(address).version
+    count = ports.last - ports.first + 1
+    version = ip_address(address).version
     wanted = Publication(version, address, ports.first, ports.first, count, ports.protocol_number(version))
     for node in _nodes_at(tables, text_ip(address)):
         for endpoint in (tables.endpoints[id_] for id_ in tables.endpoints.at(network, node)):

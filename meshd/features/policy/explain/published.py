@@ -30,7 +30,8 @@ class Arrival(NamedTuple):
 
 async def arrivals(ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, ports: Ports) -> list[Arrival]:
     """Return the calls that reach a published port, if they meet a policy there. Raises Unavailable."""
-    cluster, found = ctx.cluster, []
+    cluster = ctx.cluster
+    found = []
     routed = {
         id_ for id_, each in cluster.networks.items() if each.driver in BRIDGED_DRIVERS and not each.internal
     }
@@ -50,7 +51,8 @@ async def arrivals(ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, p
             is_own = text_ip(ip) in publisher.lan_addresses
         inner = Ports(public.protocol, public.target_of(called[0]), public.target_of(called[-1]))
         for caller in callers:
-            source, note = _like(ip, caller.ips), "" if is_own else "through a published port"
+            source = _like(ip, caller.ips)
+            note = "" if is_own else "through a published port"
             if caller.host not in entries:
                 source = _host_address(ctx, caller.host, owners[0], ip)
                 note = (
@@ -99,7 +101,8 @@ async def _translating(ctx: PolicyContext, callers: Sequence[Endpoint], port: la
 
 def _host_address(ctx: PolicyContext, host: HostId, called: HostId, ip: bytes) -> bytes:
     """Return the address from which a host probably calls another's address ``ip``, or b""."""
-    members, facts = ctx.cluster.members, ctx.cluster.hosts.get(host)
+    members = ctx.cluster.members
+    facts = ctx.cluster.hosts.get(host)
     hidden = {each for each in (host, called) if each in members and members[each].facts.hidden}
     return b"" if facts is None or hidden == {host} else _like(ip, (facts.vtep, *facts.addresses))
 

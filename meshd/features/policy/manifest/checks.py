@@ -38,10 +38,14 @@ def check(
     A test fails if one of its selectors matches no endpoint. But a new network has no endpoints at all, and
     its file must still apply. There, such a test can fail on its verdict, but never counts as passed.
     """
-    failures, warnings, passed = [], [], 0
+    failures = []
+    warnings = []
+    passed = 0
     for wanted, change, policy in networks:
-        target, services = change.target, change.after
-        name, endpoints = target.network.name, target.remaining_endpoints()
+        target = change.target
+        services = change.after
+        name = target.network.name
+        endpoints = target.remaining_endpoints()
         in_tests = (end for test in wanted.tests for end in test.ends())
         missing = set(unmatched([*wanted.selectors, *in_tests], endpoints, policy.services))
         in_use = has_containers(endpoints)

@@ -76,7 +76,8 @@ def read(name: str, table: Table, services: Services) -> Wanted:
 
 def _isolate(table: Table) -> Isolate:
     table.check_keys("select", "ingress", "egress", "audit", "reject")
-    ingress, egress = table.flag("ingress"), table.flag("egress")
+    ingress = table.flag("ingress")
+    egress = table.flag("egress")
     if "ingress" in table.values and not (ingress or egress):
         raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
     select = str(_selector(table, "select")) if "select" in table.values else "*"
@@ -103,7 +104,8 @@ def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
 
 def _test(table: Table) -> Expectation:
     table.check_keys("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
-    port, expect = table.text("port"), table.text("expect").lower()
+    port = table.text("port")
+    expect = table.text("expect").lower()
     if expect not in ("allow", "deny"):
         raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")
     with table.source.at(*table.place, "port"):

@@ -35,8 +35,11 @@ class PolicySection(Section):
     keys = ("isolate", "allow", "test")
 
     def __init__(self, run: Run, ctx: PolicyContext, editor: Editor) -> None:
-        self._run, self._ctx, self._editor = run, ctx, editor
-        self._networks, self._services = run.section(NetworkSection), run.section(ServiceSection)
+        self._run = run
+        self._ctx = ctx
+        self._editor = editor
+        self._networks = run.section(NetworkSection)
+        self._services = run.section(ServiceSection)
         self._wanted: dict[str, Wanted] = {}
         self._before: dict[NetworkId, State] = {}
         self._after: dict[str, State] = {}
@@ -79,14 +82,17 @@ class PolicySection(Section):
 
     async def check(self, source: Source) -> None:
         """The file's tests must pass, and the hosts must be able to enforce the new isolations and rules."""
-        cluster, changes = self._ctx.cluster, self._services.changes
+        cluster = self._ctx.cluster
+        changes = self._services.changes
         networks = [(wanted, changes[name], self._after[name]) for name, wanted in self._wanted.items()]
-        resolvers, hosts = judging.resolvers(self._ctx.resolver), host_addresses(cluster.hosts.values())
+        resolvers = judging.resolvers(self._ctx.resolver)
+        hosts = host_addresses(cluster.hosts.values())
         checked = await trio.to_thread.run_sync(checks.check, source, networks, resolvers, hosts)
         self._run.tests_passed += checked.passed
         self._run.warnings += checked.warnings
         for _, change, new in networks:
-            network, old = change.target.network, self._before[change.target.id]
+            network = change.target.network
+            old = self._before[change.target.id]
             if missing(new.isolations, old.isolations):
                 with source.at("network", network.name, "isolate"):
                     await enforceable.check_isolation(cluster, change.target.id, network)
@@ -111,7 +117,8 @@ class PolicySection(Section):
 
     def export(self, output: Output) -> None:
         for name, target in self._networks.exported().items():
-            policy, place = self._before[target.id], ("network", name)
+            policy = self._before[target.id]
+            place = ("network", name)
             isolations = sorted(policy.isolations.values(), key=attrgetter("selector", "egress", "audit"))
             output.array(place, "isolate", [_isolation(each, policy) for each in isolations])
             rules = [(*spelling.of_rule(rule, policy.services), rule.ports) for rule in policy.rules.values()]
@@ -129,8 +136,11 @@ class PolicySection(Section):
 
 def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) -> State:
     """Return the policy of a network that the file describes. Raises BadRequest, Conflict."""
-    target, network, services = change.target, change.target.network, change.after
-    kept, known = State() if target.prune else old, old.services
+    target = change.target
+    network = change.target.network
+    services = change.after
+    kept = State() if target.prune else old
+    known = old.services
     meanings = {
         name: served(name, services[name], known[name].ips if name in known else ()) for name in services
     }

@@ -107,7 +107,8 @@ class Policy:
     def _expand(self, ids: Iterable[bytes]) -> Delta:
         existed: dict[Permit, bool] = {}
         for id_ in ids:
-            before, after = self._expanded.pop(id_, frozenset()), frozenset[Permit]()
+            before = self._expanded.pop(id_, frozenset())
+            after = frozenset[Permit]()
             if id_ in self.rules:
                 after = self._expanded[id_] = expand(self.rules[id_], self.services)
             for permit in before ^ after:

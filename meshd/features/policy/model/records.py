@@ -100,8 +100,10 @@ class Policies:
 
     def follow(self, change: Change) -> None:
         """Update a network's policy after the record of a rule or an isolation has changed."""
-        item, id_ = change.item, change.key.id
-        body, before = getattr(item or change.before, "body", None), getattr(change.before, "body", None)
+        item = change.item
+        id_ = change.key.id
+        body = getattr(item or change.before, "body", None)
+        before = getattr(change.before, "body", None)
         if isinstance(body, Entry) and isinstance(before, Entry) and before.network != body.network:
             # The record has moved to another network (only a forged one can): remove it from the old one.
             self.follow(Change(change.key, None, change.before))
@@ -115,7 +117,8 @@ class Policies:
                 items.pop(id_, None)
             else:
                 items[id_] = item
-            policy, now = self._policy(body.network), _in_force(items)
+            policy = self._policy(body.network)
+            now = _in_force(items)
             changed = _rejecting(now) != _rejecting(policy.isolations)
             policy.set_isolations(now)
             self._notify(Update(body.network, isolations=changed))

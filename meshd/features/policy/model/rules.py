@@ -53,7 +53,8 @@ def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
     meshd can read allows nothing.
     """
     try:
-        source, destination = parse_selector(rule.source), parse_selector(rule.destination)
+        source = parse_selector(rule.source)
+        destination = parse_selector(rule.destination)
         ports = parse_ports(rule.ports) or (ALL_PORTS,)
     except BadRequest:
         return frozenset()

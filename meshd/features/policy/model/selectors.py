@@ -324,7 +324,8 @@ def parse_port(text: str) -> Ports:
             raise BadRequest(f"{text} is {name.upper()}, which is written by name", f"write {example}")
         return Ports(name)
     if found := _PORTS.fullmatch(text.lower()):
-        first, last = int(found[1]), int(found[2] or found[1])
+        first = int(found[1])
+        last = int(found[2] or found[1])
         if 1 <= first <= last <= 65535:
             return Ports(found[3] or TCP, first, last)
     hint = "write it as 5432, 53/udp, 3868/sctp, 8000-8100 or icmp, with numbers from 1 to 65535"

@@ -34,7 +34,8 @@ class RuleWords(NamedTuple):
 
 def of_rule(rule: Rule, services: Container[str] = ()) -> RuleWords:
     """Return the words for a rule, given the names of its network's services."""
-    ends, exceptions = [], list[str]()
+    ends = []
+    exceptions = list[str]()
     for text in (rule.source, rule.destination):
         if text == INTERNET_WORD:
             ends.append(SERVICE_INTERNET if INTERNET_WORD in services else _NAMED)

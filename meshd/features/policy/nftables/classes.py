@@ -167,7 +167,8 @@ class NetworkElements:
         subnets = network.subnets if network else ()
         if subnets == self._subnets:
             return False
-        self._subnets, self._stale_ranges = subnets, True
+        self._subnets = subnets
+        self._stale_ranges = True
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
         self.put_peer(HOST, [Peer(Role.HOST, each.packed) for each in gateways])
         return True
@@ -219,21 +220,26 @@ class NetworkElements:
 
     def flush(self) -> None:
         """Update the nftables set elements for all changes that were reported since the last call."""
-        permits, self._stale_permits = self._stale_permits, set()
+        permits = self._stale_permits
+        self._stale_permits = set()
         for permit in permits - {each for each in permits if each in self._policy.permits}:
             self._close(permit)
         self._follow_selectors({end for permit in permits for end in permit[:2]})
         # Start a new Python set, because a large set stays slow to iterate after clear().
-        peers, self._stale_peers = self._stale_peers, set()
+        peers = self._stale_peers
+        self._stale_peers = set()
         for key in peers:
             self._classify(key)
-        resolved, self._stale_resolved = self._stale_resolved, set()
+        resolved = self._stale_resolved
+        self._stale_resolved = set()
         for port, ip in resolved:
             self._classify_resolved(port, ip)
         if self._stale_ranges:
             self._put_ranges()
-        sides, self._new_sides = self._new_sides, set()
-        classes, self._new_classes = self._new_classes, []
+        sides = self._new_sides
+        self._new_sides = set()
+        classes = self._new_classes
+        self._new_classes = []
         for opening in {*self._of_permits(permits), *self._of_sides(sides), *self._of_classes(classes)}:
             self._openings.add(opening, opening)
             self._ruleset.put(opening, self._elements(opening))
@@ -278,7 +284,8 @@ class NetworkElements:
         classes: dict[bytes, PeerClass] = {}
         wanted: Elements = {}
         for peer in addresses:
-            selectors, version = self._policy.selectors.matching(peer), version_of(peer.ip)
+            selectors = self._policy.selectors.matching(peer)
+            version = version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
             # A service's class also includes "*" and CIDRs, as the shared classes cannot translate its ports.
@@ -300,7 +307,8 @@ class NetworkElements:
 
     def _classify_resolved(self, port: str, ip: bytes) -> None:
         """Put an address that an endpoint has resolved into the classes of its current and lapsed names."""
-        version, names = version_of(ip), self._resolved.get((port, ip), Resolved())
+        version = version_of(ip)
+        names = self._resolved.get((port, ip), Resolved())
         ruled = self._policy.selectors.domains
         classes = {
             f"{name}{version}": PeerClass(version, selectors)
@@ -308,7 +316,8 @@ class NetworkElements:
             if (selectors := frozenset(s for each in some for s in domain_patterns(each) if s in ruled))
         }
         self._join((port, ip), classes.values())
-        key, value = self._ruleset.key, self._ruleset.value
+        key = self._ruleset.key
+        value = self._ruleset.value
         wanted = {key(name, port, ip): value(name, self._number_of[each]) for name, each in classes.items()}
         self._ruleset.put((self._id, (port, ip)), wanted)
 
@@ -327,7 +336,8 @@ class NetworkElements:
         wanted: Elements = {}
         for subnet, (first, last, peers) in itertools.product(subnets, ranges):
             if subnet.version == peers.version:
-                name, own = f"ranges{peers.version}", (subnet[0].packed, subnet[-1].packed)
+                name = f"ranges{peers.version}"
+                own = (subnet[0].packed, subnet[-1].packed)
                 key = self._ruleset.key(name, own, (first, last))
                 wanted[key] = self._ruleset.value(name, self._number_of[peers])
                 if not any(first):  # the address 0 stands for a masqueraded client
@@ -337,7 +347,8 @@ class NetworkElements:
 
     def _join(self, key: Hashable, classes: Iterable[PeerClass]) -> None:
         """Put the remote end ``key`` into exactly these classes, and delete classes that become empty."""
-        before, after = set(self._classes_of.pop(key, ())), set(classes)
+        before = set(self._classes_of.pop(key, ()))
+        after = set(classes)
         if after:
             self._classes_of[key] = tuple(after)
         self._members.add(after - before, key)
@@ -386,7 +397,8 @@ class NetworkElements:
 
     def _elements(self, opening: Opening) -> Mapping[Element, bytes]:
         (port, way, _), peers, (_, _, ports) = opening
-        key, number = self._ruleset.key, self._number_of[peers]
+        key = self._ruleset.key
+        number = self._number_of[peers]
         found = []
         if not ports.protocol:
             found.append(key(f"all_{way}", port, number))

@@ -69,7 +69,8 @@ def _is_sender(permit: Permit, peers: Sequence[Peer]) -> bool:
 
 
 def _opened(ruleset: Ruleset, device: str, mac: bytes, permit: Permit) -> Iterator[Element]:
-    group, ports = prefix_of(permit.destination)[0], permit.ports
+    group = prefix_of(permit.destination)[0]
+    ports = permit.ports
     if not ports.protocol:
         yield ruleset.key(f"group_all{group.version}", device, mac, group.packed)
         return

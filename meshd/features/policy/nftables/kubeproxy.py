@@ -185,7 +185,8 @@ CHAINS = {"inet": _INET_CHAINS, FAMILY: _BRIDGE_CHAINS}
 
 def conditions(way: str, version: int) -> dict[str, str]:
     """Return the words with which the policy's rules recognise the callers that have a node's address."""
-    peer, ttl = words(way, version)["peer"], "ip ttl" if version == 4 else "ip6 hoplimit"
+    peer = words(way, version)["peer"]
+    ttl = "ip ttl" if version == 4 else "ip6 hoplimit"
     return {
         "node": f"{peer} @m_nodes{version}",
         "forwarded": f"{ttl} {MASQUERADED_TTL} {peer} @m_nodes{version}",

@@ -121,7 +121,8 @@ def elements(ruleset: Ruleset, ips: Iterable[bytes]) -> Elements:
     found: Elements = {}
     for ip in ips:
         # A CRC tells apart all IPv4 addresses, and all IPv6 addresses that differ only in their last 32 bits.
-        version, number = 4 if len(ip) == 4 else 6, zlib.crc32(ip)
+        version = 4 if len(ip) == 4 else 6
+        number = zlib.crc32(ip)
         found[ruleset.key(f"numbers{version}", ip)] = ruleset.value(f"numbers{version}", number)
         found[ruleset.key(f"callers{version}", number)] = ip
     return found

@@ -126,7 +126,8 @@ def chains() -> str:
     text += learned_set("refused_udp", "typeof meta priority : @th,240,16", _PENDING_S, _PENDING_MAX, "map")
     for way in BACK:
         for version in VERSIONS:
-            said, key = words(way, version), f"type {PORT} . {ADDRESSES[version]} . {NUMBER} . {NUMBER}"
+            said = words(way, version)
+            key = f"type {PORT} . {ADDRESSES[version]} . {NUMBER} . {NUMBER}"
             # nft 1.0.6 cannot add to a map whose key has several fields, so the key is their hash.
             caller = f"jhash {said['device']} . {said['peer']} . %s mod 4294967295 seed 0x1"
             said |= {

@@ -295,7 +295,8 @@ class PolicyTables(Ruleset):
             self._put_lan_ports(port)
 
     def _put_lan_ports(self, port: Port) -> None:
-        policy, wanted = self._policies.of(port.network), list[Element]()
+        policy = self._policies.of(port.network)
+        wanted = list[Element]()
         for side in (each for each in port.sides if each.way == OUT):
             wanted += lanports.elements(self, policy, side, self.lan_ports(port.network))
         if wanted:
@@ -324,8 +325,10 @@ class PolicyTables(Ruleset):
 
     def _put_port(self, id_: EndpointId) -> None:
         """Isolate a local endpoint's bridge port, or end its isolation, as the current records require."""
-        endpoint, attachment = self._endpoint(id_), self._attachment(id_)
-        before, port = self.ports.pop(id_, None), None
+        endpoint = self._endpoint(id_)
+        attachment = self._attachment(id_)
+        before = self.ports.pop(id_, None)
+        port = None
         if endpoint is None or attachment is None or endpoint.host != self._me:
             self.leaving.update([before.name] if before else [])
         elif attachment.host_if.startswith(names.VETH):

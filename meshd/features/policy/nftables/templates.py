@@ -28,7 +28,8 @@ UNDECIDED = "0:1"
 def words(way: str, version: int, opened: str = "") -> dict[str, str]:
     """Return the words for packets in the direction ``way``, of a connection in the direction ``opened``."""
     opened = opened or way
-    ip, inbound = "ip" if version == 4 else "ip6", way == IN
+    ip = "ip" if version == 4 else "ip6"
+    inbound = way == IN
     device, own, peer = ("oifname", "daddr", "saddr") if inbound else ("iifname", "saddr", "daddr")
     own_port, peer_port = ("th dport", "th sport") if inbound else ("th sport", "th dport")
     ends = f"{device} . {ip} {peer}"

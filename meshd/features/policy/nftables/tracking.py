@@ -85,7 +85,8 @@ def _sets() -> dict[str, SetSpec]:
     # The bridge ports that are older than the table, and so may have connections that it has not seen.
     sets = {"unsure": learned((PORT,), IDLE_S, 0)}
     for v, address in ADDRESSES.items():
-        flow, any_flow = (PORT, address, NUMBER, NUMBER), (PORT, address, PROTOCOL, NUMBER, NUMBER)
+        flow = (PORT, address, NUMBER, NUMBER)
+        any_flow = (PORT, address, PROTOCOL, NUMBER, NUMBER)
         sets[f"selves{v}"] = SetSpec(FAMILY, (PORT, address))  # the isolated endpoints' own addresses
         sets[f"checks{v}"] = learned(flow, FLOW_S, LASTING_MAX)  # the connections of health checks
         for way in BACK:
@@ -350,7 +351,8 @@ def rates(way: str) -> dict[str, str]:
 
 
 def _direction(way: str, version: int) -> str:
-    said, back = words(way, version) | rates(way), BACK[way]
+    said = words(way, version) | rates(way)
+    back = BACK[way]
     protocol, source, bits, header = _LAYOUT[version]
     peer, quoted_peer = (source, source + bits) if way == IN else (source + bits, source)
     said |= {

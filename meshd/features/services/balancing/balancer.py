@@ -61,7 +61,8 @@ class Balancer:
 
     def refresh(self, id_: ServiceId) -> None:
         """Recompute a service's nftables set elements, after a change to the service or its backends."""
-        before, service = self._served.services.get(id_), self._table.get(id_)
+        before = self._served.services.get(id_)
+        service = self._table.get(id_)
         if before is not service:
             self._replace(id_, before, service)
             for rival in self.publishing.replace(id_, before, service):
@@ -88,7 +89,8 @@ class Balancer:
 
         A running container's rebuilt record can arrive before the tombstone of its former one.
         """
-        gone, self.gone = self.gone, set()
+        gone = self.gone
+        self.gone = set()
         return frozenset(gone.difference(*self._verdicts.values()) if gone else ())
 
     def ports_checked(self, taken: Mapping[Claim, Set[int]]) -> None:
@@ -101,7 +103,8 @@ class Balancer:
 
     def _forward(self, id_: ServiceId, backends: list[Backend]) -> None:
         self.publishing.balance(id_, backends)
-        service, ports = self._served.services.get(id_), self.publishing.forwarded(id_)
+        service = self._served.services.get(id_)
+        ports = self.publishing.forwarded(id_)
         self._note_udp((id_, True), flows.targets(service, ports, backends, host=True) if service else {})
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
@@ -160,7 +163,8 @@ class Balancer:
                 self._route(id_, service, backend.id, backend.endpoint)
         ports = portranges.parse_known(service.ports)
         self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
-        before, self._verdicts[id_] = self._verdicts.get(id_, {}), resets.verdicts(backends)
+        before = self._verdicts.get(id_, {})
+        self._verdicts[id_] = resets.verdicts(backends)
         self.ending.note(service, before, self._verdicts[id_])
         for each in backends:
             if each.state == "draining" and each.flows is Flows.MOVE:
@@ -190,7 +194,8 @@ class Balancer:
 
     def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
-            network, changed = endpoint.network, {id_: endpoint}
+            network = endpoint.network
+            changed = {id_: endpoint}
             if endpoint.ifname == names.host(network):
                 self._own[network] = id_
                 changed = {

@@ -72,8 +72,10 @@ class DataPlane:
             self._review_all_flows()
 
     def _refresh(self, id_: ServiceId) -> None:
-        served, balancer = self._served, self.balancer
-        before, service = served.services.get(id_), self._table.get(id_)
+        served = self._served
+        balancer = self.balancer
+        before = served.services.get(id_)
+        service = self._table.get(id_)
         known = service or before
         if known is None or before is service:
             balancer.refresh(id_)
@@ -166,7 +168,8 @@ class DataPlane:
 
     async def _check_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and report the others."""
-        served, claims = self._served, [*self.balancer.publishing.closed]
+        served = self._served
+        claims = [*self.balancer.publishing.closed]
         users = await hostports.PortUsers.read(self._cluster)
         holders = {
             claim: users.holders(claim.ports, map(version_of, served.services[claim.service].ips))
@@ -179,11 +182,18 @@ class DataPlane:
 
     def _report(self, holders: dict[Claim, dict[int, str]]) -> None:
         """Update the alarms for published ports that another program, endpoint or service also uses."""
-        cluster, publishing, services = self._cluster, self.balancer.publishing, self._served.services
-        here, alarms = cluster.host_name(cluster.me), {}
-        now, shared_since, self._shared_since = cluster.clock.now(), self._shared_since, {}
+        cluster = self._cluster
+        publishing = self.balancer.publishing
+        services = self._served.services
+        here = cluster.host_name(cluster.me)
+        alarms = {}
+        now = cluster.clock.now()
+        shared_since = self._shared_since
+        self._shared_since = {}
         for claim, taken in holders.items():
-            ports, name, winners = claim.ports, services[claim.service].name, publishing.winners(claim)
+            ports = claim.ports
+            name = services[claim.service].name
+            winners = publishing.winners(claim)
             if not (winners or taken):
                 continue
             if winners and {*services[claim.service].lan_addresses} & {
@@ -217,7 +227,8 @@ class DataPlane:
         if not self._bypass_possible:
             return
         self._bypass_possible = False
-        cluster, untranslated = self._cluster, FlowChanges(released_ips=self._service_ips())
+        cluster = self._cluster
+        untranslated = FlowChanges(released_ips=self._service_ips())
         try:
             await cluster.reconciler.settled()
             await cluster.reconciler.in_kernel_thread(cluster.kernel.forget_connections, untranslated)
@@ -238,8 +249,10 @@ class DataPlane:
             self._chores.set()
         if not (balancer.stale_flows or balancer.gone or balancer.ending.ips()):
             return
-        ending, balancer.ending = balancer.ending, resets.PendingResets()
-        stale, balancer.stale_flows = balancer.stale_flows, flows.StaleFlows()
+        ending = balancer.ending
+        balancer.ending = resets.PendingResets()
+        stale = balancer.stale_flows
+        balancer.stale_flows = flows.StaleFlows()
         gone = balancer.take_gone()
         try:
             await self._forget(ending, stale, gone)
@@ -253,7 +266,8 @@ class DataPlane:
     async def _forget(
         self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
     ) -> None:
-        kernel, reconciler = self._cluster.kernel, self._cluster.reconciler
+        kernel = self._cluster.kernel
+        reconciler = self._cluster.reconciler
         answering = {ip for _, ip in self._answering} - gone
         services = self._served.services.values() if stale else ()
         lan_ips = {ip for each in services for ip in lanspec.packed(each.lan_addresses)}

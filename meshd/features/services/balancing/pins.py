@@ -78,7 +78,9 @@ class PinExchange:
     """Sends this host's displaced pins to the other hosts, and adopts theirs."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, rules: Ruleset) -> None:
-        self._cluster, self._table, self._rules = cluster, table, rules
+        self._cluster = cluster
+        self._table = table
+        self._rules = rules
         self._choices: dict[ServiceId, dict[int, Choices]] = {}  # by service, then by IP version
         self._changed: set[ServiceId] = set()
         self._received: Pins = {}
@@ -117,8 +119,10 @@ class PinExchange:
                 await self._wake.wait()
             await trio.sleep(BATCH_S)
             self._wake = trio.Event()
-            received, self._received = self._received, {}
-            lost, self._lost = self._lost, set()
+            received = self._received
+            self._received = {}
+            lost = self._lost
+            self._lost = set()
             sends = self._follow_backends() or bool(lost) or trio.current_time() >= due
             known = {
                 (version, number): choices
@@ -140,11 +144,14 @@ class PinExchange:
 
     def _follow_backends(self) -> bool:
         """Recompute the choices of the changed services. Return whether one has a new active backend."""
-        grown, changed, self._changed = False, self._changed, set()
+        grown = False
+        changed = self._changed
+        self._changed = set()
         for id_ in changed:
             before = self._choices.pop(id_, {})
             if self._is_shared(id_):
-                service, backends = self._table[id_], self._table.backends(id_)
+                service = self._table[id_]
+                backends = self._table.backends(id_)
                 self._choices[id_] = {
                     v: pools.choices(service, backends, v) for v in map(version_of, service.ips)
                 }
@@ -174,7 +181,8 @@ class PinExchange:
         left = [*received.values()]
         for _ in range(TRIES):
             own = await self._read()
-            wanted, left = [pin for pin in left if adopts(own.get(_key(pin)), pin, known)], []
+            wanted = [pin for pin in left if adopts(own.get(_key(pin)), pin, known)]
+            left = []
             for start in range(0, len(wanted), PINS_AT_ONCE):
                 some = wanted[start : start + PINS_AT_ONCE]
                 replaced = self._elements(own[key] for key in map(_key, some) if key in own)
@@ -203,10 +211,8 @@ class PinExchange:
     def _elements(self, pins: Iterable[Pin]) -> dict[Element, Expiring]:
         found = {}
         for pin in pins:
-            name, hashes = (
-                f"pins{pin.version}",
-                (n.to_bytes(4, sys.byteorder) for n in (pin.caller, pin.service)),
-            )
+            name = f"pins{pin.version}"
+            hashes = (n.to_bytes(4, sys.byteorder) for n in (pin.caller, pin.service))
             found[self._rules.key(name, *hashes)] = Expiring(self._rules.value(name, pin.backend), pin.left_s)
         return found
 

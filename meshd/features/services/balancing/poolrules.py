@@ -50,7 +50,9 @@ def slot_of(caller: int) -> int:
 
 
 def _sets(version: int) -> dict[str, SetSpec]:
-    ip, port, number = f"ipv{version}_addr", ("inet_proto", "inet_service"), "classid"
+    ip = f"ipv{version}_addr"
+    port = ("inet_proto", "inet_service")
+    number = "classid"
     sets = {
         # For calls to a service's address, which is the first field of each key.
         "pool_sizes": SetSpec("inet", (ip,), (number,)),

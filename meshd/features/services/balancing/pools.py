@@ -85,7 +85,8 @@ def of_entries(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) ->
     """
     found: Elements = {}
     for each in ranges:
-        protocol, shift = PROTOCOLS[each.protocol], (each.target - each.port) % (1 << 16)
+        protocol = PROTOCOLS[each.protocol]
+        shift = (each.target - each.port) % (1 << 16)
         for port in each.ports:
             found[rules.key("shifted", shift, port)] = rules.value("shifted", each.target_of(port))
         for ip in service.ips:
@@ -113,7 +114,8 @@ def of_entry_slots(rules: Ruleset, service: Service, backends: Sequence[Backend]
 
 
 def _pool(rules: Ruleset, kind: str, ip: bytes, size: int, slots: dict[int, bytes]) -> Elements:
-    sizes, name = f"{kind}_sizes{version_of(ip)}", f"{kind}_slots{version_of(ip)}"
+    sizes = f"{kind}_sizes{version_of(ip)}"
+    name = f"{kind}_slots{version_of(ip)}"
     found = {rules.key(name, ip, slot): backend for slot, backend in slots.items()}
     if slots:
         found[rules.key(sizes, ip)] = rules.value(sizes, size)

@@ -30,7 +30,9 @@ class Publishing:
     """The state of the ports that services publish on this host."""
 
     def __init__(self, me: HostId, rules: Ruleset, served: Served) -> None:
-        self._me, self._rules, self._served = me, rules, served
+        self._me = me
+        self._rules = rules
+        self._served = served
         self.checks_first = False
         """Whether new ports stay closed until ``checked`` finds them free. At start-up, they stay open."""
         self.closed: dict[Claim, Set[int] | None] = {}

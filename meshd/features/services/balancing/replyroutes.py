@@ -44,7 +44,8 @@ class ReplyRoutes:
 
     def __init__(self, cluster: Cluster, table: ServiceTable, install: Install) -> None:
         self._cluster = cluster
-        self._table, self._install = table, install
+        self._table = table
+        self._install = install
         self._interfaces: dict[EndpointId, _Interface] = {}
         self._changed = trio.Event()
         table.listeners.append(lambda _: self._changed.set())
@@ -69,13 +70,15 @@ class ReplyRoutes:
 
     async def _apply(self) -> bool:
         """Install the missing rules, and update the alarm. Return False if anything must be tried again."""
-        done, errors = True, {}
+        done = True
+        errors = {}
         for id_, interface in [*self._interfaces.items()]:
             if (endpoint := self._cluster.endpoints.get(id_)) is None:
                 self._interfaces.pop(id_, None)
             elif (ways := self._ways(id_)) and ways != interface.installed:
                 if error := await self._install(interface.namespace, ways):
-                    done, interface.failing_since = False, min(interface.failing_since, trio.current_time())
+                    done = False
+                    interface.failing_since = min(interface.failing_since, trio.current_time())
                     if trio.current_time() - interface.failing_since >= PATIENCE_S:
                         errors[endpoint.name] = error
                 else:

@@ -216,7 +216,8 @@ ct state untracked meta mark set meta priority map @m_entry_marksV meta priority
 
 def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
     """Create the ruleset that every host with services has."""
-    mac, port = "ether_addr", ("inet_proto", "inet_service")
+    mac = "ether_addr"
+    port = ("inet_proto", "inet_service")
     sets = {
         # The MACs whose frames need special handling: those of services, backends, --host-access endpoints,
         # and hosts that forward clients.

@@ -59,7 +59,8 @@ class Declarations:
 
     def take_changed(self) -> set[ServiceId]:
         """Return the services whose record or containers have changed since the last call."""
-        changed, self._changed = self._changed, set()
+        changed = self._changed
+        self._changed = set()
         while self._changed_owners:
             network, owners = self._changed_owners.popitem()
             changed.update(id_ for id_, service in self._table.on(network).items() if service.owner in owners)

@@ -40,7 +40,9 @@ class DeclaredServices:
 
     def __init__(self, ctx: ServiceContext, declarations: Declarations) -> None:
         self._ctx = ctx
-        self._cluster, self._table, self._declarations = ctx.cluster, ctx.service_table, declarations
+        self._cluster = ctx.cluster
+        self._table = ctx.service_table
+        self._declarations = declarations
         self._problems: dict[ServiceId, tuple[str, Alarm]] = {}  # with each service's NETWORK/NAME
         self._retry: set[ServiceId] = set()  # services to review next time, even if nothing changes
         self._lock = trio.Lock()
@@ -80,7 +82,8 @@ class DeclaredServices:
         declarers = self._declarations.declarers(id_)
         if not declarers:
             return await self._remove_if_dropped(id_)
-        networks, network = self._cluster.networks, declarers[0].network
+        networks = self._cluster.networks
+        network = declarers[0].network
         if network not in networks or networks[network].removing:
             return False
         name = f"{networks.display_name(network)}/{declared_name(declarers[0])}"
@@ -150,8 +153,10 @@ class DeclaredServices:
         self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings]
     ) -> None:
         """Create, adopt or update a service, given the settings of each of its labels. Raises MeshdError."""
-        newest, agreed = declarers[-1], len(wanted) == 1
-        name, owner = declared_name(newest), owner_of(newest)
+        newest = declarers[-1]
+        agreed = len(wanted) == 1
+        name = declared_name(newest)
+        owner = owner_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
         settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
         source = Source(labelspec.text(name, settings), owner)
@@ -182,7 +187,8 @@ class DeclaredServices:
 
         Only a Docker container can have the label, so any other backend shows that an operator was at work.
         """
-        service, backends = self._table[id_], self._table.backends(id_)
+        service = self._table[id_]
+        backends = self._table.backends(id_)
         only_docker = all(each.endpoint.ifname == labels.DOCKER_IFNAME for each in backends)
         return only_docker and not (service.manual or service.selector)
 

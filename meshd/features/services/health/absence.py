@@ -24,14 +24,17 @@ class Absence:
     """Tells the service table and the name server which hosts have failed, stopped or shut down."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, directory: Directory) -> None:
-        self._cluster, self._table, self._directory = cluster, table, directory
+        self._cluster = cluster
+        self._table = table
+        self._directory = directory
         self._failed: set[HostId] = set()
         self._stopped: set[HostId] = set()
         self._off: set[HostId] = set()
 
     def index_member(self, change: Change) -> None:
         """Follow a change to a membership record."""
-        host, item = change.key.id, change.item
+        host = change.key.id
+        item = change.item
         down = item is not None and item.version.counter != Rank.ALIVE and host != self._cluster.me
         if down != (host in self._failed):
             self._failed ^= {host}

@@ -121,7 +121,9 @@ class Checker:
 
     async def _run_repeatedly(self, job: _Job, second: bool) -> None:
         """Keep running a check at the endpoint's first address, or at its ``second`` one."""
-        check, quick, failure = job.check, False, ""
+        check = job.check
+        quick = False
+        failure = ""
         verdict = Verdict(check, self._recorded_result(job, 6 if second else 4), trio.current_time())
         # Timing that an operator chose is followed exactly.
         hurries = check.settings().keys().isdisjoint(("timeout", "interval", "failures"))
@@ -129,7 +131,8 @@ class Checker:
         self._load += load
         try:
             while True:
-                began, runs = trio.current_time(), await self._attempt(job, second, overlap=quick)
+                began = trio.current_time()
+                runs = await self._attempt(job, second, overlap=quick)
                 if "" in runs:
                     verdict.passed()
                 else:

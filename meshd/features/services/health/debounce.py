@@ -22,7 +22,8 @@ class FaultHistory:
         """Note whether the fault is present. Return when to call again if nothing changes; inf for never."""
         self._began = [each for each in self._began[-FLAPS:] if now < each + FLAPS_WITHIN_S]
         if present != self.present:
-            self.present, self._changed_at = present, now
+            self.present = present
+            self._changed_at = now
             if present:
                 self._began.append(now)
                 self.flapping |= len(self._began) >= FLAPS

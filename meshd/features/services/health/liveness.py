@@ -51,7 +51,8 @@ def probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
     """Build the frame that makes the interface with ``mac`` and ``ip`` reply to the MAC ``source``."""
     if len(ip) == 4:  # the sender's address is 0.0.0.0, which changes no ARP cache (RFC 5227)
         return mac + source + _ARP_REQUEST + source + bytes(4) + bytes(6) + ip
-    addresses, body = link_local(source) + ip, bytes(4) + ip + _SOURCE_MAC_OPTION + source
+    addresses = link_local(source) + ip
+    body = bytes(4) + ip + _SOURCE_MAC_OPTION + source
     message = struct.pack("!B3x", _SOLICITATION) + body
     pseudo_header = addresses + struct.pack("!HH", len(message), _ICMPV6)
     header = struct.pack("!IHBB", 6 << 28, len(message), _ICMPV6, 255) + addresses
@@ -78,7 +79,8 @@ class Liveness:
 
     def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
         self._served = served
-        self._cluster, self._table = cluster, table
+        self._cluster = cluster
+        self._table = table
         self._probed: dict[EndpointId, _Probed] = {}
         self._round = 0
         self._changed = trio.Event()
@@ -127,7 +129,8 @@ class Liveness:
     async def _probe_round(self, doubted: Mapping[EndpointId, Endpoint]) -> None:
         """Probe the backends that are due, and wait ROUND_S for their answers."""
         self._round += 1
-        reconciler, probed = self._cluster.reconciler, self._probed
+        reconciler = self._cluster.reconciler
+        probed = self._probed
         due = sorted(
             (id_ for id_ in probed if probed[id_].due <= self._round), key=lambda id_: probed[id_].due
         )
@@ -147,7 +150,8 @@ class Liveness:
         except KernelError:
             return
         for id_ in sent:
-            each, usage = probed[id_], heard.get(self.ruleset.key("heard", doubted[id_].mac))
+            each = probed[id_]
+            usage = heard.get(self.ruleset.key("heard", doubted[id_].mac))
             count = 0 if usage is None else usage.packets
             each.misses = each.misses + 1 if count in (0, each.frames) else 0
             each.frames = count
@@ -168,7 +172,8 @@ class Liveness:
 
     def _send(self, backend: Endpoint, sources: list[bytes]) -> bool:
         """Probe each of a backend's addresses. Return whether a missing answer would count as silence."""
-        cluster, ends = self._cluster, (self._cluster.me, backend.host)
+        cluster = self._cluster
+        ends = (self._cluster.me, backend.host)
         network = cluster.networks.get(backend.network)
         if network is None or not sources or any(host not in cluster.hosts for host in ends):
             return False

@@ -38,7 +38,8 @@ class _Faults:
 
     def update(self, service: Service, backends: Sequence[Backend], now: float) -> None:
         """Note the present states of the service's backends."""
-        out, before = {*_out_of_service(service, backends)}, self._backends
+        out = {*_out_of_service(service, backends)}
+        before = self._backends
         troubles = {
             b.id: before.get(b.id) or FaultHistory() for b in backends if b.id in out or b.id in before
         }
@@ -103,7 +104,9 @@ class Monitor:
         faults = self._faults.pop(id_, None) or _Faults()
         if id_ not in self._table:
             return
-        service, backends, was_down = self._table[id_], self._table.backends(id_), faults.is_down
+        service = self._table[id_]
+        backends = self._table.backends(id_)
+        was_down = faults.is_down
         counts = self._counts[id_] = Counter(ready=0)
         counts.update(backend.state for backend in backends)
         if elsewhere := self._at_other_sites(service):
@@ -127,7 +130,9 @@ class Monitor:
         )
 
     def _update_alarms(self) -> None:
-        down, flapping, partial = [], [], {}
+        down = []
+        flapping = []
+        partial = {}
         for id_, faults in self._faults.items():
             if id_ not in self._table:
                 continue
@@ -165,7 +170,8 @@ class Monitor:
         service = change.body or change.former
         if not isinstance(service, Service) or change.body == change.former:
             return
-        events, fields = self._cluster.events, self._fields(change.key.id, service)
+        events = self._cluster.events
+        fields = self._fields(change.key.id, service)
         if change.body is None:
             events.publish("service-removed", **fields)
         else:
@@ -173,7 +179,8 @@ class Monitor:
 
     def endpoint_changed(self, change: Change) -> None:
         """Publish an event if an endpoint has become ready, unhealthy or draining."""
-        before, after = change.former, change.body
+        before = change.former
+        after = change.body
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
             state, reason = readiness.overall(after)
             if state != readiness.overall(before).state:

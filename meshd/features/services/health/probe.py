@@ -142,7 +142,8 @@ async def _socket(route: Route) -> trio.socket.SocketType:
 
 async def _get(stream: trio.abc.Stream, server: Address, check: Check) -> str:
     """Send a GET request. Return "" for a status below 400, or else why the check fails."""
-    path, host = check.path, check.host or server
+    path = check.path
+    host = check.host or server
     await stream.send_all(
         f"GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: meshd\r\nConnection: close\r\n\r\n".encode()
     )

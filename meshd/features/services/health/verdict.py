@@ -21,7 +21,9 @@ class Verdict:
 
     def passed(self) -> None:
         """Count a success."""
-        self._successes, self.failures, self._only_timeouts = self._successes + 1, 0, True
+        self._successes = self._successes + 1
+        self.failures = 0
+        self._only_timeouts = True
         if self._successes >= self._check.successes:
             self.result = Result.PASSING
 

@@ -88,7 +88,9 @@ def _own_form(text: str, target: str) -> str:
 
 
 def _from_url(url: re.Match[str]) -> str:
-    kind, host, path = url[1].lower(), url[2].lower(), url[4] or ""
+    kind = url[1].lower()
+    host = url[2].lower()
+    path = url[4] or ""
     port = url[3] or (host and _URL_PORTS.get(kind))
     if kind != "tcp" and not path.startswith("/"):
         path = f"/{path}"

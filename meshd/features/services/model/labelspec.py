@@ -38,7 +38,8 @@ def parse(text: str, default_name: str) -> Declaration:
 
     If the label gives no service name, ``default_name`` is used.
     """
-    words, name = text.split(), default_name
+    words = text.split()
+    name = default_name
     if text.lstrip().startswith(("'", '"')):
         raise BadRequest("its value includes quotes", f"omit the quotes after {LABEL}= in a list of labels")
     if any(_PORT.fullmatch(word.partition(",")[0]) for word in words if "," in word):
@@ -70,7 +71,8 @@ def parse(text: str, default_name: str) -> Declaration:
 
 def _check_is_name(word: str, ports: list[str], default_name: str) -> None:
     """Raise BadRequest if a label's first word is probably not meant as the service's name."""
-    what, lower = f"{word[:80]!r} would be the service's name", word.lower()
+    what = f"{word[:80]!r} would be the service's name"
+    lower = word.lower()
     if (ends := _NAME_OR_RANGE.fullmatch(word)) and word != default_name:
         if _RANGE_LOWEST <= int(ends[1]) < int(ends[2]) <= spec.PORT_HIGHEST:
             raise BadRequest(what, f"for a range of ports, write {word}/tcp")

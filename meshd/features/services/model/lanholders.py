@@ -96,7 +96,8 @@ def _held(tables: Tables, text: str, host: HostId, live: dict[HostId, LanClaim])
         advice = f"start meshd on {name} and check its gossip port, or run there: {delete}"
         return LanHolder(text, name, "unattended", reason, advice)
     if unanswered := [each for each, claim in live.items() if claim.unanswered]:
-        kind, other = "neighbour discovery" if ":" in text else "ARP", tables.host_name(unanswered[0])
+        kind = "neighbour discovery" if ":" in text else "ARP"
+        other = tables.host_name(unanswered[0])
         reason = f"{name} holds the address, but does not answer {other}'s {kind} for it"
         advice = (
             f"check that both are on one LAN that passes {kind}, or run on {name}: {shell.meshctl('drain')}"

@@ -45,7 +45,8 @@ def check_ports(texts: tuple[str, ...], ports: tuple[str, ...], published: tuple
     """Raise BadRequest if no published port is open on one of the addresses."""
     for text in texts:
         if not with_ports([text], published):
-            own, where = portranges.parse_known(ports)[0], f"[{text}]" if ":" in text else text
+            own = portranges.parse_known(ports)[0]
+            where = f"[{text}]" if ":" in text else text
             raise BadRequest(
                 f"lan-address: the service publishes no port on {text}, so nothing would answer there",
                 f"publish one, such as --publish {where}:{own._replace(target=own.port)}, "

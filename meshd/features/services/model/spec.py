@@ -105,7 +105,8 @@ def parse_settings(
     ``interim`` settings are a step of `apply`, during which a LAN address may lack its published ports.
     A value that is already ``stored`` is kept even if only an earlier version accepted it.
     """
-    ports, published = _parse_ports("port", wanted.ports), _parse_ports("publish", wanted.published)
+    ports = _parse_ports("port", wanted.ports)
+    published = _parse_ports("publish", wanted.published)
     if not ports:
         raise BadRequest("port: a service needs at least one port", "add one, such as --port 80:8000")
     for each in published:

@@ -128,7 +128,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
     def doubtful_backends(self) -> dict[EndpointId, Endpoint]:
         """Return the backends that are on a failed or stopped host, or behind a broken path."""
-        reach, found = self._reach, {}
+        reach = self._reach
+        found = {}
         away = reach.failed | reach.stopped
         for host in away | {host for host, _ in reach.broken}:
             for id_ in self._on_host.get(host, ()):
@@ -173,25 +174,26 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
     def set_failed(self, hosts: Set[HostId]) -> None:
         """Set the hosts that are considered failed."""
-        changed, self._reach = self._reach.failed ^ hosts, self._reach._replace(failed=frozenset(hosts))
+        changed = self._reach.failed ^ hosts
+        self._reach = self._reach._replace(failed=frozenset(hosts))
         self._notify_hosts(changed)
 
     def set_stopped(self, hosts: Set[HostId]) -> None:
         """Set the hosts whose daemon has stopped, but which are not considered failed yet."""
-        changed, self._reach = self._reach.stopped ^ hosts, self._reach._replace(stopped=frozenset(hosts))
+        changed = self._reach.stopped ^ hosts
+        self._reach = self._reach._replace(stopped=frozenset(hosts))
         self._notify_hosts(changed)
 
     def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
         """Set the broken data paths, as (host, whether the path is encrypted)."""
-        changed, self._reach = self._reach.broken ^ paths, self._reach._replace(broken=frozenset(paths))
+        changed = self._reach.broken ^ paths
+        self._reach = self._reach._replace(broken=frozenset(paths))
         self._notify_hosts({host for host, _ in changed})
 
     def set_silent(self, silent: Mapping[EndpointId, Silence]) -> None:
         """Set the doubted backends that do not answer this host's probes."""
-        changed, self._reach = (
-            self._reach.silent.items() ^ silent.items(),
-            self._reach._replace(silent=silent),
-        )
+        changed = self._reach.silent.items() ^ silent.items()
+        self._reach = self._reach._replace(silent=silent)
         self._notify({service for id_, _ in changed for service in self.selecting(id_)})
 
     def _notify_hosts(self, hosts: Iterable[HostId]) -> None:
@@ -227,7 +229,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
                 self._index_endpoint(endpoint_id, self._endpoints[endpoint_id])
         self._services[id_], self._backends[id_] = service, {}
         terms = service.selector or (service.name,)
-        services, endpoints = self._by_term[network], self._endpoints_by_term[network]
+        services = self._by_term[network]
+        endpoints = self._endpoints_by_term[network]
         self._term[id_] = min(terms, key=lambda term: len(services.get(term, ())))
         services.setdefault(self._term[id_], set()).add(id_)
         for endpoint_id in min((endpoints.get(term, set()) for term in terms), key=len):

@@ -122,7 +122,9 @@ class HostAccess:
         return {*plain} if self._needed else set()
 
     async def _update(self) -> None:
-        rules, before, self._marked = self.ruleset, self._marked, self._wanted()
+        rules = self.ruleset
+        before = self._marked
+        self._marked = self._wanted()
         found: Elements = {}
         for id_ in self._marked:
             found |= {

@@ -57,7 +57,8 @@ class PortUsers:
     @classmethod
     async def read(cls, cluster: Cluster) -> "PortUsers":
         """Take the snapshot. Raises KernelError."""
-        in_kernel, kernel = cluster.reconciler.in_kernel_thread, cluster.kernel
+        in_kernel = cluster.reconciler.in_kernel_thread
+        kernel = cluster.kernel
         addresses = await in_kernel(kernel.local_addresses)
         services = (cast("Service", each.body) for each in cluster.store.live(Kind.SERVICE))
         users = cls(addresses, (ip for each in services for ip in lanspec.packed(each.lan_addresses)))
@@ -108,7 +109,8 @@ def _is_open(wanted: PortRange, addresses: Iterable[bytes]) -> bool:
 
 async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
     """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
-    users, found = await PortUsers.read(cluster), []
+    users = await PortUsers.read(cluster)
+    found = []
     singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
     for each in (*singles, *portranges.parse_known(question.ranges)):
         if holders := users.holders(each, question.families):

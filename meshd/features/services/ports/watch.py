@@ -45,7 +45,8 @@ class PortWatch:
 
     def endpoint_changed(self, change: Change) -> None:
         """Follow an endpoint's record."""
-        id_, endpoint = change.key.id, self._cluster.endpoints.get(change.key.id)
+        id_ = change.key.id
+        endpoint = self._cluster.endpoints.get(change.key.id)
         if endpoint is not None and endpoint.host == self._cluster.me:
             self.host_access.endpoint_changed()
         if endpoint is not None and endpoint.published and endpoint.host == self._cluster.me:
@@ -71,7 +72,8 @@ class PortWatch:
         """
         self._follow_timeouts()
         await self.host_access.check()
-        cluster, wanted = self._cluster, list(itertools.islice(self._flows(), FLOWS_MAX))
+        cluster = self._cluster
+        wanted = list(itertools.islice(self._flows(), FLOWS_MAX))
         found = await cluster.reconciler.in_kernel_thread(self._examine, wanted) if wanted else []
         firewalls = {alarm.subject for alarm in found}
         for firewall in self._suspected - firewalls:
@@ -91,7 +93,8 @@ class PortWatch:
             {*kernel.openings.blocked["forward"]},
         )
         if inputs != self._inputs:
-            self._found, self._inputs = blocked.alarms(*inputs), inputs
+            self._found = blocked.alarms(*inputs)
+            self._inputs = inputs
         return self._found
 
     def _flows(self) -> Iterator[Flow]:
@@ -110,23 +113,27 @@ class PortWatch:
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
                 yield from _of_service(service, TrafficKind.FORWARDED)
             if check := checks_of(self._services, backend).get(service.name):
-                owner, bridge = f"service {service.name}", names.bridge(service.network)
+                owner = f"service {service.name}"
+                bridge = names.bridge(service.network)
                 for version in map(version_of, service.ips):
                     yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
 def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
-    owner, bridge = f"endpoint {endpoint.name}", names.bridge(endpoint.network)
+    owner = f"endpoint {endpoint.name}"
+    bridge = names.bridge(endpoint.network)
     for each in publish.parse_known(endpoint.published):
         within = None if each.address is None else ip_network(text_ip(each.address))
-        ports, protocol = range(each.first, each.first + each.count), PROTOCOL_NAMES[each.protocol]
+        ports = range(each.first, each.first + each.count)
+        protocol = PROTOCOL_NAMES[each.protocol]
         for version in sorted({*each.families()} & {*map(version_of, endpoint.ips)}):
             yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
 
 
 def _of_service(service: Service, way: TrafficKind) -> Iterator[Flow]:
     """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
-    owner, bridge = f"service {service.name}", names.bridge(service.network)
+    owner = f"service {service.name}"
+    bridge = names.bridge(service.network)
     own, published = map(portranges.parse_known, (service.ports, service.published))
     to_backends = (part for each in published for part in portranges.to_backends(each, own))
     for each in own if way is TrafficKind.CALLED else to_backends:

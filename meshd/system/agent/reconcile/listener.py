@@ -32,8 +32,11 @@ class EventListener:
         report: Callable[[object], None],
         wake: Callable[[], None],
     ) -> None:
-        self._view, self._report, self._wake = view, report, wake
-        self._comparisons, self._firewall_checks = comparisons, firewall_checks
+        self._view = view
+        self._report = report
+        self._wake = wake
+        self._comparisons = comparisons
+        self._firewall_checks = firewall_checks
         # The latest event for each FDB or neighbour entry that another program has changed.
         self._changed_entries: dict[RowKey, EntryEvent] = {}
         self._events_lost = False
@@ -44,7 +47,8 @@ class EventListener:
 
     def take_changed_entries(self) -> dict[RowKey, EntryEvent]:
         """Return the FDB and neighbour entries that other programs have changed since the last call."""
-        entries, self._changed_entries = self._changed_entries, {}
+        entries = self._changed_entries
+        self._changed_entries = {}
         return entries
 
     async def run(self, events: AsyncIterator[KernelEvent | Overrun]) -> None:

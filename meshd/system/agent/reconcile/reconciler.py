@@ -242,7 +242,8 @@ class Reconciler:
                         await self.settled()
 
     def _is_recorded(self, id_: EndpointId) -> bool:
-        view, coming = self._view(), self._attaches[id_]
+        view = self._view()
+        coming = self._attaches[id_]
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
 
     def _is_programmed(self, id_: EndpointId) -> bool:
@@ -344,7 +345,8 @@ class Reconciler:
         before: Findings | None = None
         while True:
             await self.settled()
-            scheduled, view = self._changes.scheduled, self._view_with_attaches().frozen()
+            scheduled = self._changes.scheduled
+            view = self._view_with_attaches().frozen()
             found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel())
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._forwarding.add_findings, found)
@@ -377,7 +379,8 @@ class Reconciler:
             await self._apply_changes()
         if entries := self._listener.take_changed_entries():
             await self._repair_entries(entries)
-        now, due = trio.current_time(), self._comparisons.due_at()
+        now = trio.current_time()
+        due = self._comparisons.due_at()
         if now >= due:
             await self._compare(deletions=self._deletions_allowed())
             return
@@ -386,7 +389,8 @@ class Reconciler:
                 await self._compare(deletions=True)
                 return
             due = min(due, self._comparisons.sync_check_at)
-        transit, checks = self._namespace.transit, self._firewall_checks
+        transit = self._namespace.transit
+        checks = self._firewall_checks
         if now >= checks.due_at or (transit.limited and now >= checks.not_before and transit.is_outdated()):
             await self._check_firewalls()
             return
@@ -397,7 +401,9 @@ class Reconciler:
             await self._wakeup.wait()
 
     async def _apply_changes(self) -> None:
-        batch, deletions, view = self._changes.take(), self._deletions_allowed(), self._view_with_attaches()
+        batch = self._changes.take()
+        deletions = self._deletions_allowed()
+        view = self._view_with_attaches()
         if batch.networks or batch.everything:
             view = view.frozen()
         else:
@@ -418,7 +424,8 @@ class Reconciler:
 
         A full comparison (0.5 s with 100,000 entries) is scheduled only if these repairs are not enough.
         """
-        now, contested = trio.current_time(), self._writer.status.contested
+        now = trio.current_time()
+        contested = self._writer.status.contested
         repaired, enough = await self.in_kernel_thread(self._writer.repair_entries, entries, now)
         if repaired:
             self._report(reports.KernelRepaired(repaired))
@@ -431,7 +438,8 @@ class Reconciler:
 
         A full comparison would do that too, but is too slow to run for every rule that Docker adds.
         """
-        now, contested = trio.current_time(), self._writer.status.contested
+        now = trio.current_time()
+        contested = self._writer.status.contested
         self._firewall_checks.begin()
         await self.in_kernel_thread(self._writer.repair_firewalls, now)
         self._firewall_checks.end(now, trio.current_time(), failed=self._forwarding.failed)
@@ -441,11 +449,13 @@ class Reconciler:
 
     async def _compare(self, *, deletions: bool) -> None:
         """Dump the kernel, repair all differences, and report changes made by other programs."""
-        now, contested = trio.current_time(), self._writer.status.contested
+        now = trio.current_time()
+        contested = self._writer.status.contested
         first = not self._comparisons.has_run
         self._comparisons.begin(now)
         self._listener.comparison_began()
-        view, protected = self._view_with_attaches().frozen(), set(self._protected)
+        view = self._view_with_attaches().frozen()
+        protected = set(self._protected)
         if deletions:
             self._rulesets.offer_inherited()
         desired = self._desired(view, deletions=deletions)
@@ -469,7 +479,8 @@ class Reconciler:
         self._report_contested(contested)
 
     def _retry_failures(self) -> None:
-        status, passage = self._writer.status, self._forwarding
+        status = self._writer.status
+        passage = self._forwarding
         refused = status.failed or status.refused_filters or self._rulesets.failed() or passage.blocked
         failed = bool(refused) or status.routes_failed or passage.failed or self.tunnels.trouble is not None
         self._comparisons.retry(trio.current_time(), failed=failed)

@@ -90,7 +90,8 @@ class ComparisonSchedule:
 
     def end(self, now: float, cost_s: float) -> None:
         """Note that the comparison has ended, and took ``cost_s`` of CPU time."""
-        self._ended, self._cost_s = now, cost_s
+        self._ended = now
+        self._cost_s = cost_s
 
 
 class FirewallSchedule:

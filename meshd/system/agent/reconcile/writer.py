@@ -83,12 +83,10 @@ class KernelWriter:
         tunnels: Tunnels,
         cpu_time: Callable[[], float],
     ) -> None:
-        self._namespace, self._rulesets, self._forwarding, self._tunnels = (
-            namespace,
-            rulesets,
-            passage,
-            tunnels,
-        )
+        self._namespace = namespace
+        self._rulesets = rulesets
+        self._forwarding = passage
+        self._tunnels = tunnels
         self._cpu_time = cpu_time
         self._cache = KernelCache()
         self._barrier = namespace.barrier
@@ -107,7 +105,8 @@ class KernelWriter:
         return Written(view, self._cache.desired.parts, self._rulesets.elements, barred)
 
     def _publish(self) -> None:
-        cache, barrier = self._cache, self._barrier
+        cache = self._cache
+        barrier = self._barrier
         counts = cache.counts()
         counts["missing"] += self._rulesets.failed() + len(self._forwarding.blocked) + barrier.missing
         for what, count in self.routes.counts().items():
@@ -130,7 +129,8 @@ class KernelWriter:
     # --- changes and repairs --------------------------------------------------------------------------------
     def apply(self, batch: Batch, desired: Desired, peers: Mapping[str, PeerSpec]) -> None:
         """Write a batch of changes without reading the kernel. ``peers`` has the veth pairs to create."""
-        view, networks = desired.view, batch.networks
+        view = desired.view
+        networks = batch.networks
         self.routes.begin(desired.routing, view.cluster)
         self._write_rulesets(desired.elements)
         if batch.everything:
@@ -166,7 +166,8 @@ class KernelWriter:
         self, desired: Desired, rulesets: Sequence[Ruleset], protected: Set[str], now: float
     ) -> Comparison:
         """Dump the kernel and repair all differences. The devices in ``protected`` are left alone."""
-        result, began = Comparison(), self._cpu_time()
+        result = Comparison()
+        began = self._cpu_time()
         try:
             self._compare(desired, rulesets, protected, now, result)
         except KernelError as error:
@@ -182,7 +183,9 @@ class KernelWriter:
         now: float,
         result: Comparison,
     ) -> None:
-        view, deletions, cache = desired.view, desired.deletions, self._cache
+        view = desired.view
+        deletions = desired.deletions
+        cache = self._cache
         self.routes.begin(desired.routing, view.cluster, check=True)
         self._write_rulesets(desired.elements)  # before the devices, since the rules may protect containers
         result.repaired_extras += self._rulesets.repair(rulesets, deletions=deletions)
@@ -194,7 +197,8 @@ class KernelWriter:
         restored = self._namespace.restore_subnet_routes(dump.lost_routes) if dump.lost_routes else []
         unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
-        links, has_rules = cache.have.links, self._rulesets.marks_packets()
+        links = cache.have.links
+        has_rules = self._rulesets.marks_packets()
         result.repaired_extras += self._barrier.repair(
             links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
         )

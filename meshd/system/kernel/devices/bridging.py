@@ -93,7 +93,8 @@ class Bridging:
 
         Raises KernelError, whose message says whether anything could not be rolled back.
         """
-        nic, bridge = self._device(move.nic), linkdump.get(self._netlink, move.bridge)
+        nic = self._device(move.nic)
+        bridge = linkdump.get(self._netlink, move.bridge)
         if nic is None or bridge is None:
             missing = move.bridge if bridge is None else move.nic
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
@@ -111,10 +112,12 @@ class Bridging:
         that have disappeared since. If the kernel refuses a step, the remaining steps still run, and the
         result lists the error. Raises KernelError if the kernel cannot be queried.
         """
-        nic, bridge = self._device(move.nic), self._device(move.bridge)
+        nic = self._device(move.nic)
+        bridge = self._device(move.bridge)
         if nic is None:
             return []  # the NIC was unplugged, so there is nothing to configure
-        theirs, before = configuration.unpack(move.others), configuration.unpack(move.before)
+        theirs = configuration.unpack(move.others)
+        before = configuration.unpack(move.before)
         had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
         # The NIC gets back the addresses and routes that it brought to the bridge, unless another NIC brought

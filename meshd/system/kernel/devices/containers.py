@@ -51,7 +51,8 @@ class ContainerDevices:
         if not self._may_exist:
             return []
         # A moving device is in no namespace for a moment, so search once more after it has left the host.
-        expected, self._on_host = self._on_host, set(filter(self._netlink.index_of, self._on_host))
+        expected = self._on_host
+        self._on_host = set(filter(self._netlink.index_of, self._on_host))
         container_devices: list[LinkInfo] = []
         for nsid in nsids.known(self._netlink):
             there = nsids.devices(self._netlink, nsid)

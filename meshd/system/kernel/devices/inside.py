@@ -106,9 +106,13 @@ def parse_state(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     ``link`` answers the lookup of the interface being attached, and is empty if that interface is missing.
     ``addrs`` and ``routes`` are dumps.
     """
-    index, mac, up = 0, b"", False
+    index = 0
+    mac = b""
+    up = False
     for head, found in frames.parse([link], RTM_NEWLINK, linkdump.IFINFOMSG):
-        index, mac, up = head[2], found.get(IFLA_ADDRESS, b""), bool(head[3] & IFF_UP)
+        index = head[2]
+        mac = found.get(IFLA_ADDRESS, b"")
+        up = bool(head[3] & IFF_UP)
     everywhere = addresses.parse([addrs])
     here = frozenset((a.ip, a.prefix) for a in everywhere if a.ifindex == index)
     defaults = tuple(
@@ -195,7 +199,8 @@ def _move(what: str, ifname: str, mtu: int) -> Step:
 
 def _address(ifname: str, ip: bytes, prefix: int) -> Step:
     """Add an address. IPv6 skips duplicate address detection (RFC 4862), which would delay its use."""
-    how, flags = frames.ACK | frames.CREATE | frames.REPLACE, addresses.NODAD if len(ip) == 16 else b""
+    how = frames.ACK | frames.CREATE | frames.REPLACE
+    flags = addresses.NODAD if len(ip) == 16 else b""
     message = addresses.request(addresses.RTM_NEWADDR, how, Addr(ifname, ip, prefix), 0, flags)
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
@@ -296,7 +301,8 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
 
 def _route(ifname: str, route: Route, index: int = 0) -> Step:
     """Return the step that adds a route. If ``index`` is 0, the sending process inserts the ifindex."""
-    ip, on_link = route.dst.network_address.packed, route.via is None and route.dst.version == 4
+    ip = route.dst.network_address.packed
+    on_link = route.via is None and route.dst.version == 4
     body = hostroutes.unicast(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
     body += frames.u32(hostroutes.RTA_OIF, index)
     index_at = 0 if index else frames.HEADER_BYTES + len(body) - 4

@@ -187,8 +187,10 @@ class Links:
         # For each device to write: the device, its bridge's ifindex, and its netlink requests.
         todo: list[tuple[Link, int, list[bytes]]] = []
         for link in links:
-            seen, parent = found.get(link.name), found.get(link.parent or "")
-            master, spec = masters.get(link.master or "") or 0, None if seen else peers.get(link.name)
+            seen = found.get(link.name)
+            parent = found.get(link.parent or "")
+            master = masters.get(link.master or "") or 0
+            spec = None if seen else peers.get(link.name)
             lower = parent.ifindex if parent else 0
             error = self._obstacle(link, seen, master, parent)
             if error is None and spec is None:
@@ -272,12 +274,14 @@ def _batches(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     Each batch is one system call, which the kernel completes even if the daemon is killed. So a device is
     never created without also getting the alias that marks it as ours.
     """
-    send, size = list[bytes](), 0
+    send = list[bytes]()
+    size = 0
     for requests in devices:
         more = sum(map(len, requests))
         if send and (len(send) + len(requests) > NETLINK_BATCH or size + more > NETLINK_BATCH_BYTES):
             yield send
-            send, size = [], 0
+            send = []
+            size = 0
         send += requests
         size += more
     yield send

@@ -147,7 +147,8 @@ def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Devic
 def fits(things: Iterable[ConfigItem]) -> bool:
     """Return whether one netlink batch can hold all requests that move ``things`` to another device."""
     sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
-    count, size = 2 * len(sizes) + _LINK_STEPS, sum(sizes) + _LINK_STEPS_BYTES
+    count = 2 * len(sizes) + _LINK_STEPS
+    size = sum(sizes) + _LINK_STEPS_BYTES
     return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES
 
 

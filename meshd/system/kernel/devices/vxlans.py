@@ -34,7 +34,8 @@ def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
 
     ``mark`` is the string that identifies this cluster in device aliases.
     """
-    found, ours = [], linkdump.alias_bytes(names.alias_prefix(mark))
+    found = []
+    ours = linkdump.alias_bytes(names.alias_prefix(mark))
     chunks = link.dump(linkdump.dump_request("vxlan"), settled=False)
     for message in frames.messages(chunks, linkdump.RTM_NEWLINK):
         if ours in message:

@@ -80,7 +80,8 @@ class Openings:
         Raises KernelError if the firewalls cannot be read.
         """
         self._wanted[hook] = wanted
-        firewalls, refused = self.firewalls(), dict[Chain, KernelError]()
+        firewalls = self.firewalls()
+        refused = dict[Chain, KernelError]()
         differences = list(self._differences(firewalls, hook, refused))
         pending = [each for each in differences if not each.is_settled]
         if pending and self._generation() != firewalls.generation:
@@ -125,14 +126,14 @@ class Openings:
 
         Raises KernelError.
         """
-        firewalls, blocked = self.firewalls(), dict[Chain, KernelError]()
-        missing, stale = list[Finding](), list[Finding]()
+        firewalls = self.firewalls()
+        blocked = dict[Chain, KernelError]()
+        missing = list[Finding]()
+        stale = list[Finding]()
         for each in self._differences(firewalls, "forward", blocked):
             if each.want and not each.is_settled:
-                why, refused = (
-                    WHY_MISPLACED if each.have else WHY_SHUT,
-                    self.blocked["forward"].get(each.chain),
-                )
+                why = WHY_MISPLACED if each.have else WHY_SHUT
+                refused = self.blocked["forward"].get(each.chain)
                 why, remedy = (f"{why}; {refused.what}", refused.remedy) if refused else (why, "")
                 missing.append(ClosedChain(*named(each.chain), why, remedy, each.chain.family))
             elif not each.is_settled:
@@ -157,7 +158,8 @@ class Openings:
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
                 continue
-            have, found = accept_rules.present(table.chains, accept_rules.comment(hook, self._table)), []
+            have = accept_rules.present(table.chains, accept_rules.comment(hook, self._table))
+            found = []
             for base in bases:
                 wanted = self._wanted.get(hook)
                 plan = (

@@ -98,12 +98,11 @@ class Barrier:
             self._adopt_pending()
         if self._was_read and not (self.in_use or self._installed):
             return []
-        before, self._installed = self._installed, self._read(links)
+        before = self._installed
+        self._installed = self._read(links)
         if not self._was_read:
-            self.inherited, self._was_read = (
-                barrier.guarded_in_filters(self._installed, links) - self._guarded,
-                True,
-            )
+            self.inherited = barrier.guarded_in_filters(self._installed, links) - self._guarded
+            self._was_read = True
         if deletions:
             self.inherited -= self.expendable(keep_pods=keep_pods)
         damaged = [slot for slot, program in before.items() if self._installed.get(slot) != program]
@@ -113,7 +112,8 @@ class Barrier:
     def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
         barred = self._guarded | self._pending
-        have, wanted = self._read(links), barrier.wanted(barred, links)
+        have = self._read(links)
+        wanted = barrier.wanted(barred, links)
 
         def finding(slot: Slot, why: str) -> Finding:
             return Finding(
@@ -128,7 +128,8 @@ class Barrier:
         return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
 
     def _adopt_pending(self) -> bool:
-        coming, self._pending = self._pending, set()
+        coming = self._pending
+        self._pending = set()
         self._guarded |= coming
         self.inherited -= coming
         return bool(coming)

@@ -325,7 +325,8 @@ def request(kind: int, family: int, body: bytes = b"") -> bytes:
 
 def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
     """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
-    one, other = _tuple(frames.within(attrs, CTA_TUPLE_ORIG)), _tuple(frames.within(attrs, CTA_TUPLE_REPLY))
+    one = _tuple(frames.within(attrs, CTA_TUPLE_ORIG))
+    other = _tuple(frames.within(attrs, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
     name = nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
@@ -340,7 +341,8 @@ def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
 
 def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:
     """Read (protocol, source, destination, source port, destination port)."""
-    addresses, ports = frames.within(parts, CTA_TUPLE_IP), frames.within(parts, CTA_TUPLE_PROTO)
+    addresses = frames.within(parts, CTA_TUPLE_IP)
+    ports = frames.within(parts, CTA_TUPLE_PROTO)
     src = addresses.get(CTA_IP_SRC[4]) or addresses.get(CTA_IP_SRC[16])
     dst = addresses.get(CTA_IP_DST[4]) or addresses.get(CTA_IP_DST[16])
     if src is None or dst is None or CTA_PROTO_NUM not in ports:

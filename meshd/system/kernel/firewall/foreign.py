@@ -164,10 +164,12 @@ def topology() -> tuple[list[Sender], list[str]]:
     senders: list[Sender] = []
     uplinks: dict[str, None] = {}
     for each in found:
-        device, ip = devices.get(each.ifindex, "lo"), ipaddress.ip_address(each.ip)
+        device = devices.get(each.ifindex, "lo")
+        ip = ipaddress.ip_address(each.ip)
         if ip.version == 6 and ip.is_link_local:
             continue
-        family, routed = "ip" if ip.version == 4 else "ip6", str(ip) not in names.NAME_SERVERS
+        family = "ip" if ip.version == 4 else "ip6"
+        routed = str(ip) not in names.NAME_SERVERS
         if not names.is_ours(device):
             uplinks |= {device: None} if routed and device != "lo" else {}
         elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):

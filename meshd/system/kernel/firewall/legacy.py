@@ -166,13 +166,16 @@ def listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
                 if hooks >> bit & 1
             }
             policies = {at for bit, at in enumerate(offsets[len(_HOOKS) :]) if hooks >> bit & 1}
-            chain, number = "", 0
+            chain = ""
+            number = 0
             for at, rule in parse(entries, family):
                 if at in starts:
-                    chain, number = starts[at], 0
+                    chain = starts[at]
+                    number = 0
                 number += 1
                 if rule.target.startswith("ERROR "):
-                    chain, number = rule.target.removeprefix("ERROR "), 0
+                    chain = rule.target.removeprefix("ERROR ")
+                    number = 0
                 else:
                     place = (family.command, table, chain, 0 if at in policies else number)
                     yield family, place, rule, entries[at : rule.next]
@@ -218,7 +221,8 @@ def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None
 
 def _getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> bytes:
     """Call getsockopt(2) with a pre-filled buffer, which Python's socket module cannot do."""
-    buffer, length = ctypes.create_string_buffer(attrs, len(attrs)), ctypes.c_uint32(len(attrs))
+    buffer = ctypes.create_string_buffer(attrs, len(attrs))
+    length = ctypes.c_uint32(len(attrs))
     if _libc.getsockopt(sock.fileno(), level, option, buffer, ctypes.byref(length)):
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
@@ -244,7 +248,8 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         name, verdict = _extension(entries, at + target_at)
         certain = not (source_mask or protocol_or_flags) and used <= _SILENT
         by_address = bool(source_mask or destination_mask or "set" in used) and not protocol_or_flags
-        into, out = into[: len(into_mask.rstrip(b"\0"))], out[: len(out_mask.rstrip(b"\0"))]
+        into = into[: len(into_mask.rstrip(b"\0"))]
+        out = out[: len(out_mask.rstrip(b"\0"))]
         yield (
             at,
             Rule(certain, into, out, name, verdict, at + length, destination, destination_mask, by_address),
@@ -282,7 +287,8 @@ def _evaluate_chain(
     Rules that are not certain to match are skipped.
     """
     while (rule := rules.get(start)) is not None:
-        at, start = start, rule.next
+        at = start
+        start = rule.next
         named, other = (rule.into, rule.out) if way == 0 else (rule.out, rule.into)
         if way == WITHIN and device.encode().startswith(other):
             other = b""

@@ -80,14 +80,16 @@ def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
     chunks = netlink.dump_unless(link, nftelements.request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
     kind = nftelements.SUBSYSTEM << 8 | foreign.NFT_MSG_NEWRULE
     for (number, _), rule in frames.parse(chunks, kind, nftelements.NFGENMSG):
-        family, table = nftelements.FAMILY_NAMES[number], frames.text(rule[foreign.NFTA_RULE_TABLE])
+        family = nftelements.FAMILY_NAMES[number]
+        table = frames.text(rule[foreign.NFTA_RULE_TABLE])
         packed = rule.get(foreign.NFTA_RULE_EXPRESSIONS, b"")
         comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
         if names.is_our_table(table) or accept_rules.COMMENT.search(comments):
             continue
         parts = [*map(extensions.parse_expression, frames.array(packed))]
         for use in _uses(parts, _Sets(link, family, table)):
-            chain, handle = frames.text(rule[NFTA_RULE_CHAIN]), int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
+            chain = frames.text(rule[NFTA_RULE_CHAIN])
+            handle = int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
             compared = [_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]
             yield MarkRule(family, table, chain, handle, use, names.BRIDGE.encode() in compared)
 
@@ -125,7 +127,8 @@ def _uses(parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Use]:
 
 def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Comparison]:
     """Follow the mark from its load into ``register`` to its comparison. A rule that copies it has none."""
-    mask, is_swapped = WHOLE, False
+    mask = WHOLE
+    is_swapped = False
 
     def number(value: bytes, fill: bytes = b"\0") -> int:
         value = value.ljust(4, fill)
@@ -148,7 +151,8 @@ def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -
             mask &= number(_value(data, NFTA_BITWISE_MASK), b"\xff")
         else:
             if name == "range":
-                low, high = _value(data, NFTA_RANGE_FROM_DATA), _value(data, NFTA_RANGE_TO_DATA)
+                low = _value(data, NFTA_RANGE_FROM_DATA)
+                high = _value(data, NFTA_RANGE_TO_DATA)
                 yield Comparison(mask, number(low), number(high))
             elif name == "cmp":
                 low = high = _value(data, NFTA_CMP_DATA)  # shorter than the mark if it is a prefix

@@ -59,7 +59,8 @@ class NameServerAccess:
         except KernelError:
             self.clear()
             raise
-        repaired, self._unsupported = [], set()
+        repaired = []
+        self._unsupported = set()
         for finding, requests in self._repairs():
             for error in self._link.transact(requests):
                 if error is None and self._opened_at is not None:
@@ -75,7 +76,8 @@ class NameServerAccess:
         return [finding for finding, _ in repairs if finding not in self._unsupported]
 
     def _repairs(self) -> list[_Repair]:
-        of_lo, of_pair = [*self._address_repairs(_ADDRESSES, LOOPBACK["lo"])], [*self._pair_repairs()]
+        of_lo = [*self._address_repairs(_ADDRESSES, LOOPBACK["lo"])]
+        of_pair = [*self._pair_repairs()]
         self._serves_resolved |= not of_pair
         return of_lo + of_pair if self._serves_resolved else of_lo
 

@@ -80,5 +80,6 @@ def parse(chunks: Iterable[bytes]) -> Iterator[LoggedPacket]:
         came_from = attrs.get(NFULA_IFINDEX_PHYSINDEV) or attrs.get(NFULA_IFINDEX_INDEV, b"")
         goes_to = attrs.get(NFULA_IFINDEX_PHYSOUTDEV) or attrs.get(NFULA_IFINDEX_OUTDEV, b"")
         first, last = (int.from_bytes(each, "big") for each in (came_from, goes_to))
-        packet, link_header = attrs.get(NFULA_PAYLOAD, b""), attrs.get(NFULA_L2HDR, b"")
+        packet = attrs.get(NFULA_PAYLOAD, b"")
+        link_header = attrs.get(NFULA_L2HDR, b"")
         yield LoggedPacket(frames.text(attrs.get(NFULA_PREFIX)), first, last, packet, link_header)

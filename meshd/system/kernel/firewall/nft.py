@@ -163,7 +163,8 @@ class Firewall:
             return self._text, dict(self.elements)
         families = self._families()
         if not families:
-            self._text, self.elements = "", {}
+            self._text = ""
+            self.elements = {}
         else:
             handles = self._handles
             listing, seal = self._listing(families)
@@ -182,7 +183,8 @@ class Firewall:
                 return UNKNOWN, {}
             if self._text:
                 self.foreign = {of for of in held if of not in self.elements or of in self.foreign}
-            self._text, self.elements = text, held
+            self._text = text
+            self.elements = held
             self._parts = seal[2] if seal[0] in texts else _OUTDATED
             self._pruned_for, self._sizes = None, _sizes(held)
             self._adopted |= handles != self._handles
@@ -256,7 +258,8 @@ class Firewall:
         if self._extended:  # another version's
             self._replace(self._text, self.elements)
             return
-        epoch, self._epoch = self._epoch, None
+        epoch = self._epoch
+        self._epoch = None
         seals = (each for each in self._objects if _SEAL.match(each.name))
         unseal = "".join(f"delete chain {each.family} {self.table} {each.name}\n" for each in seals)
         self.socket.run(unseal + self._extension_script())
@@ -327,9 +330,11 @@ class Firewall:
         needed, parts = self._pruned(text, holding)
         if parts != self._parts:
             self._check_seal()
-            epoch, self._epoch = self._epoch, None
+            epoch = self._epoch
+            self._epoch = None
             self.socket.run(nftforms.clearing(self.table, self._objects, needed, ()) + needed)
-            self._parts, self._pruned_for = parts, holding
+            self._parts = parts
+            self._pruned_for = holding
             self._seal(text, self._families())
             self._epoch = epoch
         self._pruned_for = holding
@@ -341,7 +346,8 @@ class Firewall:
         """
         if not (self._adopted and self._text and self.is_untouched()):
             return
-        unportable, renewal = nfttool.unportable_sets(), ""
+        unportable = nfttool.unportable_sets()
+        renewal = ""
         managed = {PREFIX + name for name, spec in self._sets.items() if not spec.learned}
         for kind, family, name in self._objects:
             if kind != "chain" and (family, self.table, name) in unportable:
@@ -382,12 +388,14 @@ class Firewall:
         return self._adapted(needed), "" if needed == text else f"_{_hash(needed)}"
 
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
-        table, sets = self.table, self._sets
+        table = self.table
+        sets = self._sets
         messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
         return self.socket.commit(messages, whole=self._is_feature_table)
 
     def _replace(self, text: str, elements: Elements) -> None:
-        epoch, self._epoch = self.socket.epoch(), None
+        epoch = self.socket.epoch()
+        self._epoch = None
         kerneloptions.check(self._adapted(text), self.socket.options.missing)
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
@@ -405,7 +413,8 @@ class Firewall:
 
         The script ``between`` runs while the tables have no rules.
         """
-        epoch, self._epoch = self._epoch, None
+        epoch = self._epoch
+        self._epoch = None
         kerneloptions.check(self._adapted(text), self.socket.options.missing)
         filled = {PREFIX + element.set for element in self.elements}
         clear = nftforms.clearing(self.table, self._objects, text + self.extension, filled)
@@ -474,7 +483,8 @@ class Firewall:
             kerneloptions.check(self._adapted(text), self.socket.options.missing)
             self._load(clear, text, elements)
         else:
-            self._parts, self._pruned_for = parts, holding
+            self._parts = parts
+            self._pruned_for = holding
 
     def _rewrite_wrong_sets(self, elements: Elements) -> None:
         """Rewrite the sets that do not hold exactly ``elements``, in one transaction. Raises KernelError."""
@@ -539,7 +549,9 @@ class Firewall:
         """
         seal: tuple[str, ...] | None = None
         kept: list[Any] = []
-        self._handles, self._extended, self._objects = [], "", []
+        self._handles = []
+        self._extended = ""
+        self._objects = []
         for family in families:
             output = self.socket.listing(family, self.table)
             try:

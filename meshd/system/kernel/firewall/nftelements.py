@@ -148,7 +148,8 @@ def _messages(
 ) -> list[bytes]:
     messages = []
     for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
-        spec, keys = sets[name], list(group)
+        spec = sets[name]
+        keys = list(group)
         count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
         for start in range(0, len(keys), count):
             packed = b"".join(
@@ -180,7 +181,8 @@ def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes
 
 def _boundaries(key: bytes, data: bytes) -> bytes:
     size = len(key) // 2
-    start, end = _element(key[:size], data, interval=False), int.from_bytes(key[size:]) + 1
+    start = _element(key[:size], data, interval=False)
+    end = int.from_bytes(key[size:]) + 1
     if end >> 8 * size:  # the range includes the highest key
         return start
     packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, end.to_bytes(size)))

@@ -47,7 +47,8 @@ class NftOptions:
         before = self.missing
         if any(option.module for option in before) and (modules := loaded_modules()) != self._modules:
             with suppress(KernelError):
-                self.missing, self._modules = [each for each in before if not self._has([each])], modules
+                self.missing = [each for each in before if not self._has([each])]
+                self._modules = modules
         return self.missing != before
 
     def _test(self, options: Iterable[Option]) -> bool:

@@ -83,7 +83,8 @@ class NftSocket:
         link = self.link()
         if link is None or not messages:
             return []
-        known, self._expected = self._expected, None
+        known = self._expected
+        self._expected = None
         whole = whole or sum(map(len, messages)) <= NETLINK_BATCH_BYTES
         if known is not None and whole:
             refused = link.atomically(messages, nftelements.begin(known), nftelements.END, whole=True)
@@ -95,7 +96,8 @@ class NftSocket:
 
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
-        known, self._expected = self._expected, None
+        known = self._expected
+        self._expected = None
         nfttool.run(self._own_events, ["-f", "-"], portable(script))
         if known is not None:
             self._expected = _next_generation(known)

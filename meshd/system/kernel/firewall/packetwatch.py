@@ -188,11 +188,15 @@ class PacketWatch:
         return {flow: self._summarise(trail, complete=complete) for flow, trail in trails.items()}
 
     def _summarise(self, trail: "_FlowEvents", *, complete: bool) -> FlowTrace:
-        changed, changed_by, change = "", None, ""
+        changed = ""
+        changed_by = None
+        change = ""
         for rule in [*trail.matched][:RULES_READ_MAX]:
             text = self._rule_text(rule)
             if found := _CHANGES.search(_NO_STATEMENTS.sub("", text)):
-                changed, changed_by, change = rule.describe(text), rule, found[1].lower()
+                changed = rule.describe(text)
+                changed_by = rule
+                change = found[1].lower()
                 break
         return FlowTrace(
             frozenset(trail.counts),
@@ -301,7 +305,8 @@ def _read(events: socket.socket) -> Iterator[_Event | None]:
 def _event(family: int, said: Mapping[int, bytes]) -> _Event:
     policy = said.get(NFTA_TRACE_POLICY, b"\xff" * 4)
     verdict = frames.within(said, NFTA_TRACE_VERDICT).get(NFTA_VERDICT_CODE, policy)
-    table, chain = frames.text(said.get(NFTA_TRACE_TABLE)), frames.text(said.get(NFTA_TRACE_CHAIN))
+    table = frames.text(said.get(NFTA_TRACE_TABLE))
+    chain = frames.text(said.get(NFTA_TRACE_CHAIN))
     handle, packet = (int.from_bytes(said.get(each, b"")) for each in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID))
     rule = Rule(nftelements.FAMILY_NAMES.get(family, ""), table, chain, handle)
     return _Event(rule, packet, int.from_bytes(verdict, signed=True), said)
@@ -338,7 +343,8 @@ class _FlowEvents:
             protocol, at, size = _IP_HEADERS[header[0] >> 4]
             has_ports = header[protocol] in (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
             port = event.attrs.get(NFTA_TRACE_TRANSPORT_HEADER, b"")[2:4] if has_ports else b""
-            source, destination = header[at : at + size], header[at + size : at + 2 * size]
+            source = header[at : at + size]
+            destination = header[at + size : at + 2 * size]
             if len(destination) == size:
                 self.headers[stage] = text_ip(source), text_ip(destination), int.from_bytes(port)
 
@@ -362,7 +368,8 @@ def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[st
         if NFTA_TRACE_NETWORK_HEADER in event.attrs:
             described[event.packet] = event
         rule = event.rule
-        ours, chain = rule.table == table, rule.chain.removeprefix(PREFIX)
+        ours = rule.table == table
+        chain = rule.chain.removeprefix(PREFIX)
         if ours and chain not in _BASE_CHAINS:
             packets[event.packet] = found.setdefault(chain, _FlowEvents())
         trail = packets.get(event.packet)

@@ -85,7 +85,9 @@ class NftTable:
     """An nftables table, which may have been written by iptables-nft."""
 
     def __init__(self, link: netlink.Netlink, family: str, name: str) -> None:
-        self._link, self._family, self._name = link, family, name
+        self._link = link
+        self._family = family
+        self._name = name
 
     def rules(self, chain: str) -> Sequence[Rule]:
         """Return a chain's rules, or none if it does not exist."""
@@ -151,7 +153,8 @@ def dnat_chains(link: netlink.Netlink, family: str) -> Iterator[tuple[Table, str
         for attrs in _dump(link, NFT_MSG_GETCHAIN, each):
             if frames.text(attrs.get(NFTA_CHAIN_TYPE)) != "nat":
                 continue
-            table, hook = frames.text(attrs[NFTA_CHAIN_TABLE]), frames.within(attrs, NFTA_CHAIN_HOOK)
+            table = frames.text(attrs[NFTA_CHAIN_TABLE])
+            hook = frames.within(attrs, NFTA_CHAIN_HOOK)
             if int.from_bytes(hook[NFTA_HOOK_HOOKNUM]) == NF_INET_PRE_ROUTING and not names.is_our_table(
                 table
             ):

@@ -16,7 +16,8 @@ class RulesetTables:
     """Writes and repairs one feature's nftables tables. Methods block; use one thread at a time."""
 
     def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
-        self._ruleset, self._chains = ruleset, ruleset.chains
+        self._ruleset = ruleset
+        self._chains = ruleset.chains
         self._sets = ruleset.sets
         self._firewall = core.sibling(ruleset.name, ruleset.sets)
         self._firewall.initial_elements = ruleset.initial_elements
@@ -64,7 +65,8 @@ class RulesetTables:
             for element in changes:
                 self._inherited.pop(element, None)
         self._choose_form()
-        written, self._written = self._written, False
+        written = self._written
+        self._written = False
         if written and not self._must_compare and existed and self._is_needed():
             self._firewall.change(puts, deletes)
         else:
@@ -78,16 +80,19 @@ class RulesetTables:
         """
         repaired: list[Named] = []
         if self._must_compare or not (self._written and self._firewall.is_untouched()):
-            written, self._written = self._written, False
+            written = self._written
+            self._written = False
             differences = self._converge()
-            repaired, self._written = differences if written else [], True
+            repaired = differences if written else []
+            self._written = True
         if deletions and self._inherited:
             self.change(dict.fromkeys(self._inherited))
         return repaired
 
     def remove(self) -> None:
         """Delete the tables. Raises KernelError."""
-        self._wanted, self._inherited = {}, {}
+        self._wanted = {}
+        self._inherited = {}
         self._firewall.set("")
 
     def findings(self, error: KernelError | None) -> tuple[list[Finding], list[Finding]]:
@@ -144,12 +149,17 @@ class RulesetTables:
 
     def _choose_form(self) -> None:
         """Choose the smallest form of the tables that takes the wanted and the inherited elements."""
-        ruleset, firewall, held = self._ruleset, self._firewall, (self._wanted, self.inherited)
+        ruleset = self._ruleset
+        firewall = self._firewall
+        held = (self._wanted, self.inherited)
         enough = (form for form in ruleset.reduced if all(each.keys() <= form.elements for each in held))
-        reduced, chains = next(enough, None), ruleset.chains
+        reduced = next(enough, None)
+        chains = ruleset.chains
         if reduced is not self._reduced or chains is not self._chains:
-            self._reduced, self._chains = reduced, chains
-            self._text, firewall.extension = (reduced or ruleset).text(firewall.table), ""
+            self._reduced = reduced
+            self._chains = chains
+            self._text = (reduced or ruleset).text(firewall.table)
+            firewall.extension = ""
             self._must_compare = True
         if ruleset.extension and not (reduced or firewall.extension):
             firewall.extension = ruleset.extension(firewall.table)
@@ -166,7 +176,8 @@ class RulesetTables:
         if self._inherited is None:
             self._inherited = {each: data for each, data in self.held().items() if each not in self._wanted}
             self._choose_form()
-        wanted, self._must_compare = self._inherited | self._wanted, False
+        wanted = self._inherited | self._wanted
+        self._must_compare = False
         text, have = self._firewall.current(self._text)
         if text != (self._text if wanted else ""):
             self._firewall.set(self._text if wanted else "", wanted)

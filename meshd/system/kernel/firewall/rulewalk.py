@@ -115,13 +115,15 @@ def endings(table: Table, chain: str, packet: Packet) -> list[Ending]:
 
 class _Walk:
     def __init__(self, table: Table, packet: Packet) -> None:
-        self._rules, self._members = functools.cache(table.rules), functools.cache(table.members)
+        self._rules = functools.cache(table.rules)
+        self._members = functools.cache(table.members)
         self._packet = packet
         self.found: list[Ending] = []
 
     def chain(self, name: str, start: _State, trail: tuple[str, ...]) -> set[_State]:
         """Follow a chain, and return the states in which the packet can return from it."""
-        states, returned = {start}, set[_State]()
+        states = {start}
+        returned = set[_State]()
         for rule in self._rules(name):
             steps = [each for state in states for each in self._rule(rule, _Step(state, (*trail, name)))]
             states = set()
@@ -193,7 +195,9 @@ class _Walk:
 
     def _loaded(self, part: Expression, step: _Step) -> Sequence[Byte]:
         """Return the bytes that an expression writes to its register."""
-        packet, number, size = self._packet, part.number, part.number("len") or 16
+        packet = self._packet
+        number = part.number
+        size = part.number("len") or 16
         found: Sequence[Byte] = [None] * size
         if part.name == "immediate":
             found = part.value("data")
@@ -219,14 +223,17 @@ class _Walk:
         return (*[None] * before, *PROTOCOL, *[None] * after, *self._packet.source, *self._packet.destination)
 
     def _extension(self, part: Expression, step: _Step) -> list[_Step]:
-        info, holds = part.fields.get("info", b""), None
+        info = part.fields.get("info", b"")
+        holds = None
         match part.name:
             case "xt_entry":
                 return self._entry(part, step)
             case "xt_comment":
-                step, holds = step._replace(trail=(*step.trail, frames.text(info))), True
+                step = step._replace(trail=(*step.trail, frames.text(info)))
+                holds = True
             case "xt_MARK":
-                step, holds = step._replace(state=step.state._replace(marked=True)), True
+                step = step._replace(state=step.state._replace(marked=True))
+                holds = True
             case "xt_REJECT":
                 return [step.ended(rawrules.DROP)]
             case "xt_DNAT":
@@ -247,7 +254,8 @@ class _Walk:
 
     def _entry(self, part: Expression, step: _Step) -> list[_Step]:
         """Evaluate the addresses and the protocol of an iptables-legacy rule."""
-        packet, inverted = self._packet, part.number("inverted")
+        packet = self._packet
+        inverted = part.number("inverted")
         numbers = [
             *map(int.from_bytes, struct.unpack(f"{len(packet.source)}s" * 4, part.fields["addresses"]))
         ]
@@ -265,9 +273,11 @@ class _Walk:
 def _lookup(part: Expression, step: _Step, members: Sequence[Member]) -> list[_Step]:
     """Return the ways after a lookup in a set or map."""
     cells = step.load(part.number("sreg"), max((len(each.key) for each in members), default=0))
-    key, intervals = step.state.read(cells), any(each.ends_interval for each in members)
+    key = step.state.read(cells)
+    intervals = any(each.ends_interval for each in members)
     if any(each.uncertain or not each.key for each in members) or (intervals and key is None):
-        hits, key = [(each, step.state) for each in members if not each.ends_interval], None
+        hits = [(each, step.state) for each in members if not each.ends_interval]
+        key = None
     elif intervals and key is not None:
         below = sorted((e for e in members if e.key <= key), key=lambda e: (e.key, not e.ends_interval))
         hits = [(each, step.state) for each in below[-1:] if not each.ends_interval]

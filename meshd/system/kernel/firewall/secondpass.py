@@ -35,12 +35,14 @@ def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> 
 
     A network without devices is skipped.
     """
-    added, deleted = [], []
+    added = []
+    deleted = []
     for network in {*wanted, *ours}:
         name = names.vxlan(network)
         if not (device := link.index_of(name)):
             continue
-        ingress, egress = Slot(name, "ingress", 1), Slot(name, "egress", 1)
+        ingress = Slot(name, "ingress", 1)
+        egress = Slot(name, "egress", 1)
         if network not in wanted:
             deleted += [
                 tcfilters.deletion(slot, device, SECOND_PASS_PREFERENCE) for slot in (egress, ingress)

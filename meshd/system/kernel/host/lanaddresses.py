@@ -69,7 +69,8 @@ class LanAddresses:
         marked = (each for each in everything if each.protocol == LAN_ADDRESS_PROTOCOL)
         found.held.update((each.ip, each.ifindex) for each in marked if each.ip in ips)
         devices = {each.name: each for each in linkdump.read(self._link)}
-        routes, gateways = underlay.read_routes(self._link, cluster_mark), self._gateways()
+        routes = underlay.read_routes(self._link, cluster_mark)
+        gateways = self._gateways()
         for ip in ips:
             if what := _why_unusable(ip, own):
                 found.unusable[ip] = what

@@ -89,7 +89,8 @@ class Transit:
         shared = sum(map(names.is_our_table, guards)) > 1  # another cluster on this host forwards too
         with failures.as_kernel_error("turning off forwarding"):
             for version in () if shared else versions:
-                routers, redirects = _routers(version, _devices()), _read(version, "all", "accept_redirects")
+                routers = _routers(version, _devices())
+                redirects = _read(version, "all", "accept_redirects")
                 _write(version, "all", "forwarding", 0)
                 _write(version, "all", "accept_redirects", redirects or 0)  # IPv4's switch also sets this
                 for name in routers:

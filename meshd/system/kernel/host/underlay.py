@@ -85,7 +85,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
     prefixes = _prefixes(_host_routes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], devices, mark))
-    mtu, leave_by = holder.mtu, [holder.ifindex]
+    mtu = holder.mtu
+    leave_by = [holder.ifindex]
     # If the host's address is on lo, assume that a routing daemon announces the address. Packets then leave
     # through the devices of the default routes.
     if holder.name == "lo":

@@ -33,7 +33,8 @@ def read() -> list[Uplink]:
         devices = interfaces.names()
         usual = {size: _egress_ifindex(link, far) for size, far in _FAR.items()}
         for each in addresses.read(link):
-            device, size = devices.get(each.ifindex, "lo"), len(each.ip)
+            device = devices.get(each.ifindex, "lo")
+            size = len(each.ip)
             if each.scope != addresses.SCOPE_GLOBAL or device == "lo" or names.is_ours(device):
                 continue
             is_second = (

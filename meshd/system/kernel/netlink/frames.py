@@ -96,7 +96,8 @@ def request(kind: int, flags: int, body: bytes) -> bytes:
 
 def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
     """Yield (type, flags, start, end) for each message in a buffer. The range includes the header."""
-    offset, size = 0, len(chunk)
+    offset = 0
+    size = len(chunk)
     while offset + HEADER_BYTES <= size:
         length, kind, flags, _, _ = HEADER.unpack_from(chunk, offset)
         if length < HEADER_BYTES:

@@ -79,7 +79,8 @@ def send(fd: int, data: bytearray, size: int) -> None:
     messages = (_Mmsghdr * len(starts))()
     for start, message in zip(starts, messages, strict=True):
         piece = _Iovec(ctypes.addressof(buffer) + start, min(size, len(data) - start))
-        message.hdr.iov, message.hdr.iovlen = ctypes.pointer(piece), 1
+        message.hdr.iov = ctypes.pointer(piece)
+        message.hdr.iovlen = 1
     sent = 0
     while sent < len(starts):  # sendmmsg may stop early; the next call then reports the error
         count = _libc.sendmmsg(fd, ctypes.byref(messages[sent]), len(starts) - sent, 0)

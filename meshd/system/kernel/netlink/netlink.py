@@ -73,7 +73,8 @@ class _Answers:
     """The kernel's answers to the requests with the sequence numbers ``first`` to ``last``."""
 
     def __init__(self, first: int, last: int) -> None:
-        self._first, self._last = first, last
+        self._first = first
+        self._last = last
         self.errors: dict[int, KernelError] = {}
         self.replies: dict[int, bytes] = {}
 
@@ -226,7 +227,8 @@ class Netlink:
         Return False if a concurrent change interrupted the dump. Raises KernelError.
         """
         try:
-            number, whole = self.begin_dump(message), True
+            number = self.begin_dump(message)
+            whole = True
             while True:
                 chunk = self._receive()
                 if chunk is None:

@@ -118,8 +118,11 @@ class OwnEvents:
         if not self.has_listener:
             return
         if self._expected_count - self._matched_count >= ECHOES_MAX:
-            self._rows, self._expected_count, self._matched_count = {}, 0, 0
-        on_device, filed = self._rows.setdefault(index, {}), (sort, put, lead)
+            self._rows = {}
+            self._expected_count = 0
+            self._matched_count = 0
+        on_device = self._rows.setdefault(index, {})
+        filed = (sort, put, lead)
         noted = on_device.get(filed)
         if noted is None:
             if self._sorts >= self._sorts_max:
@@ -212,5 +215,7 @@ class OwnEvents:
 
         Call this after the event socket overflowed, because they may be lost.
         """
-        self._rows, self._expected_count, self._matched_count = {}, 0, 0
+        self._rows = {}
+        self._expected_count = 0
+        self._matched_count = 0
         self._devices.clear()

@@ -149,7 +149,8 @@ class Watch:
 
     def close(self) -> None:
         """Close the sockets."""
-        self._own_events.has_listener, self._own_events.fill = False, None
+        self._own_events.has_listener = False
+        self._own_events.fill = None
         self._epoll.close()
         for sock in self._sockets:
             sock.close()
@@ -275,7 +276,8 @@ class Watch:
         if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
-            where, target = ("master" if row.master else "self"), (row.nhid or row.dst) if put else None
+            where = "master" if row.master else "self"
+            target = (row.nhid or row.dst) if put else None
             noted = self._own_events.take_entry((where, put, row.ifindex, row.mac, target))
         else:
             noted = self._own_events.take_entry(("neigh", put, row.ifindex, row.dst or b"", None))

@@ -63,7 +63,8 @@ class Barrier:
     """
 
     def __init__(self, link: netlink.Netlink) -> None:
-        self._netlink, self._routing = link, Routing(link)
+        self._netlink = link
+        self._routing = Routing(link)
 
     def present(self, want: Tunnel) -> set[str]:
         """Return the names (plan/tunnel.py) of the tunnel's routes and routing rules that are intact."""
@@ -164,7 +165,9 @@ class Barrier:
         are later added without a priority, because the kernel derives their priority from the second rule in
         its list.
         """
-        usual, ours, priority = barrier_rule(prefix), set(), 0
+        usual = barrier_rule(prefix)
+        ours = set()
+        priority = 0
         for rule in self._routing.rules(6):
             if dataclasses.replace(rule, priority=RULE_PRIORITY) == usual:
                 ours.add(rule)

@@ -134,7 +134,9 @@ def parse(
     chunks: Iterable[bytes], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, PeerState]]:
     """Parse a dump into the device's public key, port and peers. ``now`` returns Unix time in seconds."""
-    key, port, peers = b"", 0, dict[bytes, dict[int, bytes]]()
+    key = b""
+    port = 0
+    peers = dict[bytes, dict[int, bytes]]()
     for chunk in chunks:
         for _, _, start, end in frames.split(chunk):
             attrs = frames.attributes(chunk, start + _BODY_AT, end)

@@ -47,7 +47,8 @@ class Wireguard:
         self._netlink = link
         self._secret = secret
         self._barrier = Barrier(link)
-        self._in_kernel, self._in_userspace = KernelWireguard(), UserspaceWireguard()
+        self._in_kernel = KernelWireguard()
+        self._in_userspace = UserspaceWireguard()
 
     def close(self) -> None:
         """Close the generic netlink socket."""
@@ -162,7 +163,8 @@ class Wireguard:
             send(self._netlink, [linkwrite.delete(index=seen.ifindex)], errno.ENODEV)
 
     def _configure_device(self, want: Tunnel) -> None:
-        seen, device = linkdump.get(self._netlink, want.name), want.device
+        seen = linkdump.get(self._netlink, want.name)
+        device = want.device
         if seen is not None and seen.kind != "tun" and not _is_ours(seen):
             raise failures.name_taken(want.name)
         named = linkwrite.name_attribute(want.name)
