@@ -93,9 +93,10 @@ test-real-platforms: setup-test-real  ## run the long tests for Debian 13 and De
 test-platforms: setup-test-main  ## run only the kernel tests on Debian 13, and a selection of them on Linux 6.1
 	@$(BIN)/python -m tests.platforms.suites quick
 
-check: setup  ## check formatting, lint, types, import rules and interface compatibility
+check: setup-check  ## check formatting, lint, shell scripts, types, import rules and interface compatibility
 	@$(BIN)/ruff format --check --quiet .
 	@$(BIN)/ruff check --quiet .
+	@.ci/check-scripts
 	@$(BIN)/mypy
 	@$(BIN)/lint-imports --no-logo --no-cache
 	@if grep -rnE --include='*.py' '^\s*(from|import) (.*[ .])?test_' tests; then \

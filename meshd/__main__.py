@@ -18,7 +18,7 @@ from meshd.system.storage import files
 from meshd.text import escaped
 
 DEFAULT_CONFIG = "/etc/meshd/meshd.toml"
-EXIT_LEFT = 10  # RestartPreventExitStatus= in systemd/meshd.service
+EXIT_LEFT = 10  # RestartPreventExitStatus= in systemd/units/meshd.service
 EXIT_READER_GONE = 141  # 128 + SIGPIPE, as in shells
 
 

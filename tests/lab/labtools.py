@@ -106,6 +106,7 @@ def reinstall(host: Host) -> None:
     shutil.rmtree(host.dir / "run" / "state", ignore_errors=True)
 
 
+PREVIOUS = "5d646a5f"  # 0.2.1807, the oldest release that a host can roll back to
 RELEASED = "564cdd5"
 """The commit of the released version."""
 

@@ -223,8 +223,8 @@ def options() -> Iterator[str]:
 
 def files() -> Iterator[str]:
     """Tell of files and sockets: where they are, whose, and with which mode."""
-    yield from (f"/{place}" for place in install.PLACES.values())
-    for unit in sorted((ROOT / "systemd").glob("*.socket")):
+    yield from (f"/{place}" for name, place in install.PLACES.items() if name not in install.UNIT_SCRIPTS)
+    for unit in sorted((ROOT / "systemd/units").glob("*.socket")):
         told = dict(re.findall(r"^(Listen|Socket\w+)\w*=(.*)$", unit.read_text(), re.MULTILINE))
         if "SocketMode" in told:  # the name server's are no files
             yield f"{told['Listen']} {told['SocketMode']} {told['SocketUser']}:{told['SocketGroup']}"

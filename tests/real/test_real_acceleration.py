@@ -16,11 +16,11 @@ from bootedmesh import (
     install,
     main_pid,
     released_deb,
-    wait_ready,
 )
 
 from meshctl.lab import wires
-from tests.support.acceleration import WITHOUT_ACCELERATION, accelerate, is_fast, is_silent, state, talk
+from tests.lab.labtools import PREVIOUS
+from tests.support.acceleration import accelerate, is_fast, is_silent, state, talk
 from tests.support.advice import NOTICED_S
 from tests.support.lab_services import PROTOCOLS
 from tests.support.safety import promise
@@ -122,7 +122,7 @@ def goes_on(client):
 
 
 def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_package(packages):
-    earlier = released_deb(WITHOUT_ACCELERATION)
+    earlier = released_deb(PREVIOUS)
     with ExitStack() as stack:
         lan = BootedLan(2)
         stack.callback(lan.remove)
@@ -150,11 +150,10 @@ def test_one_connection_outlasts_a_crash_an_upgrade_and_a_rollback_of_the_packag
         goes_on(client)
         assert one.sh("cat /etc/meshd/meshd.toml") == config + SETTING
 
-        assert "commented out [acceleration]" in install(one, earlier)
-        wait_ready(one)
+        install(one, earlier)
+        wait_active(one)
         goes_on(client)
-        assert one.sh("cat /etc/meshd/meshd.toml") == config + "\n#[acceleration]\n#enabled = true\n"
-        assert one.sh("stat -c '%a %U:%G' /etc/meshd/meshd.toml") == "640 root:meshd\n"
+        assert one.sh("cat /etc/meshd/meshd.toml") == config + SETTING
         assert one.sh("systemctl --failed --no-legend") == ""
         two.sh("meshctl policy isolate blue --select client --egress")
         two.sh("sleep 1")

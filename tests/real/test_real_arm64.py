@@ -59,7 +59,7 @@ def machine(package):
         namespace = wires.make_container(owner, "qemu")
         guest = stack.enter_context(arm64.booted("6.12-16k", namespace, "arm"))
         install(guest, package, "6.12-16k")
-        shutil.copy(CHECKOUT / "systemd/forget", guest.job)
+        shutil.copy(CHECKOUT / "systemd/install-scripts/forget", guest.job)
         yield guest, namespace
 
 

@@ -6,23 +6,23 @@ import pytest
 from booted import BootedHost, BootedLan, wait_for
 from bootedmesh import NETWORK, NEXT, UNIT_S, VERSION, Container, ask, form, install, released_deb, wait_ready
 
+from tests.lab.labtools import PREVIOUS
 from tests.support.laptop import laptop_on
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 HELPER = "meshd-clients.service"
-WITHOUT_CLIENTS = "ffeedbf2"  # a released commit
 
 
 def helper_pid(host: BootedHost) -> int:
     return int(host.sh(f"systemctl show --value --property=MainPID {HELPER}"))
 
 
-def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade(
+def test_a_client_survives_a_reboot_an_upgrade_and_a_rollback(
     tmp_path: Path, packages: dict[str, Path]
 ) -> None:
-    old = released_deb(WITHOUT_CLIENTS)
+    old = released_deb(PREVIOUS)
     lan = BootedLan(2, ["wireguard-go"])
     try:
         form(lan, packages[VERSION])
@@ -54,10 +54,11 @@ def test_a_client_survives_a_reboot_and_an_upgrade_and_is_cut_off_by_a_downgrade
             assert helper_pid(host) == before
             assert "from a backup" not in host.sh("meshctl status", check=False)
 
-            assert "WireGuard clients are disconnected" in install(host, old)
+            install(host, old)
             wait_ready(host)
-            with promise("a client that was cut off reaches no container"):
-                assert not laptop.pings(address)
+            laptop.reaches(address)
+            assert [each["state"] for each in ask(host, "client", "ls")] == ["ready"]
+            assert helper_pid(host) == before
             install(host, packages[VERSION])
             laptop.reaches(address)
 

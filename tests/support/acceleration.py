@@ -8,7 +8,6 @@ from tests.support.sockets import ANSWER_S, SILENCE_S, exchange
 
 FAST_PATHS = ("redirected", "encapsulated", "decapsulated")
 TRIPS = 30
-WITHOUT_ACCELERATION = "ffeedbf2"  # the last commit that lacks it
 
 
 def state(host):

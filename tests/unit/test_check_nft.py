@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[2] / "systemd" / "check-nft"
+SCRIPT = Path(__file__).parents[2] / "systemd/install-scripts/check-nft"
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 PRERM = Path(__file__).parents[2] / "systemd" / "deb" / "prerm"
-FAKES = {"dpkg-query": "echo 2.0", "deb-systemd-invoke": "", "systemctl": "false", "py3clean": ""}
+FAKES = {"dpkg-query": "echo 2.0", "py3clean": ""}
 
 
-@pytest.mark.parametrize(("version", "warns"), [("0.2.1558", True), ("0.2.1559", False), ("3.0", False)])
+@pytest.mark.parametrize(("version", "warns"), [("0.2.1806", True), ("0.2.1807", False), ("3.0", False)])
 def test_only_a_downgrade_past_the_limit_warns(tmp_path, version, warns):
     for name, script in FAKES.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")

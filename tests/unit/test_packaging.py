@@ -1,15 +1,11 @@
 """The files an operator meets first: configuration, unit, sysctl, Makefile, README."""
 
-import json
 import os
 import re
 import shutil
-import signal
-import socket
 import subprocess
 import sys
 import tomllib
-from http.client import HTTPResponse
 from pathlib import Path
 
 import msgspec
@@ -22,7 +18,7 @@ from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 
 ROOT = Path(__file__).parents[2]
 CONFIG = ROOT / "configs" / "meshd.toml"
-UNIT = ROOT / "systemd" / "meshd.service"
+UNIT = ROOT / "systemd/units/meshd.service"
 SOCKETS = {  # unit: FileDescriptorName=, path, mode, group (contract)
     "meshd.socket": ("api", "/run/meshd/api.sock", "0660", "meshd"),
     "meshd-cni.socket": ("cni", "/run/meshd/cni.sock", "0600", "root"),
@@ -94,107 +90,20 @@ def test_a_sockets_name_place_mode_and_owner_are_the_contracts(name: str) -> Non
     assert name == "meshd.socket" or "Service=meshd.service" in lines
 
 
-def test_no_client_starts_a_daemon_that_has_left() -> None:
-    lines = UNIT.read_text().splitlines()
-    assert f"RestartPreventExitStatus={EXIT_LEFT}" in lines
-    stop = next(line for line in lines if line.startswith("ExecStopPost="))
-    assert f"!= {EXIT_LEFT} ]" in stop
-    assert all(name in stop for name in SOCKETS)
+def test_daemon_that_has_left_is_not_restarted() -> None:
+    assert f"RestartPreventExitStatus={EXIT_LEFT}" in UNIT.read_text().splitlines()
 
 
-@pytest.mark.parametrize(
-    ("result", "status", "ready", "goes"),
-    [
-        ("success", "TERM", True, False),  # an operator's stop, an upgrade
-        ("success", "TERM", False, False),
-        ("signal", "KILL", True, False),  # killed, and back in a second
-        ("exit-code", "2", False, True),  # its settings are wrong
-        ("exit-code", "1", False, True),
-        ("exit-code", "203", False, True),  # there is no program
-        ("core-dump", "SEGV", False, True),
-        ("timeout", "TERM", False, True),
-        ("success", "10", True, True),  # it has left
-    ],
-)
-def test_sockets_go_with_a_daemon_that_does_not_come(
-    result: str, status: str, ready: bool, goes: bool, tmp_path: Path
-) -> None:
-    fake = tmp_path / "systemctl"
-    fake.write_text(
-        '#!/bin/sh\n[ "$1" != show ] || exec printf "ExecMainStartTimestampMonotonic=900\\nActiveEnterTimestampMonotonic=$ACTIVE\\n"\n'
-        f'[ "$1" = list-jobs ] || echo "$@" >>{tmp_path}/called\n'
-    )
-    fake.chmod(0o755)
-    for command in re.findall(r"(?m)^ExecStopPost=[+-]*/bin/sh -c '(.*--no-block.*)'$", UNIT.read_text()):
-        environment = {
-            "PATH": f"{tmp_path}:{os.environ['PATH']}", "ACTIVE": "1000" if ready else "80",
-            "SERVICE_RESULT": result, "EXIT_STATUS": status,
-        }  # fmt: skip
-        subprocess.run(["/bin/sh", "-c", command.replace("$$", "$")], env=environment, check=False)
-    called = tmp_path / "called"
-    assert called.exists() == goes
-    if goes:
-        stopped, *started = called.read_text().splitlines()
-        assert stopped.split() == ["stop", "--no-block", *SOCKETS, "meshd-dns.socket"]
-        assert started == ["start --no-block meshd-docker-down.socket"]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("program", "docker", "killed"),
-    [
-        ("exec sleep 600", "activating", True),
-        ("exec sleep 600", "active", False),
-        ("while ((SECONDS < 600)); do :; done", "activating", False),
-        ("(while ((SECONDS < 600)); do :; done); true", "activating", False),  # it waits for nft
-    ],
-)
-def test_only_an_idle_start_that_docker_waits_for_is_killed(
-    program: str, docker: str, killed: bool, tmp_path: Path
-) -> None:
-    unit = UNIT.with_name("meshd-start-watch.service").read_text().replace("\\\n", "")
-    (script,) = re.findall(r"(?m)^ExecStart=/bin/sh -c '(.*)'$", unit)
-    with subprocess.Popen(["bash", "-c", program], start_new_session=True) as daemon:
-        fakes = f"""
-            sleep() {{ rounds=$((rounds + 1)); command sleep 0.02; }}
-            systemctl() {{
-              case $4 in
-                SubState) [ $rounds -gt 30 ] && echo running || echo start ;;
-                MainPID) echo {daemon.pid} ;;
-                ActiveState) echo {docker} ;;
-              esac
-            }}
-        """
-        (tmp_path / "systemctl").symlink_to("/bin/echo")  # exec ignores the function
-        try:
-            said = subprocess.check_output(
-                ["/bin/sh", "-c", fakes + script.replace("$$", "$")],
-                env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, text=True, timeout=120,
-            )  # fmt: skip
-        finally:
-            os.killpg(daemon.pid, signal.SIGKILL)
-    assert ("kill --signal=KILL meshd.service" in said) == killed
+def test_manual_lists_every_unit() -> None:
+    listed = re.findall(r"`(meshd[\w@-]*\.\w+)`", (ROOT / "docs/reference/units.md").read_text())
+    assert set(listed) == {path.name for path in UNIT.parent.iterdir()}
 
 
 def test_the_name_servers_sockets_are_where_the_daemon_leads_queries() -> None:
-    unit = (ROOT / "systemd" / "meshd-dns.socket").read_text()
+    unit = (ROOT / "systemd/units/meshd-dns.socket").read_text()
     there = {f"[{host}]:{NAME_PORT}" if ":" in host else f"{host}:{NAME_PORT}" for host in NAME_SERVERS}
     for kind in ("Datagram", "Stream"):
         assert {*re.findall(rf"(?m)^Listen{kind}=(.*)$", unit)} == there
-
-
-def test_docker_is_answered_while_the_daemon_does_not_start() -> None:
-    unit = UNIT.with_name("meshd-docker-down@.service").read_text()
-    (command,) = re.findall(r"(?m)^ExecStart=/bin/sh -c '(.*)'$", unit)
-    shell = command.replace("$$", "$").encode().decode("unicode_escape")  # as systemd reads it
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        ours.sendall(b"POST /Plugin.Activate HTTP/1.1\r\nHost: m\r\nContent-Length: 0\r\n\r\n")
-        subprocess.run(["/bin/sh", "-c", shell], stdin=theirs, stdout=theirs, check=True, timeout=60)
-        answer = HTTPResponse(ours)
-        answer.begin()
-        assert answer.status == 503
-        assert json.loads(answer.read()) == {"Err": "meshd does not run on this host: journalctl -u meshd"}
 
 
 @pytest.mark.root
@@ -202,7 +111,7 @@ def test_a_wrong_line_of_another_package_does_not_keep_the_daemon_down(tmp_path:
     (said,) = re.findall(r"(?m)^ExecStartPre=[+-]*(.*tmpfiles.*)", UNIT.read_text())
     tmpfiles, etc = tmp_path / "usr/lib/tmpfiles.d", tmp_path / "etc"
     tmpfiles.mkdir(parents=True)
-    shutil.copy(UNIT.with_name("meshd.tmpfiles.conf"), tmpfiles / "meshd.conf")
+    shutil.copy(ROOT / "systemd/meshd.tmpfiles.conf", tmpfiles / "meshd.conf")
     (tmpfiles / "theirs.conf").write_text("d\n")
     (etc / "meshd").mkdir(parents=True)
     (etc / "passwd").write_text(f"root:x:0:0::/:\nmeshd:x:{os.geteuid()}:{os.getegid()}::/:\n")
@@ -254,7 +163,6 @@ def test_the_daemon_runs_no_program_but_nft_and_its_own_helpers() -> None:
 def test_what_the_makefile_calls_is_there_and_executable() -> None:
     for script in (".ci/setup", ".ci/run", "systemd/install", "systemd/deb/build"):
         assert (ROOT / script).stat().st_mode & 0o111
-        assert subprocess.run(["bash", "-n", ROOT / script], check=False).returncode == 0
 
 
 def test_the_makefile_helps() -> None:

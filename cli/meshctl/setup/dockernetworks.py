@@ -1,4 +1,4 @@
-"""Finds and removes Docker's networks once the daemon has stopped for good (systemd/release-docker)."""
+"""Finds and removes Docker's networks once the daemon has stopped for good (the script release-docker)."""
 
 import subprocess
 
@@ -7,7 +7,7 @@ from meshctl.setup import install, systemd
 
 def command(*arguments: str) -> list[str]:
     """Return the script's command line."""
-    return ["/bin/sh", str(install.units_directory() / "release-docker"), *arguments]
+    return ["/bin/sh", str(install.shipped_file("release-docker")), *arguments]
 
 
 def names() -> list[str]:

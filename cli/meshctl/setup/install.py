@@ -41,7 +41,13 @@ TRANSIENT = (
     "meshd-start-watch.service",
 )
 """The units that exit by themselves."""
+UNIT_SCRIPTS = ("dns-redirect", "docker-down", "hand-over", "sockets", "start-watch")
+# The units run copies outside the virtual environment, because they need these scripts even if it is broken
+# or pip has replaced it with another version.
+SCRIPT_DIRECTORY = f"{LIBRARY}/meshd"
 PLACES = {
+    # The scripts come first, so that an interrupted installation leaves no unit without its script.
+    **{script: f"{SCRIPT_DIRECTORY}/{script}" for script in UNIT_SCRIPTS},
     **{unit: f"{LIBRARY}/systemd/system/{unit}" for unit in (*systemd.UNITS, *ON_DEMAND, *TRANSIENT)},
     "meshd.libpod.conf": f"{LIBRARY}/systemd/system/libpod-.scope.d/meshd.conf",
     "00-meshd.network": f"{LIBRARY}/systemd/network/00-meshd.network",
@@ -55,8 +61,8 @@ PLACES = {
     "meshd.modules.conf": f"{LIBRARY}/modules-load.d/meshd.conf",
     "90-meshd.conf": f"{LIBRARY}/sysctl.d/90-meshd.conf",
 }
-"""File name in systemd/ -> installation path, relative to the root."""
-ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of systemd/accept-ra
+"""File name below systemd/ -> installation path, relative to the root."""
+ACCEPT_RA = f"{LIBRARY}/sysctl.d/89-meshd-accept-ra.conf"  # the output of the script accept-ra
 # This symlink makes docker.service start the socket unit that answers Docker's requests while meshd is down.
 DOCKER_WANTS = f"{LIBRARY}/systemd/system/docker.service.wants/{DOCKER_DOWN}"
 PACKAGE_UNITS = ("lib/systemd/system/meshd.service", "usr/lib/systemd/system/meshd.service")
@@ -105,10 +111,12 @@ def install(invocation: Invocation, root: Path) -> None:
     invocation.emit(document, lambda: lines)
 
 
-def units_directory() -> Path:
-    """Return the directory of the files to install: units/ in the package, or systemd/ in a checkout."""
+def shipped_file(name: str) -> Path:
+    """Find a unit, drop-in or script: in the package's units/ directory, or below systemd/ in a checkout."""
     packed = Path(__file__).parents[1] / "units"
-    return packed if packed.is_dir() else Path(__file__).parents[3] / "systemd"
+    if packed.is_dir():
+        return packed / name
+    return next((Path(__file__).parents[3] / "systemd").rglob(name))
 
 
 def check_package(root: Path, remedy: str) -> None:
@@ -151,11 +159,13 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
         for name, place in PLACES.items():
             path = root / place
             path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+            if name in UNIT_SCRIPTS:
+                path.parent.chmod(0o755)  # whatever the umask: meshd-docker-down@ does not run as root
             if path.is_symlink() and str(path.readlink()) == os.devnull:
                 continue
             text = PROGRAM.sub(
                 lambda line: line[1] + _quote_for_unit(scripts / line[2]),
-                (units_directory() / name).read_text(),
+                shipped_file(name).read_text(),
             )
             new |= files.put(path, text.encode(), 0o644)
             written.append(path)
@@ -183,7 +193,7 @@ def _quote_for_unit(program: Path) -> str:
 
 def _run_script(name: str) -> list[str]:
     """Run one of the shell scripts that other installers also use, and return the lines that it prints."""
-    command = ["/bin/sh", str(units_directory() / name)]
+    command = ["/bin/sh", str(shipped_file(name))]
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
@@ -195,7 +205,7 @@ def _apply() -> None:
     systemd.call("systemd-tmpfiles", "--create", *folders, "meshd.conf", hint=hint)
     settings = [f"/{place}" for place in (ACCEPT_RA, PLACES["90-meshd.conf"])]
     try:
-        systemd.call("/bin/sh", str(units_directory() / "apply-sysctl"), *settings, hint=hint)
+        systemd.call("/bin/sh", str(shipped_file("apply-sysctl")), *settings, hint=hint)
     except CommandError as error:
         warn(f"{error.what}; meshctl status shows what is missing on this host")
     for line in _run_script("check-docker"):

@@ -56,11 +56,13 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
         _stop()
     _remove(root, [install.DOCKER_WANTS])
     removed = _remove(root, (*install.PLACES.values(), install.ACCEPT_RA))
+    with contextlib.suppress(OSError):  # it is missing, or has the operator's files too
+        (root / install.SCRIPT_DIRECTORY).rmdir()
     if here and systemd.is_init_system():
         systemd.call("systemctl", "daemon-reload", hint="the files are removed")
         _run_script(dockernetworks.command(*(["purge"] if purge else ["warn", "meshctl uninstall --purge"])))
         if not purge:
-            _run_script(["/bin/sh", str(install.units_directory() / "forget"), "--only-nic-filters"])
+            _run_script(["/bin/sh", str(install.shipped_file("forget")), "--only-nic-filters"])
     if purge:
         removed += _purge(root)
     elif here and (left := _count_attached()):
@@ -158,7 +160,7 @@ def _purge(root: Path) -> list[Path]:
     """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
         return _remove(root, STATE)
-    _run_script(["/bin/sh", str(install.units_directory() / "forget")])
+    _run_script(["/bin/sh", str(install.shipped_file("forget"))])
     removed = _remove(root, STATE)
     if userdel := shutil.which("userdel", path="/usr/sbin:/sbin"):
         for user in ("meshd", "meshd-kubernetes"):

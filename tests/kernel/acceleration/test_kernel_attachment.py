@@ -106,7 +106,7 @@ def test_uninstalling_detaches_what_a_stopped_daemon_has_left(device, others, fl
     device.tc(*others)
     before = device.state()
     device.attach()
-    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/forget"), *flags)
+    device.netns.run("sh", "-e", str(Path(__file__).parents[3] / "systemd/install-scripts/forget"), *flags)
     assert bool(device.link.index_of("mo0")) == bool(flags)
     assert device.state() == before
 

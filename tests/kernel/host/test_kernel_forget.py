@@ -1,4 +1,4 @@
-"""What a purge takes out of the kernel: systemd/forget, run as root runs it after su(1), without sbin in its PATH. And what
+"""What a purge takes out of the kernel: systemd/install-scripts/forget, run as root runs it after su(1), without sbin in its PATH. And what
 it does with a state folder that is a file system of its own."""
 
 import subprocess
@@ -17,7 +17,7 @@ from tests.kernel.layout import ip
 from tests.support.routing import write_limits
 
 NETWORK = bytes(ID_BYTES)
-SCRIPT = Path(__file__).parents[3] / "systemd/forget"
+SCRIPT = Path(__file__).parents[3] / "systemd/install-scripts/forget"
 OURS, YARD = names.bridge(NETWORK), "yard0"
 
 

@@ -93,7 +93,7 @@ def addressed(make_netns):
 @pytest.mark.long
 def test_the_installer_keeps_addresses_of_a_router_that_is_no_way_out(addressed):
     line = f"net/ipv6/conf/{DEVICE}/accept_ra = 2\n"
-    assert addressed.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == line
+    assert addressed.netns.run(str(ROOT / "systemd/install-scripts/accept-ra")).stdout == line
 
 
 @pytest.mark.long
@@ -173,12 +173,12 @@ APPLY = 'mount --bind "$1" /etc/sysctl.d && exec "$2" /etc/sysctl.d/89-meshd-acc
 
 
 def test_the_installer_keeps_the_route_as_well(learner, tmp_path):
-    script = [str(ROOT / "systemd" / "accept-ra")]
+    script = [str(ROOT / "systemd/install-scripts/accept-ra")]
     line = learner.netns.run(*script).stdout
     assert line == f"net/ipv6/conf/{DEVICE}/accept_ra = 2\n"
     (tmp_path / "89-meshd-accept-ra.conf").write_text(line)
     shutil.copy(ROOT / "systemd" / "90-meshd.conf", tmp_path)
-    apply = str(ROOT / "systemd" / "apply-sysctl")
+    apply = str(ROOT / "systemd/install-scripts/apply-sysctl")
     learner.netns.run("unshare", "--mount", "sh", "-c", APPLY, "sh", str(tmp_path), apply)
     learner.set("all/forwarding", 1)
     assert learner.has_route()
@@ -188,7 +188,7 @@ def test_the_installer_keeps_the_route_as_well(learner, tmp_path):
 @pytest.mark.long
 def test_the_installer_leaves_devices_alone_whose_advertisements_another_program_handles(learner):
     learner.set(f"{DEVICE}/accept_ra", 0)
-    assert learner.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == ""
+    assert learner.netns.run(str(ROOT / "systemd/install-scripts/accept-ra")).stdout == ""
     learner.set("all/forwarding", 1)
     assert learner.advice() == []
 
@@ -196,7 +196,7 @@ def test_the_installer_leaves_devices_alone_whose_advertisements_another_program
 @pytest.mark.long
 def test_the_installer_does_not_make_a_router_accept_advertisements(addressed):
     addressed.set("all/forwarding", 1)
-    assert addressed.netns.run(str(ROOT / "systemd" / "accept-ra")).stdout == ""
+    assert addressed.netns.run(str(ROOT / "systemd/install-scripts/accept-ra")).stdout == ""
 
 
 def test_an_upgrade_does_not_turn_advertisements_back_on(netns, tmp_path):
@@ -205,7 +205,14 @@ def test_an_upgrade_does_not_turn_advertisements_back_on(netns, tmp_path):
     (tmp_path / "89-meshd-accept-ra.conf").write_text(f"{key} = 2\n")
     (tmp_path / "90-meshd.conf").touch()
     netns.run(
-        "unshare", "--mount", "sh", "-c", APPLY, "sh", str(tmp_path), str(ROOT / "systemd/apply-sysctl")
+        "unshare",
+        "--mount",
+        "sh",
+        "-c",
+        APPLY,
+        "sh",
+        str(tmp_path),
+        str(ROOT / "systemd/install-scripts/apply-sysctl"),
     )
     assert netns.run("sysctl", "-n", key).stdout == "0\n"
 
@@ -213,7 +220,7 @@ def test_an_upgrade_does_not_turn_advertisements_back_on(netns, tmp_path):
 def test_a_host_without_advertisements_gets_no_lines(netns):
     assert (
         subprocess.run(
-            ["ip", "netns", "exec", netns.name, str(ROOT / "systemd" / "accept-ra")],
+            ["ip", "netns", "exec", netns.name, str(ROOT / "systemd/install-scripts/accept-ra")],
             capture_output=True,
             text=True,
             check=True,

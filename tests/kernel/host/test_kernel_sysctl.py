@@ -27,7 +27,16 @@ def apply(tmp_path, netns):
         for key, path in paths.items():
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_text(f"{now[key]}\n")
-        command = ["unshare", "--mount", "sh", "-c", APPLY, "sh", tmp_path, ROOT / "systemd" / "apply-sysctl"]
+        command = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-c",
+            APPLY,
+            "sh",
+            tmp_path,
+            ROOT / "systemd/install-scripts/apply-sysctl",
+        ]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stderr
         return {key: int(path.read_text()) for key, path in paths.items()}

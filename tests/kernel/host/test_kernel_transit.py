@@ -11,7 +11,7 @@ from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
 
 DEVICES = ("eth0", "eth1", "modem0", "mo01234567")
-FORGET = Path(__file__).parents[3] / "systemd/forget"
+FORGET = Path(__file__).parents[3] / "systemd/install-scripts/forget"
 VERSIONS = (4, 6)
 
 

@@ -12,12 +12,9 @@ import pytest
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, START_S, wait_for
-from meshd.features.acceleration import rollback
-from tests.lab.labtools import released_package
 from tests.support import advice
 from tests.support.acceleration import (
     TRIPS,
-    WITHOUT_ACCELERATION,
     accelerate,
     filters,
     is_fast,
@@ -165,32 +162,6 @@ def test_leaving_removes_the_qdisc_that_an_earlier_daemon_added(tmp_path, stack,
     assert "clsact" in ok(host, "tc", "qdisc")
     host.json("leave")
     wait_for("the qdisc is gone", SETTLE_S, lambda: "clsact" not in ok(host, "tc", "qdisc"))
-
-
-@pytest.mark.long
-def test_leftover_programs_bypass_no_isolation_after_a_rollback(lab2, hosts, overlay, web_and_db, stack):
-    two, (web, db) = hosts[1], web_and_db
-    connections = open_all(stack, web, db)
-    assert all(is_fast(two, each) for each in connections)
-    two.kill()
-    rollback.main(two.dir / "etc" / "meshd.toml")
-    with released_package(lab2, WITHOUT_ACCELERATION) as package:
-        two.start(package)
-        stack.callback(two.stop)
-        assert all("meshd-acceleration" in filters(two, device) for device in ("eth0", db.port))
-        for each in connections:
-            talk(each)
-        assert hosts[0].json("policy", "isolate", overlay)["warnings"] == []
-        with promise("the policy drops what it does not allow"):
-            assert all(map(is_silent, connections))
-
-        two.stop()
-        two.configure(acceleration={"enabled": True})
-        two.start()
-    wait_active(two)
-    assert state(two)["excluded"] == {"isolated": 1}
-    with promise("the policy drops what it does not allow"):
-        assert all(map(is_silent, connections))
 
 
 @pytest.mark.long

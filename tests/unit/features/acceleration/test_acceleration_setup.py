@@ -1,22 +1,18 @@
-"""Getting the programs from the root helper, and preparing the configuration for a rollback."""
+"""Getting the programs from the root helper."""
 
-import errno
 import os
 import socket
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import msgspec
 import pytest
 import trio
 
-from meshd import __version__, config
-from meshd.features.acceleration import helper, request, rollback
+from meshd import __version__
+from meshd.features.acceleration import helper, request
 from meshd.features.acceleration.helper import Reply
-
-OTHERS = '# mine\n[log]\nlevel = "debug"\n'
 
 
 async def ask(folder, message, descriptors=()):
@@ -81,44 +77,3 @@ def test_a_daemon_imports_only_the_features_declaration():
     script = "import sys, meshd.daemon; print(*sorted(m for m in sys.modules if 'meshd.features.acceleration.' in m))"
     names = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
     assert {name.rpartition(".")[2] for name in names.split()} <= {"feature", "rules", "status"}
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "[acceleration]\nenabled = true\n" + OTHERS,
-        OTHERS + '[ "acceleration" ] # fast\r\n\r\n  enabled = false',
-        "acceleration.enabled = true\n" + OTHERS,
-        "acceleration = { enabled = true }\n" + OTHERS,
-    ],
-)
-def test_a_rollback_comments_out_the_setting_and_keeps_the_rest(tmp_path, text):
-    config.parse(text, "valid")
-    path, link = tmp_path / "real.toml", tmp_path / "meshd.toml"
-    path.write_bytes(text.encode())
-    path.chmod(0o640)
-    link.symlink_to(path)
-    assert "commented out" in rollback.main(link)
-    assert tomllib.loads(link.read_text()) == tomllib.loads(OTHERS)
-    assert path.read_bytes().decode().replace("#", "") == text.replace("#", "")
-    assert path.stat().st_mode & 0o777 == 0o640
-    assert rollback.main(link) == ""
-
-
-@pytest.mark.parametrize("text", ["[acceleration]\nenabled = true\n", "[acceleration]\nenabled = \n"])
-def test_a_rollback_that_fails_leaves_the_file_as_it_was(tmp_path, monkeypatch, text):
-    def full(_):
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(os, "fsync", full)
-    (path := tmp_path / "meshd.toml").write_text(text)
-    assert "left unchanged" in rollback.main(path)
-    assert path.read_text() == text
-    assert [*tmp_path.iterdir()] == [path]
-
-
-def test_a_rollback_also_comments_out_the_settings_for_relays():
-    text = '[gossip]\nbind = "192.0.2.1"\nsecond_bind = "2001:db8::1"\n[wireguard]\nrelay = false\n'
-    assert rollback.without_setting(text) == text.replace("\nsecond", "\n#second").replace(
-        "\nrelay", "\n#relay"
-    )

@@ -29,19 +29,26 @@ def meshctl(meshctl, programs, booted):
 
 def test_all_texts_come_with_the_wheel():
     wheel = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]["targets"]["wheel"]
-    names = {
-        *PLACES,
-        "accept-ra",
-        "apply-sysctl",
-        "check-docker",
-        "check-nft",
-        "forget",
-        "load-drop-ins",
-        "release-docker",
+    shipped = {
+        path for path in (ROOT / "systemd").iterdir() if path.name not in ("deb", "install", "version")
     }
-    assert wheel["force-include"] == {f"systemd/{name}": f"meshctl/units/{name}" for name in names}
-    left_out = {"deb", "install", "version"}
-    assert {path.name for path in (ROOT / "systemd").iterdir()} == names | left_out
+    assert wheel["force-include"] == {
+        f"systemd/{path.name}": "meshctl/units" if path.is_dir() else f"meshctl/units/{path.name}"
+        for path in shipped
+    }
+    installed = [*filter(Path.is_file, shipped), *ROOT.glob("systemd/unit*/*")]
+    assert sorted(path.name for path in installed) == sorted(PLACES)
+
+
+def test_unit_scripts_are_readable_by_all_users_despite_a_strict_umask(tmp_path):
+    umask = os.umask(0o077)
+    try:
+        write(Path("/srv/bin"), tmp_path)
+    finally:
+        os.umask(umask)
+    script = tmp_path / PLACES["docker-down"]
+    assert script.stat().st_mode & 0o777 == 0o644
+    assert script.parent.stat().st_mode & 0o777 == 0o755
 
 
 def test_install_writes_the_repositorys_texts_for_this_installations_programs_and_uninstall_takes_all_away(
@@ -61,7 +68,7 @@ def test_install_writes_the_repositorys_texts_for_this_installations_programs_an
     written = json.loads(done.stdout)["written"]
     assert written == [str(root / place) for place in PLACES.values()]
     for name, place in PLACES.items():
-        text = (ROOT / "systemd" / name).read_text()
+        text = install.shipped_file(name).read_text()
         installed = root / place
         assert installed.read_text() == text.replace("/opt/meshd/bin/", f"{SCRIPTS}/")
         assert installed.stat().st_mode & 0o777 == 0o644
@@ -73,6 +80,7 @@ def test_install_writes_the_repositorys_texts_for_this_installations_programs_an
     done = meshctl("-o", "json", "uninstall", "--root", str(root))
     assert json.loads(done.stdout)["removed"] == written
     assert not wanted.is_symlink()
+    assert not (root / install.SCRIPT_DIRECTORY).exists()
     assert [path for path in root.rglob("*") if path.is_file()] == []
     assert json.loads(meshctl("-o", "json", "uninstall", "--root", str(root)).stdout)["removed"] == []
 
@@ -122,7 +130,7 @@ def test_a_full_disk_leaves_every_unit_whole(meshctl, tmp_path):
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     assert done.exit_code == 1
-    assert "meshd.service cannot be written: " in done.stderr
+    assert "dns-redirect cannot be written: " in done.stderr
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
@@ -185,7 +193,7 @@ def test_what_cannot_be_written_is_named(meshctl, tmp_path):
     (tmp_path / "usr").touch()
     done = meshctl("install", "--root", str(tmp_path))
     assert done.exit_code == 1
-    assert f"error: {tmp_path}/usr/local/lib/systemd/system/meshd.service cannot be written" in done.stderr
+    assert f"error: {tmp_path}/usr/local/lib/meshd/dns-redirect cannot be written" in done.stderr
 
 
 ME = {"name": "host1", "self": True, "state": "alive"}
@@ -237,7 +245,7 @@ def test_any_other_link_is_replaced_or_removed_and_its_file_left_alone(meshctl, 
 def test_a_wheel_has_the_texts_in_the_package(monkeypatch, tmp_path):
     (tmp_path / "meshctl/units").mkdir(parents=True)
     monkeypatch.setattr(install, "__file__", str(tmp_path / "meshctl/setup/install.py"))
-    assert install.units_directory() == tmp_path / "meshctl/units"
+    assert install.shipped_file("forget") == tmp_path / "meshctl/units/forget"
 
 
 def test_a_folder_with_a_space_is_quoted_in_the_unit(tmp_path):

@@ -30,16 +30,16 @@ pytestmark = [
 
 LIBC = ctypes.CDLL(None)
 CLONE_FS, CLONE_NEWNS, CLONE_NEWNET, MS_REC, MS_PRIVATE = 0x200, 0x20000, 0x40000000, 0x4000, 0x40000
-TEXTS = install.units_directory()
+SCRIPTS = install.shipped_file("forget").parent
 ACCEPT_RA = "usr/local/lib/sysctl.d/89-meshd-accept-ra.conf"
 UNITS = "usr/local/lib/systemd/system"
-CHECK_NFT = f"/bin/sh {TEXTS}/check-nft"
+CHECK_NFT = f"/bin/sh {SCRIPTS}/check-nft"
 APPLIED = [
-    f"/bin/sh {TEXTS}/accept-ra",
+    f"/bin/sh {SCRIPTS}/accept-ra",
     "systemd-sysusers meshd.conf",
     "systemd-tmpfiles --create --prefix=/etc/meshd --prefix=/var/lib/meshd --prefix=/run/meshd meshd.conf",
-    f"/bin/sh {TEXTS}/apply-sysctl /{ACCEPT_RA} /usr/local/lib/sysctl.d/90-meshd.conf",
-    f"/bin/sh {TEXTS}/check-docker",
+    f"/bin/sh {SCRIPTS}/apply-sysctl /{ACCEPT_RA} /usr/local/lib/sysctl.d/90-meshd.conf",
+    f"/bin/sh {SCRIPTS}/check-docker",
 ]
 MEMBERS = [{"name": "host1", "state": "alive", "self": True}, {"name": "host2", "state": "alive"}]
 TOKEN = encode(Token(("127.0.0.2:7947",), new_key(bytes(34))))
@@ -84,7 +84,7 @@ def meshctl(meshctl, within, programs, booted, tmp_path, monkeypatch):
     public_key("A" * 24)  # imports what the thread could not find
     importlib.import_module("meshctl.commands.token")
     importlib.import_module("pyroute2")
-    shutil.copytree(TEXTS, tmp_path / TEXTS.relative_to("/"))
+    shutil.copytree(SCRIPTS.parent, tmp_path / SCRIPTS.parent.relative_to("/"))
     make(tmp_path / "srv/bin/meshd")
     monkeypatch.setattr(sysconfig, "get_path", {"scripts": "/srv/bin"}.get)
     return lambda *args: within(lambda: meshctl(*args, default_map={}, env={"MESHD_SOCKET": "/api.sock"}))
@@ -101,11 +101,11 @@ def installed(meshctl, programs, tmp_path, daemon):
 
 
 def test_install_has_the_system_read_what_it_wrote_and_passes_on_warnings(meshctl, programs):
-    load = f"/bin/sh {TEXTS}/load-drop-ins"
+    load = f"/bin/sh {SCRIPTS}/load-drop-ins"
     programs.answers[load] = (0, "NetworkManager was not reloaded\n", "")
     done = meshctl("install")
     assert (done.exit_code, done.stderr) == (0, "warning: NetworkManager was not reloaded\n")
-    assert done.stdout.startswith("wrote 30 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
+    assert done.stdout.startswith("wrote 35 files, most below /usr/local/lib, for /srv/bin/meshd\nnext: ")
     assert programs.called == [CHECK_NFT, *APPLIED, "systemctl daemon-reload", load]
 
 
@@ -120,6 +120,7 @@ def test_each_text_is_where_its_reader_looks(meshctl, within):
     said = json.loads(meshctl("-o", "json", "install").stdout)
     assert said["scripts"] == "/srv/bin"
     assert [path for path in said["written"] if not path.startswith(f"/{UNITS}/")] == [
+        *(f"/usr/local/lib/meshd/{script}" for script in install.UNIT_SCRIPTS),
         "/usr/local/lib/systemd/network/00-meshd.network",
         "/usr/local/lib/systemd/network/00-meshd.link",
         "/etc/NetworkManager/conf.d/meshd.conf",
@@ -214,7 +215,7 @@ def test_install_refuses_an_interpreter_that_the_unit_cannot_run(
 
 def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, programs, tmp_path):
     done = meshctl("uninstall")
-    assert done.stdout == "removed 30 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
+    assert done.stdout == "removed 35 files; /etc/meshd, /var/lib/meshd and the user meshd are kept\n"
     assert done.stderr == (
         "warning: 1 endpoint(s) on this host stay connected for now, but meshd no longer repairs their networking\n"
     )
@@ -231,8 +232,8 @@ def test_uninstall_stops_all_units_and_keeps_the_state(installed, meshctl, progr
         "systemctl stop meshd-docker-names@*",
         *[
             "systemctl daemon-reload",
-            f"/bin/sh {TEXTS}/release-docker warn meshctl uninstall --purge",
-            f"/bin/sh {TEXTS}/forget --only-nic-filters",
+            f"/bin/sh {SCRIPTS}/release-docker warn meshctl uninstall --purge",
+            f"/bin/sh {SCRIPTS}/forget --only-nic-filters",
         ]
         * 2,
     ]
@@ -253,12 +254,12 @@ def test_a_purge_clears_the_kernel_and_tells_how_to_forget_the_host(
         b"" if programs.called else (200, MEMBERS)
     )  # until it is stopped
     programs.answers = {
-        f"/bin/sh {TEXTS}/release-docker purge": (0, "", ""),
-        f"/bin/sh {TEXTS}/forget": (1, "", "meshd: warning: br0 stays\nbr1 too\n"),
+        f"/bin/sh {SCRIPTS}/release-docker purge": (0, "", ""),
+        f"/bin/sh {SCRIPTS}/forget": (1, "", "meshd: warning: br0 stays\nbr1 too\n"),
         "/usr/sbin/userdel meshd": (6, "", ""),
     }
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stdout) == (0, "removed 32 files; nothing is left\n")
+    assert (done.exit_code, done.stdout) == (0, "removed 37 files; nothing is left\n")
     assert done.stderr.splitlines() == [
         "warning: this disconnects 1 endpoint(s) on this host; they cannot be listed because meshd is not reachable",
         "warning: br0 stays",
@@ -291,7 +292,7 @@ def test_a_purge_empties_a_mount_point_and_follows_no_link_on_it(meshctl, within
     booted.rmdir()
     within(mount)
     done = meshctl("uninstall", "--purge")
-    assert (done.exit_code, done.stderr, programs.called) == (0, "", [f"/bin/sh {TEXTS}/forget"])
+    assert (done.exit_code, done.stderr, programs.called) == (0, "", [f"/bin/sh {SCRIPTS}/forget"])
     assert within(lambda: os.listdir(state)) == []
     assert (tmp_path / "srv/bin/meshd").exists()
 

@@ -27,7 +27,7 @@ from tests.support.world import World
 pytestmark = pytest.mark.usefixtures("no_threads")
 
 PERIOD_S = 30.0
-UNIT = Path(__file__).parents[4] / "systemd" / "meshd.service"
+UNIT = Path(__file__).parents[4] / "systemd/units/meshd.service"
 FED_EVERY_S = PERIOD_S * WATCHDOG_FEED_SHARE // 1  # whole probe periods
 
 
