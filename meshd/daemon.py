@@ -51,7 +51,7 @@ NO_DOCKER = AlarmKind("no-docker", check="Docker")
 RESTART_ANNOUNCED_S = 30.0
 # Garbage collector thresholds: allocations per young collection (which takes 1-2 ms), young collections per
 # middle collection (5 ms), and middle collections per full collection. A full collection takes only 50 ms
-# with 100,000 endpoints, because the collector does not track records (model.py).
+# with 100,000 endpoints, because the collector does not track records (meshd/model).
 GC_THRESHOLDS = (10_000, 2, 500)
 
 # The longest that the gossip timer may sleep. The same timer measures event loop lag and detects clock jumps,

@@ -4,7 +4,7 @@ Both the desired state (plan/desired.py) and a dump of the actual state (kernel/
 plan/changes/diff.py compares the two.
 
 Devices are identified by name, because a recreated device gets a new ifindex. FDB and neighbour entries are
-not tracked by the garbage collector (``gc=False``: see model.py).
+not tracked by the garbage collector (``gc=False``: see meshd/model).
 """
 
 from typing import Literal, cast

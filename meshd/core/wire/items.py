@@ -1,7 +1,7 @@
 """Encodes and validates records as msgpack, for the wire and the disk.
 
 The layout is [kind, id, incarnation, counter, writer, dead, origin, seq, body or nil]. Types, sizes and
-ranges come from the annotations in model.py, and _RULES adds the checks that annotations cannot express.
+ranges come from the annotations in meshd/model, and _RULES adds the checks that annotations cannot express.
 
 A newer host's additions are preserved, so that mixed versions hold the same records and have the same digest.
 That covers records of unknown kinds (Opaque) and extra fields at the end of a body (Extensible.rest). So add

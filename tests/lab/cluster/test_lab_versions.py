@@ -29,7 +29,7 @@ POLICY, OWN_POLICY = 31, 99
 """Kinds that this version does not know, the second never gossiped."""
 
 MORE = {
-    "model.py": f"""
+    "model/__init__.py": f"""
 class MemberFacts(MemberFacts, frozen=True, array_like=True, gc=False):
     zone: Short = ""
 

@@ -168,7 +168,7 @@ def fields():
         messages.Stamp,
         *messages.MESSAGE_TYPES,
     ):
-        if form.__module__ not in (model.__name__, messages.__name__):
+        if not form.__module__.startswith((model.__name__, messages.__name__)):
             continue
         for place, field in enumerate(msgspec.structs.fields(form)):
             default = "" if field.default is msgspec.NODEFAULT else f" = {field.default!r}"

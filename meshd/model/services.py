@@ -1,0 +1,135 @@
+"""The bodies of records about services, DNS names and network policy, and of lost edits to them."""
+
+from typing import Annotated
+
+import msgspec
+
+from meshd.model.fields import ID_BYTES, U16, U64, Extensible, Id16, Name, PackedIp, Proof, Seen, Short
+
+
+class DnsRecord(Extensible, frozen=True, array_like=True, gc=False):
+    """A DNS record that an operator added."""
+
+    name: Short  # lower case, without the trailing dot
+    ip: PackedIp
+    proof: Proof = b""
+    seen: Seen = ()
+
+
+class Service(Extensible, frozen=True, array_like=True, gc=False):
+    """An address that balances connections over endpoints (services/model/records.py)."""
+
+    network: Id16
+    name: Name  # lower case
+    index: U64  # the address index of the service's virtual addresses within the network
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]  # the service's virtual addresses
+    # The host that allocated the service's addresses, and gets them back when the service is removed.
+    creator: Id16
+    # The id of the grant that reserves the service's addresses; b"" on a `bridge` network.
+    grant: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    created_ms: U64 = 0
+    # Service port and backend port, as in "80:8000/tcp", or two ranges (plan/portranges.py).
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
+    # The labels that an endpoint must have to be a backend. If empty, the backends are the endpoints whose
+    # name or alias is the service's name or, if ``label`` is set, whose containers declare the service.
+    selector: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    # Host port and service port, as in "8080:80/tcp", or two ranges. An address or subnet may come first.
+    published: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
+    check: Short = ""  # the health check, such as "tcp:80" (services/model/checkspec.py)
+    affinity: bool = False  # connections from one client address all go to the same backend
+    proof: Proof = b""
+    # The host names under which Traefik serves the service (feeds/traefik.py), sorted and in lower case.
+    https: Annotated[tuple[Short, ...], msgspec.Meta(max_length=256)] = ()
+    # Set if a container's label created the service: the label that was last applied
+    # (services/compose/declared.py).
+    label: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    owner: Annotated[str, msgspec.Meta(max_length=512)] = ""  # PROJECT/SERVICE, if that label is from Compose
+    # True if an operator created the service. Earlier meshd versions set neither this nor ``label``.
+    manual: bool = False
+    spread: bool = False  # published ports use all backends, instead of preferring the called host's own
+    seen: Seen = ()
+    # The addresses on the hosts' LAN that one host at a time answers for (lanaddress/), sorted.
+    lan_addresses: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+
+
+class LanClaim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How well a host is suited to hold one LAN address, and whether it does (lanaddress/election.py)."""
+
+    ip: PackedIp
+    # The MAC with which the host would answer for the address, or b"" if it cannot hold the address.
+    mac: Annotated[bytes, msgspec.Meta(max_length=6)] = b""
+    services: U16 = 0  # for how many of the address's services the host reaches a ready backend
+    local: bool = False  # one of those backends is on the host
+    drained: bool = False
+    leaving: bool = False  # the host is shutting down or leaving the cluster
+    routed: bool = False  # a provider routes the address, so the other hosts may not hear this one's ARP
+    term: U64 = 0  # 0 unless the host holds the address. Each new holder has a higher term
+    heir: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""  # the host that is asked to take over
+    # The MAC that answers the host's probes although no live host holds the address.
+    answer: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    unanswered: bool = False  # the live holder does not answer the host's probes
+    trouble: Short = ""  # why the host cannot hold the address, unless it is merely not on that LAN
+    # A host that has the address's subnet too, but is at another site; b"" if there is none.
+    elsewhere: Annotated[bytes, msgspec.Meta(max_length=ID_BYTES)] = b""
+    cut_off: bool = False  # the LAN's gateway does not answer the host (lanaddress/witness.py)
+    # The host's own address on the LAN, at which other hosts probe it to test their link.
+    source: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+
+
+class LanClaims(Extensible, frozen=True, array_like=True, gc=False):
+    """A host's claims. Only that host writes them, and they are outdated while its daemon is down."""
+
+    claims: Annotated[tuple[LanClaim, ...], msgspec.Meta(max_length=1024)]
+
+
+class Rule(Extensible, frozen=True, array_like=True, gc=False):
+    """Allows connections from the selector ``source`` to ``destination`` (policy/model/selectors.py)."""
+
+    network: Id16
+    source: Short
+    destination: Short
+    # The destination ports that the rule allows; if empty, it allows all traffic.
+    ports: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()
+    proof: Proof = b""
+    seen: Seen = ()  # only in a tombstone: earlier versions ignore a rule with further non-empty fields
+
+
+class Isolation(Extensible, frozen=True, array_like=True, gc=False):
+    """Blocks incoming or outgoing traffic of the selected endpoints, unless a policy rule allows it."""
+
+    network: Id16
+    selector: Short
+    egress: bool = False  # restrict the endpoints' outgoing connections instead of their incoming ones
+    audit: bool = False  # traffic that no rule allows is only counted, not dropped
+    # Set only in a tombstone: the ids and version counters of other isolations. A host must have received
+    # those before it lifts the deleted isolation, so that no endpoint is unprotected in between
+    # (policy/model/records.py).
+    after: Annotated[tuple[tuple[Id16, U64], ...], msgspec.Meta(max_length=1024)] = ()
+    proof: Proof = b""
+    # Denied packets are answered with an error. Earlier versions ignore this and drop them. It is not part of
+    # the record's id, so that those versions can still replace and remove the isolation.
+    reject: bool = False
+    seen: Seen = ()
+
+
+class RuleHistory(Extensible, frozen=True, array_like=True, gc=False):
+    """The versions that a live rule builds on (policy/model/rulehistory.py)."""
+
+    seen: Seen
+
+
+class Replaced(Extensible, frozen=True, array_like=True, gc=False):
+    """An edit that has lost to a concurrent one, kept to tell the operator. Never leaves this host."""
+
+    record: bytes  # the edit's record, encoded
+
+
+class LostAddress(Extensible, frozen=True, array_like=True, gc=False):
+    """The former address of a service that two hosts have created concurrently. Never leaves this host."""
+
+    network: Id16
+    name: Name  # the service's name
+    index: U64
+    ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
+    lost_ms: U64  # when this host learned of the loss
+    dismissed: bool = False  # the operator has cleared the alarm
