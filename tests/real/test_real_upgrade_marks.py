@@ -1,6 +1,4 @@
-"""Services and policy lose no packet in an upgrade or a rollback, which also leaves no stray routing rule.
-
-Release ffeedbf2 uses other packet marks. A host can return to it only through the previous release."""
+"""Services and policy lose no packet in an upgrade or a rollback, which also leaves no stray routing rule."""
 
 import threading
 from contextlib import ExitStack, closing, contextmanager
@@ -32,7 +30,8 @@ STRICT_FIREWALL = """table inet site {
 
 
 PREVIOUS = "5d646a5f"
-OTHER_MARKS = "ffeedbf2"
+OTHER_MARKS = "ffeedbf2"  # the last release with other packet marks
+OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules, which PREVIOUS also adds when it stops
 
 
 @pytest.fixture
@@ -85,21 +84,19 @@ def swap(host, package, calls, is_done):
         wait_for("the other version's rules to be replaced", NOTICED_S, is_done)
 
 
-def roll_back_and_upgrade(lab, host, calls, has_other_marks):
-    """Go to the previous release and back, and then upgrade directly from the release before it."""
-    before = rules(host)
-    with released_package(lab, PREVIOUS) as previous:
-        swap(host, previous, calls, lambda: True)
-        swap(host, None, calls, lambda: rules(host) == before)
-        swap(host, previous, calls, lambda: True)
+@pytest.fixture(params=[OTHER_MARKS, PREVIOUS])
+def versions(lab, stack, request):
+    """Start all hosts with a release. Return the packages to run next, in which None is this version."""
+    package = stack.enter_context(released_package(lab, request.param))
+    for host in lab.hosts:
         host.stop()
-    with released_package(lab, OTHER_MARKS) as older:
-        swap(host, older, calls, has_other_marks)
-        for _ in range(2):  # an upgrade, and a plain restart
-            swap(host, None, calls, lambda: rules(host) == before)
+        host.start(package)
+    for host in lab.hosts:
+        host.wait_alive(2)
+    return [None, package, None] if request.param == PREVIOUS else [None, None]
 
 
-def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
+def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, versions):
     host, lan, calls = lab.hosts[1], wires.lan_namespace(lab.id), []
     set_br_netfilter(lab, False)
     sh(host.ns, f"nft '{STRICT_FIREWALL}'")
@@ -113,15 +110,15 @@ def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack):
         host.json("policy", "isolate", network, "--ingress", "--egress")
         calls += [(lan, wires.address(number, version), port) for number in (1, 2) for version in (4, 6)]
 
-    def has_only_the_releases_rules():
-        now = "\n".join(rules(host))
-        return (now.count("fwmark"), now.count("all fwmark"), now.count("default dev mo")) == (10, 10, 10)
+    def has_only_current_rules():
+        text = str(rules(host))
+        return text.count("fwmark") == 20 and not any(mask in text for mask in OTHER_MASKS)
 
-    wait_for("the rules", NOTICED_S, lambda: str(rules(host)).count("fwmark") == 20)
-    roll_back_and_upgrade(lab, host, calls, has_only_the_releases_rules)
+    for package in versions:
+        swap(host, package, calls, has_only_current_rules)
 
 
-def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
+def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack, versions):
     set_br_netfilter(lab, True)
     host = lab.hosts[0]
     pods = podtools.pod_network(lab, {"client": host, "near": host, "far": lab.hosts[1]})
@@ -132,4 +129,5 @@ def test_an_isolated_pods_calls_to_a_cluster_ip(lab, stack):
     for name in ("near", "far"):
         stack.enter_context(closing(Server(pods[name].ns, name)))
         calls += [(pods["client"].ns, ip, 8000) for ip in pods[name].service_ips]
-    roll_back_and_upgrade(lab, host, calls, lambda: "table bridge meshd_kubeproxy" not in rules(host))
+    for package in versions:
+        swap(host, package, calls, lambda: "table bridge meshd_kubeproxy" in rules(host))
