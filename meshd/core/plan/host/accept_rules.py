@@ -57,17 +57,10 @@ def comment(hook: Hook, table: str) -> str:
     return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
 
 
-def plan(
-    base: Mapping[str, Any],
-    rules: Rules,
-    devices: Sequence[str],
-    relay_device: str = "",
-    more_marks: Sequence[tuple[int, int]] = (),
-) -> Plan:
+def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = "") -> Plan:
     """Return the rules that lift a base chain's default drop.
 
     ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
-    ``more_marks`` has the masks and values of further marks to accept on ``output``.
     """
     theirs = {chain: [rule for rule in own if not is_meshd_rule(rule)] for chain, own in rules.items()}
     places = defaultdrop.insertion_points(base, theirs)
@@ -76,7 +69,7 @@ def plan(
         accepts = list(_dns_accepts(base["family"]))
     elif base["hook"] == "output":
         exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
-        accepts = list(_own_packets((_OWN_MARK, *more_marks)))
+        accepts = [_accept_own_packets()]
         places = [place for place in places if not place.shared]
     elif shared := [place.chain for place in places if place.shared]:
         return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
@@ -153,11 +146,11 @@ def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
             yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
 
 
-def _own_packets(own_marks: Iterable[tuple[int, int]]) -> Iterator[list[Part]]:
-    """Yield the accept rules for health checks, and for replies to clients that another host forwards."""
-    for mask, value in own_marks:
-        marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
-        yield [_interface("oifname", BRIDGES), marked, _ACCEPT]
+def _accept_own_packets() -> list[Part]:
+    """Return the accept rule for health checks, and for replies to clients that another host forwards."""
+    mask, value = _OWN_MARK
+    marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
+    return [_interface("oifname", BRIDGES), marked, _ACCEPT]
 
 
 def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:

@@ -5,7 +5,7 @@ does since 2.2, and meshd never writes iptables-legacy. blockers.py reports such
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
 
@@ -63,7 +63,6 @@ class Openings:
         self._firewalls = foreign.Firewalls(own_events, None)
         self._wanted: dict[Hook, bool] = {}
         self.relay_device = ""  # the name of the tunnel, while this host relays for others
-        self._more_marks: Sequence[tuple[int, int]] = ()
         self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
         # For each hook, why chains still drop meshd's packets, as of the last pass.
         self.blocked: dict[Hook, dict[Chain, KernelError]] = {"forward": {}, "input": {}}
@@ -103,11 +102,6 @@ class Openings:
         edits = [Edit(each.chain, kind) for each in done if (kind := self._kind(each))]
         self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
         return edits
-
-    def accept_marks(self, more_marks: Sequence[tuple[int, int]]) -> None:
-        """Also accept outgoing packets with these masks and values of the mark. Raises KernelError."""
-        self._more_marks = more_marks
-        self.ensure("output", wanted=self._wanted.get("output", False))
 
     def repair_queries(self) -> None:
         """Repeat the latest call of ``ensure`` for the input hook, if there was one. Raises KernelError."""
@@ -162,11 +156,7 @@ class Openings:
             found = []
             for base in bases:
                 wanted = self._wanted.get(hook)
-                plan = (
-                    accept_rules.plan(base, table.chains, devices, self.relay_device, self._more_marks)
-                    if wanted
-                    else None
-                )
+                plan = accept_rules.plan(base, table.chains, devices, self.relay_device) if wanted else None
                 if plan is not None and plan.shared:
                     refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
                 want = plan.additions if plan is not None else []
