@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.features.acceleration.feature import AccelerationFeature
 from meshd.features.addresses.feature import AddressesFeature
 from meshd.features.apply.feature import ApplyFeature
@@ -11,7 +11,7 @@ from meshd.features.base import Feature
 from meshd.features.bridges.feature import BridgesFeature
 from meshd.features.clients.feature import ClientsFeature
 from meshd.features.conflicts.feature import ConflictsFeature
-from meshd.features.diagnose.context import Context, Doctor
+from meshd.features.diagnose.context import DoctorContext, TraceContext
 from meshd.features.diagnose.feature import DiagnoseFeature
 from meshd.features.dns.feature import DnsFeature
 from meshd.features.endpoints.feature import EndpointsFeature
@@ -82,7 +82,9 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
     grant_requests = GrantRequests(cluster)
     cluster_lock = ClusterLock(cluster)
-    served = Served()  # the services feature writes it; earlier features must respect its addresses and ports
+    served = (
+        ServiceIndex()
+    )  # the services feature writes it; earlier features must respect its addresses and ports
     events = EventsFeature(cluster)
     networks = NetworksFeature(cluster, grant_requests, cluster_lock)
     addresses = AddressesFeature(cluster, grant_requests, served)
@@ -118,8 +120,8 @@ def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     apply = ApplyFeature(cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
     judges = [policy.judge, kubernetes.verdicts.judge]
     diagnose = DiagnoseFeature(
-        Doctor(cluster, hosts.mtu_watch, monitor.local_checks),
-        Context(
+        DoctorContext(cluster, hosts.mtu_watch, monitor.local_checks),
+        TraceContext(
             cluster, services.service_table, served, dns.resolver, monitor.prober, judges, policy.judge_call
         ),
     )

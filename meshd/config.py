@@ -347,7 +347,7 @@ def _check_values(settings: Settings) -> None:
         if (other := ports.setdefault(port, key)) != key:
             raise ConfigError(f"{key}: {port} is also used by {other}; the two UDP ports must differ")
     for resolver in settings.dns.upstream:
-        _address(resolver, "dns.upstream")
+        _parse_ip_setting(resolver, "dns.upstream")
     if bare := re.fullmatch(r":?([0-9]+)", settings.metrics.listen):
         hint = f"write 127.0.0.1:{bare[1]}, or 0.0.0.0:{bare[1]} for all of this host's IPv4 addresses"
         raise ConfigError(f"metrics.listen: {bare[0]!r} has no address", hint)
@@ -356,7 +356,7 @@ def _check_values(settings: Settings) -> None:
             listen = parse_seed(settings.metrics.listen, METRICS_PORT)
         except ValueError as error:
             raise ConfigError(f"metrics.listen: {settings.metrics.listen!r} {error}") from None
-        _address(listen.host, "metrics.listen")
+        _parse_ip_setting(listen.host, "metrics.listen")
     for key, prefixes, version in (("pools.v4", settings.pools.v4, 4), ("pools.v6", settings.pools.v6, 6)):
         for prefix in prefixes:
             try:
@@ -380,13 +380,13 @@ def _check_addresses(gossip: GossipSettings) -> None:
     bound = None  # the IP version of ``bind``; None if it is unset or names an interface
     if bind is not None and not is_interface(bind):
         hint = "see `ip address` for this host's addresses, or leave it unset"
-        bound = _host_address(bind, "gossip.bind", hint).version
+        bound = _parse_underlay_address(bind, "gossip.bind", hint).version
     if (advertise := gossip.advertise) is not None:
         hint = (
             "set it to the address at which the other hosts reach this host, "
             "or leave it unset to use the address of gossip.bind"
         )
-        told = _host_address(advertise, "gossip.advertise", hint).version
+        told = _parse_underlay_address(advertise, "gossip.advertise", hint).version
         if bound not in (None, told):
             raise ConfigError(
                 f"gossip.advertise: {advertise} is an IPv{told} address, and gossip.bind is not", hint
@@ -394,7 +394,7 @@ def _check_addresses(gossip: GossipSettings) -> None:
         bound = told
     if gossip.second_bind is not None:
         hint = "set it to this host's address of the other IP version, and gossip.bind to the main one"
-        second = _host_address(gossip.second_bind, "gossip.second_bind", hint).version
+        second = _parse_underlay_address(gossip.second_bind, "gossip.second_bind", hint).version
         if bound in (None, second):
             raise ConfigError(
                 f"gossip.second_bind: gossip.bind must be an IPv{10 - second} address to go with it", hint
@@ -406,7 +406,7 @@ def _check_addresses(gossip: GossipSettings) -> None:
             raise ConfigError(f"gossip.seeds: {text!r} {error}") from None
         if seed.family:
             hint = "give the address of a cluster member as `meshctl members` shows it"
-            _host_address(seed.host, "gossip.seeds", hint)
+            _parse_underlay_address(seed.host, "gossip.seeds", hint)
     family = seeds_family(gossip.seeds)
     if bound is not None and family not in (0, bound):
         key = "gossip.bind" if gossip.advertise is None else "gossip.advertise"
@@ -448,9 +448,9 @@ def seeds_family(seeds: tuple[str, ...]) -> int:
     return families.pop() if len(families) == 1 else 0
 
 
-def _host_address(text: str, key: str, hint: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _parse_underlay_address(text: str, key: str, hint: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     """Parse a host's underlay address, given in the setting ``key``. Raises ConfigError if it is unusable."""
-    ip = _address(text, key)
+    ip = _parse_ip_setting(text, key)
     if ip.is_unspecified or ip.is_multicast:
         raise ConfigError(f"{key}: {ip} is not a usable host address", hint)
     if ip.version == 6 and ip.is_link_local:
@@ -460,7 +460,7 @@ def _host_address(text: str, key: str, hint: str) -> ipaddress.IPv4Address | ipa
     return ip
 
 
-def _address(text: str, key: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+def _parse_ip_setting(text: str, key: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
     try:
         return ipaddress.ip_address(text)
     except ValueError:

@@ -92,8 +92,8 @@ def main(settings: Settings, source: Path) -> bool:
 async def _run(settings: Settings, source: Path) -> bool:
     watchdog = Watchdog(period_of(os.environ, os.getpid()))
     notify("STATUS=loading the state")
-    with _first_error(), contextlib.ExitStack() as stack:
-        passed = stack.enter_context(activation.passed())
+    with _unwrap_exception_group(), contextlib.ExitStack() as stack:
+        passed = stack.enter_context(activation.inherit_systemd_sockets())
         stack.callback(os.close, identity.lock(Path(settings.host.state_dir)))
         namespace = Namespace(settings.vxlan.port)
         stack.callback(namespace.close)
@@ -101,9 +101,9 @@ async def _run(settings: Settings, source: Path) -> bool:
         # Start reading the FDB while the state loads, because the kernel needs 2 s for 100,000 endpoints.
         namespace.read_ahead()
         host = startup.load(settings, stack)
-        place = await startup.find_place(settings, host, namespace, stack)
+        place = await startup.bind_underlay_sockets(settings, host, namespace, stack)
         host = await startup.replace_cloned_identity(settings, host, place, stack)
-        daemon = startup.connect(settings, source, host, place, namespace, watch, watchdog)
+        daemon = startup.build_daemon(settings, source, host, place, namespace, watch, watchdog)
         cluster = daemon.cluster
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         gc.enable()  # __main__.py paused garbage collection to speed up the start
@@ -121,17 +121,21 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
     async with trio.open_nursery() as nursery:
         cluster.tasks.start(nursery)
         nursery.start_soon(cluster.disk.run, cluster.store.snapshot)
-        nursery.start_soon(_gossip, cluster)
+        nursery.start_soon(_run_gossip_loop, cluster)
         nursery.start_soon(features.hosts.seeds.run, cluster, cluster.node.use_seeds)
         nursery.start_soon(cluster.peers.streams.serve)
-        await _unless_disk_fails(features.hosts.own_record.publish, facts)
-        await _unless_disk_fails(invitations.bind_old_tokens, cluster)
+        await _run_tolerating_disk_error(features.hosts.own_record.publish, facts)
+        await _run_tolerating_disk_error(invitations.bind_old_tokens, cluster)
         cluster.gossip.underlay(facts.underlay_mtu)
-        await _unless_disk_fails(adopt.at_start, features.endpoints.ctx)
-        await _unless_disk_fails(ledger.at_start, cluster, features.policy.enforcer, features.policy.ledger)
+        await _run_tolerating_disk_error(adopt.adopt_at_startup, features.endpoints.ctx)
+        await _run_tolerating_disk_error(
+            ledger.remove_restored_rules, cluster, features.policy.enforcer, features.policy.ledger
+        )
         await ensure_bridge(cluster)
-        await _unless_disk_fails(hostaccess.resume_after_boot, cluster)
-        await _unless_disk_fails(detach.release_other_boots, cluster, features.addresses.former_addresses)
+        await _run_tolerating_disk_error(hostaccess.resume_after_boot, cluster)
+        await _run_tolerating_disk_error(
+            detach.release_from_earlier_boots, cluster, features.addresses.former_addresses
+        )
         features.kubernetes.enforcer.at_start()
         # Delete devices left by interrupted attaches.
         await lan.delete_unused_vlans(cluster, features.endpoints.adoption)
@@ -145,7 +149,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
         cni_server, cni = await open_cni(features.cni.ctx, run_dir, passed.take("cni"), watchdog.loop("cni"))
         await nursery.start(cni_server.serve)
-        plugin = _docker(features.docker, passed, watchdog)
+        plugin = _create_docker_server(features.docker, passed, watchdog)
         if plugin is not None:
             await nursery.start(plugin.run)
         dns = passed.take("dns")
@@ -174,7 +178,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         nursery.start_soon(resolver.run, dns)
         nursery.start_soon(watchdog.run, notify)
         nursery.start_soon(update_status_line, cluster, features.hosts.mtu_watch)
-        await _until_stopped(cluster, features.hosts)
+        await _wait_for_shutdown(cluster, features.hosts)
         notify("STOPPING=1")
         await api.stop()
         if cluster.bridges:  # after the API has stopped, so that no request can add another port
@@ -200,9 +204,9 @@ def _release_freed_memory() -> None:
         malloc_trim(0)
 
 
-async def _gossip(cluster: Cluster) -> None:
+async def _run_gossip_loop(cluster: Cluster) -> None:
     """Run the gossip loop. Its timer also measures event loop lag and checks the clocks."""
-    clocks = vm_snapshot.ClockJumpWatch(cluster, vm_snapshot.Clocks())
+    clocks = vm_snapshot.ClockJumpWatch(cluster, vm_snapshot.ClockJumpDetector())
 
     def woken(late: float) -> None:
         cluster.lag.note(cluster.clock.now(), late)
@@ -211,7 +215,7 @@ async def _gossip(cluster: Cluster) -> None:
     await cluster.gossip.run(woken, WOKEN_S)
 
 
-async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: object) -> None:
+async def _run_tolerating_disk_error(step: Callable[..., Awaitable[object]], *args: object) -> None:
     """Run a start-up step that writes to disk. If the write fails, log the error and carry on.
 
     A host with a full disk still serves its existing state. Housekeeping repeats the step later.
@@ -222,7 +226,9 @@ async def _unless_disk_fails(step: Callable[..., Awaitable[object]], *args: obje
         log.warning("start", error=error.what)
 
 
-def _docker(docker: DockerFeature, passed: PassedSockets, watchdog: Watchdog) -> DockerServer | None:
+def _create_docker_server(
+    docker: DockerFeature, passed: PassedSockets, watchdog: Watchdog
+) -> DockerServer | None:
     """Create the server for Docker's plugin socket, unless the configuration disables it."""
     cluster = docker.cluster
     path = cluster.settings.host.docker_plugin_socket
@@ -237,7 +243,7 @@ def _docker(docker: DockerFeature, passed: PassedSockets, watchdog: Watchdog) ->
     return DockerServer(docker, path, passed.take("docker"), troubled, watchdog.loop("docker"))
 
 
-async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
+async def _wait_for_shutdown(cluster: Cluster, hosts: HostsFeature) -> None:
     """Wait for SIGTERM, SIGINT or `meshctl leave`. After a signal, containers stay connected.
 
     SIGUSR1 says that the whole host is about to shut down. The unit sends it just before SIGTERM.
@@ -253,7 +259,9 @@ async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
                         log.warning(warning)
                     continue
                 if number == signal.SIGHUP:
-                    nursery.start_soon(_hup, hosts)  # in its own task, so a reload cannot delay a stop
+                    nursery.start_soon(
+                        _reload_on_sighup, hosts
+                    )  # in its own task, so a reload cannot delay a stop
                     continue
                 log.info("stopping", signal=signal.Signals(number).name)
                 cluster.node.restarting(cluster.clock.now(), RESTART_ANNOUNCED_S)
@@ -269,7 +277,7 @@ async def _until_stopped(cluster: Cluster, hosts: HostsFeature) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def _hup(hosts: HostsFeature) -> None:
+async def _reload_on_sighup(hosts: HostsFeature) -> None:
     """Reload the configuration and report progress to the service manager (sd_notify(3))."""
     notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
     try:
@@ -280,7 +288,7 @@ async def _hup(hosts: HostsFeature) -> None:
 
 
 @contextlib.contextmanager
-def _first_error() -> Iterator[None]:
+def _unwrap_exception_group() -> Iterator[None]:
     """Unwrap the first MeshdError from an exception group, so that main can print it as one line."""
     try:
         yield

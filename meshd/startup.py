@@ -21,7 +21,7 @@ from meshd.alarms import AlarmKind
 from meshd.api.feature import ApiFeature
 from meshd.assembly import Features, build
 from meshd.config import Settings, own_name
-from meshd.core.node import Node, Trust
+from meshd.core.node import Node, TrustCredentials
 from meshd.core.node.expulsion import FORMER_MAX
 from meshd.core.plan import names
 from meshd.core.state import capabilities
@@ -35,7 +35,7 @@ from meshd.features.hosts import admission_checks, duplicate_id, leave, ownaddre
 from meshd.features.hosts.seeds import FIRST_S, Seeds
 from meshd.model import HOST_NETNS, Address, Attachment, Forgotten, HostId, Kind, MemberFacts
 from meshd.system.agent.clock import Clock
-from meshd.system.agent.cluster import Cluster, Drivers, cluster_id
+from meshd.system.agent.cluster import Cluster, IoDrivers, cluster_id
 from meshd.system.agent.diskwriter import DiskWriter
 from meshd.system.agent.events import EventBus
 from meshd.system.agent.gossip import Gossip, bind
@@ -58,7 +58,7 @@ RESTORED = AlarmKind("state-restored", check="state")
 CLONED_IMAGE = AlarmKind("cloned-image", check="identity")
 
 
-class Host(NamedTuple):
+class LoadedHostState(NamedTuple):
     """This host's identity, keys and state, as loaded from disk."""
 
     who: Identity
@@ -79,7 +79,7 @@ class Sockets(NamedTuple):
     tcp: socket.socket
 
 
-def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
+def load(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
     """Load the keys, identity and state.
 
     Raises StateError or ConfigError, or Expelled if this host was forgotten.
@@ -88,8 +88,10 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
     run_dir = Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
     left = BootCopy.find_in(run_dir)
-    restored = restore.Restored() if left is None else restore.restore(state_dir, left, keyring, boot_id())
-    ring = load_ring(keyring, state_dir)
+    restored = (
+        restore.RestoreResult() if left is None else restore.restore(state_dir, left, keyring, boot_id())
+    )
+    ring = load_keyring(keyring, state_dir)
     told = founding.read(keyring)
     who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
     journal = Journal(state_dir, BootCopy(run_dir, who.host))
@@ -108,13 +110,13 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> Host:
         )
     facts = ownaddress.own_facts(store, who.host)
     if facts is not None and facts.operator:
-        return Host(who, ring, journal, store, facts.operator, facts.former_operators)
+        return LoadedHostState(who, ring, journal, store, facts.operator, facts.former_operators)
     former = tuple(map(bytes.fromhex, told.former[-FORMER_MAX:]))
-    return Host(who, ring, journal, store, bytes.fromhex(told.operator), former)
+    return LoadedHostState(who, ring, journal, store, bytes.fromhex(told.operator), former)
 
 
-async def find_place(
-    settings: Settings, host: Host, namespace: Namespace, stack: contextlib.ExitStack
+async def bind_underlay_sockets(
+    settings: Settings, host: LoadedHostState, namespace: Namespace, stack: contextlib.ExitStack
 ) -> Sockets:
     """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
     me = host.who.host
@@ -124,7 +126,7 @@ async def find_place(
         await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
     want = ownaddress.address_criteria(store, me, settings.gossip.bind, seeds.addresses)
     mark = names.cluster_mark(cluster_id(host.who.secret))
-    underlay = ownaddress.at_start(namespace, want, ownaddress.own_facts(store, me), mark)
+    underlay = ownaddress.find_initial_underlay(namespace, want, ownaddress.own_facts(store, me), mark)
     bound = Address(underlay.address, settings.gossip.port)
     seeds.family = 4 if len(bound.packed) == 4 else 6
     udp = stack.enter_context(bind(bound, socket.SOCK_DGRAM))
@@ -133,10 +135,10 @@ async def find_place(
 
 
 async def replace_cloned_identity(
-    settings: Settings, host: Host, place: Sockets, stack: contextlib.ExitStack
-) -> Host:
+    settings: Settings, host: LoadedHostState, place: Sockets, stack: contextlib.ExitStack
+) -> LoadedHostState:
     """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
-    published = ownaddress.published(settings, place.bound)
+    published = ownaddress.advertised_address(settings, place.bound)
     there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
     if there is None or not await duplicate_id.duplicate_answers(place.udp, host.who.host, host.ring, there):
         return host
@@ -158,10 +160,10 @@ class Daemon(NamedTuple):
     api: ApiFeature
 
 
-def connect(
+def build_daemon(
     settings: Settings,
     source: Path,
-    host: Host,
+    host: LoadedHostState,
     place: Sockets,
     namespace: Namespace,
     watch: Watch,
@@ -192,7 +194,9 @@ def assemble(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Daemon:
     return Daemon(cluster, features, api)
 
 
-def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster) -> Drivers:
+def _drivers(
+    host: LoadedHostState, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster
+) -> IoDrivers:
     """Create the objects that connect ``cluster`` to the gossip sockets and the kernel."""
     who = host.who
     settings = cluster.settings
@@ -201,7 +205,7 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
     wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
     facts = MemberFacts(
         name=own_name(settings, socket.gethostname(), str(cluster.source)),
-        address=ownaddress.published(settings, bound).packed,
+        address=ownaddress.advertised_address(settings, bound).packed,
         port=bound.port,
         session=os.urandom(16),
         software=__version__,
@@ -211,7 +215,9 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         no_relay=not settings.wireguard.relay,
     )
     now = trio.current_time()
-    trust = Trust(who.key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
+    trust = TrustCredentials(
+        who.key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators)
+    )
     node = Node(
         me=who.host, facts=facts, incarnation=time.time_ns() // 1_000_000, store=host.store,
         keyring=host.ring, trust=trust, entropy=os.urandom, rng=Random(os.urandom(16)), now=now,
@@ -224,10 +230,10 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
     streams = Streams(
         gossip,
-        lambda peer: _channel(node, peer),
+        lambda peer: _new_stream_channel(node, peer),
         listener,
         lambda name, body: queries.answer(cluster.peers, name, body),
-        gossip.stream_ends,
+        gossip.stream_addresses,
     )
 
     reconciler = Reconciler(
@@ -237,10 +243,10 @@ def _drivers(host: Host, place: Sockets, watch: Watch, watchdog: Watchdog, clust
         tunnels=Tunnels(wireguard, who.host, cluster.mark, cluster.tunnel),
         loop=watchdog.loop("netlink"),
     )  # fmt: skip
-    return Drivers(gossip, streams, reconciler, wireguard)
+    return IoDrivers(gossip, streams, reconciler, wireguard)
 
 
-def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
+def report_state(cluster: Cluster, adoption: Adoption, host: LoadedHostState) -> None:
     """Report if this host's stored state was lost, restored from a backup or cloned.
 
     After a loss, the host must also sync with its peers again.
@@ -281,7 +287,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: Host) -> None:
         )
 
 
-def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
+def load_keyring(path: Path, state_dir: Path) -> keys.Keyring:
     """Return the keyring stored in ``state_dir``. At the first start, copy the file ``path`` there."""
     live = state_dir / "keyring"
     kept = files.read(live)
@@ -298,7 +304,7 @@ def load_ring(path: Path, state_dir: Path) -> keys.Keyring:
     return ring
 
 
-def _channel(node: Node, peer: HostId | None) -> Channel:
+def _new_stream_channel(node: Node, peer: HostId | None) -> Channel:
     ring = node.sealer.keyring
     session = node.sealer.session
     if peer is None:
@@ -306,7 +312,7 @@ def _channel(node: Node, peer: HostId | None) -> Channel:
     return Channel.initiator(node.me, session, ring, os.urandom, peer)
 
 
-def read(path: str) -> str:
+def read_text_or_empty(path: str) -> str:
     """Return a small file's text, or "" if it cannot be read."""
     try:
         return Path(path).read_text().strip()
@@ -316,7 +322,7 @@ def read(path: str) -> str:
 
 def boot_id() -> str:
     """Return the kernel's unique id for this boot."""
-    return read("/proc/sys/kernel/random/boot_id")
+    return read_text_or_empty("/proc/sys/kernel/random/boot_id")
 
 
 def current_boot(store: Store) -> str:
@@ -336,4 +342,4 @@ def current_boot(store: Store) -> str:
 
 def machine_id() -> str:
     """Return the machine id, which is used to detect a disk that was copied to another machine."""
-    return read("/etc/machine-id")
+    return read_text_or_empty("/etc/machine-id")

@@ -24,7 +24,7 @@ def decode(raw: bytes) -> str:
         raise ValueError(found) from None
 
 
-def lookalike(character: str) -> str | None:
+def ascii_equivalent(character: str) -> str | None:
     """Return the ASCII character that was probably meant, or "" for an invisible character.
 
     Returns None if the character is ASCII or does not resemble any ASCII character.
@@ -44,13 +44,13 @@ def lookalike(character: str) -> str | None:
 
 def plain(text: str) -> str:
     """Replace lookalikes of ASCII, such as curly quotes, with ASCII. Use only for pure ASCII formats."""
-    return "".join(c if (meant := lookalike(c)) is None else meant for c in text)
+    return "".join(c if (meant := ascii_equivalent(c)) is None else meant for c in text)
 
 
 def first_lookalike(text: str) -> str:
     """Describe the first character that only looks like ASCII, and its replacement, or return ""."""
     for character in text:
-        meant = lookalike(character)
+        meant = ascii_equivalent(character)
         if meant is not None:
             remedy = f"write {meant}" if meant.strip() else "write a space" if meant else "remove it"
             name = unicodedata.name(character, "no character").lower()

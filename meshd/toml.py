@@ -30,7 +30,7 @@ def read(text: str, source: str) -> dict[str, Any]:
     """
     found = parse(text, source)
     try:
-        blemished = next(_with_lookalikes(found), "")
+        blemished = next(_describe_lookalike_strings(found), "")
     except RecursionError as error:
         raise ConfigError(f"{source}: not TOML: {error}") from None
     if blemished:
@@ -65,14 +65,14 @@ def _quote_position(text: str, message: str) -> str:
     return f": found {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
 
 
-def _with_lookalikes(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
+def _describe_lookalike_strings(value: Any, key: tuple[str, ...] = ()) -> Iterator[str]:
     """Describe each string in a TOML value that has stray spaces or characters that only look like ASCII."""
     if isinstance(value, dict):
         for name, inner in value.items():
-            yield from _with_lookalikes(inner, (*key, name))
+            yield from _describe_lookalike_strings(inner, (*key, name))
     elif isinstance(value, list):
         for inner in value:
-            yield from _with_lookalikes(inner, key)
+            yield from _describe_lookalike_strings(inner, key)
     elif isinstance(value, str) and (wrong := encoding_problem(value)):
         yield f"{'.'.join(key)}: {value!r} has {wrong}"
 

@@ -41,7 +41,7 @@ RTM_GETLINK, RTM_GETADDR, RTM_GETROUTE, IFLA_IFNAME = 18, 22, 26, 3
 IFF_UP, IFLA_ADDRESS, IFA_ADDRESS, RTA_GATEWAY, MAIN_TABLE = 1, 1, 1, 5, 254
 
 
-class Fail(Exception):
+class CniError(Exception):
     """An error to report to the runtime: a CNI error ``code``, a message, and details or a remedy."""
 
     def __init__(self, code: int, msg: str, details: str = "") -> None:
@@ -50,7 +50,7 @@ class Fail(Exception):
         self.details = details
 
 
-class NoAnswer(Fail):
+class NoAnswer(CniError):
     """The daemon did not answer. ``asked`` is true if it may have received and carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
@@ -79,18 +79,18 @@ def main() -> int:
     output = b""
     status = 0
     try:
-        raw = utf8(read_input())
-        config = parse(raw)
+        raw = convert_to_utf8(read_input())
+        config = parse_config(raw)
         command = posix.environ.get(b"CNI_COMMAND", b"").decode(errors="replace")
         if command not in COMMANDS:
             known = ", ".join(COMMANDS)
-            raise Fail(ENVIRONMENT, f"CNI_COMMAND: {command!r} is not one of {known}")
+            raise CniError(ENVIRONMENT, f"CNI_COMMAND: {command!r} is not one of {known}")
         output = COMMANDS[command](config, raw)
-    except Fail as error:
+    except CniError as error:
         status, output = 1, error_result(config, error)
     except OSError as error:
         where = f"{error.filename}: " if error.filename else ""
-        status, output = 1, error_result(config, Fail(IO, f"{where}{error.strerror or error}"))
+        status, output = 1, error_result(config, CniError(IO, f"{where}{error.strerror or error}"))
     try:
         while output:
             output = output[posix.write(1, output) :]
@@ -108,25 +108,25 @@ def write_stderr(line: bytes) -> None:
 
 
 def read_input() -> bytes:
-    """Read the network configuration from standard input. Raises Fail if it is too large."""
+    """Read the network configuration from standard input. Raises CniError if it is too large."""
     found = b""
     while len(found) <= INPUT_MAX_BYTES:
         piece = posix.read(0, 1 << 16)
         if not piece:
             return found
         found += piece
-    raise Fail(IO, f"the network configuration on standard input is larger than {INPUT_MAX_BYTES} bytes")
+    raise CniError(IO, f"the network configuration on standard input is larger than {INPUT_MAX_BYTES} bytes")
 
 
-def utf8(raw: bytes) -> bytes:
+def convert_to_utf8(raw: bytes) -> bytes:
     """Convert UTF-16 to UTF-8, and remove the byte order mark that Windows editors add."""
     if raw[:2] in (b"\xff\xfe", b"\xfe\xff"):
         raw = raw.decode("utf-16", "replace").encode()
     return raw[3:] if raw[:3] == b"\xef\xbb\xbf" else raw
 
 
-def parse(raw: bytes) -> "dict[str, Any]":
-    """Parse the configuration. Raises Fail."""
+def parse_config(raw: bytes) -> "dict[str, Any]":
+    """Parse the configuration. Raises CniError."""
     try:
         text = raw.decode().strip(" \t\r\n")
         found, end = _json.make_scanner(DecoderSettings)(text, 0)  # type: ignore[arg-type]
@@ -135,7 +135,7 @@ def parse(raw: bytes) -> "dict[str, Any]":
     except (ValueError, StopIteration, RecursionError, SystemError):
         pass  # _json reports bad syntax as SystemError while json.JSONDecodeError is not imported
     what = "the network configuration on standard input is not a JSON object"
-    raise Fail(DECODING, what, describe_json_error(raw) if raw else "it is empty")
+    raise CniError(DECODING, what, describe_json_error(raw) if raw else "it is empty")
 
 
 def describe_json_error(raw: bytes) -> str:
@@ -155,7 +155,7 @@ def describe_json_error(raw: bytes) -> str:
     return f"it is {json.dumps(found)[:SHOWN_CHARS]}"
 
 
-def error_result(config: "dict[str, Any]", error: Fail) -> bytes:
+def error_result(config: "dict[str, Any]", error: CniError) -> bytes:
     """Build the error result (CNI specification, section 5)."""
     version = config.get("cniVersion")
     quote = _json.encode_basestring_ascii
@@ -170,7 +170,7 @@ def version(config: "dict[str, Any]", _raw: bytes) -> bytes:
     quote = _json.encode_basestring_ascii
     asked = config.get("cniVersion", VERSIONS[-1])
     if type(asked) is not str:
-        raise Fail(DECODING, "cniVersion: not a string")
+        raise CniError(DECODING, "cniVersion: not a string")
     versions = ",".join(map(quote, VERSIONS))
     return f'{{"cniVersion":{quote(asked)},"supportedVersions":[{versions}]}}\n'.encode()
 
@@ -180,9 +180,9 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
 
     If the namespace's previous interface is still being deleted, the daemon has us repeat the request.
     """
-    path = socket_of(config)
+    path = daemon_socket_path(config)
     here = netlink()
-    namespace, inside, cookie = enter()
+    namespace, inside, cookie = enter_container_namespace()
     fcntl.flock(namespace, fcntl.LOCK_EX)  # serialises the ADDs of one container; held until we exit
     turn = b"1"
     own = b""
@@ -202,13 +202,13 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
             own = own_sockets(wanted[0][1])
         else:
             break
-    refused = plumb(wanted, here, inside, namespace, posix.environ.get(b"CNI_IFNAME", b""))
+    refused = configure_interface(wanted, here, inside, namespace, posix.environ.get(b"CNI_IFNAME", b""))
     if not refused:
-        return output_of(wanted)
+        return stdout_from_response(wanted)
     if wanted[0][0] == b"n":
-        raise Fail(KERNEL, refused, "the endpoint existed before this attempt and was kept")
+        raise CniError(KERNEL, refused, "the endpoint existed before this attempt and was kept")
     undo_add(path, raw)
-    raise Fail(KERNEL, refused, "this attempt was rolled back")
+    raise CniError(KERNEL, refused, "this attempt was rolled back")
 
 
 def own_sockets(asked: bytes) -> bytes:
@@ -224,7 +224,7 @@ def own_sockets(asked: bytes) -> bytes:
     found: set[bytes] = set()
     for process in filter(bytes.isdigit, posix.listdir(b"/proc")):
         if process in callers or container in read_proc(process, b"cmdline").split(b"\0"):
-            found.update(open_sockets(process))
+            found.update(socket_inodes(process))
     return b",".join(one for one in asked.split(b",") if one in found) or b"-"
 
 
@@ -253,7 +253,7 @@ def read_proc(process: bytes, name: bytes) -> bytes:
         return b""
 
 
-def open_sockets(process: bytes) -> "Iterator[bytes]":
+def socket_inodes(process: bytes) -> "Iterator[bytes]":
     """Yield the inodes of a process's sockets."""
     folder = b"/proc/" + process + b"/fd/"
     try:
@@ -269,7 +269,7 @@ def open_sockets(process: bytes) -> "Iterator[bytes]":
             yield target[8:-1]
 
 
-def plumb(
+def configure_interface(
     wanted: "list[Record]", here: _socket.socket, inside: _socket.socket, namespace: int, ifname: bytes
 ) -> str:
     """Send the daemon's netlink messages to the kernel. Return an error message, or "" on success.
@@ -303,12 +303,12 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
     If the daemon is down or starting, compare the interface with the result of the ADD (prevResult) instead.
     Reporting an error would make Nomad destroy the namespace, although the container's traffic still flows.
     """
-    path = socket_of(config)
-    _, inside, cookie = enter()
+    path = daemon_socket_path(config)
+    _, inside, cookie = enter_container_namespace()
     seen = dict(read_interface_state(inside))
     try:
-        return output_of(call_daemon(path, [*request(raw), (b"K", cookie), *seen.items()]))
-    except Fail as error:
+        return stdout_from_response(call_daemon(path, [*request(raw), (b"K", cookie), *seen.items()]))
+    except CniError as error:
         if error.code != AGAIN:
             raise
         try:
@@ -316,7 +316,7 @@ def check(config: "dict[str, Any]", raw: bytes) -> bytes:
         except (LookupError, TypeError, AttributeError, ValueError, OSError):
             raise error from None  # there is no usable prevResult
     if wrong:
-        raise Fail(DIFFERENT, "; ".join(wrong), "attach the container again")
+        raise CniError(DIFFERENT, "; ".join(wrong), "attach the container again")
     return b""
 
 
@@ -361,37 +361,37 @@ def packed_ip(text: str) -> bytes:
 
 def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Detach the container. If the daemon is unreachable, queue the request in a file and report success."""
-    path = socket_of(config)
+    path = daemon_socket_path(config)
     try:
         answer = call_daemon(path, request(raw))
-        if answer[0][0] == b"a" and (seen := look_if_there()):
+        if answer[0][0] == b"a" and (seen := optional_namespace_fields()):
             answer = call_daemon(path, [*request(raw), (b"T", b"2"), *seen])
-        return output_of(answer)
+        return stdout_from_response(answer)
     except NoAnswer:
-        queue(path, pack(request(raw)))
+        queue_request(path, pack_records(request(raw)))
         return b""
 
 
-def look_if_there() -> "list[Record]":
+def optional_namespace_fields() -> "list[Record]":
     """Return request fields that describe the container's namespace, or [] if it cannot be entered."""
     try:
-        _, inside, cookie = enter()
+        _, inside, cookie = enter_container_namespace()
         return [(b"K", cookie), *read_interface_state(inside)]
-    except (Fail, OSError):
+    except (CniError, OSError):
         return []
 
 
 def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Remove all attachments that the runtime does not list as valid."""
-    return output_of(call_daemon(socket_of(config), request(raw)))
+    return stdout_from_response(call_daemon(daemon_socket_path(config), request(raw)))
 
 
 def check_status(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Handle STATUS: ask the daemon whether the network works on this host."""
     try:
-        return output_of(call_daemon(socket_of(config), request(raw)))
+        return stdout_from_response(call_daemon(daemon_socket_path(config), request(raw)))
     except NoAnswer as error:
-        raise Fail(LIMITED, error.msg, error.details) from None
+        raise CniError(LIMITED, error.msg, error.details) from None
 
 
 COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": check_status, "VERSION": version}
@@ -403,10 +403,10 @@ def undo_add(path: str, raw: bytes) -> None:
     try:
         call_daemon(path, request_)
     except NoAnswer:
-        queue(path, pack(request_))
+        queue_request(path, pack_records(request_))
 
 
-def queue(path: str, body: bytes) -> None:
+def queue_request(path: str, body: bytes) -> None:
     """Write a request to the queue directory, for the daemon to process later.
 
     The plugin runs as root, but the daemon's user owns the directory. So symlinks must not be followed.
@@ -436,11 +436,11 @@ def queue(path: str, body: bytes) -> None:
 
 
 # --- the daemon ---------------------------------------------------------------------------------------------
-def socket_of(config: "dict[str, Any]") -> str:
-    """Return the path of the daemon's socket. Raises Fail."""
+def daemon_socket_path(config: "dict[str, Any]") -> str:
+    """Return the path of the daemon's socket. Raises CniError."""
     path = config.get("socket", SOCKET)
     if type(path) is not str or path[:1] != "/" or "\0" in path:
-        raise Fail(7, f"socket: {path!r} is not an absolute path", f"omit it to use {SOCKET}")
+        raise CniError(7, f"socket: {path!r} is not an absolute path", f"omit it to use {SOCKET}")
     return path
 
 
@@ -452,14 +452,14 @@ def request(raw: bytes, command: bytes = b"") -> "list[Record]":
     return [(b"V", PROTOCOL), (b"E", b"\0".join(k + b"=" + v for k, v in variables.items())), (b"C", raw)]
 
 
-def pack(records: "list[Record]") -> bytes:
+def pack_records(records: "list[Record]") -> bytes:
     """Serialise (tag, value) pairs, each as a one-byte tag, a four-byte big-endian length and the value."""
     return b"".join(tag + len(value).to_bytes(4, "big") + value for tag, value in records)
 
 
 def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
     """Send a request to the daemon, and return the response's (tag, value) pairs. Raises Silent."""
-    body = pack(records)
+    body = pack_records(records)
     sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     sent = False
     try:
@@ -490,7 +490,7 @@ def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
     except OSError as error:
         raise NoAnswer(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
     header, _, body = answer.partition(b"\r\n\r\n")
-    found = unpack(body)
+    found = unpack_records(body)
     status = header[9:12].decode(errors="replace")
     if status == "503":  # the daemon has reached its connection limit (meshd/system/http/server.py)
         raise NoAnswer(
@@ -501,7 +501,7 @@ def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
     return found
 
 
-def unpack(body: bytes) -> "list[Record]":
+def unpack_records(body: bytes) -> "list[Record]":
     """Split a response body into (tag, value) pairs. A complete response ends with the tag "." (a dot)."""
     found = []
     while len(body) >= 5:
@@ -511,12 +511,12 @@ def unpack(body: bytes) -> "list[Record]":
     return found
 
 
-def output_of(records: "list[Record]") -> bytes:
-    """Return the data for standard output, and print any warnings. Raises Fail if the daemon refused."""
+def stdout_from_response(records: "list[Record]") -> bytes:
+    """Return the data for standard output, and print any warnings. Raises CniError if the daemon refused."""
     for tag, value in records:
         if tag == b"F":
             code, msg, details = value.decode().split("\0")
-            raise Fail(int(code), msg, details)
+            raise CniError(int(code), msg, details)
         if tag == b"w":
             write_stderr(b"meshd: warning: " + value)
         if tag == b"O":
@@ -525,14 +525,14 @@ def output_of(records: "list[Record]") -> bytes:
 
 
 # --- the namespace ------------------------------------------------------------------------------------------
-def enter() -> tuple[int, _socket.socket, bytes]:
-    """Enter the container's network namespace, and stay in it. Raises Fail.
+def enter_container_namespace() -> tuple[int, _socket.socket, bytes]:
+    """Enter the container's network namespace, and stay in it. Raises CniError.
 
     Returns the namespace's descriptor, a netlink socket inside it, and its cookie (the kernel's id for it).
     """
     path = posix.environ.get(b"CNI_NETNS", b"")
     if not path:
-        raise Fail(
+        raise CniError(
             ENVIRONMENT, "CNI_NETNS: not set", "set it to the path of the container's network namespace"
         )
     shown = path.decode(errors="replace")
@@ -541,19 +541,19 @@ def enter() -> tuple[int, _socket.socket, bytes]:
         seen = posix.fstat(looked)
         own = posix.stat("/proc/self/ns/net")
         if seen.st_dev != own.st_dev:
-            raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown} is not a network namespace")
+            raise CniError(ENVIRONMENT, f"CNI_NETNS: {shown} is not a network namespace")
         if seen.st_ino == own.st_ino:
-            raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown} is this host's own network namespace")
+            raise CniError(ENVIRONMENT, f"CNI_NETNS: {shown} is this host's own network namespace")
         namespace = posix.open(f"/proc/self/fd/{looked}", posix.O_RDONLY | posix.O_CLOEXEC)
         setns(namespace, shown)
         there = netlink()
         return namespace, there, there.getsockopt(_socket.SOL_SOCKET, SO_NETNS_COOKIE, 8)
     except (FileNotFoundError, ProcessLookupError, NotADirectoryError):
-        raise Fail(
+        raise CniError(
             UNKNOWN_CONTAINER, f"CNI_NETNS: {shown} does not exist", "the container has exited"
         ) from None
     except OSError as error:
-        raise Fail(ENVIRONMENT, f"CNI_NETNS: {shown}: {error.strerror}") from None
+        raise CniError(ENVIRONMENT, f"CNI_NETNS: {shown}: {error.strerror}") from None
 
 
 def setns(namespace: int, shown: str) -> None:
@@ -566,7 +566,7 @@ def setns(namespace: int, shown: str) -> None:
     process = _ctypes.dlopen(None, 2)  # type: ignore[arg-type]
     function = _ctypes.dlsym(process, "setns")
     if _ctypes.call_function(function, (namespace, CLONE_NEWNET)) != 0:
-        raise Fail(
+        raise CniError(
             ENVIRONMENT,
             f"CNI_NETNS: {shown} is not a network namespace, or the plugin is not running as root",
         )
@@ -593,8 +593,8 @@ def message(kind: int, flags: int, body: bytes) -> bytes:
 def read_interface_state(there: _socket.socket) -> "Iterator[Record]":
     """Yield raw netlink replies: the interface CNI_IFNAME (empty if missing), all addresses, all routes."""
     yield b"L", link(there, posix.environ.get(b"CNI_IFNAME", b""))
-    yield b"A", dump(there, RTM_GETADDR, 8)
-    yield b"R", dump(there, RTM_GETROUTE, 12)
+    yield b"A", request_netlink_dump(there, RTM_GETADDR, 8)
+    yield b"R", request_netlink_dump(there, RTM_GETROUTE, 12)
 
 
 def link(there: _socket.socket, name: bytes) -> bytes:
@@ -605,7 +605,7 @@ def link(there: _socket.socket, name: bytes) -> bytes:
     return found if pack_int(16, 2) == found[4:6] else b""
 
 
-def dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
+def request_netlink_dump(there: _socket.socket, kind: int, head_bytes: int) -> bytes:
     """Return the kernel's messages about all links, addresses or routes."""
     there.send(message(kind, 0x301, bytes(head_bytes)))
     found = b""

@@ -7,18 +7,18 @@ from typing import Any
 import click
 
 from meshctl.errors import Failed
-from meshctl.params import WORD, Value
+from meshctl.params import WORD, ParsedParamType
 from meshctl.report import removed, report
 
 
 def names_argument(
-    word: str, kind: Value = WORD, metavar: str = "NAME..."
+    word: str, kind: ParsedParamType = WORD, metavar: str = "NAME..."
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Add an argument called ``word`` that takes one or more names."""
     return click.argument(word, type=kind, nargs=-1, required=True, metavar=metavar)
 
 
-def for_each(
+def run_for_each_name(
     ctx: click.Context,
     given: Sequence[str],
     do: Callable[[str], Any],
@@ -49,7 +49,9 @@ def for_each(
 
 def remove(ctx: click.Context, route: str, given: Sequence[str]) -> None:
     """Send DELETE /v1/ROUTE/NAME for each name, and exit. A name that does not exist is not an error."""
-    for_each(ctx, given, lambda name: removed(lambda: ctx.obj.client.delete(route, name)), lambda _: [])
+    run_for_each_name(
+        ctx, given, lambda name: removed(lambda: ctx.obj.client.delete(route, name)), lambda _: []
+    )
 
 
 def _join_blocks(blocks: Iterable[Iterable[str]]) -> list[str]:

@@ -25,7 +25,7 @@ options = combine_options(
 )
 
 
-def pop_check(given: dict[str, Any], current: Callable[[], str] = str) -> str | None:
+def pop_check_options(given: dict[str, Any], current: Callable[[], str] = str) -> str | None:
     """Remove the --check-* options from ``given``. Return the check's text, or None if it has no option.
 
     ``current`` returns the service's present check. The parts of it that no option replaces are kept.

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote, urlencode
 
-from meshctl.errors import Failed, Invalid, NotFound, NotReady, Unreachable, reason
+from meshctl.errors import Failed, InvalidRequest, NotFound, NotReady, Unreachable, reason
 from meshctl.progress import progress
 
 ALL_HOSTS_S = 600.0  # timeout of a request that waits for every host, a few dozen at a time
@@ -27,7 +27,7 @@ LONG_BYTES = 4 * 1024 * 1024
 TIMEVAL = struct.Struct("@ll")
 UCRED = struct.Struct("@iII")  # pid, uid, gid: linux/socket.h
 # The exception for each HTTP status; any other error status raises Failed.
-ERRORS: dict[int, type[Failed]] = {400: Invalid, 404: NotFound, 503: NotReady}
+ERRORS: dict[int, type[Failed]] = {400: InvalidRequest, 404: NotFound, 503: NotReady}
 
 # The daemon's configuration file. If it is missing, connection errors suggest `meshctl init` or `join`
 # instead of `systemctl start meshd`, which would report success without starting the daemon.
@@ -74,7 +74,7 @@ class Client:
 
     def get(self, *segments: str, **query: str | int | None) -> Any:
         """GET /v1/SEGMENTS and return the JSON document. Query parameters that are None are omitted."""
-        return self._document(self._exchange("GET", target(segments, query))[1])
+        return self._decode_json_body(self._exchange("GET", target(segments, query))[1])
 
     def records(
         self, *segments: str, keys: Sequence[str] = (), **query: str | int | None
@@ -83,25 +83,27 @@ class Client:
 
         That halves the time that the call takes.
         """
-        found: list[dict[str, Any]] = self._document(self._exchange("GET", target(segments, query))[1], keys)
+        found: list[dict[str, Any]] = self._decode_json_body(
+            self._exchange("GET", target(segments, query))[1], keys
+        )
         return found
 
     def post(self, *segments: str, body: Mapping[str, Any] | None = None) -> tuple[int, Any]:
         """POST a JSON body; return the status (200 or 201) and the JSON document."""
         status, raw = self._exchange("POST", target(segments, {}), body or {})
-        return status, self._document(raw)
+        return status, self._decode_json_body(raw)
 
     def put(self, *segments: str) -> Any:
         """PUT /v1/SEGMENTS and return the JSON document."""
-        return self._document(self._exchange("PUT", target(segments, {}))[1])
+        return self._decode_json_body(self._exchange("PUT", target(segments, {}))[1])
 
     def patch(self, *segments: str, body: Mapping[str, Any]) -> Any:
         """PATCH with a JSON body and return the JSON document."""
-        return self._document(self._exchange("PATCH", target(segments, {}), body)[1])
+        return self._decode_json_body(self._exchange("PATCH", target(segments, {}), body)[1])
 
     def delete(self, *segments: str, **query: str | None) -> Any:
         """DELETE /v1/SEGMENTS and return the JSON document."""
-        return self._document(self._exchange("DELETE", target(segments, query))[1])
+        return self._decode_json_body(self._exchange("DELETE", target(segments, query))[1])
 
     def text(self, path: str) -> str:
         """GET a path and return the response as text. Raises the same errors as ``get``."""
@@ -112,12 +114,12 @@ class Client:
         with self._request("GET", target(segments, query), None) as connection:
             response = connection.getresponse()
             if response.status >= 400:
-                raise error_from_response(response.status, self._document(response.read()))
+                raise error_from_response(response.status, self._decode_json_body(response.read()))
             if connection.sock is not None:
                 connection.sock.settimeout(None)
             while line := response.readline(EVENT_MAX_BYTES):
                 if line.strip():
-                    yield self._document(line)
+                    yield self._decode_json_body(line)
 
     def hold(self, *segments: str) -> int:
         """POST, and wait for the response's first line. Return a descriptor that keeps the request open."""
@@ -126,7 +128,7 @@ class Client:
             with connection.getresponse() as response:
                 if response.status >= 400:
                     os.close(descriptor)
-                    raise error_from_response(response.status, self._document(response.read()))
+                    raise error_from_response(response.status, self._decode_json_body(response.read()))
                 response.readline(EVENT_MAX_BYTES)
             return descriptor
 
@@ -152,7 +154,7 @@ class Client:
             response = connection.getresponse()
             raw = response.read()
         if response.status >= 400:
-            raise error_from_response(response.status, self._document(raw))
+            raise error_from_response(response.status, self._decode_json_body(raw))
         return response.status, raw
 
     @contextmanager
@@ -189,9 +191,9 @@ class Client:
         what = f"meshd is not reachable at {self.path}"
         if error.errno is None:
             return Unreachable(f"{what}: a socket path can be at most 107 bytes long", NAMES_IT)
-        if _mode(self.path) not in (0, None, stat.S_IFSOCK):
+        if _file_type(self.path) not in (0, None, stat.S_IFSOCK):
             return Unreachable(f"{what}: it is not a socket", NAMES_IT)
-        no_config = error.errno == errno.ENOENT and _mode(CONFIG) == 0
+        no_config = error.errno == errno.ENOENT and _file_type(CONFIG) == 0
         hint = NO_CONFIG if no_config else CONNECT_HINTS.get(error.errno, "")
         return Unreachable(f"{what}: {reason(error)}", hint)
 
@@ -208,7 +210,7 @@ class Client:
             return Unreachable(f"meshd at {self.path} closed the connection before it answered", hint)
         return Unreachable(f"the server at {self.path} does not speak HTTP", NAMES_IT)
 
-    def _document(self, raw: bytes, keys: Sequence[str] = ()) -> Any:
+    def _decode_json_body(self, raw: bytes, keys: Sequence[str] = ()) -> Any:
         try:
             if len(raw) > LONG_BYTES:
                 import msgspec
@@ -221,7 +223,7 @@ class Client:
             raise Unreachable(what, NAMES_IT) from None
 
 
-def _mode(path: str) -> int | None:
+def _file_type(path: str) -> int | None:
     """Return the file type of ``path`` (S_IFSOCK, ...), 0 if it is missing, or None if stat() fails."""
     try:
         return stat.S_IFMT(os.stat(path).st_mode)

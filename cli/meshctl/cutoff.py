@@ -11,14 +11,16 @@ from meshctl.client import Client
 from meshctl.errors import Failed
 from meshctl.output import Invocation
 from meshctl.report import warn
-from meshctl.table import first_few, printable, table
+from meshctl.table import abbreviate_names, format_value, table
 
 LISTED_MAX = 20
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask before disconnecting containers.")
 
 
-def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive: bool = False) -> bool:
+def confirm_disconnect(
+    invocation: Invocation, host: str | None, *, yes: bool, unless_alive: bool = False
+) -> bool:
     """List the endpoints of ``host`` (None: this host) on standard error. On a terminal, ask to continue.
 
     It also warns and asks if this host is the last relay between hosts behind NAT. With ``yes``, nothing is
@@ -33,10 +35,11 @@ def confirm(invocation: Invocation, host: str | None, *, yes: bool, unless_alive
     if unless_alive and all(each.get("state") == "up" for each in endpoints):
         return True
     if endpoints:
-        _list(endpoints)
+        _print_affected_endpoints(endpoints)
     if stranded := [] if host else _relayed_only_here(client):
         warn(
-            f"this host relays for {first_few(stranded)}, and no other running host is outside NAT: their "
+            f"this host relays for {abbreviate_names(stranded)}, "
+            "and no other running host is outside NAT: their "
             "sites will lose each other; to avoid that, join another server first"
         )
     if (endpoints or stranded) and not yes:
@@ -50,12 +53,12 @@ def _relayed_only_here(client: Client) -> list[str]:
         alive = [each for each in client.get("members") if each.get("state") == "alive"]
         users = [name for each in alive if each.get("self") for name in each.get("relays_for", ())]
         if all(each.get("self") or each.get("behind_nat") or each.get("path") == "lan" for each in alive):
-            return [*map(printable, users)]
+            return [*map(format_value, users)]
     return []
 
 
-def _list(endpoints: list[dict[str, Any]]) -> None:
-    warn(f"this disconnects {len(endpoints)} endpoint(s) on {printable(endpoints[0]['host'])}:")
+def _print_affected_endpoints(endpoints: list[dict[str, Any]]) -> None:
+    warn(f"this disconnects {len(endpoints)} endpoint(s) on {format_value(endpoints[0]['host'])}:")
     rows = [(each["name"], each["network"], each["ips"]) for each in endpoints[:LISTED_MAX]]
     lines = table(("NAME", "NETWORK", "ADDRESSES"), rows)
     if len(endpoints) > LISTED_MAX:

@@ -11,7 +11,7 @@ from meshctl.client import Client
 from meshctl.errors import Failed, NotFound
 from meshctl.report import note
 from meshctl.setup import dockernetworks
-from meshctl.table import printable
+from meshctl.table import format_value
 
 BUILT_IN = ("bridge", "none", "host")
 """The names of Docker's built-in networks. meshd has its own ``bridge``, and reserves the other two."""
@@ -36,7 +36,7 @@ def check_dns(client: Client) -> None:
 
 def create_network(found: dict[str, Any], host: str | None, name: str | None) -> dict[str, Any]:
     """Create the Docker network for a cluster's network, unless it exists. Raises Failed."""
-    command = command_line(found, host, name)
+    command = network_create_command(found, host, name)
     done = run(command)
     network_id = done.stdout.strip()
     if done.returncode and "already exists" in done.stderr:
@@ -53,7 +53,7 @@ def _check_ipv6_only(network: str, host: str | None) -> None:
     """Raise Failed if the Docker client or engine is too old to create an IPv6-only network."""
     fields = "{{.Client.APIVersion}} {{.Client.Version}} {{.Server.Version}}"
     # The client reports the newest API version that both sides support.
-    found = re.match(r"(\d+)\.(\d+) (\S+) (\S+)", output(host, "version", "--format", fields))
+    found = re.match(r"(\d+)\.(\d+) (\S+) (\S+)", run_for_output(host, "version", "--format", fields))
     if found and (int(found[1]), int(found[2])) < IPV6_ONLY_API:
         raise Failed(
             f"network {network} has only IPv6, which needs Docker 28 or later, but the client is {found[3]} "
@@ -62,17 +62,17 @@ def _check_ipv6_only(network: str, host: str | None) -> None:
         )
 
 
-def users_of(network: dict[str, Any], host: str | None) -> list[str]:
+def containers_on_network(network: dict[str, Any], host: str | None) -> list[str]:
     """Return the names of the containers on a Docker network, including stopped ones."""
     # For a container that never ran, Docker stores only the network's name. So filter by both name and id.
     filters = [f"--filter=network={network[key]}" for key in ("Name", "Id")]
-    return output(host, "ps", "--all", "--format={{.Names}}", *filters).split()
+    return run_for_output(host, "ps", "--all", "--format={{.Names}}", *filters).split()
 
 
 def remove_network(network: dict[str, Any], host: str | None) -> None:
     """Remove a Docker network. Raises Failed if any container uses it."""
     name = network["Name"]
-    if users := users_of(network, host):
+    if users := containers_on_network(network, host):
         disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
         raise Failed(
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
@@ -85,8 +85,8 @@ def remove_network(network: dict[str, Any], host: str | None) -> None:
 
 def meshd_networks(host: str | None) -> list[dict[str, Any]]:
     """Return the `docker network inspect` output for the Docker networks that refer to a meshd network."""
-    ids = output(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
-    found = json.loads(output(host, "network", "inspect", *ids)) if ids else []
+    ids = run_for_output(host, "network", "ls", "--quiet", "--filter=driver=meshd").split()
+    found = json.loads(run_for_output(host, "network", "inspect", *ids)) if ids else []
     return [each for each in found if "network" in (each.get("Options") or {})]
 
 
@@ -109,7 +109,7 @@ def _argv(host: str | None, *args: str) -> list[str]:
     return ["docker", *(["--host", host] if host else []), *args]
 
 
-def output(host: str | None, *args: str) -> str:
+def run_for_output(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
     done = run(_argv(host, *args))
     if done.returncode:
@@ -145,7 +145,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
     except (ValueError, KeyError, TypeError, AttributeError):
         raise _docker_error(done, "docker network inspect returned nothing") from None
     differing = [
-        f"{key} is {printable(actual)}, not {printable(wanted)}"
+        f"{key} is {format_value(actual)}, not {format_value(wanted)}"
         for key, (actual, wanted) in compared.items()
         if actual != wanted
     ]
@@ -159,7 +159,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
     return str(present["Id"])
 
 
-def command_line(found: dict[str, Any], host: str | None, name: str | None) -> list[str]:
+def network_create_command(found: dict[str, Any], host: str | None, name: str | None) -> list[str]:
     """Build the ``docker network create`` command for a network, given its API representation.
 
     Raises Failed if the name is that of one of Docker's built-in networks.

@@ -27,7 +27,7 @@ class Failed(CommandError):
     """An operation failed, or was refused by the daemon, the kernel or the file system."""
 
 
-class Invalid(Failed):
+class InvalidRequest(Failed):
     """The daemon does not accept the form of the request (status 400)."""
 
 

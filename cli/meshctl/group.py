@@ -80,7 +80,7 @@ class LazyGroup(Group):
             return None
         module = importlib.import_module(f"meshctl.{self.table[cmd_name][0]}")
         command: click.Command = getattr(module, cmd_name)
-        return accept_output(command)
+        return add_output_options(command)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command list of ``--help``, without importing any command."""
@@ -112,12 +112,12 @@ def combine_options(*parameters: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
-def repeatable(*names: str, text: str, **settings: Any) -> Callable[[F], F]:
+def repeatable_option(*names: str, text: str, **settings: Any) -> Callable[[F], F]:
     """Add an option that may be given several times. ``text`` is its help."""
     return click.option(*names, multiple=True, help=f"{text} Repeatable.", **settings)
 
 
-def exactly_one(command: str, kind: str, given: Mapping[str, object]) -> None:
+def require_exactly_one(command: str, kind: str, given: Mapping[str, object]) -> None:
     """Raise WrongUsage unless exactly one parameter has a value. ``kind`` is "option" or "argument"."""
     count = sum(map(bool, given.values()))
     if count == 0:
@@ -126,11 +126,11 @@ def exactly_one(command: str, kind: str, given: Mapping[str, object]) -> None:
         raise WrongUsage(f"{' and '.join(given)} are mutually exclusive", f"meshctl {command} --help")
 
 
-def accept_output(command: click.Command) -> click.Command:
+def add_output_options(command: click.Command) -> click.Command:
     """Add the options ``-o`` and ``--json`` to a command and its subcommands, where they are missing."""
     if isinstance(command, click.Group):
         for inner in command.commands.values():
-            accept_output(inner)
+            add_output_options(inner)
         if not command.invoke_without_command:
             return command
     if not any("-o" in param.opts for param in command.params):

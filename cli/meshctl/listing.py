@@ -13,9 +13,9 @@ import click
 
 from meshctl import switches, terminal
 from meshctl.errors import WrongUsage
-from meshctl.group import combine_options, repeatable
+from meshctl.group import combine_options, repeatable_option
 from meshctl.output import Invocation
-from meshctl.table import Safe, printable, table
+from meshctl.table import EscapedText, format_value, table
 
 Record = dict[str, Any]
 IN_PART = ("NAME", "ID")  # columns in which --filter also matches a part of the value, as in Docker
@@ -37,7 +37,7 @@ class Column(NamedTuple):
         """Return this column's unformatted value for a record."""
         return record.get(self.value) if isinstance(self.value, str) else self.value(record)
 
-    def of_all(self, records: Iterable[Record]) -> list[object]:
+    def values_for_records(self, records: Iterable[Record]) -> list[object]:
         """Return this column's value for every record. On long lists, this is faster than calling ``of``."""
         value = self.value
         return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
@@ -100,7 +100,7 @@ class Listing:
             if quiet:
                 template = f"{{{{.{self.quiet}}}}}"
             order = None if sort is None else self.order(sort)
-            write = None if template is None else self.template(template)
+            write = None if template is None else self.compile_template(template)
             choice = ListOptions(self.filter(rest.pop("filters")), order, write)
             function(invocation, choice=choice, **rest)
 
@@ -108,7 +108,7 @@ class Listing:
         return combine_options(
             click.pass_obj,
             click.option("-q", "--quiet", is_flag=True, help=f"Print only the {self.quiet} column."),
-            repeatable(
+            repeatable_option(
                 "--filter",
                 "filters",
                 metavar="COLUMN=VALUE",
@@ -142,10 +142,10 @@ class Listing:
         shown = [column for column in self.columns if wide or not column.wide]
         return table(
             [column.head for column in shown],
-            zip(*(column.of_all(records) for column in shown), strict=True),
+            zip(*(column.values_for_records(records) for column in shown), strict=True),
             width=0 if wide else terminal.width(),
             cut=[at for at, column in enumerate(shown) if column.cut],
-            coloured=terminal.colours(),
+            coloured=terminal.supports_colour(),
         )
 
     def column(self, name: str, option: str) -> Column:
@@ -178,7 +178,7 @@ class Listing:
 
         def holds(record: Record) -> bool:
             return all(_has_label(record, label) for label in labels) and all(
-                any(_matches(column, column.of(record), value) for value in either)
+                any(_cell_matches_filter(column, column.of(record), value) for value in either)
                 for column, either in values.items()
             )
 
@@ -189,12 +189,12 @@ class Listing:
         column = self.column(name.removeprefix("-"), "--sort")
 
         def key(record: Record) -> list[str | int]:
-            parts = DIGITS.split(printable(column.of(record)))
+            parts = DIGITS.split(format_value(column.of(record)))
             return [int(part) if at % 2 else part for at, part in enumerate(parts)]
 
         return lambda records: sorted(records, key=key, reverse=name.startswith("-"))
 
-    def template(self, text: str) -> Callable[[Iterable[Record]], list[str]]:
+    def compile_template(self, text: str) -> Callable[[Iterable[Record]], list[str]]:
         """Return a function that applies a --format template, such as {{.Name}}. Raises WrongUsage."""
         as_table = text.startswith("table ")
         text = text.removeprefix("table ").replace(r"\t", "\t").replace(r"\n", "\n")
@@ -209,11 +209,11 @@ class Listing:
             return "".join(map("".join, zip(literal, [*cells, ""], strict=True)))
 
         def write(records: Iterable[Record]) -> list[str]:
-            rows = [line(printable(column.of(record)) for column in columns) for record in records]
+            rows = [line(format_value(column.of(record)) for column in columns) for record in records]
             if as_table:
                 head = line(column.head for column in columns)
                 return table(head.split("\t"), [row.split("\t") for row in rows])
-            return [*map(Safe, rows)]
+            return [*map(EscapedText, rows)]
 
         return write
 
@@ -227,8 +227,8 @@ def _has_label(record: Record, wanted: str) -> bool:
     return len(terms) > 1 and all(_has_label(record, term.strip()) for term in terms)
 
 
-def _matches(column: Column, cell: object, value: str) -> bool:
-    parts = [printable(part) for part in cell] if isinstance(cell, (list, tuple)) else [printable(cell)]
+def _cell_matches_filter(column: Column, cell: object, value: str) -> bool:
+    parts = [format_value(part) for part in cell] if isinstance(cell, (list, tuple)) else [format_value(cell)]
     if isinstance(cell, bool):
         return switches.WORDS.get(value.lower()) is cell
     if value in parts or (column.head in ("STATE", "DRIVER") and value.lower() in parts):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal
 
 from meshctl.errors import Failed, reason
-from meshctl.table import Safe, escaped
+from meshctl.table import EscapedText, escape_unprintable
 
 if TYPE_CHECKING:
     from meshctl.client import Client
@@ -36,19 +36,21 @@ class Invocation:
         if self.output == "json":
             text = json.dumps(document)
         else:
-            text = "\n".join([line if isinstance(line, Safe) else escaped(line) for line in lines()])
+            text = "\n".join(
+                [line if isinstance(line, EscapedText) else escape_unprintable(line) for line in lines()]
+            )
         if text:
             write(text + "\n")
 
 
-class ReaderGone(Exception):
+class StdoutClosed(Exception):
     """The reader closed the pipe on standard output, as in `meshctl events | head`. This is not an error."""
 
 
 def write(text: str) -> None:
     """Write to standard output and flush, escaping characters that its encoding lacks.
 
-    Raises ReaderGone if the pipe's reader has exited, and Failed if the write fails for another reason.
+    Raises StdoutClosed if the pipe's reader has exited, and Failed if the write fails for another reason.
     """
     if sys.stdout is None:  # closed by the caller: `meshctl members >&-`
         raise Failed("standard output cannot be written: it is closed")
@@ -62,10 +64,10 @@ def write(text: str) -> None:
         os.dup2(null, sys.stdout.fileno())
         os.close(null)
         if isinstance(error, BrokenPipeError):
-            raise ReaderGone from None
+            raise StdoutClosed from None
         raise Failed(f"standard output cannot be written: {reason(error)}") from None
 
 
-def forget_command(host: str) -> str:
+def forget_host_command_line(host: str) -> str:
     """Return the command that removes a host that is permanently off, quoted for a shell."""
     return f"meshctl forget {shlex.quote(host)} --fenced"

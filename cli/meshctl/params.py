@@ -32,7 +32,7 @@ else:
     _ParamType = click.ParamType
 
 
-class Value(_ParamType):
+class ParsedParamType(_ParamType):
     """A parameter type defined by a function. ``parse`` raises ValueError with a message for the user."""
 
     def __init__(self, name: str, parse: Callable[[str], Any]) -> None:
@@ -47,7 +47,7 @@ class Value(_ParamType):
             self.fail(str(error), param, ctx)
 
 
-class Name(Value):
+class Name(ParsedParamType):
     """The name of an object in the cluster. Shell completion fetches candidates from the API ``routes``."""
 
     def __init__(self, *routes: str) -> None:
@@ -79,7 +79,9 @@ class Folder(click.Path):
         return super().convert(value, param, ctx)
 
 
-def once(hint: str) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], str | None]:
+def reject_repeated_option(
+    hint: str,
+) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], str | None]:
     """Return a click callback that rejects an option given more than once, and otherwise returns its value.
 
     Declare the option with ``multiple=True``, or click would silently keep only the last value.
@@ -93,7 +95,7 @@ def once(hint: str) -> Callable[[click.Context, click.Parameter, tuple[str, ...]
     return only_value
 
 
-def _utf8(value: str) -> str:
+def _require_utf8(value: str) -> str:
     """Return ``value``. Raises ValueError if it is not valid UTF-8, which JSON requires."""
     try:
         value.encode()
@@ -108,16 +110,16 @@ def _parse_name(value: str) -> str:
         raise ValueError("must not be empty")
     if TYPOGRAPHIC.search(value):
         raise ValueError(f"{value!r} is not a valid name")
-    return _utf8(value)
+    return _require_utf8(value)
 
 
-def _host_name(value: str) -> str:
+def _parse_host_name(value: str) -> str:
     if not HOST_NAME.fullmatch(value):
         raise ValueError(f"{value!r} is not a host name: letters, digits, - and ., at most 63")
     return value
 
 
-def _ip(value: str) -> str:
+def _parse_ip(value: str) -> str:
     """Return an IP address in its shortest form."""
     try:
         ip = ipaddress.ip_address(value)
@@ -128,7 +130,7 @@ def _ip(value: str) -> str:
     return str(ip)
 
 
-def _cidr(value: str) -> str:
+def _parse_cidr(value: str) -> str:
     """Return a CIDR prefix in its shortest form. If it is invalid, the error suggests a correction."""
     try:
         network = ipaddress.ip_network(value, strict=False)
@@ -141,7 +143,7 @@ def _cidr(value: str) -> str:
     return str(network)
 
 
-def _mac(value: str) -> str:
+def _parse_mac(value: str) -> str:
     """Return a unicast MAC address in lower case."""
     if not MAC_ADDRESS.fullmatch(value):
         raise ValueError(f"{value!r} is not an Ethernet address, e.g. 02:42:0a:01:00:05")
@@ -151,7 +153,7 @@ def _mac(value: str) -> str:
     return mac
 
 
-def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
+def _parse_ifname(value: str, limit: int = IFNAME_BYTES) -> str:
     """Check an interface's name as the kernel does (dev_valid_name)."""
     bad = any(c in "/:%" or c.isspace() or not c.isprintable() for c in value)
     if bad or value in ("", ".", "..", "lo") or len(value.encode()) > limit:
@@ -159,7 +161,7 @@ def _ifname(value: str, limit: int = IFNAME_BYTES) -> str:
     return value
 
 
-def _duration(value: str) -> float:
+def _parse_duration(value: str) -> float:
     """Parse a duration such as 60s, 5m or 1h30m into seconds. A bare number means seconds."""
     text = f"{value}s" if value.replace(".", "").isdigit() else value
     if not text or LENGTH_OF_TIME.sub("", text):
@@ -167,7 +169,7 @@ def _duration(value: str) -> float:
     return sum(float(number) * UNITS_S[unit] for number, unit in LENGTH_OF_TIME.findall(text))
 
 
-def _listener(value: str) -> tuple[str, int]:
+def _parse_listen_address(value: str) -> tuple[str, int]:
     """Parse ADDRESS:PORT, with an IPv6 address in brackets. Port 0 means any free port."""
     try:
         parts = urlsplit(f"//{value}")
@@ -180,33 +182,33 @@ def _listener(value: str) -> tuple[str, int]:
     return address, port
 
 
-def _publication(value: str) -> str:
+def _parse_published_port(value: str) -> str:
     if not PUBLISH.fullmatch(value):
         form = "[IP:]HOSTPORT:PORT[/tcp|udp|sctp], e.g. 8080:80 or [2001:db8::1]:53:53/udp"
         raise ValueError(f"{value!r} is not {form}")
     return value
 
 
-def _key_value(value: str) -> tuple[str, str]:
+def _parse_key_value(value: str) -> tuple[str, str]:
     """Split ``KEY=VALUE``. A bare ``KEY`` has an empty value, as in Docker's ``--opt encrypted``."""
     key, _, rest = value.partition("=")
     if not key:
         raise ValueError(f"{value!r} is not KEY=VALUE")
-    return _utf8(key), _utf8(rest)
+    return _require_utf8(key), _require_utf8(rest)
 
 
-WORD = Value("name", _parse_name)
+WORD = ParsedParamType("name", _parse_name)
 NETWORK, MEMBER, ENDPOINT = Name("networks"), Name("members"), Name("endpoints")
-HOST = Value("name", _host_name)
-IP = Value("ip", _ip)
-CIDR = Value("cidr", _cidr)
-MAC = Value("mac", _mac)
-IFNAME = Value("ifname", _ifname)
+HOST = ParsedParamType("name", _parse_host_name)
+IP = ParsedParamType("ip", _parse_ip)
+CIDR = ParsedParamType("cidr", _parse_cidr)
+MAC = ParsedParamType("mac", _parse_mac)
+IFNAME = ParsedParamType("ifname", _parse_ifname)
 # An existing interface, which may be given by its longer altname.
-INTERFACE = Value("interface", lambda value: _ifname(value, ALTNAME_BYTES))
-DURATION = Value("duration", _duration)
-KEY_VALUE = Value("key=value", _key_value)
-LISTENER = Value("address:port", _listener)
-PUBLICATION = Value("publish", _publication)
+INTERFACE = ParsedParamType("interface", lambda value: _parse_ifname(value, ALTNAME_BYTES))
+DURATION = ParsedParamType("duration", _parse_duration)
+KEY_VALUE = ParsedParamType("key=value", _parse_key_value)
+LISTENER = ParsedParamType("address:port", _parse_listen_address)
+PUBLICATION = ParsedParamType("publish", _parse_published_port)
 PORT = click.IntRange(1, 65535)
 FOLDER = Folder(readable=False, path_type=Path)

@@ -11,8 +11,8 @@ from typing import Any
 import click
 
 from meshctl.errors import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, NotFound, reason
-from meshctl.output import ReaderGone
-from meshctl.table import escaped
+from meshctl.output import StdoutClosed
+from meshctl.table import escape_unprintable
 
 EXIT_READER_GONE = 141  # 128 + SIGPIPE
 TYPOGRAPHIC = re.compile(r"[\u00a0\u00ad\u2000-\u201f\u2060\u2212\ufeff\uff01-\uff5e]")
@@ -23,7 +23,7 @@ def report(error: BaseException) -> int:
     """Print ``error`` to standard error and return the exit status. Re-raises unexpected exceptions."""
     match error:
         # SystemExit(1) can only come from click, which raises it if it writes help to a closed pipe.
-        case ReaderGone() | SystemExit(code=1):
+        case StdoutClosed() | SystemExit(code=1):
             return EXIT_READER_GONE
         case click.Abort() | KeyboardInterrupt():
             return EXIT_INTERRUPTED
@@ -47,20 +47,20 @@ def print_error(what: str, hint: str = "") -> None:
 
     Each line of the hint is printed as a separate hint, so that commands in it can be copied.
     """
-    _write("error", what)
+    _write_stderr_line("error", what)
     for line in hint.split("\n") if hint else ():
-        _write("hint", line)
+        _write_stderr_line("hint", line)
 
 
 def warn(*problems: str) -> None:
     """Print warnings: the command succeeded, but there are problems that the user should know about."""
     for problem in problems:
-        _write("warning", problem)
+        _write_stderr_line("warning", problem)
 
 
 def note(what: str) -> None:
     """Print a note, for example that there was nothing to do."""
-    _write("note", what)
+    _write_stderr_line("note", what)
 
 
 def created(response: tuple[int, Any], existed: str) -> Any:
@@ -81,10 +81,10 @@ def removed(delete: Callable[[], Any]) -> Any:
         return {"removed": False}
 
 
-def _write(kind: str, text: str) -> None:
+def _write_stderr_line(kind: str, text: str) -> None:
     """Write one line to standard error, which the caller may have closed."""
     if sys.stderr is not None:
-        sys.stderr.write(f"{kind}: {escaped(text.replace(chr(10), ' '))}\n")
+        sys.stderr.write(f"{kind}: {escape_unprintable(text.replace(chr(10), ' '))}\n")
         sys.stderr.flush()
 
 
@@ -100,13 +100,13 @@ def _usage_message(error: click.UsageError) -> str:
         return f"no such option: {error.option_name}"
     if isinstance(error, click.MissingParameter):
         kind = "option" if isinstance(error.param, click.Option) else "argument"
-        return f"missing {kind}: {_name(error.param)}" if error.param else f"missing {kind}"
+        return f"missing {kind}: {_parameter_name(error.param)}" if error.param else f"missing {kind}"
     words = error.message.strip().rstrip(".") or "no command given"
     words = words.replace("is not a valid integer range", "is not a whole number")
     extra = r"got unexpected extra arguments? \((.*)\)"
     words = re.sub(extra, r"unexpected argument: \1", words, flags=re.I | re.S)
     if isinstance(error, click.BadParameter) and error.param:
-        return f"{_name(error.param)}: {words}"
+        return f"{_parameter_name(error.param)}: {words}"
     return words[:1].lower() + words[1:]
 
 
@@ -125,7 +125,7 @@ def _usage_hint(error: click.UsageError) -> str:
     return f"{error.ctx.command_path} --help"
 
 
-def _name(param: click.Parameter) -> str:
+def _parameter_name(param: click.Parameter) -> str:
     if isinstance(param, click.Option):
         return max(param.opts, key=len)
     return (param.metavar or param.name or "argument").removesuffix("...").upper()

@@ -19,7 +19,7 @@ COLOURS = {
 """Values of the STATE column that are coloured on a terminal."""
 
 
-class Safe(str):
+class EscapedText(str):
     """Text that must not be escaped again.
 
     Its user-supplied parts are already escaped. Any remaining control characters are intended: they are
@@ -32,31 +32,31 @@ class Safe(str):
 NAMES_SHOWN = 5
 
 
-def first_few(names: Sequence[object]) -> str:
+def abbreviate_names(names: Sequence[object]) -> str:
     """List the first few names, and count the rest."""
     more = len(names) - NAMES_SHOWN
-    return ", ".join(map(printable, names[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
+    return ", ".join(map(format_value, names[:NAMES_SHOWN])) + (f" and {more} more" if more > 0 else "")
 
 
-def printable(value: object) -> str:
+def format_value(value: object) -> str:
     """Format a value as one line of text.
 
     None becomes ``-``, booleans become yes or no, and a sequence's elements are joined by commas.
     """
     if isinstance(value, str):  # checked first because most cells are strings
-        return escaped(value) if value else "-"
+        return escape_unprintable(value) if value else "-"
     if isinstance(value, (list, tuple)):
-        return printable(value[0]) if len(value) == 1 else ",".join(map(printable, value)) or "-"
+        return format_value(value[0]) if len(value) == 1 else ",".join(map(format_value, value)) or "-"
     if value is None or value == {}:
         return "-"
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, dict):
-        return ",".join(f"{printable(key)}={printable(part)}" for key, part in value.items())
-    return escaped(str(value))
+        return ",".join(f"{format_value(key)}={format_value(part)}" for key, part in value.items())
+    return escape_unprintable(str(value))
 
 
-def escaped(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Return ``text`` with every character that is not printable as ``\\xNN`` or ``\\uNNNN``."""
     if text.isprintable():
         return text
@@ -68,7 +68,7 @@ def format_quantity(value: float | None, unit: str) -> str | None:
     return None if value is None else f"{value:.1f} {unit}"
 
 
-def moment(unix_seconds: float | None, *, local: bool = False) -> str:
+def format_timestamp(unix_seconds: float | None, *, local: bool = False) -> str:
     """Format a timestamp as UTC (2026-01-31T12:00:00.250Z) or as ``local`` time (2026-01-31 13:00:00)."""
     if unix_seconds is None:
         return "-"
@@ -94,18 +94,18 @@ def table(
     characters, not terminal cells, which is enough because host and network names are ASCII.
     """
     cells = [*zip(head, *rows, strict=True)]
-    columns = [*map(_printable, cells)]
+    columns = [*map(_format_column, cells)]
     widths = [max(map(len, column)) for column in columns]
     room = width - len(GAP) * (len(widths) - 1)
     if width and sum(widths) > room:
-        columns = [_printable(tuple(map(_first_element, column))) for column in cells]
+        columns = [_format_column(tuple(map(_first_element, column))) for column in cells]
         widths = [max(map(len, column)) for column in columns]
     if width and sum(widths) > room:
         most = _column_limit(
             [widths[at] for at in cut], room - sum(w for at, w in enumerate(widths) if at not in cut)
         )
         for at in cut:
-            columns[at] = [shortened(cell, most) for cell in columns[at]]
+            columns[at] = [truncate_middle(cell, most) for cell in columns[at]]
             widths[at] = min(widths[at], most)
     line = GAP.join(f"%-{each}s" for each in widths)
     lines = [(line % row).rstrip() for row in zip(*columns, strict=True)]
@@ -132,7 +132,7 @@ def _column_limit(widths: Sequence[int], room: int) -> int:
     return max(widths, default=0)
 
 
-def shortened(text: str, most: int) -> str:
+def truncate_middle(text: str, most: int) -> str:
     """Shorten ``text`` to ``most`` characters by cutting out the middle, since names differ at their ends."""
     if len(text) <= most:
         return text
@@ -144,22 +144,22 @@ def coloured_state(line: str, start: int, state: str) -> str:
     """Colour the word ``state``, if it has a colour, at offset ``start`` of an already escaped line."""
     colour = COLOURS.get(state)
     end = start + len(state)
-    return Safe(f"{line[:start]}{colour}{state}{PLAIN}{line[end:]}") if colour else line
+    return EscapedText(f"{line[:start]}{colour}{state}{PLAIN}{line[end:]}") if colour else line
 
 
-def _printable(column: tuple[object, ...]) -> Sequence[str]:
-    """Apply ``printable`` to a column, with a fast path for large columns of printable strings."""
+def _format_column(column: tuple[object, ...]) -> Sequence[str]:
+    """Apply ``format_value`` to a column, with a fast path for large columns of printable strings."""
     words = cast("tuple[str, ...]", column)
     try:
         if "" not in words and "".join(words).isprintable():
             return words
     except TypeError:
         pass  # some cells are not strings
-    return [*map(printable, column)]
+    return [*map(format_value, column)]
 
 
-def pairs(rows: Iterable[tuple[str, object]]) -> list[str]:
+def key_value_lines(rows: Iterable[tuple[str, object]]) -> list[str]:
     """Return ``name: value`` lines with the values aligned."""
-    named = [(f"{name}:", printable(value)) for name, value in rows]
+    named = [(f"{name}:", format_value(value)) for name, value in rows]
     width = max((len(name) for name, _ in named), default=0)
     return [f"{name.ljust(width)} {value}" for name, value in named]

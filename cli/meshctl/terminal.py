@@ -31,7 +31,7 @@ def width() -> int:
         return USUAL_WIDTH
 
 
-def colours() -> bool:
+def supports_colour() -> bool:
     """Return whether standard output supports colours and the user has not disabled them (no-color.org)."""
     return is_terminal(sys.stdout) and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 

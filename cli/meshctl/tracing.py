@@ -12,7 +12,7 @@ from meshctl.client import Client
 from meshctl.errors import NotFound
 from meshctl.namespaces import evidence, lookup
 from meshctl.namespaces.resolver import DOMAIN, MESHD
-from meshctl.table import escaped
+from meshctl.table import escape_unprintable
 
 PROMPT_AFTER_S = 1.0  # by then, the daemon has either refused the trace or begun to watch
 REPLICAS_MAX = 32
@@ -40,12 +40,12 @@ class Tracer:
             # "sent" is set only if IPv4 pings were answered. Packet loss would be taken for a fault of IPv6.
             if ends.get("ipv6") and reply.get("sent") and not reply.get("lost"):
                 over_ipv6 = _trace(self._client, ends["source"]["id"], ends["ipv6"], 0)[2]
-                extra += _warning("IPv6", over_ipv6, "over IPv6, ")
+                extra += _failure_as_warning("IPv6", over_ipv6, "over IPv6, ")
             if ends.get("dns_name"):
-                step, called = self._check_name(ends, target.rpartition("/")[2])
+                step, called = self._check_name_resolution(ends, target.rpartition("/")[2])
                 extra += step
-        self._add_replicas(found, ends, ends.get("replicas", []), called)
-        found["steps"] += _shared_name(ends, target) + extra
+        self._trace_remaining_replicas(found, ends, ends.get("replicas", []), called)
+        found["steps"] += _ambiguous_name_warning(ends, target) + extra
         return found
 
     def _trace_dns_name(self, source: str, name: str, unknown: NotFound) -> Json:
@@ -57,7 +57,7 @@ class Tracer:
             raise unknown
         end = self._client.get("trace", **{"from": source, "to": MESHD})["source"]
         with ExitStack() as stack:
-            fields = stack.enter_context(evidence.name_looked_up(end, name)) if "." in name else {}
+            fields = stack.enter_context(evidence.probe_name_lookup(end, name)) if "." in name else {}
             # A name that the resolver does not know may still be in /etc/hosts or in a search domain.
             silent = fields.get("lookup", {}).get("answer", "unknown") != "unknown"
             resolved = None if silent else evidence.resolve(end, name)
@@ -70,11 +70,13 @@ class Tracer:
             raise NotFound(unknown.what, f"{unknown.hint}. {elsewhere}") from None
         address = addresses[0]
         ends, _, found = _trace(self._client, source, address, self._port, udp=self._udp)
-        found["steps"].insert(0, _step("name", end, f"{end['name']} resolves {name} to {address}"))
+        found["steps"].insert(0, _diagnosis_step("name", end, f"{end['name']} resolves {name} to {address}"))
         replicas = ends.get("replicas", [])
         if ends["target"]["id"] and len(addresses) > 1:
-            replicas = [{"end": self._end_at(source, each), "port": 0} for each in sorted(addresses)]
-        self._add_replicas(found, ends, replicas, ())
+            replicas = [
+                {"end": self._target_at_address(source, each), "port": 0} for each in sorted(addresses)
+            ]
+        self._trace_remaining_replicas(found, ends, replicas, ())
         if not found["ok"] and not resolved.pinned:
             bare = name.lower().removesuffix(f".{DOMAIN}")
             if any(each["name"] == bare and address in each["addresses"] for each in self._client.get("dns")):
@@ -83,17 +85,17 @@ class Tracer:
                 )
         return found
 
-    def _end_at(self, source: str, address: str) -> Json:
+    def _target_at_address(self, source: str, address: str) -> Json:
         return dict(self._client.get("trace", **{"from": source, "to": address})["target"])
 
-    def _check_name(self, ends: Json, name: str) -> tuple[list[Json], Sequence[str]]:
+    def _check_name_resolution(self, ends: Json, name: str) -> tuple[list[Json], Sequence[str]]:
         """Check where a name leads in the source container. Return the steps, and the name's addresses."""
         source = ends["source"]
         target = ends["target"]
         full = ends["dns_name"]
-        with evidence.name_looked_up(source, full) as fields:
+        with evidence.probe_name_lookup(source, full) as fields:
             if "lookup" in fields:
-                return _warning("name", self._client.post("trace", body=fields)[1]), ()
+                return _failure_as_warning("name", self._client.post("trace", body=fields)[1]), ()
         if not fields or (resolved := evidence.resolve(source, name)) is None:
             return [], ()
         who = source["name"]
@@ -119,10 +121,12 @@ class Tracer:
             detail = f"{who} resolves {name} to {', '.join(sorted(addresses)[:3])}"
             detail += f" and {len(addresses) - 3} more" if len(addresses) > 3 else ""
             detail += f" ({listed} of {len(replicas)} replicas)" if listed < len(replicas) else ""
-            return [_step("name", source, detail)], addresses if target["id"] else ()
-        return [_step("name", source, detail, "warn", remedy)], ()
+            return [_diagnosis_step("name", source, detail)], addresses if target["id"] else ()
+        return [_diagnosis_step("name", source, detail, "warn", remedy)], ()
 
-    def _add_replicas(self, found: Json, ends: Json, replicas: list[Json], called: Sequence[str]) -> None:
+    def _trace_remaining_replicas(
+        self, found: Json, ends: Json, replicas: list[Json], called: Sequence[str]
+    ) -> None:
         """Trace the replicas that the verdict ``found`` does not cover, and update it.
 
         If ``called`` has the addresses that the source gets for the name, a broken replica that is not among
@@ -136,7 +140,7 @@ class Tracer:
         steps = [self._replica_step(source, each, called) for each in others[:REPLICAS_MAX]]
         if rest := others[REPLICAS_MAX:]:
             detail = f"{len(rest)} of the {len(replicas)} replicas were not tested"
-            steps.append(_step("replica", source, detail, "warn", "trace each of them by its id"))
+            steps.append(_diagnosis_step("replica", source, detail, "warn", "trace each of them by its id"))
         if wrong := [step for step in steps if step["state"] == "wrong"]:
             more = f"; {len(wrong)} of {len(replicas)} replicas fail" if len(wrong) > 1 else ""
             kept = [step for step in found["steps"] if step["state"] != "wrong"]
@@ -151,14 +155,18 @@ class Tracer:
         try:
             _, reply, found = _trace(self._client, source["id"], end["ip"] or end["id"], port, udp=self._udp)
         except NotFound:
-            return _step("replica", end, f"{name} has just been removed", "unknown")
+            return _diagnosis_step("replica", end, f"{name} has just been removed", "unknown")
         if found["ok"]:
             if loss := next((step for step in found["steps"] if step["step"] == "loss"), None):
-                return _step("loss", end, f"replica {name}: {loss['detail']}", "warn", loss["remedy"])
-            return _step(
+                return _diagnosis_step(
+                    "loss", end, f"replica {name}: {loss['detail']}", "warn", loss["remedy"]
+                )
+            return _diagnosis_step(
                 "replica", end, f"{name} answers" if reply else f"nothing wrong was found up to {name}"
             )
-        cause = next((step for step in found["steps"] if step["state"] == "wrong"), _step("", end, ""))
+        cause = next(
+            (step for step in found["steps"] if step["state"] == "wrong"), _diagnosis_step("", end, "")
+        )
         return cause | {
             "step": "replica",
             "state": "warn" if called and end["ip"] not in called else "wrong",
@@ -182,8 +190,12 @@ def _trace(
     if ends.get("replicas") and ends["target"]["id"]:
         asked |= {"from": ends["source"]["id"], "to": ends["target"]["id"]}
     if ends.get("watch_s"):
-        return ends, None, _watch_client(client, ends, asked | {"inside": evidence.sockets_behind(ends)})
-    with evidence.collected(ends, asked["port"], udp=udp) as fields:
+        return (
+            ends,
+            None,
+            _watch_client(client, ends, asked | {"inside": evidence.backend_tcp_listeners(ends)}),
+        )
+    with evidence.collect_container_evidence(ends, asked["port"], udp=udp) as fields:
         found = client.post("trace", body=asked | fields)[1]
         return ends, fields.get("reply"), found
 
@@ -196,7 +208,7 @@ def _watch_client(client: Client, ends: Json, asked: Json) -> Json:
         f"note: connect from {source['ip']} to {target['ip']} port {asked['port']} now; "
         f"{target['host_name']} watches for {ends['watch_s']} s"
     )
-    prompt = threading.Timer(PROMPT_AFTER_S, click.echo, [escaped(note)], {"err": True})
+    prompt = threading.Timer(PROMPT_AFTER_S, click.echo, [escape_unprintable(note)], {"err": True})
     prompt.start()
     try:
         return dict(client.post("trace", body=asked)[1])
@@ -204,23 +216,23 @@ def _watch_client(client: Client, ends: Json, asked: Json) -> Json:
         prompt.cancel()
 
 
-def _shared_name(ends: Json, name: str) -> list[Json]:
+def _ambiguous_name_warning(ends: Json, name: str) -> list[Json]:
     """Warn if the endpoints that have a name belong to several Compose projects."""
     projects = sorted({each["project"] for each in ends.get("replicas", [])} - {""})
     if len(projects) < 2 or not ends["target"]["id"]:
         return []
     detail = f"containers of the Compose projects {' and '.join(projects)} all have the name {name}"
     remedy = "rename the Compose service in one project, or give each project its own network"
-    return [_step("project", ends["source"], detail, "warn", remedy)]
+    return [_diagnosis_step("project", ends["source"], detail, "warn", remedy)]
 
 
-def _step(step: str, at: Json, detail: str, state: str = "ok", remedy: str = "") -> Json:
+def _diagnosis_step(step: str, at: Json, detail: str, state: str = "ok", remedy: str = "") -> Json:
     """Build a step of the diagnosis that concerns the end ``at``."""
     found = {"step": step, "state": state, "detail": detail, "host": at["host_name"]}
     return found | {"remedy": remedy, "command": "", "inside": ""}
 
 
-def _warning(name: str, found: Json, prefix: str = "") -> list[Json]:
+def _failure_as_warning(name: str, found: Json, prefix: str = "") -> list[Json]:
     """If an extra check (DNS or IPv6) has failed, return its verdict ``found`` as one warning step."""
     failed = [step for step in found["steps"] if step["state"] == "wrong"]
     return [

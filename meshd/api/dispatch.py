@@ -11,21 +11,23 @@ import trio
 from meshd.errors import Forbidden, MeshdError, NotFound
 from meshd.features.base import Feature, load_routes
 from meshd.system.http.body import decode
-from meshd.system.http.credentials import Access
+from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.errors import WrongMethod
 from meshd.system.http.exchange import Request, Response, audit
-from meshd.system.http.route import QUOTED_MAX_CHARS, Call, Route
-from meshd.system.process.ondemand import Deferred
+from meshd.system.http.route import QUOTED_MAX_CHARS, RequestContext, Route
+from meshd.system.process.ondemand import DeferredHandlers
 
 
 class Api:
     """Serves the routes of ``features``. ``handle`` is the handler for http.Server."""
 
-    def __init__(self, features: Sequence[Feature], access: Access, *, log: Any = None) -> None:
-        self._by_resource: dict[str, list[tuple[Feature, Route | Deferred[Route]]]] = {}
+    def __init__(self, features: Sequence[Feature], access: AccessPolicy, *, log: Any = None) -> None:
+        self._by_resource: dict[str, list[tuple[Feature, Route | DeferredHandlers[Route]]]] = {}
         for feature in features:
             for entry in feature.routes:
-                for name in entry.names if isinstance(entry, Deferred) else [resource_of(entry.path)]:
+                for name in (
+                    entry.names if isinstance(entry, DeferredHandlers) else [resource_path_prefix(entry.path)]
+                ):
                     self._by_resource.setdefault(name, []).append((feature, entry))
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
@@ -35,7 +37,7 @@ class Api:
         started = trio.current_time()
         feature_of = {
             route: feature
-            for feature, entry in self._by_resource.get(resource_of(request.path), ())
+            for feature, entry in self._by_resource.get(resource_path_prefix(request.path), ())
             for route in await load_routes([entry])
         }
         route, path_value = find_route(feature_of, request.method, request.path)
@@ -50,7 +52,7 @@ class Api:
 
         try:
             self._authorise(route, request)
-            response = await route.answer(feature_of[route], Call(request, path_value))
+            response = await route.answer(feature_of[route], RequestContext(request, path_value))
         except MeshdError as error:
             record(error.code, error.what)
             raise
@@ -85,7 +87,7 @@ class _AuditFields(msgspec.Struct):
 
 def audit_object(request: Request, route: Route) -> str:
     """Name the object of a request for the audit log: the path's variable, or else names from the body."""
-    if route.variable:
+    if route.path_variable_name:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:
         said = decode(request.body, _AuditFields)
@@ -97,7 +99,7 @@ def audit_object(request: Request, route: Route) -> str:
     return " ".join(words)[:QUOTED_MAX_CHARS]
 
 
-def resource_of(path: str) -> str:
+def resource_path_prefix(path: str) -> str:
     """Return a path's first two segments, such as /v1/networks."""
     return "/".join(path.split("/", 3)[:3])
 
@@ -116,7 +118,7 @@ def find_route(routes: Iterable[Route], method: str, path: str) -> tuple[Route, 
             continue
         if all(want == got or (want[:1] == "{" and got) for want, got in zip(pattern, segments, strict=True)):
             if route.method == wanted:
-                return route, unquote(segments[-1]) if route.variable else ""
+                return route, unquote(segments[-1]) if route.path_variable_name else ""
             allowed += ["GET", "HEAD"] if route.method == "GET" else [route.method]
     if allowed:
         raise WrongMethod(f"method {method} is not allowed for this path", tuple(allowed))

@@ -6,17 +6,17 @@ from functools import partial
 from meshd.api.metrics import (
     KINDS,
     MetricsPage,
-    endpoints_here,
-    failed_since,
+    host_failure_times,
+    local_endpoint_counts,
     members_by_state,
-    refusals,
-    seconds_since_agreement,
+    rejected_message_counts,
+    seconds_since_digest_match,
 )
 from meshd.api.routes import OWN_ROUTES
 from meshd.api.status import status
 from meshd.assembly import Features
 from meshd.features.base import Feature, Metric
-from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.health import health, problems
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
@@ -24,7 +24,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import EventLog
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("ready", "1 once the daemon has adopted the kernel's state and started gossip.",
@@ -48,11 +48,11 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("loop_lag_seconds", "Delay of the event loop's latest wake-up.",
            lambda api: api.cluster.lag.last_s),
     Metric("loop_lag_worst_seconds", "Largest event loop delay in the last minute.",
-           lambda api: api.cluster.lag.worst_s(api.cluster.clock.now())),
+           lambda api: api.cluster.lag.max_recent_lag_s(api.cluster.clock.now())),
     Metric("journal_bytes", "Size of the journal on disk.", lambda api: api.cluster.disk.bytes),
     Metric("disagreement_seconds",
            "Time since this host's records last matched a peer's, or it found a peer. 0 if no peer is alive.",
-           lambda api: seconds_since_agreement(api.cluster)),
+           lambda api: seconds_since_digest_match(api.cluster)),
     Metric("ring_keys", "Number of ring keys that this host accepts. Above 1 during a key rotation.",
            lambda api: len(api.cluster.node.sealer.keyring.keys)),
     Metric("datagrams_sent", "Gossip datagrams sent.", lambda api: api.cluster.gossip.sent, counter=True),
@@ -69,15 +69,15 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
     Metric("repairs", "Kernel objects that meshd repaired after another program changed them.",
            lambda api: {**dict.fromkeys(KINDS, 0), **api.event_log.repairs},
            ("kind",), counter=True),
-    Metric("refused", "Gossip messages rejected.", lambda api: refusals(api.cluster.node),
+    Metric("refused", "Gossip messages rejected.", lambda api: rejected_message_counts(api.cluster.node),
            ("reason",), counter=True),
     Metric("member_failed_since_seconds",
            "Unix time at which this host first saw each failed host as failed.",
-           lambda api: failed_since(api.cluster, api.expiry), ("host",)),
+           lambda api: host_failure_times(api.cluster, api.expiry), ("host",)),
     Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
            lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster, api.mtu_watch)}, ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
-           lambda api: endpoints_here(api.cluster), ("network",)),
+           lambda api: local_endpoint_counts(api.cluster), ("network",)),
 )  # fmt: skip
 
 
@@ -91,7 +91,7 @@ class ApiFeature(Feature):
         self.cluster: Cluster = cluster
         self.events = cluster.events
         self.event_log: EventLog = features.events.event_log
-        self.expiry: Expiry = features.hosts.expiry
+        self.expiry: FailedHostExpiry = features.hosts.expiry
         self.resolver = features.dns.resolver
         self.mtu_watch: MtuWatch = features.hosts.mtu_watch
         self.examiner = features.diagnose.examiner
@@ -113,7 +113,7 @@ class ApiFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' requests for this host's diagnostic files."""
-        yield Hooks(queries=[Deferred(("report",), self._handlers)])
+        yield Hooks(queries=[DeferredHandlers(("report",), self._handlers)])
 
     @on_demand
     async def _handlers(self) -> list[Handler]:

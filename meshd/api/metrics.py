@@ -12,7 +12,7 @@ from meshd import __version__
 from meshd.core.node import Node
 from meshd.core.swim.members import State
 from meshd.features.base import Feature
-from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Response
@@ -65,24 +65,24 @@ def members_by_state(tables: Tables) -> dict[str, int]:
     return {str(state): states[state] for state in State}
 
 
-def refusals(node: Node) -> dict[str, int]:
+def rejected_message_counts(node: Node) -> dict[str, int]:
     """Count the rejected gossip messages by reason."""
     counters = node.counters
     return {key.removeprefix(REFUSED): counters[key] for key in counters if key.startswith(REFUSED)}
 
 
-def seconds_since_agreement(cluster: Cluster) -> float:
+def seconds_since_digest_match(cluster: Cluster) -> float:
     """Return the seconds since this host's records last matched a peer's, or 0 if no peer is alive."""
-    return cluster.node.disagreement_s(cluster.clock.now()) if len(cluster.alive()) > 1 else 0.0
+    return cluster.node.seconds_without_digest_match(cluster.clock.now()) if len(cluster.alive()) > 1 else 0.0
 
 
-def failed_since(cluster: Cluster, expiry: Expiry) -> dict[str, float]:
+def host_failure_times(cluster: Cluster, expiry: FailedHostExpiry) -> dict[str, float]:
     """Return the Unix time at which each failed host was first seen as failed."""
     offset = cluster.clock.wall_ms() / 1000 - cluster.clock.now()
     return {cluster.host_name(host): round(offset + at, 3) for host, at in expiry.failed_since.items()}
 
 
-def endpoints_here(tables: Tables) -> dict[str, int]:
+def local_endpoint_counts(tables: Tables) -> dict[str, int]:
     """Count this host's endpoints by network."""
     here = (tables.endpoints[id_].network for id_ in tables.attachments if id_ in tables.endpoints)
     return {

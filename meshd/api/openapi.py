@@ -29,20 +29,20 @@ _PUBLIC_PREFIXES = {
 }
 
 
-def describe(routes: Sequence[Route]) -> Document:
+def build_openapi_document(routes: Sequence[Route]) -> Document:
     """Return the description of ``routes``."""
     forms = [
         ErrorBody,
-        *(form for each in routes for form in (each.contract.body, each.contract.answer.form)),
+        *(form for each in routes for form in (each.handler_types.body, each.handler_types.answer.form)),
     ]
     schemas, components = msgspec.json.schema_components(forms, ref_template="#/components/schemas/{name}")
     by_form = dict(zip(forms, schemas, strict=True))
     paths: dict[str, Document] = {}
     for route in routes:
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, by_form)
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation_object(route, by_form)
     error = {
         "description": "The request was refused or failed.",
-        "content": _content(JSON, by_form[ErrorBody]),
+        "content": _content_object(JSON, by_form[ErrorBody]),
     }
     document = {
         "openapi": "3.1.0",
@@ -56,10 +56,10 @@ def describe(routes: Sequence[Route]) -> Document:
     return msgspec.json.decode(text, type=Document)
 
 
-def _operation(route: Route, schemas: dict[Any, Document]) -> Document:
+def _operation_object(route: Route, schemas: dict[Any, Document]) -> Document:
     summary, _, details = (inspect.getdoc(route.handler) or "").partition("\n\n")
-    body, optional, answer = route.contract
-    content = _content(answer.media_type, schemas[answer.form])
+    body, optional, answer = route.handler_types
+    content = _content_object(answer.media_type, schemas[answer.form])
     responses = {
         str(each): {"description": HTTPStatus(each).phrase, "content": content} for each in answer.statuses
     }
@@ -69,7 +69,7 @@ def _operation(route: Route, schemas: dict[Any, Document]) -> Document:
         "description": " ".join(details.split()),
         "x-needs-root": route.needs_root,
         "parameters": _parameters(route),
-        "requestBody": body and {"required": not optional, "content": _content(JSON, schemas[body])},
+        "requestBody": body and {"required": not optional, "content": _content_object(JSON, schemas[body])},
         "responses": {**responses, "default": {"$ref": "#/components/responses/Error"}},
     }
     return {key: value for key, value in operation.items() if value}
@@ -77,9 +77,11 @@ def _operation(route: Route, schemas: dict[Any, Document]) -> Document:
 
 def _parameters(route: Route) -> list[Document]:
     parameters: list[Document] = []
-    if route.variable:
+    if route.path_variable_name:
         schema = {"type": "string", "minLength": 1}
-        parameters.append({"name": route.variable, "in": "path", "required": True, "schema": schema})
+        parameters.append(
+            {"name": route.path_variable_name, "in": "path", "required": True, "schema": schema}
+        )
     for name, description, values, required in route.query:
         schema = {"type": "string", "enum": list(values)} if values else {"type": "string"}
         parameters.append(
@@ -88,7 +90,7 @@ def _parameters(route: Route) -> list[Document]:
     return parameters
 
 
-def _content(media_type: str, schema: Document) -> Document:
+def _content_object(media_type: str, schema: Document) -> Document:
     return {media_type: {"schema": schema}}
 
 

@@ -8,7 +8,7 @@ import msgspec
 from meshd.api.metrics import MetricsPage
 from meshd.api.status import StatusShape
 from meshd.features.diagnose import doctor
-from meshd.features.diagnose.context import Doctor
+from meshd.features.diagnose.context import DoctorContext
 from meshd.features.diagnose.routes import diff
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.views import EndpointFilter, endpoints
@@ -28,7 +28,7 @@ async def local_files(
     resolver: Resolver,
     status: Callable[[], StatusShape],
     metrics_page: MetricsPage,
-    examiner: Doctor,
+    examiner: DoctorContext,
 ) -> dict[str, str]:
     """Return this host's diagnostic files by name. They omit other hosts' endpoints."""
     here = EndpointFilter(hosts=frozenset({cluster.me}))
@@ -37,19 +37,19 @@ async def local_files(
         "members": members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),
-        "doctor": await doctor.examine(examiner),
+        "doctor": await doctor.run_local_checks(examiner),
         "events": cluster.events.recent(),
         "keys": ringkeys.list_keys(cluster),
         "settings": cluster.settings,
     }
-    found = {f"{name}.json": _pretty(msgspec.json.encode(value)) for name, value in documents.items()}
-    found["endpoints.json"] = _pretty(await endpoints(cluster, resolver, here))
+    found = {f"{name}.json": _pretty_json(msgspec.json.encode(value)) for name, value in documents.items()}
+    found["endpoints.json"] = _pretty_json(await endpoints(cluster, resolver, here))
     found["metrics.txt"] = (await metrics_page.response()).body.decode()
     found["firewall.txt"] = await cluster.reconciler.in_kernel_thread(cluster.kernel.ruleset)
     return {name: text[:TEXT_MAX_CHARS] for name, text in found.items()}
 
 
-def _pretty(document: bytes) -> str:
+def _pretty_json(document: bytes) -> str:
     return msgspec.json.format(document).decode() + "\n"
 
 

@@ -15,10 +15,18 @@ from meshd.features.base import load_routes
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.events import Event, EventBus
 from meshd.system.http.exchange import NDJSON, Response
-from meshd.system.http.route import ALL_HOSTS, SWITCH, Call, Content, Query, Route, json_response
+from meshd.system.http.route import (
+    ALL_HOSTS,
+    SWITCH,
+    QueryParameter,
+    RequestContext,
+    ResponseContent,
+    Route,
+    json_response,
+)
 from meshd.system.process.ondemand import on_demand
 
-FOLLOW = Query("follow", "1 keeps the response open and streams new events.", SWITCH)
+FOLLOW = QueryParameter("follow", "1 keeps the response open and streams new events.", SWITCH)
 
 
 class VersionShape(msgspec.Struct, frozen=True):
@@ -41,57 +49,59 @@ class EventShape(msgspec.Struct, frozen=True):
 
 
 async def _get_health(
-    cluster: Cluster, call: Call
-) -> Annotated[Response, Content(ReadyShape, statuses=(200, 503))]:
+    cluster: Cluster, call: RequestContext
+) -> Annotated[Response, ResponseContent(ReadyShape, statuses=(200, 503))]:
     """Check whether the daemon has finished starting."""
     ready = cluster.ready
     return json_response(ReadyShape(ready), 200 if ready else 503)
 
 
 async def _get_metrics(
-    metrics_page: MetricsPage, call: Call
-) -> Annotated[Response, Content(str, "text/plain")]:
+    metrics_page: MetricsPage, call: RequestContext
+) -> Annotated[Response, ResponseContent(str, "text/plain")]:
     """Get this host's metrics in Prometheus' text format."""
     return await metrics_page.response()
 
 
 @on_demand
-async def _get_openapi(call: Call) -> dict[str, Any]:
+async def _get_openapi(call: RequestContext) -> dict[str, Any]:
     """Get the OpenAPI description of this API."""
     from meshd.api import openapi
 
-    return await trio.to_thread.run_sync(openapi.describe, await all_routes())
+    return await trio.to_thread.run_sync(openapi.build_openapi_document, await all_routes())
 
 
-async def _get_version(call: Call) -> VersionShape:
+async def _get_version(call: RequestContext) -> VersionShape:
     """Get the daemon's version."""
     return VersionShape(__version__)
 
 
-async def _get_status(status: Callable[[], StatusShape], call: Call) -> StatusShape:
+async def _get_status(status: Callable[[], StatusShape], call: RequestContext) -> StatusShape:
     """Get a summary of this host, the cluster and current problems."""
     return status()
 
 
-async def _list_events(events: EventBus, call: Call) -> Annotated[Response, Content(EventShape, NDJSON)]:
+async def _list_events(
+    events: EventBus, call: RequestContext
+) -> Annotated[Response, ResponseContent(EventShape, NDJSON)]:
     """List recent events, one JSON object per line."""
     if not call.switch("follow"):
         return Response(body=b"".join(map(_event_line, events.recent())), content_type=NDJSON)
-    return Response(stream=_follow(events), content_type=NDJSON)
+    return Response(stream=_stream_event_lines(events), content_type=NDJSON)
 
 
 def _event_line(event: Event) -> bytes:
     return msgspec.json.encode(event) + b"\n"
 
 
-async def _follow(bus: EventBus) -> AsyncGenerator[bytes, None]:
+async def _stream_event_lines(bus: EventBus) -> AsyncGenerator[bytes, None]:
     async with aclosing(bus.follow()) as events:
         async for event in events:
             yield _event_line(event)
 
 
 @on_demand
-async def _get_report(cluster: Cluster, call: Call) -> dict[str, dict[str, str]]:
+async def _get_report(cluster: Cluster, call: RequestContext) -> dict[str, dict[str, str]]:
     """Collect diagnostic files, by host name and file name. They contain no keys."""
     from meshd.api import report
 

@@ -12,7 +12,7 @@ from meshd.api.dispatch import Api
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.features.base import Feature
 from meshd.system.agent.watchdog import Heartbeat
-from meshd.system.http.credentials import Access
+from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.listen import open_listeners
 from meshd.system.http.server import ApiServer, Server
 
@@ -39,7 +39,7 @@ async def open_api(
     Raises Conflict if another daemon is serving there, and Unavailable if the socket cannot be created.
     """
     readers = await trio.to_thread.run_sync(_reader_gid)
-    access = Access(os.geteuid(), readers)
+    access = AccessPolicy(os.geteuid(), readers)
     mine = {os.getegid(), *os.getgroups()}
     group = readers if readers in mine or os.geteuid() == 0 else None
     standing = open_listeners(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)

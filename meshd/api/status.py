@@ -9,7 +9,7 @@ from meshd.core.swim.members import State
 from meshd.features.acceleration.feature import Accelerator
 from meshd.features.acceleration.status import AccelerationShape
 from meshd.features.hosts.admission_checks import JoinRefusal, join_refusal
-from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.checksums import ChecksumOffloadTester
 from meshd.features.hosts.health import health, is_repairable
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
@@ -117,7 +117,7 @@ class StatusShape(msgspec.Struct, frozen=True):
 def status(
     cluster: Cluster,
     mtu_watch: MtuWatch,
-    offload: Offload,
+    offload: ChecksumOffloadTester,
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
     accelerator: Accelerator,
@@ -141,9 +141,10 @@ def status(
         join_refusal=join_refusal(cluster),
         version=__version__,
         loop=LoopShape(
-            round(cluster.lag.last_s * 1000, 3), round(cluster.lag.worst_s(cluster.clock.now()) * 1000, 3)
+            round(cluster.lag.last_s * 1000, 3),
+            round(cluster.lag.max_recent_lag_s(cluster.clock.now()) * 1000, 3),
         ),
-        offload=_offload(cluster, offload),
+        offload=_offload_status(cluster, offload),
         encryption=cluster.reconciler.tunnels.by,
         services=len(service_table),
         network_policy=network_policy(pod_enforcer),
@@ -158,7 +159,7 @@ def unhealthy(tables: Tables) -> list[UnhealthyShape]:
     return sorted({UnhealthyShape(each.name, tables.host_name(each.host)) for each in endpoints})
 
 
-def _offload(tables: Tables, offload: Offload) -> list[OffloadShape]:
+def _offload_status(tables: Tables, offload: ChecksumOffloadTester) -> list[OffloadShape]:
     devices = offload.devices
     result = offload.outcome
     detail = offload.detail(tables.host_name)

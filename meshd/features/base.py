@@ -5,9 +5,9 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Update
+from meshd.system.agent.hooks import Hooks, RecordUpdate
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, import_for
+from meshd.system.process.ondemand import DeferredHandlers, preload_function_imports
 
 F = TypeVar("F")
 P = TypeVar("P", bound="Part")
@@ -25,7 +25,7 @@ class Metric(NamedTuple, Generic[F]):
     counter: bool = False  # otherwise it is a gauge
 
 
-class Editable(NamedTuple):
+class EditableRecordKind(NamedTuple):
     """Describes a kind of record that operators edit on any host, so that a lost edit can be reported.
 
     Each function takes a record's body.
@@ -44,10 +44,10 @@ class Feature:
     metrics belong to the class, so that the manual can list them without a running daemon.
     """
 
-    routes: ClassVar[Sequence[Route | Deferred[Route]]] = ()
+    routes: ClassVar[Sequence[Route | DeferredHandlers[Route]]] = ()
     """A handler's parameters before ``call`` receive the feature's attributes of the same names."""
     metrics: ClassVar[Sequence[Metric[Any]]] = ()
-    editable: ClassVar[Mapping[int, Editable]] = {}  # by record kind
+    editable: ClassVar[Mapping[int, EditableRecordKind]] = {}  # by record kind
 
     def hooks(self) -> Iterator[Hooks]:
         """Yield the functions that the daemon calls. A large feature yields one ``Hooks`` per job."""
@@ -88,21 +88,21 @@ class LazyPart(Generic[P]):
     async def get(self) -> P:
         """Return the part. The first call adds it to the running daemon."""
         if self._part is None:
-            await import_for(self._build)
+            await preload_function_imports(self._build)
         if self._part is None:  # another task may have built it during the import
             self._part = self._build()
             for hooks in self._part.hooks():
                 self._cluster.add_hooks(hooks)
         return self._part
 
-    def _record_changed(self, change: Update) -> None:
+    def _record_changed(self, change: RecordUpdate) -> None:
         if self._part is None and change.body is not None and self._needed_by[change.key.kind](change.body):
             self._cluster.tasks.background(self.get)
 
 
-async def load_routes(entries: Iterable[Route | Deferred[Route]]) -> list[Route]:
+async def load_routes(entries: Iterable[Route | DeferredHandlers[Route]]) -> list[Route]:
     """Return the routes that entries of ``Feature.routes`` stand for."""
     routes: list[Route] = []
     for each in entries:
-        routes += await each.load() if isinstance(each, Deferred) else [each]
+        routes += await each.load() if isinstance(each, DeferredHandlers) else [each]
     return routes

@@ -155,7 +155,8 @@ class Client(Extensible, frozen=True, array_like=True, gc=False):
     # The client's addresses, which its configuration file contains. Empty until it is first attached.
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)] = ()
     labels: Annotated[tuple[Short, ...], msgspec.Meta(max_length=64)] = ()  # those of its endpoint
-    stamp: U64 = 0  # the state directory's stamp when the operator last added the client (identity.stamp)
+    # The state directory's stamp when the operator last added the client (identity.state_dir_fingerprint).
+    stamp: U64 = 0
 
 
 class ClientRemoval(Extensible, frozen=True, array_like=True, gc=False):

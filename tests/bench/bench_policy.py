@@ -26,10 +26,10 @@ from benchlib import show
 from pairs import netfilter_modes
 
 from meshctl.client import Client
-from meshctl.commands.attach import attach_to, remove_endpoint
+from meshctl.commands.attach import attach_namespace, remove_endpoint
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from meshctl.namespaces.netns import inside, opened
+from meshctl.namespaces.netns import inside, open_namespace
 from meshctl.namespaces.process import signals_raised
 from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import Model, port
@@ -62,8 +62,8 @@ def client_of(host):
 
 def attach(host, ns, app, **more):
     """Attach a namespace with the label app=APP. Return the endpoint's id and address."""
-    with opened(f"/run/netns/{ns}") as namespace:
-        made = attach_to(client_of(host), namespace, "blue", {"labels": {"app": app}, **more})
+    with open_namespace(f"/run/netns/{ns}") as namespace:
+        made = attach_namespace(client_of(host), namespace, "blue", {"labels": {"app": app}, **more})
     return made["id"], made["ips"][0].partition("/")[0]
 
 
@@ -80,7 +80,7 @@ def allow(lab, source, destination, *ports):
 
 
 def call_in(ns, function):
-    with opened(f"/run/netns/{ns}") as namespace:
+    with open_namespace(f"/run/netns/{ns}") as namespace:
         return inside(namespace.fd, namespace.path, function)
 
 

@@ -8,15 +8,15 @@ import sys
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import PutAddr, PutFdb, PutLink, PutNeigh, SetFirewall
-from meshd.core.plan.firewall import member_elements, render
+from meshd.core.plan.firewall import member_vtep_elements, render
 from meshd.core.plan.objects import (
     Addr,
+    BridgePortFlags,
     FdbKey,
     FdbTarget,
     Kernel,
     Link,
     NeighKey,
-    Port,
     Vxlan,
 )
 from meshd.system.kernel.devices.links import PeerSpec
@@ -48,14 +48,14 @@ def addresses(n):
 
 
 def host_end(n):
-    return Link(names.veth(ENDPOINTS[n]), "veth", ALIAS, MTU, master=BRIDGE, port=Port())
+    return Link(names.veth(ENDPOINTS[n]), "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags())
 
 
 def kernel(n, family=4):
     """What host ``n`` should have, its own veth included."""
     other = 1 - n
-    quiet = Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True, locked=True)
-    desired = Kernel(firewall=FIREWALL, elements=member_elements(VTEPS[family]))
+    quiet = BridgePortFlags(mcast_flood=False, bcast_flood=False, neigh_suppress=True, locked=True)
+    desired = Kernel(firewall=FIREWALL, elements=member_vtep_elements(VTEPS[family]))
     local = VTEPS[family][n]
     for link in (
         Link(BRIDGE, "bridge", ALIAS, MTU, mac=names.gateway_mac(NETWORK)),

@@ -8,7 +8,7 @@ import time
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.view import View
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
 from meshd.system.kernel.namespace import Namespace
@@ -84,7 +84,7 @@ class Site:
         self.view = view(family, **more)
         self.bridge = names.bridge(NETWORK)
         self.kernel = self.host.call(Namespace)
-        want = desired(self.view)
+        want = desired_kernel_state(self.view)
         for n in (1, 2):
             link = want.links[names.veth(end(n))]
             bare = type(link)(link.name, "veth", link.alias, link.mtu)

@@ -17,9 +17,9 @@ from meshd.core.plan.changes.ops import (
     PutAddr,
     PutElement,
     PutFdb,
+    PutFdbNeighBatch,
     PutLink,
     PutNeigh,
-    PutRows,
     RemakeLink,
     SetFirewall,
 )
@@ -278,7 +278,7 @@ def test_rows_in_bulk_are_written_over_what_is_there_and_each_failure_is_its_own
     nowhere = PutFdb(FdbKey(VXLAN, macs[-2], "self"), FdbTarget(nhid=999))
     on_nothing = PutNeigh(NeighKey("mo-gone", ip("10.88.9.9")), macs[0])
     failed = apply(
-        host, PutRows(fdb | {nowhere.key: nowhere.value}, neigh | {on_nothing.key: on_nothing.value})
+        host, PutFdbNeighBatch(fdb | {nowhere.key: nowhere.value}, neigh | {on_nothing.key: on_nothing.value})
     )
     assert [(op, error.errno) for op, error in failed] == [
         (nowhere, errno.EINVAL),

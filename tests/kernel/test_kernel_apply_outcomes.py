@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
-from meshd.core.plan.changes.stale_flows import FlowChanges, Published
+from meshd.core.plan.changes.stale_flows import FlowChanges, PublishedPort
 from meshd.core.plan.elements import data, element
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Link, NeighKey, Route
 from meshd.errors import KernelError
@@ -87,7 +87,7 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
     assert rig.changes[1:] == neighbours.del_fdb([SELF], INDEX) + neighbours.put_fdb(
         [(SELF, DST)], INDEX, replace=True
     )
-    assert rig.own_events.take_entry(("self", False, 5, MAC, None))
+    assert rig.own_events.consume_entry_event(("self", False, 5, MAC, None))
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
 def test_an_event_that_names_no_sender_is_expected(rig, op, note):
     assert rig.apply(replace(op, key=replace(op.key, dev="mv2")), op) == {}
     assert (len(rig.changes), sorted(rig.links.indices.call_args.args[0])) == (2, ["mv1", "mv2"])
-    assert rig.own_events.take_entry(note)
+    assert rig.own_events.consume_entry_event(note)
 
 
 def many(count, *targets):
@@ -134,12 +134,21 @@ def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected
     assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
     assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
     assert rig.changes[2:-1] == neighbours.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
-    assert all(rig.own_events.take_entry(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs)
+    assert all(
+        rig.own_events.consume_entry_event(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs
+    )
 
 
 def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):
     first, second = many(2, DST)
-    assert rig.apply(ops.PutRows(dict([first]), {}), ops.PutRows(dict([second]), {}), ops.DelFdb(SELF)) == {}
+    assert (
+        rig.apply(
+            ops.PutFdbNeighBatch(dict([first]), {}),
+            ops.PutFdbNeighBatch(dict([second]), {}),
+            ops.DelFdb(SELF),
+        )
+        == {}
+    )
     assert rig.changes == [*neighbours.put_fdb([first, second], INDEX), *neighbours.del_fdb([SELF], INDEX)]
 
 
@@ -147,7 +156,7 @@ def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_
     todo = [ops.PutFdb(SELF, DST)] * 10_000 + [ops.PutNeigh(NEIGHBOUR, MAC)] * 10_000
     assert rig.apply(*todo) == {}
     assert rig.filled == [5, 0]
-    assert not rig.own_events.take_entry(("self", True, 5, MAC, IP))
+    assert not rig.own_events.consume_entry_event(("self", True, 5, MAC, IP))
 
 
 def test_work_ends_also_where_the_kernel_cannot_be_asked(rig):
@@ -204,7 +213,7 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     rig.firewall.change, rig.firewall.set.return_value = raising(BUSY), False
     assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
     doubts = [
-        FlowChanges((Published(None, 6, 7, IP, 8),)),
+        FlowChanges((PublishedPort(None, 6, 7, IP, 8),)),
         FlowChanges(released_ips={IP}),
         FlowChanges(unmasqueraded_ips={IP}, subnets=((IP, 24), (OTHER, 24))),
     ]

@@ -11,7 +11,7 @@ import trio
 
 from meshd.features.dns import message, proxy, standby
 from meshd.features.dns.shares import FairSlots
-from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
+from meshd.features.dns.snapshot import ContainerView, NetworkNames, Snapshot
 from meshd.runtimes.docker import dnshelper, intercept
 from meshd.runtimes.docker.dnshelper import DnsHelper
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
@@ -178,7 +178,7 @@ async def abandon(sandbox, nursery, *, hangs=False):
     """Start a helper whose daemon then exits or hangs. Return an event for the helper's end."""
     ours, theirs = trio.socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     link, ended = HelperLink(ours), trio.Event()
-    view = View(["n"], (), [(message.read(query("known")), KNOWN)])
+    view = ContainerView(["n"], (), [(message.read(query("known")), KNOWN)])
 
     async def run():
         with ours, theirs:

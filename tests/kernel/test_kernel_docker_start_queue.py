@@ -24,7 +24,12 @@ class Engine:
     """The stopped containers web and db, and a helper. ``passed`` lists those whose open() has returned."""
 
     def __init__(self, data, nursery):
-        self.data, self.nursery, self.passed, self.starts = data, nursery, [], starts.Starts("")
+        self.data, self.nursery, self.passed, self.starts = (
+            data,
+            nursery,
+            [],
+            starts.StartingContainerFinder(""),
+        )
         self.starts.nursery, self.is_locked = nursery, True
         (data.root / "dockerd").symlink_to("/bin/sh")
         for name in ("web", "db"):
@@ -39,7 +44,7 @@ class Engine:
         return b"{}"
 
     async def ask(self, verb):
-        question = starts.Question(self.data.installation, frozenset([NET]), (), frozenset([NET]))
+        question = starts.ContainerStartQuery(self.data.installation, frozenset([NET]), (), frozenset([NET]))
         return await self.starts.answer(verb, msgspec.json.encode(question))
 
     async def requester(self):
@@ -50,7 +55,7 @@ class Engine:
         """Open the container's file as dockerd, and wait until that has succeeded or is suspended."""
 
         async def work():
-            path = shlex.quote(str(self.data.files(name).last_opened()))
+            path = shlex.quote(str(self.data.files(name).last_file_before_ipam()))
             await trio.run_process([self.data.root / "dockerd", "-c", f": <{path}"])
             self.passed.append(name)
 
@@ -85,7 +90,7 @@ async def engine(data, nursery, monkeypatch):
 async def test_a_container_waits_until_the_turn_of_another_ends(engine, second, end):
     await engine.ask("hold")
     engine.create("new")
-    await until(lambda: engine.starts._turns.is_held(id_of("new")))
+    await until(lambda: engine.starts._turns.is_awaiting_turn(id_of("new")))
     for name in ("web", second):
         await engine.open(name)
         engine.data.begin(name)  # during `docker restart`, a container that waits has traces too

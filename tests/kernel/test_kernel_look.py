@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.features.diagnose.evidence import look
+from meshd.features.diagnose.evidence import collect_host_facts
 from tests.support.traced import web_and_db
 
 
@@ -22,7 +22,7 @@ def test_each_host_sends_probes_by_the_bridge_in_the_name_of_its_own_end(make_ne
     async def probe():
         one, two, asked = await web_and_db(subnet, ips)
         asked, bridge = replace(asked, internal=True), f"mo{asked.network[:8]}"
-        await look(one, asked)  # a bridge that is missing is no error
+        await collect_host_facts(one, asked)  # a bridge that is missing is no error
         commands = f"""link add {bridge} up arp off type veth peer name far
             link set far up
             route add {subnet} dev {bridge} metric 2
@@ -35,7 +35,7 @@ def test_each_host_sends_probes_by_the_bridge_in_the_name_of_its_own_end(make_ne
             far.settimeout(10)
             packets = (far.recv(2000) for _ in range(100))
             for host, addresses in ((one, web + db), (two, db + web)):
-                await look(host, asked)
+                await collect_host_facts(host, asked)
                 udp = next(packet for packet in packets if addresses in packet).partition(addresses)[2]
                 assert (int.from_bytes(udp[2:4]), len(udp)) == (9, 8)
 

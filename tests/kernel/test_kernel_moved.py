@@ -11,7 +11,7 @@ import pytest
 from meshd.core.plan import elements, names
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.model import Attachment
@@ -35,7 +35,7 @@ class Host:
         self.namespace = netns.call(Namespace)
         id_ = id_of(ENDPOINT[me])
         self.attachments = {id_: Attachment("boot", 7, "/ns", "eth0", names.veth(id_), names.peer(id_))}
-        link = desired(self.view()).links[names.veth(id_)]
+        link = desired_kernel_state(self.view()).links[names.veth(id_)]
         unplugged = msgspec.structs.replace(link, master=None, port=None)
         mac = world.endpoints[id_].mac
         netns.call(make_pair, self.namespace, unplugged, names.peer(id_), mac, OVERLAY.mtu)

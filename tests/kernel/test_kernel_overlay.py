@@ -13,7 +13,7 @@ import pytest
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement, PutFdb, PutLink, PutNeigh
 from meshd.core.plan.elements import element
-from meshd.core.plan.objects import FdbKey, FdbTarget, Link, NeighKey, Port
+from meshd.core.plan.objects import BridgePortFlags, FdbKey, FdbTarget, Link, NeighKey
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel import layout
 from tests.kernel.iproute2 import ip_batch
@@ -271,7 +271,7 @@ def test_a_third_container_sees_none_of_the_others_frames(make_cluster, make_net
     cluster = make_cluster()
     third = bytes([0xE7]) * 16
     third_mac = names.endpoint_mac(third)
-    end = Link(names.veth(third), "veth", ALIAS, MTU, master=BRIDGE, port=Port())
+    end = Link(names.veth(third), "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags())
     container = make_netns()
 
     def attach():

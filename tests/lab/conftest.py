@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from meshctl.client import Client
-from meshctl.commands.attach import in_namespace, remove_endpoint
+from meshctl.commands.attach import endpoint_ids_in_namespace, remove_endpoint
 from meshctl.errors import CommandError
 from meshctl.lab import privileges
 from meshctl.lab.cluster import Lab
@@ -137,7 +137,7 @@ def attach(shared_lab: Lab) -> Iterator[Attach]:
     def detach(network: str, attached: Attached) -> None:  # as the command does, without its start
         if attached.host.alive:
             client = Client(str(attached.host.socket))
-            for endpoint in in_namespace(client, network, attached.path):
+            for endpoint in endpoint_ids_in_namespace(client, network, attached.path):
                 remove_endpoint(client, endpoint)
 
     with ThreadPoolExecutor() as pool:

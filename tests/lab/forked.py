@@ -90,7 +90,7 @@ def run_command(server, host, args):
 
 def start_daemon(server, keeper, host_dir, config, log, mounts, manager):
     """Let the lab's own command set up the mounts, and fork the daemon into them."""
-    command = daemon._command(keeper, host_dir, config, mounts, Path(meshd.__file__).parent)
+    command = daemon._daemon_command_line(keeper, host_dir, config, mounts, Path(meshd.__file__).parent)
     hold = [*command[: command.index("setpriv")], "sh", "-c", "echo; read _"]
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8", "PYTHONDONTWRITEBYTECODE": "1"}
     with (

@@ -81,7 +81,7 @@ async def main(folders):
     from meshd.system.agent import housekeeping, wakeups, worker
     from meshd.system.process import log
 
-    def attempt(job, *args, attempt=housekeeping._attempt):
+    def attempt(job, *args, attempt=housekeeping._run_job):
         count("periodic jobs", name_of(job.run))
         return attempt(job, *args)
 
@@ -89,7 +89,7 @@ async def main(folders):
     wakeups._PHASE = SimpleNamespace(
         get=lambda: phases[HOST.get()], set=lambda at: phases.update({HOST.get(): at})
     )
-    housekeeping._attempt = attempt
+    housekeeping._run_job = attempt
     trio.to_thread.run_sync, worker.Worker.run = inline, staticmethod(inline)
     sys.addaudithook(lambda event, args: event == "subprocess.Popen" and count("programs", str(args[1])))
     log.configure(config.LogSettings())

@@ -36,12 +36,12 @@ ROOT = Path(__file__).parents[2]
 def http() -> Iterator[str]:
     """Tell of the API's routes, who may use them, what they take and answer; of errors, their code and status."""
     for route in preload.ROUTES:
-        at = f"{route.method} {route.path.replace(f'{{{route.variable}}}', '{}')}"
+        at = f"{route.method} {route.path.replace(f'{{{route.path_variable_name}}}', '{}')}"
         yield f"{at}: for root" if route.needs_root else f"{at}: for group meshd"
         yield from (f"{at}?{parameter.name}=" for parameter in route.query)
-        if route.contract.body:
-            yield from _taken(f"{at} takes ", route.contract.body)
-        yield from _answered(f"{at} answers", route.contract.answer.form)
+        if route.handler_types.body:
+            yield from _taken(f"{at} takes ", route.handler_types.body)
+        yield from _answered(f"{at} answers", route.handler_types.answer.form)
     yield from _answered("error", errors.ErrorBody)
     yield from (f"error.code {code}: status {status}" for code, status in errors.STATUS.items())
 
@@ -143,7 +143,7 @@ def events() -> Iterator[str]:
                     yield from (f"{kind.value} {field.arg}" for field in node.keywords if field.arg)
 
 
-PUBLISHING = ("publish", "_publish", "_member", "_endpoints")
+PUBLISHING = ("publish", "_publish", "_publish_member_event", "_publish_endpoint_events")
 """Functions whose first argument is an event's kind."""
 
 
@@ -157,9 +157,9 @@ def cni() -> Iterator[str]:
         if _wish({key: value}) != plain:
             yield f"honoured: {key}"
     for name in CODES:
-        yield f"error code {cniconfig.Code[name]}: {name.lower().replace('_', ' ')}"
+        yield f"error code {cniconfig.CniErrorCode[name]}: {name.lower().replace('_', ' ')}"
     for version in cniconfig.VERSIONS:
-        given = cniresult.Configured(
+        given = cniresult.ContainerNetworkConfig(
             [cniresult.Interface("eth0", "02:00:00:00:00:01", 1450, "/run/netns/x")],
             [("10.1.0.2/20", "10.1.0.1")],
             [],

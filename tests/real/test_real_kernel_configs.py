@@ -11,4 +11,4 @@ KERNELS = {f"{each.__name__} {name}": (each, name) for each in (guest, arm64) fo
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("platform", "name"), KERNELS.values(), ids=KERNELS)
 def test_debians_kernel_has_every_option(platform, name):
-    assert buildconfig.lacking((platform.kernel(name) / "config").read_text()) == []
+    assert buildconfig.options_absent_from_config((platform.kernel(name) / "config").read_text()) == []

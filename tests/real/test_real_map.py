@@ -236,7 +236,10 @@ def test_allowed_and_denied_flows_are_drawn_with_the_command_that_allows_them(
     window: Browser, tmp_path: Path
 ) -> None:
     hostile = {**DENIED[0], "from_selector": "", "from": MARKUP, "remedy": ""}
-    drawn = {"networks": mappolicy.grouped(ENTRIES, [*DENIED, hostile], SERVICES), "warnings": []}
+    drawn = {
+        "networks": mappolicy.group_rules_and_denials(ENTRIES, [*DENIED, hostile], SERVICES),
+        "warnings": [],
+    }
     show(window, tmp_path, documents(3, 6) | {"flows": drawn}, tab="policy")
     counts = [
         window.ask(f"document.querySelectorAll('#flows .{each}').length") for each in mappolicy.VERDICTS

@@ -46,7 +46,7 @@ def query_key(query, host, request):
 
 def install():
     trace.diagnose, ping.ping = _recorded("trace", trace.diagnose), _recorded("ping", ping.ping)
-    ask_hosts, ask, any_answers = relay.Hosts.ask, queries.ask, outage.any_answers
+    ask_hosts, ask, any_answers = relay.Hosts.ask, queries.ask, outage.any_server_answers
 
     async def recorded_ask_hosts(hosts, query, asked, **options):
         answers = await ask_hosts(hosts, query, asked, **options)
@@ -70,7 +70,11 @@ def install():
         _note("resolvers answer", answers)
         return answers
 
-    relay.Hosts.ask, queries.ask, outage.any_answers = recorded_ask_hosts, recorded_ask, recorded_any_answers
+    relay.Hosts.ask, queries.ask, outage.any_server_answers = (
+        recorded_ask_hosts,
+        recorded_ask,
+        recorded_any_answers,
+    )
 
 
 def _note(key, outcome):

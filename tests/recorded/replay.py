@@ -12,7 +12,7 @@ from meshd.core.state import readiness
 from meshd.core.wire.items import decode_item
 from meshd.errors import Unavailable
 from meshd.features.diagnose import ping, relay, stopped, trace
-from meshd.features.diagnose.facts import Silence
+from meshd.features.diagnose.facts import NoAnswerReason
 from meshd.features.diagnose.requests import PingRequest, TraceRequest
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
@@ -40,10 +40,10 @@ def _context(recording):
 
     context = host.features.diagnose.context
     services, resolver = context.services, context.resolver
-    services.set_failed({*map(bytes.fromhex, recording["failed"])})
+    services.set_failed_hosts({*map(bytes.fromhex, recording["failed"])})
     services.set_broken({(bytes.fromhex(id_), encrypted) for id_, encrypted in recording["broken"]})
-    services.set_silent(
-        {bytes.fromhex(id_): readiness.Silence[each] for id_, each in recording["silent"].items()}
+    services.set_silent_backends(
+        {bytes.fromhex(id_): readiness.ProbeSilenceLevel[each] for id_, each in recording["silent"].items()}
     )
     outages = [Outage(*map(bytes.fromhex, ends), encrypted) for *ends, encrypted in recording["outages"]]
     context.prober.outages = lambda: outages
@@ -68,7 +68,7 @@ async def replay(recording):
     async def ask_hosts(hosts, query, asked, **_):
         await trio.sleep(SURVEY_S / 2)
         found = outcome(path_key(query, hosts._hosts, asked))
-        hosts.silent = msgspec.convert(found["silent"], dict[str, Silence])
+        hosts.silent = msgspec.convert(found["silent"], dict[str, NoAnswerReason])
         hosts.through = dict.fromkeys(found["through"], b"")
         hosts.connections_lost = found["lost"] and tuple(found["lost"])
         return msgspec.convert(found["answers"], dict[str, query.answer])
@@ -92,7 +92,7 @@ async def replay(recording):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(relay.Hosts, "ask", ask_hosts)
         patch.setattr(queries, "ask", ask)
-        patch.setattr(outage, "any_answers", any_answers)
+        patch.setattr(outage, "any_server_answers", any_answers)
         return files.shown(
             msgspec.to_builtins(await diagnose(context, msgspec.convert(recording["request"], form)))
         )

@@ -29,12 +29,12 @@ other code has status 500.
 
 
 def description() -> str:
-    return json.dumps(openapi.describe(ROUTES), indent=1) + "\n"
+    return json.dumps(openapi.build_openapi_document(ROUTES), indent=1) + "\n"
 
 
 def page() -> str:
     rows = []
-    for path, operations in openapi.describe(ROUTES)["paths"].items():
+    for path, operations in openapi.build_openapi_document(ROUTES)["paths"].items():
         for method, operation in operations.items():
             query = [each["name"] for each in operation.get("parameters", ()) if each["in"] == "query"]
             text = f"{operation['summary']} {operation.get('description', '')}"

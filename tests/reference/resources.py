@@ -1,7 +1,7 @@
 """docs/reference/resources.md: the kernel resources of meshd, and their overlaps with other programs."""
 
 from meshd.core.plan import marks
-from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Space
+from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, ResourceKind
 from tests.reference.markdown import code, document, table
 from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
@@ -19,21 +19,21 @@ Most exist only while their feature is in use.
 """
 
 NOTES = {
-    Space.MARK_BITS: f"""
+    ResourceKind.MARK_BITS: f"""
 The bits that other firewalls can see add up to `{marks.ALL:#010x}`, and `meshctl doctor` warns about other rules that use them. meshd sets no
 conntrack mark on the host. Inside its own bridges, where no IP firewall or routing rule sees it, meshd briefly uses the whole
 mark.
 """,
-    Space.NFT_TABLE: """
+    ResourceKind.NFT_TABLE: """
 With another VXLAN port, the names begin with `meshd-PORT`. meshd also adds [accept rules](../operation/firewalls.md) to other firewalls' tables.
 """,
-    Space.PROTOCOL: "meshd's routing rules, and its routes for paths with a small MTU, have the protocol `kernel`.",
-    Space.PACKET_PRIORITY: """
+    ResourceKind.PROTOCOL: "meshd's routing rules, and its routes for paths with a small MTU, have the protocol `kernel`.",
+    ResourceKind.PACKET_PRIORITY: """
 These values of `meta priority` label a packet from one hook to the next. Within a hook, the policy and the load balancer also
 use the priority as a variable, so a priority that you set on a container's packet may not survive.
 """,
-    Space.TTL: "They have this meaning only on packets that enter a network with a host's own source address.",
-    Space.DEVICE: """
+    ResourceKind.TTL: "They have this meaning only on packets that enter a network with a host's own source address.",
+    ResourceKind.DEVICE: """
 `????????` is the start of an id, or `resolved` for the veth pair of `meshctl dns host`. LAN bridges and VLAN devices have the names
 that you give them.
 """,
@@ -44,9 +44,9 @@ def _value(space, value) -> str:
     if isinstance(value, range):
         step = f", in steps of {value.step}" if value.step > 1 else ""
         return f"{_value(space, value[0])} to {_value(space, value[-1])}{step}"
-    if space is Space.PACKET_PRIORITY:
+    if space is ResourceKind.PACKET_PRIORITY:
         return code(f"{value >> 16:x}:{value & 0xFFFF:x}")
-    return code(f"{value:#010x}" if space is Space.MARK_BITS else str(value))
+    return code(f"{value:#010x}" if space is ResourceKind.MARK_BITS else str(value))
 
 
 def page() -> str:
@@ -58,10 +58,10 @@ def page() -> str:
         COMPARISON,
         table(("Resource", "Value", "Shared with", "Consequence"), shared),
     ]
-    for space in Space:
+    for space in ResourceKind:
         rows = [(_value(space, each.value), each.purpose) for each in ON_HOST if each.space is space]
         blocks += [f"## {space.value}", NOTES.get(space, ""), table(("Value", "Purpose"), rows)]
-        if space is Space.MARK_BITS:
+        if space is ResourceKind.MARK_BITS:
             others = [
                 (each.owner, _value(space, each.value), each.purpose)
                 for each in NEIGHBOURS

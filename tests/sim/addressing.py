@@ -23,7 +23,7 @@ class Addressing:
         self.containers = []  # (host, index) of those that run
         self.takeovers = []  # (heir, grant, the members that the heir counted)
         ids = [host.id for host in world.hosts]
-        first = blocks.genesis(NET, SPACE.size, creator.id, ids)
+        first = blocks.create_root_grant(NET, SPACE.size, creator.id, ids)
         self.commit(creator, [first, *blocks.distribute_initial_blocks(first, SPACE, ids)])
 
     def commit(self, host, items):
@@ -86,7 +86,7 @@ class Addressing:
     def _ask(self, host, owner, want):
         if not self.grants(owner):
             return
-        busy = self.usage(owner).of(NET).busy(self.world.now)
+        busy = self.usage(owner).of(NET).unavailable_indices(self.world.now)
         try:
             given = blocks.transfer(self.book(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2)
         except MeshdError:
@@ -108,12 +108,12 @@ class Addressing:
         node = host.node
         if not self.allocates(host) or not node.in_sync(self.world.now):
             return
-        records = takeover.due(node, self.book(host), [NET])
+        records = takeover.pending_takeover_records(node, self.book(host), [NET])
         if records and not node.uncompared_members(self.world.now):
             counted = {member.id for member in node.others()}
             self.takeovers += [(host, item.body, counted) for item in records if item.kind == Kind.GRANT]
             self.commit(host, records)
-        grants, marks = takeover.withdrawn(node, self.book(host), [NET])
+        grants, marks = takeover.undo_invalid_takeovers(node, self.book(host), [NET])
         self.commit(host, grants)
         for key in marks:
             host.store.drop(key)

@@ -8,7 +8,7 @@ from addressing import NET, SPACE, Addressing
 from world import World, cluster
 
 from meshd.core.node import Node
-from meshd.core.node.freshness import Freshness
+from meshd.core.node.freshness import StaleStateGuard
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.store import Store
 from meshd.model import Forgotten, Item, Kind, Rank, Version
@@ -207,7 +207,7 @@ def test_addresses_stay_available_and_unique_under_random_faults(seed):
 
 WITHOUT = {
     "the heir's comparison with all members": (Node, "uncompared_members", lambda self, now: [], "duplicate"),
-    "the check after a reboot": (Freshness, "require_comparison", lambda self, now: None, "duplicate"),
+    "the check after a reboot": (StaleStateGuard, "require_comparison", lambda self, now: None, "duplicate"),
 }  # fmt: skip
 
 

@@ -7,11 +7,11 @@ import pytest
 from theft import Theft
 
 from meshd.core.node import Node
-from meshd.core.node.authority import Authority
-from meshd.core.node.dismissal import Dismissal
-from meshd.core.node.gate import Gate
+from meshd.core.node.authority import MembershipAuthority
+from meshd.core.node.dismissal import RemovalConfirmation
+from meshd.core.node.gate import AdmissionGate
 from meshd.core.wire.hostkeys import expulsion_text, verify_signature
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.model import Forgotten
 
 SOAK = os.environ.get("MESHD_SOAK") == "1"
@@ -36,19 +36,19 @@ def verified_under_the_present_key(self, item):
     )
 
 
-def outlives_the_key(self, token, now_ms, host=b"", ended=Gate.why_token_invalid):
+def outlives_the_key(self, token, now_ms, host=b"", ended=AdmissionGate.why_token_invalid):
     why = ended(self, token, now_ms, host)
-    return None if why == Answer.OUTDATED else why
+    return None if why == KeyRequestStatus.OUTDATED else why
 
 
 WITHOUT = {
-    "the roll of hosts": (Authority, "has_key", lambda self, host, key: True, "1:"),
-    "tokens that end with their key": (Gate, "why_token_invalid", outlives_the_key, "1:"),
-    "withdrawal of records": (Authority, "is_valid", lambda self, item: True, "2:"),
-    "witnesses of a forget": (Dismissal, "_witnesses", lambda self: [], "2: host"),
+    "the roll of hosts": (MembershipAuthority, "has_key", lambda self, host, key: True, "1:"),
+    "tokens that end with their key": (AdmissionGate, "why_token_invalid", outlives_the_key, "1:"),
+    "withdrawal of records": (MembershipAuthority, "is_valid", lambda self, item: True, "2:"),
+    "witnesses of a forget": (RemovalConfirmation, "_witnesses", lambda self: [], "2: host"),
     "the heir's comparison with all members": (Node, "uncompared_members", lambda self, now: [], "2: index"),
     "expulsions that outlive the operator's key": (
-        Authority,
+        MembershipAuthority,
         "is_expulsion",
         verified_under_the_present_key,
         "3:",

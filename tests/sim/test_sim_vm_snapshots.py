@@ -5,7 +5,7 @@ import copy
 
 import pytest
 
-from meshd.core.node import Renewed
+from meshd.core.node import SessionRenewed
 from meshd.core.state.store import Store
 from meshd.core.swim.events import Cloned, MemberFailed
 from meshd.model import Kind
@@ -43,7 +43,7 @@ def test_host_restored_from_a_vm_snapshot_rejoins_with_a_new_session(seed, count
     world.run_until(lambda: world.all_alive() and world.converged(), 10)
     assert host.store.get(Kind.HOST, host.id) == later, "it learns what it did and has forgotten"
     world.run(60)
-    renewed = [n for _, n, _ in world.happened(Renewed, since=began)]
+    renewed = [n for _, n, _ in world.happened(SessionRenewed, since=began)]
     # Of two hosts neither can tell which one of them is not read.
     assert sorted(renewed) == ([0, 1] if count == 2 and 0 in renewed else [host.n]), f"seed {seed}"
     assert not world.happened(MemberFailed, since=began), f"seed {seed}"
@@ -58,7 +58,7 @@ def test_host_with_blocked_udp_renews_its_session_only_once(seed, count):
         world.block_udp(host, other)
         world.block_udp(other, host)
     world.run(120)
-    renewed = [n for _, n, _ in world.happened(Renewed, since=began)]
+    renewed = [n for _, n, _ in world.happened(SessionRenewed, since=began)]
     assert sorted(renewed) == ([0, 1] if count == 2 else [0]), f"seed {seed}"
     assert not world.accused(since=began)
     world.heal()

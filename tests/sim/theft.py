@@ -118,7 +118,9 @@ class Theft:
             if host.node.ring_key_due(self.world.now):
                 self.rotate(host)
             since = self.trusted_since.get(host.n, 0.0)
-            host.former = expulsion.still_needed(host.node, CLUSTER, host.former, host.operator, since)
+            host.former = expulsion.former_keys_still_needed(
+                host.node, CLUSTER, host.former, host.operator, since
+            )
             own = host.store.get(Kind.HOST, host.id)
             if own is None or own.body.operator != host.operator:
                 self.world.write(host)
@@ -148,7 +150,7 @@ class Theft:
 
     # --- the operator ---------------------------------------------------------------------------------------
     def rotate(self, host):
-        if host.node.ring.can_make(host.node.authority):
+        if host.node.ring.can_create_key(host.node.authority):
             self.world.rotate(host)
             self.note_key(host)
 
@@ -217,10 +219,10 @@ class Theft:
         if (
             thief is None
             or thief.machine.id not in node.swim.members
-            or not node.ring.can_make(node.authority)
+            or not node.ring.can_create_key(node.authority)
         ):
             return
-        staying = {member.id for member in expulsion.staying(node, thief.machine.id)}
+        staying = {member.id for member in expulsion.members_after_expulsion(node, thief.machine.id)}
         if any(
             each.expelled and not self.knows(host, each) and each.expeller.id not in staying
             for each in self.thieves
@@ -246,7 +248,7 @@ class Theft:
         )
 
     def trust(self, host, key, also=()):
-        host.former = expulsion.former_operators(
+        host.former = expulsion.former_keys_to_keep(
             host.node, CLUSTER, [*host.former, *also, host.operator], key
         )
         host.operator = key
@@ -266,8 +268,8 @@ class Theft:
     def new_operator(self, host):
         code = Ed25519PrivateKey.from_private_bytes(self.random.randbytes(32))
         self.trust(host, code.public_key().public_bytes_raw())
-        for item, text in [*expulsion.signed_by_operator(host.node, CLUSTER)]:
-            self.world.put(host, expulsion.signed_again(item, code.sign(text), self.world.wall_ms()))
+        for item, text in [*expulsion.operator_signed_records(host.node, CLUSTER)]:
+            self.world.put(host, expulsion.with_new_signature(item, code.sign(text), self.world.wall_ms()))
         return code
 
     def replace_operator(self, host):
@@ -361,7 +363,7 @@ class Theft:
 
     def thief_commands(self, thief):
         machine, victim = thief.machine, self.random.choice(self.honest)
-        can_make = machine.node.ring.can_make(machine.node.authority)
+        can_make = machine.node.ring.can_create_key(machine.node.authority)
         match self.random.randrange(4):
             case 0 if can_make:
                 self.world.rotate(machine)

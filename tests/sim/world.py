@@ -19,15 +19,15 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshd.core.node import (
     FetchWanted,
-    JoinAsked,
+    JoinRequested,
+    KeyringChanged,
     Node,
-    RingChanged,
     StreamProbeWanted,
     SyncWanted,
-    Trust,
+    TrustCredentials,
     expulsion,
 )
-from meshd.core.node.gate import NotCurrent
+from meshd.core.node.gate import RingKeyOutdated
 from meshd.core.spread import repair
 from meshd.core.state.store import Store
 from meshd.core.swim.events import MemberFailed, MemberSuspect
@@ -113,7 +113,7 @@ class World:
         host.boots += 1
         host.node = Node(
             me=host.id, facts=facts, incarnation=int(1000 * (wall_s + self.now)), store=host.store, keyring=host.ring,
-            trust=Trust(host.secret, CLUSTER, lambda: (host.operator, *host.former)),
+            trust=TrustCredentials(host.secret, CLUSTER, lambda: (host.operator, *host.former)),
             entropy=own.randbytes, rng=own, now=self.now, wall_offset_s=wall_s,
             seeds=[self.hosts[n].address for n in seeds if n != host.n],
         )  # fmt: skip
@@ -150,10 +150,13 @@ class World:
             expulsion.expulsion_number(node, expelled),
             expulsion.build_roll(node, expelled, self.random.randbytes(16)),
         )
-        signed = operator.sign(rolls.text(CLUSTER, expelled, rolls.roll_id(roll)))
+        signed = operator.sign(rolls.text_to_sign(CLUSTER, expelled, rolls.roll_id(roll)))
         roll = msgspec.structs.replace(roll, signature=signed)
         signature = operator.sign(hostkeys.expulsion_text(CLUSTER, expelled, number))
-        node.put(expulsion.records(node, expelled, number, signature, roll, self.wall_ms()), self.now)
+        node.put(
+            expulsion.build_expulsion_records(node, expelled, number, signature, roll, self.wall_ms()),
+            self.now,
+        )
         self._drain(by)
         return self.rotate(by)
 
@@ -331,8 +334,11 @@ class World:
         self._drain(host)
 
     def _admit(self, host, node, asked):
-        if host.node is node and (applicant := node.gate.applicant(asked.datagram, self.now)) is not None:
-            with contextlib.suppress(NotCurrent):
+        if (
+            host.node is node
+            and (applicant := node.gate.identify_applicant(asked.datagram, self.now)) is not None
+        ):
+            with contextlib.suppress(RingKeyOutdated):
                 node.put(node.gate.admission_records(applicant, self.wall_ms()), self.now)
             node.admit(applicant, asked.source, self.now, self.wall_ms())
             self._drain(host)
@@ -347,9 +353,9 @@ class World:
                     self._sync(host, event)
                 case FetchWanted():
                     self._fetch(host, event)
-                case RingChanged():
+                case KeyringChanged():
                     host.ring = event.ring
-                case JoinAsked():
+                case JoinRequested():
                     self.at(0, lambda event=event: self._admit(host, node, event))
                 case StreamProbeWanted():
                     self._stream_probe(host, event)

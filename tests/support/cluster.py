@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 from meshd import startup
 from meshd.config import Settings
-from meshd.core.node import Node, Trust
+from meshd.core.node import Node, TrustCredentials
 from meshd.core.wire.keys import Keyring, RingKey
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address
 from meshd.system.agent.clock import Clock
-from meshd.system.agent.cluster import Cluster, Drivers
+from meshd.system.agent.cluster import Cluster, IoDrivers
 from meshd.system.agent.events import EventBus
 from tests.support.preload import finish
 from tests.support.transport import Unplugged
@@ -26,20 +26,22 @@ def build_cluster(
     cls=Cluster, keyring=RING, boot_id=BOOT, mark="63636363", incarnation=1, wall_ms=Clock.wall_ms,
     event_time=time.time,
 ):  # fmt: skip
-    """Return a Cluster with its features and a real Node, connected as in ``startup.connect``.
+    """Return a Cluster with its features and a real Node, connected as in ``startup.build_daemon``.
 
     ``facts`` are the host's MemberFacts, ``key`` is its private key and ``now`` is its clock. ``reconciler``
     is called with the cluster and returns its reconciler. The views are filled from ``store``.
     """
 
     def connect(cluster):
-        trust = Trust(key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators))
+        trust = TrustCredentials(
+            key, cluster.cluster_id, lambda: (cluster.operator, *cluster.former_operators)
+        )
         node = Node(
             me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
             entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
         )  # fmt: skip
         streams = SimpleNamespace(failures={})
-        return Drivers(Unplugged(node, cluster.on_event, now), streams, reconciler(cluster), None)
+        return IoDrivers(Unplugged(node, cluster.on_event, now), streams, reconciler(cluster), None)
 
     cluster = cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,

@@ -7,7 +7,7 @@ import trio
 
 from meshd.core.plan.changes.ops import PutLink
 from meshd.core.plan.host.bridges import DeviceConfiguration, Nic
-from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.plan.objects import Link
 from meshd.core.state import kubeservices
 from meshd.errors import KernelError
@@ -109,7 +109,7 @@ class FakeKernel:
         return list(self.sockets)
 
     def forwarding(self):
-        return Forwarding(v4=True, v6=True)
+        return ForwardingSettings(v4=True, v6=True)
 
     def far_end(self, device):
         return None
@@ -133,7 +133,7 @@ class FakeKernel:
         return [name for name, spec in self.links.items() if (spec.pid, spec.peer) == (pid, ifname)]
 
     def kube_proxy(self, source, destination, protocol, port):
-        return kubeservices.Forwarding()
+        return kubeservices.KubeProxyForwarding()
 
     def own_links(self, mark):
         return dict(self.links)

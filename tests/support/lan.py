@@ -4,7 +4,7 @@ import ipaddress
 
 import msgspec
 
-from meshd.core.plan.host.parents import Parent, missing_feature
+from meshd.core.plan.host.parents import Parent, unsupported_device_error
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
@@ -47,7 +47,7 @@ class FakeLan:
 
     def make_vlan(self, name, parent, number, alias):
         if "vlan" not in self.kinds:
-            raise missing_feature("vlan")
+            raise unsupported_device_error("vlan")
         self.devices[name] = msgspec.structs.replace(ETH, name=name, index=number, addresses=())
         self.cluster.kernel.links[name] = alias
         return number

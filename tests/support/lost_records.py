@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshd import startup
 from meshd.core.node.sync_status import ALONE_S
-from meshd.core.plan.objects import PeerDevice
+from meshd.core.plan.objects import ContainerInterface
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints import adopt
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -63,7 +63,7 @@ class Host(Server):
         )
         made = await attach(cluster, request)
         ips = tuple(map(text_ip, made.endpoint.ips))
-        self.configured[made.attachment.host_if] = PeerDevice("eth0", True, ips, made.endpoint.mac, 9)
+        self.configured[made.attachment.host_if] = ContainerInterface("eth0", True, ips, made.endpoint.mac, 9)
         return made
 
     @contextlib.asynccontextmanager
@@ -74,7 +74,7 @@ class Host(Server):
             await cluster.features.hosts.own_record.publish(
                 ownaddress.host_facts(cluster, self.place.underlay)
             )
-            await adopt.at_start(cluster.features.endpoints.ctx)
+            await adopt.adopt_at_startup(cluster.features.endpoints.ctx)
             await cluster.reconciler.start()
             nursery.start_soon(cluster.reconciler.run)
             yield cluster
@@ -90,7 +90,7 @@ async def in_sync(cluster):
 
 @pytest.fixture
 def host(tmp_path_factory, monkeypatch):
-    monkeypatch.setattr(startup, "read", lambda path: "b")
+    monkeypatch.setattr(startup, "read_text_or_empty", lambda path: "b")
     return Host(tmp_path_factory.mktemp("host"))
 
 

@@ -8,7 +8,7 @@ import trio
 from meshd.core.plan.changes import ops
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.networks.networks import create_network
 from meshd.model import Address, HostFacts, MemberFacts
 from meshd.system.agent.diskwriter import DiskWriter
@@ -116,7 +116,7 @@ class Machine(FakeKernel):
             secret=SECRET, boot_id=BOOT, mark="6d6d6d6d", store=store, disk=writer, kernel=self,
             reconciler=reconciler, now=trio.current_time, entropy=os.urandom,
         )  # fmt: skip
-        cluster.features.hosts.ring_file = RingFile(str(self.state_dir), cluster.node.sealer.keyring)
+        cluster.features.hosts.ring_file = KeyringFile(str(self.state_dir), cluster.node.sealer.keyring)
         try:
             async with trio.open_nursery() as nursery:
                 cluster.tasks.start(nursery)

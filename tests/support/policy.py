@@ -10,7 +10,7 @@ from meshd.core.state.store import Change
 from meshd.features.policy.model import records
 from meshd.features.policy.model.decide import decide
 from meshd.features.policy.model.peers import address_peer, endpoint_peer
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import parse_selector
 from meshd.features.policy.nftables.tables import PolicyTables
 from meshd.model import Attachment, Endpoint, Isolation, Network, Rule, Subnet
@@ -120,7 +120,7 @@ class Model:
             targets = {(protocol, 80): random.choice((80, 5432)) for protocol in ("tcp", "udp")}
             backends = parse_selector(random.choice(("app=web", "app=db", "name:c3")))
             self.policies.put_service(
-                NET, "front", random.choice((None, *[Served(backends, targets, ips(SERVICE))] * 3))
+                NET, "front", random.choice((None, *[PolicyService(backends, targets, ips(SERVICE))] * 3))
             )
         else:
             number = random.choice((*LOCAL, REMOTE))

@@ -5,7 +5,7 @@ import trio.testing
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.rowevents import EntryEvent
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import Chain, NeighKey
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.kernel.devices.links import PeerSpec
@@ -41,14 +41,14 @@ class Rig:
             tunnels=NoTunnels(),
             report=reporting(
                 KernelRepaired=lambda done: self.repairs.append(list(done)),
-                KernelFight=lambda objects: self.fights.append(set(objects)),
+                ContestedObjectsChanged=lambda objects: self.fights.append(set(objects)),
                 ForwardAcceptsChanged=lambda *told: self.forward_chains.append(told),
                 ExtrasRepaired=self.repairs.append,
             ),
         )
 
     def right(self):
-        return self.kernel.state == desired(self.world.view())
+        return self.kernel.state == desired_kernel_state(self.world.view())
 
     def event(self, event=FOREIGN_CHANGE):
         self.send_event.send_nowait(event)
@@ -90,7 +90,7 @@ class Coming:
             self.endpoint,
             self.attachment,
         )
-        found = desired(self.rig.world.view())
+        found = desired_kernel_state(self.rig.world.view())
         self.forget()
         return found
 

@@ -6,18 +6,18 @@ import subprocess
 
 from meshctl.lab import wires
 from meshd.core.plan import names
-from meshd.core.plan.inventory import Space, is_claimed, priority
+from meshd.core.plan.inventory import ResourceKind, is_claimed, priority
 
 WHOLE = 0xFFFF_FFFF
 NOT_MESHDS = {
-    Space.DEVICE: {"lo", "eth0"},
-    Space.ROUTING_TABLE: {253, 254, 255},
-    Space.RULE_PRIORITY: {0, 32766, 32767},
-    Space.PROTOCOL: {2, 3},
-    Space.METRIC: {0, 256, 1024},
-    Space.ZONE: {0},
-    Space.PORT: range(32768, 61000),  # chosen by the kernel
-    Space.TTL: {64, 255},
+    ResourceKind.DEVICE: {"lo", "eth0"},
+    ResourceKind.ROUTING_TABLE: {253, 254, 255},
+    ResourceKind.RULE_PRIORITY: {0, 32766, 32767},
+    ResourceKind.PROTOCOL: {2, 3},
+    ResourceKind.METRIC: {0, 256, 1024},
+    ResourceKind.ZONE: {0},
+    ResourceKind.PORT: range(32768, 61000),  # chosen by the kernel
+    ResourceKind.TTL: {64, 255},
 }
 """The kernel's defaults, and what a lab's host has without meshd."""
 
@@ -25,10 +25,10 @@ WHOLE_MARK_MAPS = re.compile(r"m_scopes|m_claimants|m_claimed|m_marked|m_entry_m
 ACCEPT_RULE = re.compile(r'meta mark & \w+ == (\w+)(?=.* comment "meshd: services")')  # its mask is wider
 
 NUMBERS = {
-    Space.ZONE: r"ct (?:original |reply )?zone (?:set |!= )?(\d+)",
-    Space.LABEL: r"ct label (?:set |! )?(\d+)",
-    Space.LOG_GROUP: r"\blog .*?group (\d+)",
-    Space.TTL: r"(?:ttl|hoplimit) set (\d+)",
+    ResourceKind.ZONE: r"ct (?:original |reply )?zone (?:set |!= )?(\d+)",
+    ResourceKind.LABEL: r"ct label (?:set |! )?(\d+)",
+    ResourceKind.LOG_GROUP: r"\blog .*?group (\d+)",
+    ResourceKind.TTL: r"(?:ttl|hoplimit) set (\d+)",
 }
 
 
@@ -41,7 +41,7 @@ def in_use(ns):
 
     found = set()
     for space, value in (*_nftables(run("nft", "list", "ruleset")), *_routing(run), *_devices(run)):
-        if space is Space.MARK_BITS:
+        if space is ResourceKind.MARK_BITS:
             found |= {(space, 1 << bit) for bit in range(32) if value >> bit & 1}
         elif value not in NOT_MESHDS.get(space, ()):
             found.add((space, value))
@@ -54,19 +54,21 @@ def unlisted(used):
 
 def _nftables(listing):
     for table, body in re.findall(r"^table \w+ (\S+) \{(.*?)^\}", listing, re.DOTALL | re.MULTILINE):
-        yield Space.NFT_TABLE, table
+        yield ResourceKind.NFT_TABLE, table
         for space, pattern in NUMBERS.items():
             yield from ((space, int(number)) for number in re.findall(pattern, body))
         for label in re.findall(r"meta priority set (\w+:\w+)", body):
-            yield Space.PACKET_PRIORITY, priority(label)
-        yield from ((Space.MARK_BITS, bits) for bits in _mark_bits(body))
+            yield ResourceKind.PACKET_PRIORITY, priority(label)
+        yield from ((ResourceKind.MARK_BITS, bits) for bits in _mark_bits(body))
         if "ct mark" in body:
-            yield Space.LABEL, "the conntrack mark"
+            yield ResourceKind.LABEL, "the conntrack mark"
         for name, kind, rest in re.findall(r"\t(?:set|map) (\w+) \{\s+(type.*)([^}]*)", body):
             if "mark" in kind and not WHOLE_MARK_MAPS.fullmatch(name):
-                yield from ((Space.MARK_BITS, int(each, 16)) for each in re.findall(r"0x\w{8}\b", rest))
+                yield from (
+                    (ResourceKind.MARK_BITS, int(each, 16)) for each in re.findall(r"0x\w{8}\b", rest)
+                )
             if re.search(r": ct (original )?zone", kind):
-                yield from ((Space.ZONE, int(each)) for each in re.findall(r" : (\d+)", rest))
+                yield from ((ResourceKind.ZONE, int(each)) for each in re.findall(r" : (\d+)", rest))
 
 
 def _mark_bits(rules):
@@ -81,15 +83,15 @@ def _mark_bits(rules):
 def _routing(run):
     for family in ("-4", "-6"):
         for rule in json.loads(run("ip", "-j", "-N", family, "rule")):
-            yield Space.RULE_PRIORITY, rule["priority"]
-            yield Space.ROUTING_TABLE, int(rule.get("table", 254))
-            yield Space.MARK_BITS, int(rule.get("fwmask", rule.get("fwmark", "0")), 16)
+            yield ResourceKind.RULE_PRIORITY, rule["priority"]
+            yield ResourceKind.ROUTING_TABLE, int(rule.get("table", 254))
+            yield ResourceKind.MARK_BITS, int(rule.get("fwmask", rule.get("fwmark", "0")), 16)
         for route in json.loads(run("ip", "-j", "-N", "-d", family, "route", "show", "table", "all")):
-            yield Space.ROUTING_TABLE, int(route["table"])
-            yield Space.PROTOCOL, int(route["protocol"])
-            yield Space.METRIC, route.get("metric", 0)
+            yield ResourceKind.ROUTING_TABLE, int(route["table"])
+            yield ResourceKind.PROTOCOL, int(route["protocol"])
+            yield ResourceKind.METRIC, route.get("metric", 0)
     for line in run("ss", "-Hlntu").splitlines():
-        yield Space.PORT, int(line.split()[4].rpartition(":")[2])
+        yield ResourceKind.PORT, int(line.split()[4].rpartition(":")[2])
 
 
 def _devices(run):
@@ -97,10 +99,10 @@ def _devices(run):
     for link in links:
         # Tunnel drivers put a device into every namespace.
         if link.get("link", "") is not None and not names.is_lan_bridge(link.get("ifalias", "")):
-            yield Space.DEVICE, link["ifname"]
+            yield ResourceKind.DEVICE, link["ifname"]
     shown = (f"filter show dev {link['ifname']} {hook}\n" for link in links for hook in ("ingress", "egress"))
     filters = run("tc", "-batch", "-", stdin="".join(shown))
-    yield from ((Space.TC_PREFERENCE, int(each)) for each in re.findall(r"\bpref (\d+)", filters))
+    yield from ((ResourceKind.TC_PREFERENCE, int(each)) for each in re.findall(r"\bpref (\d+)", filters))
     # In classic BPF, the instruction after the load of the mark has the mask as its operand.
     for mask in re.findall(r"32 0 0 4294963220,\d+ \d+ \d+ (\d+)", filters):
-        yield Space.MARK_BITS, int(mask)
+        yield ResourceKind.MARK_BITS, int(mask)

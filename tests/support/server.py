@@ -82,11 +82,11 @@ class Server(Machine):
     async def started(self):
         with contextlib.ExitStack() as stack:
             host = startup.load(self.settings, stack)
-            self.place = await startup.find_place(self.settings, host, self, stack)
+            self.place = await startup.bind_underlay_sockets(self.settings, host, self, stack)
             self.host = await startup.replace_cloned_identity(self.settings, host, self.place, stack)
             self.watchdog = Watchdog(30)
             cluster = with_features(
-                startup.connect(
+                startup.build_daemon(
                     self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
                 )
             )
@@ -122,7 +122,7 @@ def open_in(folder):
 def server(tmp_path_factory, monkeypatch):
     made = Server(tmp_path_factory.mktemp("host"))  # short enough for sockets
     made.files = {"/etc/machine-id": "machine", "/proc/sys/kernel/random/boot_id": "b"}
-    monkeypatch.setattr(startup, "read", made.files.__getitem__)
+    monkeypatch.setattr(startup, "read_text_or_empty", made.files.__getitem__)
     yield made
     assert open_in(made.folder) == []
 

@@ -8,7 +8,7 @@ import trio.testing
 
 from meshd.core.state.store import Store
 from meshd.core.wire.keys import Keyring, RingKey
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import (
     Address,
     HostFacts,
@@ -34,7 +34,7 @@ async def cluster(tmp_path, nursery, autojump_clock):
         secret=b"secret", keyring=Keyring((RingKey(1, b"k" * 32),)), boot_id="b", mark="m", store=store, disk=disk,
         kernel=FakeKernel(set()), reconciler=FakeReconciler, now=trio.current_time, entropy=os.urandom,
     )  # fmt: skip
-    made.features.hosts.ring_file = RingFile(str(tmp_path), made.node.sealer.keyring)
+    made.features.hosts.ring_file = KeyringFile(str(tmp_path), made.node.sealer.keyring)
     made.journal = journal
     made.tasks.start(nursery)
     nursery.start_soon(disk.run, store.everything)

@@ -12,7 +12,7 @@ from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import Requester
 from meshd.model import ContainerRef, text_ip
-from meshd.runtimes.docker.starts import Starts
+from meshd.runtimes.docker.starts import StartingContainerFinder
 from tests.support.attaching import ask
 from tests.support.world import World, attach
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
@@ -32,7 +32,7 @@ async def docker_hosts(folder, count=3):
                 == {}
             )
         ctx.requesters._installation = host.docker_files.installation
-        ctx.dns_proxies.link = SimpleNamespace(ask=Starts("").answer)
+        ctx.dns_proxies.link = SimpleNamespace(ask=StartingContainerFinder("").answer)
     return hosts
 
 

@@ -3,7 +3,7 @@
 import trio
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.diagnose.evidence import Question
+from meshd.features.diagnose.evidence import EvidenceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from tests.support.cluster import BOOT
@@ -36,4 +36,4 @@ async def web_and_db(subnet="10.1.0.0/20", ips=("10.1.0.2", "10.1.0.3"), **netwo
         await attach(host, AttachRequest("blue", Netns(7, BOOT), name=name, ips=(ip,)))
         host.kernel.far_end, host.measure = {}.get, Measure(host)
     found = await ends(hosts[0], "web", "db")
-    return *hosts, Question((found.source, found.target), blue.id.hex(), WATCH)
+    return *hosts, EvidenceRequest((found.source, found.target), blue.id.hex(), WATCH)

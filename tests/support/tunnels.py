@@ -13,7 +13,7 @@ def facts(letter, last):
 
 
 HOSTS = {ME: facts("a", 1), PEER: facts("b", 2)}
-WANT = tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS)
+WANT = tunnel.desired_tunnel(ME, b"a" * 32, 9, MARK, HOSTS)
 
 
 class FakeWireguard:

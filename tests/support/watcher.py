@@ -7,7 +7,7 @@ import threading
 import msgspec
 
 from meshd.runtimes.kubernetes import protocol
-from meshd.runtimes.kubernetes.protocol import Answer, Contact, FromDaemon, Hello, Track, Update
+from meshd.runtimes.kubernetes.protocol import ApiServerStatus, FromDaemon, Hello, Track, TrackReply, Update
 from meshd.runtimes.kubernetes.rules import Rules
 
 
@@ -49,7 +49,7 @@ class FakeWatcher:
     def fail(self, problem, age_s=0.0):
         """Report that the API server is away, or with an empty problem that it is back."""
         self.problem = problem
-        self.send(protocol.encode(Contact(age_s, problem)))
+        self.send(protocol.encode(ApiServerStatus(age_s, problem)))
 
     def send(self, data):
         with self._lock, contextlib.suppress(OSError):
@@ -83,4 +83,4 @@ class FakeWatcher:
                         self.send(protocol.encode(self.rules.snapshot()))
                         self.fail(self.problem)
                     elif isinstance(message, Track):
-                        self.send(protocol.encode(Answer(message.request, self.problem)))
+                        self.send(protocol.encode(TrackReply(message.request, self.problem)))

@@ -27,7 +27,7 @@ from meshd.core.wire.proofs import Signer
 from meshd.errors import Unavailable
 from meshd.features.endpoints.attach import attach as attach_checked
 from meshd.features.endpoints.request import check
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import FIRST_LOCAL_KIND, Address, HostFacts, Item, Kind, MemberFacts, Rank, Version
 from meshd.system.agent import clusterlock
 from meshd.system.agent.cluster import Cluster
@@ -80,8 +80,8 @@ class MemoryDisk:
         pass
 
 
-class MemoryRingFile(RingFile):
-    """Replaces the RingFile, and writes nothing."""
+class MemoryRingFile(KeyringFile):
+    """Replaces the KeyringFile, and writes nothing."""
 
     async def save(self, cluster):
         pass
@@ -90,7 +90,7 @@ class MemoryRingFile(RingFile):
 FAKES = {
     "meshd.assembly.GrantRequests": InstantAsks,
     "meshd.features.endpoints.feature.Propagation": FakeReach,
-    "meshd.features.hosts.feature.RingFile": MemoryRingFile,
+    "meshd.features.hosts.feature.KeyringFile": MemoryRingFile,
 }
 """The classes that would need the network or the disk, where the features create them."""
 

@@ -15,16 +15,16 @@ from structlog.testing import capture_logs
 
 from meshd import daemon, startup
 from meshd.api.server import ApiServer
-from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError, Unavailable
 from meshd.features.bridges import ports
 from meshd.features.bridges.keeper import PortKeeper
 from meshd.features.dns.server import Resolver
-from meshd.features.hosts.checksums import Offload
-from meshd.features.hosts.narrowpaths import NarrowPaths
+from meshd.features.hosts.checksums import ChecksumOffloadTester
+from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.hosts.own_record import OwnRecord
-from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
 from meshd.runtimes.cni.server import DeferredCni
@@ -47,7 +47,7 @@ __all__ = ["server"]
 
 pytestmark = pytest.mark.usefixtures("no_threads")
 
-FORWARDING = Forwarding(v4=True, v6=True)
+FORWARDING = ForwardingSettings(v4=True, v6=True)
 BRIDGE = Kind.LOCAL_BRIDGE, Bridge("br0", bytes.fromhex("020000000001"))
 DOCKER_NETWORK = Kind.DOCKER_NETWORK, DockerNetwork("d0c", b"", "blue", ())
 EARLY_TASKS = {
@@ -58,10 +58,10 @@ EARLY_TASKS = {
 }
 LATE_TASKS = {
     "bridges": (PortKeeper, "run"),
-    "address": (OwnAddress, "run"),
-    "checksums": (Offload, "run"),
-    "narrow paths": (NarrowPaths, "run"),
-    "ICMP errors": (NarrowPaths, "listen"),
+    "address": (OwnAddressWatch, "run"),
+    "checksums": (ChecksumOffloadTester, "run"),
+    "narrow paths": (PathMtuAdjuster, "run"),
+    "ICMP errors": (PathMtuAdjuster, "listen"),
     "housekeeping": (daemon.housekeeping, "run"),
     "names": (Resolver, "run"),
     "watchdog": (daemon.Watchdog, "run"),
@@ -95,7 +95,9 @@ class Process:
         monkeypatch.setattr(daemon, "signal", SimpleNamespace(**vars(signal) | vars(tuning("signal"))))
         monkeypatch.setattr(daemon.logging, "configure", tuning("log").log)
         monkeypatch.setattr(
-            daemon.activation, "passed", lambda: contextlib.nullcontext(PassedSockets(self.passed))
+            daemon.activation,
+            "inherit_systemd_sockets",
+            lambda: contextlib.nullcontext(PassedSockets(self.passed)),
         )
         in_this_loop = {"run": lambda main, *args: main(*args), "open_signal_receiver": self._receive}
         monkeypatch.setattr(daemon, "trio", SimpleNamespace(**vars(trio) | in_this_loop))
@@ -123,12 +125,12 @@ class Process:
         steps.watch("load", startup, "load")
         steps.watch("look for twin", startup, "replace_cloned_identity")
         steps.watch("publish", OwnRecord, "publish")
-        steps.skip("take over", daemon.adopt, "at_start")
+        steps.skip("take over", daemon.adopt, "adopt_at_startup")
         steps.skip("default bridge", daemon, "ensure_bridge")
-        steps.skip("release other boots", daemon.detach, "release_other_boots")
+        steps.skip("release other boots", daemon.detach, "release_from_earlier_boots")
         steps.skip("sweep", daemon.lan, "delete_unused_vlans")
-        steps.skip("recover ports", ports, "recover")
-        steps.skip("keep Docker's addresses", binding, "keep_all_aux")
+        steps.skip("recover ports", ports, "recover_unconfirmed_port")
+        steps.skip("keep Docker's addresses", binding, "reserve_all_aux_addresses")
         steps.watch("serve", ApiServer, "serve")
         steps.watch("adopt", Reconciler, "start")
         steps.skip("catch up", DeferredCni, "catch_up")
@@ -325,7 +327,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
 
 async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
     process.steps.watch("publish", OwnRecord, "publish", raising(Unavailable("full")))
-    process.steps.watch("release", daemon.detach, "release_other_boots", raising(Unavailable("full")))
+    process.steps.watch("release", daemon.detach, "release_from_earlier_boots", raising(Unavailable("full")))
     async with process.running() as cluster:
         assert cluster.ready
 

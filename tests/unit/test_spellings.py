@@ -43,7 +43,7 @@ def rule_port(text):
 
 
 def end(text):
-    return str(selectors.parse_end(text))
+    return str(selectors.parse_operator_selector(text))
 
 
 def select(text):
@@ -59,7 +59,7 @@ def docker_broadcast(text):
 
 
 def cni_args(text):
-    return cni.arguments({"CNI_ARGS": text})
+    return cni.parse_cni_args({"CNI_ARGS": text})
 
 
 def cni_key(text):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from meshd import __version__, startup
-from meshd.core.node import Node, Trust
+from meshd.core.node import Node, TrustCredentials
 from meshd.core.node.sync_status import ALONE_S
 from meshd.core.plan import names
 from meshd.core.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
@@ -24,11 +24,11 @@ from meshd.core.wire.proofs import Signer
 from meshd.errors import Expelled, StateError
 from meshd.features.hosts import duplicate_id
 from meshd.features.hosts.seeds import Seeds
-from meshd.features.hosts.views import seeds
+from meshd.features.hosts.views import join_seed_addresses
 from meshd.messages import Query
 from meshd.model import HOST_NETNS, Address, Attachment, Endpoint, Forgotten, HostFacts, Kind, MemberFacts
 from meshd.system.agent.streams import FAILURES
-from meshd.system.kernel.firewall.accept_rules import Edit
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleChange
 from meshd.system.kernel.netlink.watch import KernelEvent
 from meshd.system.storage import identity
 from tests.support.machine import blue_with_web
@@ -43,7 +43,7 @@ pytestmark = pytest.mark.usefixtures("inline_threads")
 
 def test_a_small_file_is_read_without_its_line_end_and_a_missing_one_is_empty(tmp_path):
     (tmp_path / "id").write_text("abc\n")
-    assert [startup.read(str(tmp_path / name)) for name in ("id", "none")] == ["abc", ""]
+    assert [startup.read_text_or_empty(str(tmp_path / name)) for name in ("id", "none")] == ["abc", ""]
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
         assert (cluster.wireguard.secret, cluster.tunnel_key) == (tunnel, hostkeys.public_key(tunnel))
         assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
         assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
-        assert (cluster.mark, seeds(cluster)) == (
+        assert (cluster.mark, join_seed_addresses(cluster)) == (
             names.cluster_mark(cluster.cluster_id),
             [(THERE, gossip_port())],
         )
@@ -355,7 +355,7 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         await passes(mock_clock, 1)
         assert steps.take() == ["address"]
         for what in ("added", *["restored"] * FIGHT_REPAIRS_PER_MIN):
-            server.openings.edits = [Edit(Chain("ip", "filter", "FORWARD"), what)]
+            server.openings.edits = [AcceptRuleChange(Chain("ip", "filter", "FORWARD"), what)]
             server.send_event.send_nowait(KernelEvent("other firewall"))
             await passes(mock_clock, 5)
         told = [event["kind"] for event in cluster.events.recent()[before:]]
@@ -367,7 +367,9 @@ async def test_the_node_knows_the_wall_clock_and_the_operator_of_the_day_and_its
 ):
     given = {}
     monkeypatch.setattr(startup, "Node", lambda **said: given.update(said) or Node(**said))
-    monkeypatch.setattr(startup, "Trust", lambda *said: given.update(trusts=said) or Trust(*said))
+    monkeypatch.setattr(
+        startup, "TrustCredentials", lambda *said: given.update(trusts=said) or TrustCredentials(*said)
+    )
     monkeypatch.setattr(startup, "time", SimpleNamespace(time=lambda: 5000.0, time_ns=time.time_ns))
     mock_clock.jump(100)
     async with server.started() as cluster:
@@ -392,7 +394,7 @@ async def test_all_repairs_of_the_kernel_and_of_the_tunnel_are_counted(server, m
         await blue_with_web(cluster)
         cluster.wireguard.seen.peers.clear()
         for what in ("added", "restored"):
-            server.openings.edits = [Edit(chain, what) for chain in chains]
+            server.openings.edits = [AcceptRuleChange(chain, what) for chain in chains]
             server.send_event.send_nowait(KernelEvent("route", 0, ""))
             await passes(mock_clock, 5)
         assert [

@@ -11,9 +11,9 @@ import click
 from meshctl.client import Client
 from meshctl.errors import Failed, reason
 from meshctl.output import Invocation, write
-from meshctl.params import once
+from meshctl.params import reject_repeated_option
 from meshctl.report import warn
-from meshctl.table import escaped
+from meshctl.table import escape_unprintable
 
 FILE_MAX_BYTES = 64 << 20  # the daemon's limit
 APPLY_S = 600.0  # request timeout: a large file is applied in many steps, and each waits for all hosts
@@ -27,7 +27,7 @@ MARKS = {"add": "+", "change": "~", "remove": "-"}
     type=click.Path(readable=False, allow_dash=True),
     required=True,
     multiple=True,
-    callback=once("concatenate the files: cat a.toml b.toml | meshctl apply -f -"),
+    callback=reject_repeated_option("concatenate the files: cat a.toml b.toml | meshctl apply -f -"),
     help="The TOML file, or - for standard input.",
 )
 @click.option(
@@ -41,12 +41,12 @@ def apply(invocation: Invocation, file: str, dry_run: bool, prune: bool) -> None
     The command prints the differences. If the file has an error or one of its tests fails, nothing is
     changed. docs/guides/apply.md describes the format, and `meshctl export` writes it.
     """
-    name = "standard input" if file == "-" else escaped(file.encode(errors="replace").decode())
+    name = "standard input" if file == "-" else escape_unprintable(file.encode(errors="replace").decode())
     content = base64.b64encode(_read(file, name)).decode()
     body = {"name": name[-255:], "content": content, "dry_run": dry_run, "prune": prune}
     result = Client(invocation.socket, timeout_s=APPLY_S).post("apply", body=body)[1]
     warn(*result["warnings"])
-    invocation.emit(result, lambda: _lines(result))
+    invocation.emit(result, lambda: _change_lines(result))
 
 
 def _read(path: str, name: str) -> bytes:
@@ -63,7 +63,7 @@ def _read(path: str, name: str) -> bytes:
     return content
 
 
-def _lines(result: dict[str, Any]) -> Iterator[str]:
+def _change_lines(result: dict[str, Any]) -> Iterator[str]:
     for change in result["changes"]:
         detail = f": {change['detail']}" if change["detail"] else ""
         yield f"{MARKS[change['action']]} {change['kind']} {change['name']}{detail}"

@@ -16,21 +16,21 @@ import click
 from meshctl.client import Client
 from meshctl.commands import endpoint as endpoints
 from meshctl.errors import CommandError, Failed, NotFound
-from meshctl.group import combine_options, exactly_one, repeatable
+from meshctl.group import combine_options, repeatable_option, require_exactly_one
 from meshctl.namespaces.interface import configure
-from meshctl.namespaces.netns import Namespace, opened, path_of
+from meshctl.namespaces.netns import Namespace, open_namespace, path_of
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
 from meshctl.report import warn
-from meshctl.table import first_few
+from meshctl.table import abbreviate_names
 
 DEFAULT_NETWORK = "bridge"
 NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon accepts
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
 
 
-def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
+def _labels_to_dict(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
     """Return the labels as a dict. With no labels, return None, which omits the field from the request."""
     labels: dict[str, str] = {}
     for key, value in given:
@@ -42,11 +42,11 @@ def _labels(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[
     return labels or None
 
 
-label_option: Callable[[Any], Any] = repeatable(
+label_option: Callable[[Any], Any] = repeatable_option(
     "--label",
     "labels",
     type=KEY_VALUE,
-    callback=_labels,
+    callback=_labels_to_dict,
     text="Set a label, by which services and policies select the endpoint.",
 )
 endpoint_options = combine_options(  # shared by attach and run
@@ -55,7 +55,7 @@ endpoint_options = combine_options(  # shared by attach and run
         type=WORD,
         help="Name of the endpoint, also used in DNS.  [default: derived from the endpoint's id]",
     ),
-    repeatable("--alias", "aliases", type=WORD, text="Additional DNS name for the endpoint."),
+    repeatable_option("--alias", "aliases", type=WORD, text="Additional DNS name for the endpoint."),
     label_option,
     click.option(
         "--ip",
@@ -71,7 +71,7 @@ endpoint_options = combine_options(  # shared by attach and run
         help="Interface name inside the namespace. If the default is taken, "
         "the next free ethN is used.  [default: eth0]",
     ),
-    repeatable(
+    repeatable_option(
         "-p",
         "--publish",
         "published",
@@ -79,7 +79,7 @@ endpoint_options = combine_options(  # shared by attach and run
         metavar="[IP:]HOSTPORT:PORT[/PROTO]",
         text="Forward a port or port range of this host to the endpoint.",
     ),
-    repeatable(
+    repeatable_option(
         "--allow",
         type=WORD,
         metavar="TRAFFIC",
@@ -114,9 +114,9 @@ def attach(
     This creates an endpoint: an interface in the namespace, with addresses on the network. If the namespace
     is already attached, nothing changes and the existing endpoint is printed.
     """
-    exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
-    with opened(path_of(netns, pid)) as namespace:
-        made = attach_to(invocation.client, namespace, network, wanted)
+    require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
+    with open_namespace(path_of(netns, pid)) as namespace:
+        made = attach_namespace(invocation.client, namespace, network, wanted)
     del made["plumb"]
     invocation.emit(made, lambda: endpoints.lines(made))
 
@@ -135,18 +135,20 @@ def detach(
 
     This removes its endpoint. It is not an error if the namespace is already detached.
     """
-    exactly_one("detach", "option", {"--netns": netns, "--pid": pid, "--endpoint": endpoint})
+    require_exactly_one("detach", "option", {"--netns": netns, "--pid": pid, "--endpoint": endpoint})
     client = invocation.client
     if endpoint is not None:
-        found = _by_name(client, network, endpoint)
+        found = _endpoint_ids_by_name(client, network, endpoint)
     else:
-        found = in_namespace(client, network, path_of(netns, pid))
+        found = endpoint_ids_in_namespace(client, network, path_of(netns, pid))
     removed = [each for each in found if remove_endpoint(client, each)]
     document = {"removed": bool(removed), "endpoints": removed}
     invocation.emit(document, lambda: removed or ["nothing to detach"])
 
 
-def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[str, Any]) -> dict[str, Any]:
+def attach_namespace(
+    client: Client, namespace: Namespace, network: str, wanted: dict[str, Any]
+) -> dict[str, Any]:
     """Attach a namespace, configure its interface, and return the daemon's response.
 
     On failure or on a terminating signal, a newly created endpoint is removed again.
@@ -165,11 +167,11 @@ def attach_to(client: Client, namespace: Namespace, network: str, wanted: dict[s
             with interrupts.deferred():
                 status, made = _request_attach(client, namespace, body)
             configure(client, made, namespace)
-            _wait_until_reached(client, made["id"])
+            _wait_for_propagation(client, made["id"])
             warn(*made["plumb"].get("warnings", ()))
         except BaseException as error:
             if status == HTTPStatus.CREATED:
-                _undo(client, network, made["id"], error)
+                _undo_attach(client, network, made["id"], error)
             raise
     return made
 
@@ -204,7 +206,7 @@ def _request_attach(client: Client, namespace: Namespace, body: dict[str, Any]) 
     return namespace.run(ask)
 
 
-def _wait_until_reached(client: Client, endpoint: str) -> None:
+def _wait_for_propagation(client: Client, endpoint: str) -> None:
     """Wait until the other hosts have programmed the endpoint, so that its first packet is not lost.
 
     The daemon applies its own timeout. Errors are ignored.
@@ -212,7 +214,7 @@ def _wait_until_reached(client: Client, endpoint: str) -> None:
     with contextlib.suppress(CommandError):
         if away := client.get("endpoints", "reached", endpoint).get("away"):
             warn(
-                f"meshd does not answer on {first_few(away)}: "
+                f"meshd does not answer on {abbreviate_names(away)}: "
                 "this endpoint cannot reach the endpoints there until it does (meshctl members)"
             )
 
@@ -225,7 +227,7 @@ def remove_endpoint(client: Client, endpoint: str) -> bool:
         return False
 
 
-def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> None:
+def _undo_attach(client: Client, network: str, endpoint: str, error: BaseException) -> None:
     try:
         remove_endpoint(client, endpoint)
     except CommandError as second:
@@ -234,7 +236,7 @@ def _undo(client: Client, network: str, endpoint: str, error: BaseException) -> 
             error.hint = f"the endpoint could not be removed ({second.what}): {remedy}"
 
 
-def _by_name(client: Client, network: str, wanted: str) -> list[str]:
+def _endpoint_ids_by_name(client: Client, network: str, wanted: str) -> list[str]:
     """Look up an endpoint on ``network`` and return its id in a list, or [] if ``wanted`` is an unknown id.
 
     Raises Failed if ``wanted`` is an unknown name, or if the endpoint is on another network.
@@ -261,14 +263,14 @@ def _is_on_network(endpoint: dict[str, Any], network: str) -> bool:
     return endpoint.get("network") == network or (by_id and len(network) >= NETWORK_ID_MIN_CHARS)
 
 
-def in_namespace(client: Client, network: str, path: str) -> list[str]:
+def endpoint_ids_in_namespace(client: Client, network: str, path: str) -> list[str]:
     """Return the ids of the namespace's endpoints on ``network``.
 
     The list is empty if the network or the namespace no longer exists. The daemon removes the endpoints of a
     deleted namespace by itself.
     """
     try:
-        with opened(path) as namespace:
+        with open_namespace(path) as namespace:
             found = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
             return [str(each["id"]) for each in found]
     except NotFound:

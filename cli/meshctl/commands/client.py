@@ -12,11 +12,11 @@ from meshctl.errors import CommandError, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation, write
-from meshctl.params import NETWORK, PORT, WORD, Name, Value
+from meshctl.params import NETWORK, PORT, WORD, Name, ParsedParamType
 from meshctl.report import created, note, warn
 from meshctl.setup import systemd
 from meshctl.setup.ownaddress import is_private
-from meshctl.table import first_few, moment
+from meshctl.table import abbreviate_names, format_timestamp
 from meshctl.wgclients import launch, wgquick
 
 CLIENTS = Listing(
@@ -26,7 +26,7 @@ CLIENTS = Listing(
     Column("ADDRESSES", "ips"),
     Column("PORT", "port"),
     Column("STATE", "state"),
-    Column("HANDSHAKE", lambda each: each["handshake"] and moment(each["handshake"])),
+    Column("HANDSHAKE", lambda each: each["handshake"] and format_timestamp(each["handshake"])),
     Column("KEY", "public_key", wide=True),
     LABELS,
 )
@@ -49,14 +49,14 @@ def client() -> None:
 @click.argument("name", type=WORD)
 @click.option(
     "--public-key",
-    type=Value("key", wgquick.parse_key),
+    type=ParsedParamType("key", wgquick.parse_key),
     help="The client's public key, from `wg pubkey`. The file then lacks the private key.  "
     "[default: create a key pair]",
 )
 @click.option("--qr", is_flag=True, help="Print the file as a QR code, for the WireGuard app of a phone.")
 @click.option(
     "--server",
-    type=Value("host[:port]", wgquick.parse_server),
+    type=ParsedParamType("host[:port]", wgquick.parse_server),
     help="The name or address at which the client reaches this host.  [default: the host's address]",
 )
 @click.option(
@@ -101,17 +101,17 @@ def add(
         raise
     if private_key is None:
         note("the file works only once you have inserted the client's private key")
-    _advise(settings, server)
+    _print_connection_hints(settings, server)
 
 
-def _advise(settings: Record, server: wgquick.Server | None) -> None:
+def _print_connection_hints(settings: Record, server: wgquick.Server | None) -> None:
     """Say what else a new client needs in order to connect."""
     name = settings["client"]["name"]
     port = settings["client"]["port"]
     endpoint = wgquick.endpoint(settings, server)
     note(f"{name} connects to {endpoint} over UDP; firewalls must let that through")
-    behind_nat = settings["behind_nat"] or _is_local(wgquick.endpoint(settings, None))
-    if _is_local(endpoint) or (behind_nat and server is None):
+    behind_nat = settings["behind_nat"] or _is_site_local(wgquick.endpoint(settings, None))
+    if _is_site_local(endpoint) or (behind_nat and server is None):
         warn(
             f"{endpoint} is not reachable from the internet, so the file works only on its LAN. To connect "
             "from elsewhere, put the public address into the file's Endpoint line (as --server does), and "
@@ -130,7 +130,7 @@ def _advise(settings: Record, server: wgquick.Server | None) -> None:
         )
 
 
-def _is_local(endpoint: str) -> bool:
+def _is_site_local(endpoint: str) -> bool:
     """Return whether HOST:PORT has a meaning only within one site. Names are not resolved."""
     host = endpoint.rpartition(":")[0].strip("[].").lower()
     try:
@@ -185,7 +185,8 @@ def rm(invocation: Invocation, network: str, name: str) -> None:
     result = invocation.client.for_all_hosts().delete("clients", name, network=network)
     if hosts := result["unanswered"]:
         warn(
-            f"{name} is removed, but {first_few(hosts)} could not be asked; if you have also added a client "
+            f"{name} is removed, but {abbreviate_names(hosts)} could not be asked; "
+            "if you have also added a client "
             "of that name there, repeat the command later"
         )
     invocation.emit(result, list)

@@ -9,14 +9,14 @@ from meshctl import __version__, terminal
 from meshctl.errors import EXIT_FAILED, Unreachable
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
-from meshctl.table import format_quantity, pairs, printable, table
+from meshctl.table import format_quantity, format_value, key_value_lines, table
 
 NOTES = ("self", "degraded", "restarting", "draining")
 USERS_NAMED_MAX = 3  # if more hosts use a relay, its note only counts them
 DRIFT = ("missing", "stale")  # `meshctl diff` fails on these differences, but not on other programs' objects
 
 
-def _address(member: Record) -> str | None:
+def _format_member_address(member: Record) -> str | None:
     host = member.get("address")
     port = member.get("port")
     if not host or port is None:
@@ -37,7 +37,7 @@ def _path_notes(member: Record) -> list[str]:
     return notes
 
 
-def _notes(member: Record) -> list[str]:
+def _member_notes(member: Record) -> list[str]:
     notes = [*(note for note in NOTES if member.get(note)), *_path_notes(member)]
     if member.get("expelled"):
         return [*notes, "expelled"]
@@ -49,12 +49,12 @@ def _notes(member: Record) -> list[str]:
 MEMBERS = Listing(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
-    Column("ADDRESS", _address),
+    Column("ADDRESS", _format_member_address),
     Column("STATE", "state"),
     Column("RTT", lambda member: format_quantity(member.get("rtt_ms"), "ms"), wide=True),
     Column("SEEN", lambda member: format_quantity(member.get("last_seen_s"), "s"), wide=True),
     Column("VERSION", "version"),
-    Column("NOTES", _notes),
+    Column("NOTES", _member_notes),
 )
 
 
@@ -75,7 +75,7 @@ def members(invocation: Invocation, all_: bool) -> list[Record]:
 def _pending_change_text(setting: Record) -> str | None:
     if setting.get("next") == setting.get("value"):
         return None
-    return f"{printable(setting.get('next'))} after a {setting.get('change')}"
+    return f"{format_value(setting.get('next'))} after a {setting.get('change')}"
 
 
 SETTINGS = Listing(
@@ -117,7 +117,7 @@ def diff(ctx: click.Context) -> None:
 def _diff_lines(found: dict[str, Any]) -> list[str]:
     rows = [_finding_row(kind, finding) for kind in (*DRIFT, "foreign") for finding in found.get(kind) or []]
     head = ("STATE", "OBJECT", "WHAT", "WHY")
-    return table(head, rows, coloured=terminal.colours()) if rows else ["in sync"]
+    return table(head, rows, coloured=terminal.supports_colour()) if rows else ["in sync"]
 
 
 def _finding_row(kind: str, finding: object) -> list[object]:
@@ -135,7 +135,7 @@ def metrics(invocation: Invocation) -> None:
     objects with the keys "name", "labels" and "value".
     """
     text = invocation.client.text("/metrics")
-    samples = [_sample(found) for line in text.splitlines() if (found := SAMPLE.fullmatch(line))]
+    samples = [_parse_metric_sample(found) for line in text.splitlines() if (found := SAMPLE.fullmatch(line))]
     invocation.emit(samples, text.splitlines)
 
 
@@ -143,7 +143,7 @@ SAMPLE = re.compile(r"(?P<name>\w+)(?:\{(?P<labels>.*)\})? (?P<value>\S+)")
 LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
-def _sample(found: re.Match[str]) -> dict[str, Any]:
+def _parse_metric_sample(found: re.Match[str]) -> dict[str, Any]:
     labels = dict(LABEL.findall(found["labels"] or ""))
     return {"name": found["name"], "labels": labels, "value": float(found["value"])}
 
@@ -157,4 +157,6 @@ def version(invocation: Invocation) -> None:
     except Unreachable:
         daemon = None
     found = {"version": __version__, "daemon": daemon}
-    invocation.emit(found, lambda: pairs([("meshctl", __version__), ("meshd", daemon or "not reachable")]))
+    invocation.emit(
+        found, lambda: key_value_lines([("meshctl", __version__), ("meshd", daemon or "not reachable")])
+    )

@@ -68,7 +68,7 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
     from meshctl.setup import cniconfig
 
     for_pods = cniconfig.is_pod_network(invocation.socket, network)
-    plugin, _ = put(build(source()), directory)
+    plugin, _ = write_executable(build(source()), directory)
     config = cniconfig.write(conf_dir or Path(CONF_DIR), network, invocation.socket)
     if for_pods:
         cniconfig.prepare_node(directory)
@@ -78,7 +78,7 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
 
 def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -> None:
     """Install a plugin and print its path."""
-    path, new = put(executable, directory)
+    path, new = write_executable(executable, directory)
     if not new:
         note(f"{path} is already installed")
     invocation.emit({"installed": str(path)}, lambda: [f"installed {path}"])
@@ -109,7 +109,7 @@ def build(text: Path) -> bytes:
         raise Failed(f"{PYTHON} cannot run the CNI executable: {words}") from None
 
 
-def put(executable: bytes, directory: Path) -> tuple[Path, bool]:
+def write_executable(executable: bytes, directory: Path) -> tuple[Path, bool]:
     """Write a plugin's executable atomically, and return its path and whether it changed. Raises Failed.
 
     A runtime that starts the plugin during the write gets the old version.
@@ -117,6 +117,6 @@ def put(executable: bytes, directory: Path) -> tuple[Path, bool]:
     path = directory / NAME
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        return path, files.put(path, executable, 0o755)
+        return path, files.replace_atomically(path, executable, 0o755)
     except OSError as error:
         raise files.write_error(path, error, "--dir") from None

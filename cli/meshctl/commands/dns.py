@@ -91,11 +91,11 @@ def _make_device() -> None:
     """
     if not _has_carrier():
         if (DEVICES / DEVICE).exists():
-            systemd.call("ip", "link", "delete", DEVICE, hint=HARMLESS)
-        systemd.call("ip", "link", "add", DEVICE, "type", "veth", "peer", "name", PEER, hint=HARMLESS)
-        systemd.call("ip", "link", "set", PEER, "up", hint=HARMLESS)
-    systemd.call("ip", "address", "replace", f"{ADDRESS}/32", "dev", DEVICE, hint=HARMLESS)
-    systemd.call("ip", "link", "set", DEVICE, "up", hint=HARMLESS)
+            systemd.run_command("ip", "link", "delete", DEVICE, hint=HARMLESS)
+        systemd.run_command("ip", "link", "add", DEVICE, "type", "veth", "peer", "name", PEER, hint=HARMLESS)
+        systemd.run_command("ip", "link", "set", PEER, "up", hint=HARMLESS)
+    systemd.run_command("ip", "address", "replace", f"{ADDRESS}/32", "dev", DEVICE, hint=HARMLESS)
+    systemd.run_command("ip", "link", "set", DEVICE, "up", hint=HARMLESS)
 
 
 def _has_carrier() -> bool:
@@ -113,8 +113,8 @@ def _notify_resolved() -> None:
     """
     try:
         for setting, value in SETTINGS.items():
-            systemd.call("resolvectl", setting, DEVICE, value, hint=HARMLESS)
+            systemd.run_command("resolvectl", setting, DEVICE, value, hint=HARMLESS)
     except Failed:
         with suppress(Failed):
-            systemd.call("resolvectl", "revert", DEVICE, hint=HARMLESS)
+            systemd.run_command("resolvectl", "revert", DEVICE, hint=HARMLESS)
         raise

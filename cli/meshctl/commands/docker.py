@@ -9,7 +9,7 @@ import click
 from meshctl import batch, dockercli
 from meshctl.client import Client
 from meshctl.errors import Failed, WrongUsage
-from meshctl.group import Group, exactly_one
+from meshctl.group import Group, require_exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
 from meshctl.setup import dockerdns
@@ -46,7 +46,7 @@ def create(
 
     --all leaves out the built-in networks and those that `docker network create` created.
     """
-    exactly_one("docker create", "argument", {"NETWORK": networks, "--all": every})
+    require_exactly_one("docker create", "argument", {"NETWORK": networks, "--all": every})
     if name is not None and len(networks) != 1:
         raise WrongUsage("--name needs exactly one NETWORK", "meshctl docker create --help")
     client = ctx.obj.client
@@ -54,7 +54,7 @@ def create(
     if not names:
         note("Docker already has all networks")
     dockercli.check_dns(client)
-    batch.for_each(
+    batch.run_for_each_name(
         ctx,
         names,
         lambda network: dockercli.create_network(client.get("networks", network), host, name),
@@ -75,7 +75,7 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
     it, even a stopped one, because that container could then never start again. It is not an error if Docker
     lacks the network.
     """
-    exactly_one("docker rm", "argument", {"NETWORK": networks, "--all": every})
+    require_exactly_one("docker rm", "argument", {"NETWORK": networks, "--all": every})
     present = dockercli.meshd_networks(host)
 
     def remove(name: str) -> dict[str, Any]:
@@ -88,7 +88,9 @@ def rm(ctx: click.Context, networks: tuple[str, ...], every: bool, host: str | N
             note(f"Docker has no network for {name}: nothing was removed")
         return {"network": name, "removed": bool(matching)}
 
-    batch.for_each(ctx, networks or [each["Name"] for each in present], remove, lambda _: [], as_list=every)
+    batch.run_for_each_name(
+        ctx, networks or [each["Name"] for each in present], remove, lambda _: [], as_list=every
+    )
 
 
 @docker.command()

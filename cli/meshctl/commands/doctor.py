@@ -15,7 +15,7 @@ from meshctl.errors import EXIT_FAILED, Failed, reason
 from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import MEMBER
-from meshctl.table import first_few, printable, table
+from meshctl.table import abbreviate_names, format_value, table
 
 COMMANDS: dict[str, tuple[str, ...]] = {
     "journal.txt": ("journalctl", "--unit=meshd", "--lines=5000", "--output=short-iso", "--no-pager"),
@@ -41,24 +41,24 @@ def doctor(context: click.Context, host: str | None, everywhere: bool) -> None:
     """
     invocation: Invocation = context.obj
     with evidence.devices_checked_if_unreachable():
-        found = _client(invocation, everywhere).get("doctor", host=host, all=int(everywhere))
+        found = _client_for_scope(invocation, everywhere).get("doctor", host=host, all=int(everywhere))
     invocation.emit(
         found,
         lambda: (
-            _summary(found)
+            _summary_lines(found)
             if everywhere and invocation.output != "wide"
-            else _lines(found, with_hosts=everywhere)
+            else _finding_lines(found, with_hosts=everywhere)
         ),
     )
     if any(each["state"] == "fail" for each in found):
         context.exit(EXIT_FAILED)
 
 
-def _client(invocation: Invocation, everywhere: bool) -> Client:
+def _client_for_scope(invocation: Invocation, everywhere: bool) -> Client:
     return invocation.client.for_all_hosts() if everywhere else invocation.client
 
 
-def _summary(found: list[dict[str, Any]]) -> list[str]:
+def _summary_lines(found: list[dict[str, Any]]) -> list[str]:
     """List the problems of all hosts, failures first, and sum up the other checks."""
     problems = [each for state in ("fail", "warn") for each in found if each["state"] == state]
     passed = sum(each["state"] == "ok" for each in found)
@@ -66,25 +66,25 @@ def _summary(found: list[dict[str, Any]]) -> list[str]:
     hosts = len({each.get("host") for each in found})
     summary = f"{passed} of {len(found)} checks passed on {hosts} host{'' if hosts == 1 else 's'}"
     return [
-        *(_lines(problems, with_hosts=True) if problems else ["no problems found"]),
+        *(_finding_lines(problems, with_hosts=True) if problems else ["no problems found"]),
         f"{summary}; meshctl doctor --all -o wide lists them",
-        *([f"absent on some hosts: {printable(absent)}"] if absent else []),
+        *([f"absent on some hosts: {format_value(absent)}"] if absent else []),
     ]
 
 
-def _lines(found: list[dict[str, Any]], *, with_hosts: bool) -> list[str]:
+def _finding_lines(found: list[dict[str, Any]], *, with_hosts: bool) -> list[str]:
     """Format each finding as a line, followed by a line with its remedy if it has one."""
     rows = [
         [*([each.get("host")] if with_hosts else []), each["state"], each["check"], each["detail"]]
         for each in found
     ]
     head = (*(["HOST"] if with_hosts else []), "STATE", "CHECK", "DETAIL")
-    lines = table(head, rows, coloured=terminal.colours())
+    lines = table(head, rows, coloured=terminal.supports_colour())
     shown = lines[:1]
     for line, each in zip(lines[1:], found, strict=True):
         shown.append(line)
         if each.get("remedy"):
-            shown.append(f"    run: {printable(each['remedy'])}")
+            shown.append(f"    run: {format_value(each['remedy'])}")
     return shown
 
 
@@ -100,14 +100,14 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     The archive (tar.gz) contains this host's state, events, kernel network configuration and meshd's log. It
     includes names and addresses, but no keys.
     """
-    found = _client(invocation, everywhere).get("report", all=int(everywhere))
+    found = _client_for_scope(invocation, everywhere).get("report", all=int(everywhere))
     own = found.setdefault(Client(invocation.socket).get("status")["host"]["name"], {})
-    own |= {name: _output(command) for name, command in COMMANDS.items()}
+    own |= {name: _command_output(command) for name, command in COMMANDS.items()}
     try:
         with tarfile.open(file, "w:gz") as archive:
             for host, texts in sorted(found.items()):
                 for name, text in sorted(texts.items()):
-                    _add(
+                    _add_to_archive(
                         archive,
                         f"meshd-report/{_safe_file_name(host)}/{_safe_file_name(name)}",
                         text.encode(),
@@ -117,7 +117,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
     size = file.stat().st_size
     document = {"file": str(file), "bytes": size, "hosts": sorted(found)}
     invocation.emit(
-        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, from {first_few(sorted(found))}"]
+        document, lambda: [f"wrote {file}: {size // 1024 + 1} KiB, from {abbreviate_names(sorted(found))}"]
     )
 
 
@@ -126,13 +126,13 @@ def _safe_file_name(name: str) -> str:
     return name.replace("/", "_").strip(".") or "_"
 
 
-def _add(archive: tarfile.TarFile, name: str, content: bytes) -> None:
+def _add_to_archive(archive: tarfile.TarFile, name: str, content: bytes) -> None:
     entry = tarfile.TarInfo(name)
     entry.size, entry.mtime, entry.mode = len(content), int(time.time()), 0o644
     archive.addfile(entry, io.BytesIO(content))
 
 
-def _output(command: tuple[str, ...]) -> str:
+def _command_output(command: tuple[str, ...]) -> str:
     """Run a command and return its output, or the reason why it could not be run."""
     try:
         done = subprocess.run(

@@ -14,7 +14,7 @@ from meshctl.output import Invocation
 from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
 from meshctl.progress import progress
 from meshctl.report import warn
-from meshctl.table import first_few, pairs, printable
+from meshctl.table import abbreviate_names, format_value, key_value_lines
 
 RUNTIME_ID = 12  # container ids are shortened to this length, as runtimes do
 SHORT_ID = 8  # errors shorten endpoint ids to this length; `endpoint inspect` accepts such a prefix
@@ -29,11 +29,11 @@ def _addresses(found: Record) -> list[str]:
     return [ip.partition("/")[0] for ip in found.get("ips", ())]
 
 
-def _runtime(found: Record) -> str:
+def _runtime_cell(found: Record) -> str:
     return f"{found.get('runtime', '')} {found.get('runtime_id', '')[:RUNTIME_ID]}".strip()
 
 
-def _state(found: Record) -> object:
+def _state_cell(found: Record) -> object:
     readiness = found.get("readiness", "ready")
     return found.get("state") if readiness == "ready" else [found.get("state"), readiness]
 
@@ -44,11 +44,11 @@ ENDPOINTS = Listing(
     Column("NETWORK", "network", cut=True),
     Column("HOST", "host", cut=True),
     Column("IPS", _addresses),
-    Column("STATE", _state),
+    Column("STATE", _state_cell),
     Column("ALIASES", "aliases", wide=True),
     Column("MAC", "mac", wide=True),
     Column("PUBLISHED", "published", wide=True),
-    Column("RUNTIME", _runtime, wide=True),
+    Column("RUNTIME", _runtime_cell, wide=True),
     LABELS,
     quiet="ID",
 )
@@ -88,7 +88,7 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
     there = ctx.obj.client.get("endpoints")
-    batch.for_each(ctx, ids, lambda wanted: find_endpoint(there, wanted), lines)
+    batch.run_for_each_name(ctx, ids, lambda wanted: find_endpoint(there, wanted), lines)
 
 
 @endpoint.command()
@@ -112,7 +112,9 @@ def drain(
         with progress("waiting for its connections to end"):
             require_idle(invocation.client, found, WAIT_S if timeout is None else timeout)
     state = "is drained and has no connections through services" if wait else "is draining"
-    invocation.emit(found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} {state}"])
+    invocation.emit(
+        found, lambda: [f"{format_value(found['name'])} on {format_value(found['host'])} {state}"]
+    )
 
 
 @endpoint.command()
@@ -122,7 +124,7 @@ def undrain(invocation: Invocation, /, name: str, **where: str | None) -> None:
     """Let a drained endpoint receive new connections again."""
     found = set_draining(invocation.client, _find_id(invocation.client, name, where), "undrain")
     invocation.emit(
-        found, lambda: [f"{printable(found['name'])} on {printable(found['host'])} is not draining"]
+        found, lambda: [f"{format_value(found['name'])} on {format_value(found['host'])} is not draining"]
     )
 
 
@@ -134,7 +136,7 @@ def set_draining(client: Client, id_: str, action: str) -> dict[str, Any]:
     """Drain or undrain an endpoint, and warn if some hosts have not confirmed the change."""
     found: dict[str, Any] = client.for_all_hosts().post("endpoints", action, id_)[1]
     if found["unconfirmed"]:
-        warn(f"not yet confirmed by {first_few(found['unconfirmed'])} (meshctl members)")
+        warn(f"not yet confirmed by {abbreviate_names(found['unconfirmed'])} (meshctl members)")
     return found
 
 
@@ -143,13 +145,13 @@ def require_idle(client: Client, drained: Record, timeout_s: float) -> None:
     left = wait_until_idle(client, drained["id"], timeout_s)
     if left["open"] or left["unanswered"]:
         why = f"open connections: {left['open']}" if left["open"] else "its connections cannot be counted"
-        silent = f"; no answer from {first_few(left['unanswered'])}" if left["unanswered"] else ""
+        silent = f"; no answer from {abbreviate_names(left['unanswered'])}" if left["unanswered"] else ""
         raise Failed(
             f"{drained['name']} is still draining ({why}{silent})",
             "wait longer with --timeout, or stop the container anyway",
         )
     if unreachable := left.get("unreachable"):
-        warn(f"connections through {first_few(unreachable)} were not counted: off or unreachable")
+        warn(f"connections through {abbreviate_names(unreachable)} were not counted: off or unreachable")
 
 
 def wait_until_idle(client: Client, endpoint: str, timeout_s: float) -> dict[str, Any]:
@@ -198,4 +200,4 @@ def lines(found: dict[str, Any]) -> list[str]:
     """Format an endpoint's details as text."""
     optional = ("why", "runtime", "runtime_id", "allow", "labels", "labels_pending", "readiness_reason")
     shown = {name: value for name, value in found.items() if value or name not in optional}
-    return pairs((name.replace("_", " "), value) for name, value in shown.items())
+    return key_value_lines((name.replace("_", " "), value) for name, value in shown.items())

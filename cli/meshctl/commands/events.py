@@ -14,7 +14,7 @@ from meshctl.errors import CommandError, NotReady, Unreachable, WrongUsage
 from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation
 from meshctl.report import note
-from meshctl.table import escaped, moment, printable
+from meshctl.table import escape_unprintable, format_timestamp, format_value
 
 SHORT_ID = 8  # ids are shortened to this length; other commands accept such a prefix
 ID = re.compile(r"[0-9a-f]{32}")
@@ -24,12 +24,14 @@ AGAIN_S = 0.2
 
 
 def _time_text(event: Record) -> str:
-    return moment(event.get("time"), local=terminal.width() > 0)
+    return format_timestamp(event.get("time"), local=terminal.width() > 0)
 
 
-def _details(event: Record) -> str:
+def _format_event_fields(event: Record) -> str:
     shown = {key: value for key, value in event.items() if key not in ("time", "kind")}
-    return " ".join(f"{escaped(key)}={printable(_short(value))}" for key, value in shown.items())
+    return " ".join(
+        f"{escape_unprintable(key)}={format_value(_shorten_id(value))}" for key, value in shown.items()
+    )
 
 
 EVENTS = Listing(
@@ -39,7 +41,7 @@ EVENTS = Listing(
     Column("NETWORK", "network"),
     Column("NAME", "name"),
     Column("ID", "id"),
-    Column("DETAILS", _details),
+    Column("DETAILS", _format_event_fields),
     quiet="KIND",
 )
 
@@ -62,11 +64,12 @@ def events(invocation: Invocation, choice: ListOptions, follow: bool) -> None:
 
 def _event_line(found: list[Record]) -> list[str]:
     return [
-        f"{_time_text(event)}  {printable(event.get('kind'))}  {_details(event)}".rstrip() for event in found
+        f"{_time_text(event)}  {format_value(event.get('kind'))}  {_format_event_fields(event)}".rstrip()
+        for event in found
     ]
 
 
-def _short(value: object) -> object:
+def _shorten_id(value: object) -> object:
     return value[:SHORT_ID] if isinstance(value, str) and ID.fullmatch(value) else value
 
 

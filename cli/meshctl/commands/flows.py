@@ -16,14 +16,14 @@ from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation, write
 from meshctl.params import ENDPOINT, NETWORK
 from meshctl.report import note, warn
-from meshctl.table import first_few, moment
+from meshctl.table import abbreviate_names, format_timestamp
 
 FAILING = ("denied", "unanswered", "audit")
 NOTE_LINES = 10  # for the time, the headings and the notes, some of which wrap
 FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
 
 
-def _name(party: Record) -> str:
+def _party_label(party: Record) -> str:
     if party["stopped"]:
         return f"{party['name']} (stopped)"
     if party["kind"] == "unknown":
@@ -35,9 +35,11 @@ def _name(party: Record) -> str:
 
 FLOWS = Listing(
     Column("NETWORK", "network"),
-    Column("FROM", lambda flow: _name(flow["from"]), by_word=True),
+    Column("FROM", lambda flow: _party_label(flow["from"]), by_word=True),
     Column(
-        "TO", lambda flow: _name(flow["to"]) + (f" via {flow['via']}" if flow["via"] else ""), by_word=True
+        "TO",
+        lambda flow: _party_label(flow["to"]) + (f" via {flow['via']}" if flow["via"] else ""),
+        by_word=True,
     ),
     Column("PORT", "port", by_word=True),
     Column("OPEN", "open"),
@@ -83,19 +85,19 @@ def flows(
     while follow:
         if invocation.output != "json" and choice.write is None:
             on_terminal = terminal.width() > 0
-            write(f"{CLEAR if on_terminal else ''}{moment(found['time'], local=on_terminal)}\n")
+            write(f"{CLEAR if on_terminal else ''}{format_timestamp(found['time'], local=on_terminal)}\n")
             if on_terminal:  # the failing flows come first, and must not scroll off the screen
                 room = max(1, shutil.get_terminal_size().lines - NOTE_LINES - 2 * len(found["warnings"]))
                 shown = choice.select(found["flows"])
                 found["flows"] = shown[:room]
                 if shown[room:]:
                     found["warnings"].append(f"only {room} of {len(shown)} flows fit on the screen")
-        _show(invocation, choice, found, expand)
+        _print_flows(invocation, choice, found, expand)
         found = _next_update(fetch)
-    _show(invocation, choice, found, expand)
+    _print_flows(invocation, choice, found, expand)
 
 
-def _show(invocation: Invocation, choice: ListOptions, found: Record, expand: bool) -> None:
+def _print_flows(invocation: Invocation, choice: ListOptions, found: Record, expand: bool) -> None:
     shown = choice.select(found["flows"])
     invocation.emit(
         found | {"flows": shown}, partial(choice.write or partial(_table, invocation, expand), shown)
@@ -104,7 +106,7 @@ def _show(invocation: Invocation, choice: ListOptions, found: Record, expand: bo
         return
     warn(*found["warnings"])
     if stopped := container_names(found["stopped"]):
-        warn(f"most calls to stopped containers fail unseen: {first_few(stopped)}")
+        warn(f"most calls to stopped containers fail unseen: {abbreviate_names(stopped)}")
     if choice.write is None:
         note(
             "this covers open connections and the last {tcp} s (UDP and ping: {datagrams} s, "

@@ -7,13 +7,13 @@ import click
 from meshctl import cutoff
 from meshctl.commands.lifecycle import handover_lines
 from meshctl.errors import Failed
-from meshctl.group import Group, repeatable
+from meshctl.group import Group, repeatable_option
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import MEMBER, WORD
 from meshctl.report import note, warn
 from meshctl.setup import operator as operators
-from meshctl.table import moment, printable, table
+from meshctl.table import format_timestamp, format_value, table
 
 KEYS = Listing(Column("KEY", "id"), Column("STATE", "state"), Column("HOSTS", "hosts"), quiet="KEY")
 
@@ -102,7 +102,7 @@ def trust(invocation: Invocation, key: str) -> None:
 
 @click.command()
 @click.argument("host", type=MEMBER)
-@repeatable("--without", type=MEMBER, metavar="HOST", text="Withhold the new key from this host too.")
+@repeatable_option("--without", type=MEMBER, metavar="HOST", text="Withhold the new key from this host too.")
 @leave_out
 @click.pass_obj
 def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out: bool) -> None:
@@ -116,9 +116,9 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
     """
     client = invocation.client
     draft = client.get("expel", host, without=" ".join(without) or None)
-    _show_roll(draft)
+    _show_key_recipients(draft)
     # Only list the endpoints. Asking for the operator code below serves as the confirmation.
-    cutoff.confirm(invocation, draft["id"], yes=True)
+    cutoff.confirm_disconnect(invocation, draft["id"], yes=True)
     code = operators.read_code(draft["operator"])
     body = {
         "host": draft["id"], "number": draft["number"], "signature": operators.sign(code, draft["text"]),
@@ -128,37 +128,38 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
         body |= {"roll": draft["roll"], "roll_signature": operators.sign(code, draft["roll_text"])}
     _, found = client.post("expel", body=body)
     if found.get("left_out"):
-        note(f"left out, until they join with a new token: {printable(found['left_out'])}")
+        note(f"left out, until they join with a new token: {format_value(found['left_out'])}")
     if not draft.get("roll"):
         warn(f"the cluster is too large for a signed list of its members: {WEAKER}")
     elif found["not_upgraded"]:
         warn(
-            f"not upgraded: {printable(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade "
+            f"not upgraded: {format_value(found['not_upgraded'])}; on these hosts {WEAKER}; upgrade "
             "meshd there, and check `meshctl members` for new hosts"
         )
     invocation.emit(
-        found, lambda: [f"host {printable(found.get('name'))} is expelled", *handover_lines(found)]
+        found, lambda: [f"host {format_value(found.get('name'))} is expelled", *handover_lines(found)]
     )
 
 
-def _show_roll(draft: Record) -> None:
+def _show_key_recipients(draft: Record) -> None:
     """Show which hosts will get the new key, while the operator can still cancel."""
     rows = [
-        (each["name"], each["id"][:8], each["address"], each["state"], moment(each["joined"], local=True),
+        (each["name"], each["id"][:8], each["address"], each["state"],
+         format_timestamp(each["joined"], local=True),
          each["through"] or None, each["token"] or None, [] if each["upgraded"] else ["not-upgraded"])
         for each in draft["staying"]
     ]  # fmt: skip
     head = ("NAME", "ID", "ADDRESS", "STATE", "JOINED", "THROUGH", "TOKEN", "NOTES")
     what = (
-        f"expelling {printable(draft['host'])} ({printable(draft['id'][:8])}); only these hosts will "
+        f"expelling {format_value(draft['host'])} ({format_value(draft['id'][:8])}); only these hosts will "
         "get the new key:"
     )
     click.echo("\n".join([what, *table(head, rows)]), err=True)
     note("a listed host that you do not recognise may belong to an attacker: exclude it with --without ID")
     if draft.get("left_out"):
-        note(f"these hosts will need a new token to rejoin: {printable(draft['left_out'])}")
+        note(f"these hosts will need a new token to rejoin: {format_value(draft['left_out'])}")
     if away := [each["name"] for each in draft["staying"] if each["state"] != "alive"]:
         warn(
-            f"{printable(away)}: not reachable; a host that joined there and is not listed will need "
+            f"{format_value(away)}: not reachable; a host that joined there and is not listed will need "
             "a new token"
         )

@@ -8,12 +8,12 @@ import click
 from meshctl import cutoff, terminal
 from meshctl.client import Client
 from meshctl.errors import Failed, Unreachable
-from meshctl.output import Invocation, forget_command
+from meshctl.output import Invocation, forget_host_command_line
 from meshctl.params import MEMBER
 from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import dockernetworks, systemd
-from meshctl.table import first_few, printable
+from meshctl.table import abbreviate_names, format_value
 
 UNITS_SOCKET = "/run/meshd/api.sock"  # the socket of the daemon that systemd runs
 
@@ -42,15 +42,15 @@ def reload(invocation: Invocation, yes: bool) -> None:
 
 
 def _reload_lines(found: dict[str, Any]) -> list[str]:
-    lines = [f"changed: {_change(each)}" for each in found.get("changed") or []]
-    lines += [f"needs a restart: {_change(each)}" for each in found.get("restart") or []]
-    lines += [f"note: {printable(note)}" for note in found.get("notes") or []]
+    lines = [f"changed: {_format_setting_change(each)}" for each in found.get("changed") or []]
+    lines += [f"needs a restart: {_format_setting_change(each)}" for each in found.get("restart") or []]
+    lines += [f"note: {format_value(note)}" for note in found.get("notes") or []]
     return lines or ["nothing has changed"]
 
 
-def _change(change: dict[str, Any]) -> str:
+def _format_setting_change(change: dict[str, Any]) -> str:
     values = (change.get(key) for key in ("before", "after"))
-    before, after = ("(default)" if value is None else printable(value) for value in values)
+    before, after = ("(default)" if value is None else format_value(value) for value in values)
     return f"{change.get('key')}: {before} -> {after}"
 
 
@@ -95,14 +95,14 @@ def leave(invocation: Invocation, yes: bool) -> None:
     asks before it continues.
     """
     try:
-        cutoff.confirm(invocation, None, yes=yes)
+        cutoff.confirm_disconnect(invocation, None, yes=yes)
         with progress("leaving the cluster"):
             _, found = invocation.client.post("leave")
             if invocation.socket == UNITS_SOCKET:
                 # Wait for the daemon to exit, so that an immediate `meshctl join` cannot reach it.
-                systemd.wait_left()
+                systemd.wait_for_exit_after_leave()
     except Unreachable:
-        if invocation.socket != UNITS_SOCKET or not systemd.has_left():
+        if invocation.socket != UNITS_SOCKET or not systemd.has_left_cluster():
             raise
         note("this host has already left the cluster")
         found = {"handed_on": [], "unconfirmed": []}
@@ -118,7 +118,7 @@ def leave(invocation: Invocation, yes: bool) -> None:
 def _leave_lines(found: dict[str, Any]) -> list[str]:
     lines = [f"transferred: {_handover_line(each)}" for each in found.get("handed_on") or []]
     if silent := found.get("unconfirmed"):
-        lines.append(f"not confirmed by {first_few(silent)}: the other hosts will inform them")
+        lines.append(f"not confirmed by {abbreviate_names(silent)}: the other hosts will inform them")
     return [
         *lines,
         "this host has left the cluster and its daemon is stopping",
@@ -127,7 +127,10 @@ def _leave_lines(found: dict[str, Any]) -> list[str]:
 
 
 def _handover_line(each: dict[str, Any]) -> str:
-    return f"{printable(each.get('network'))}: {printable(each.get('block'))} -> {printable(each.get('to'))}"
+    return (
+        f"{format_value(each.get('network'))}: "
+        f"{format_value(each.get('block'))} -> {format_value(each.get('to'))}"
+    )
 
 
 @click.command()
@@ -146,28 +149,28 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
     /var/lib/meshd and /run/meshd/state on it.
     """
     if fenced:  # without --fenced the daemon refuses, so there is nothing to confirm
-        cutoff.confirm(invocation, host, yes=yes, unless_alive=True)
+        cutoff.confirm_disconnect(invocation, host, yes=yes, unless_alive=True)
     _, found = invocation.client.post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(
-        found, lambda: [f"host {printable(found.get('name'))} is forgotten", *handover_lines(found)]
+        found, lambda: [f"host {format_value(found.get('name'))} is forgotten", *handover_lines(found)]
     )
 
 
 def handover_lines(found: dict[str, Any]) -> list[str]:
     """Describe which hosts receive the address blocks of a forgotten or expelled host."""
     blocks = found.get("blocks") or []
-    away = {printable(each.get("to")): printable(each["away"]) for each in blocks if each.get("away")}
+    away = {format_value(each.get("to")): format_value(each["away"]) for each in blocks if each.get("away")}
     return [
         *(f"transferred: {_handover_line(each)}" for each in blocks),
         *(
             f"{name} has {state}: the address blocks transferred to it stay unused until it returns; "
-            f"if it will never return: {forget_command(name)}"
+            f"if it will never return: {forget_host_command_line(name)}"
             for name, state in sorted(away.items())
         ),
         *(
             f"the takeover is waiting for {name}, which has failed: start it, or if it is permanently off: "
-            f"{forget_command(name)}"
-            for name in map(printable, found.get("waiting_for") or [])
+            f"{forget_host_command_line(name)}"
+            for name in map(format_value, found.get("waiting_for") or [])
             if name not in away
         ),
     ]

@@ -73,11 +73,11 @@ def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None
         invocation.emit({"file": str(file), "bytes": len(content)}, lambda: [f"wrote {file}"])
 
 
-def _now(client: Client) -> dict[str, Any]:
+def _fetch_status_and_members(client: Client) -> dict[str, Any]:
     return {"time": time.time(), "status": client.get("status"), "members": client.get("members", all=0)}
 
 
-def _records(client: Client) -> dict[str, Any]:
+def _fetch_cluster_objects(client: Client) -> dict[str, Any]:
     """Fetch the networks, services and endpoints, which change only with the cluster's records.
 
     Only the fields that the page uses are kept, because there may be 20,000 endpoints.
@@ -89,7 +89,7 @@ def _records(client: Client) -> dict[str, Any]:
     return {"networks": client.get("networks"), "endpoints": endpoints, "services": client.get("services")}
 
 
-def _checks(client: Client) -> dict[str, Any]:
+def _fetch_diagnostics(client: Client) -> dict[str, Any]:
     """Fetch all hosts' doctor results and path measurements. On failure, the page is shown without them."""
     found: dict[str, Any] = {}
     for name, query in (("doctor", {"all": 1}), ("paths", {})):
@@ -100,7 +100,7 @@ def _checks(client: Client) -> dict[str, Any]:
     return found
 
 
-def _optional(client: Client, route: str, key: str, subject: str) -> dict[str, Any]:
+def _fetch_optional_route(client: Client, route: str, key: str, subject: str) -> dict[str, Any]:
     """Fetch a route that the page can do without. On failure, ``key`` is empty and a warning says why."""
     try:
         return dict(client.get(route))
@@ -112,12 +112,12 @@ def _optional(client: Client, route: str, key: str, subject: str) -> dict[str, A
 
 
 PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
-    "now": _now,
-    "records": _records,
-    "checks": _checks,
-    "flows": mappolicy.fetch,
-    "traffic": lambda client: _optional(client, "flows", "flows", "Connections"),
-    "stopped": lambda client: _optional(client, "stopped", "containers", "Stopped containers"),
+    "now": _fetch_status_and_members,
+    "records": _fetch_cluster_objects,
+    "checks": _fetch_diagnostics,
+    "flows": mappolicy.fetch_policy_flows,
+    "traffic": lambda client: _fetch_optional_route(client, "flows", "flows", "Connections"),
+    "stopped": lambda client: _fetch_optional_route(client, "stopped", "containers", "Stopped containers"),
 }
 """The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 

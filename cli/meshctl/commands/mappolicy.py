@@ -14,7 +14,7 @@ VERDICTS = ("dropped", "audit", "allowed")
 COMPOSE_LABELS = ("com.docker.compose.project", "com.docker.compose.service")
 
 
-def fetch(client: Client) -> dict[str, Any]:
+def fetch_policy_flows(client: Client) -> dict[str, Any]:
     """Fetch the allowed and denied flows of all networks that have isolated endpoints.
 
     There are none if the daemon is too old to support network policy.
@@ -27,12 +27,14 @@ def fetch(client: Client) -> dict[str, Any]:
         return {"networks": [], "warnings": []}
     denied = client.get("policy", "denied")
     return {
-        "networks": grouped(entries, denied["flows"], client.get("services")),
+        "networks": group_rules_and_denials(entries, denied["flows"], client.get("services")),
         "warnings": denied["warnings"],
     }
 
 
-def grouped(entries: list[Record], denied: list[Record], services: Iterable[Record]) -> list[Record]:
+def group_rules_and_denials(
+    entries: list[Record], denied: list[Record], services: Iterable[Record]
+) -> list[Record]:
     """Group each isolated network's rules and denied flows by source, destination and verdict."""
     names = {
         (each["network"], ",".join(each["selector"])): each["name"] for each in services if each["selector"]
@@ -41,7 +43,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
     flows: dict[tuple[str, str, str, str], Record] = {}
 
     def add(network: str, ends: Iterable[str], verdict: str, ports: list[str]) -> Record:
-        source, destination = (names.get((network, end)) or _short(end) for end in ends)
+        source, destination = (names.get((network, end)) or _shorten_selector(end) for end in ends)
         flow = flows.setdefault(
             (network, source, destination, verdict),
             {"from": source, "to": destination, "verdict": verdict, "ports": {}, "packets": 0, "remedy": ""},
@@ -57,7 +59,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
                 entry["network"], {"name": entry["network"], "isolated": [], "flows": []}
             )
             network["isolated"].append(
-                f"{_short(entry['select'])} ({entry['direction']}{', audit' * entry['audit']})"
+                f"{_shorten_selector(entry['select'])} ({entry['direction']}{', audit' * entry['audit']})"
             )
     for each in denied:
         ends = each["from_selector"] or each["from"], each["to_selector"] or each["to"]
@@ -75,7 +77,7 @@ def grouped(entries: list[Record], denied: list[Record], services: Iterable[Reco
     ]
 
 
-def _short(selector: str) -> str:
+def _shorten_selector(selector: str) -> str:
     """Shorten a selector for the diagram. Compose's labels become PROJECT/SERVICE, with * for any."""
     labels = dict(each.partition("=")[::2] for each in selector.split(","))
     if "=" in selector and labels.keys() <= {*COMPOSE_LABELS}:

@@ -44,11 +44,11 @@ def netavark() -> None:
 @click.pass_obj
 def install(invocation: Invocation, directory: Path) -> None:
     """Install or upgrade meshd's netavark plugin."""
-    script = f'#!/bin/sh\nexec {shlex.join(own_command())} netavark plugin "$@"\n'
+    script = f'#!/bin/sh\nexec {shlex.join(meshctl_command_line())} netavark plugin "$@"\n'
     install_plugin(invocation, script.encode(), directory)
 
 
-def own_command() -> list[str]:
+def meshctl_command_line() -> list[str]:
     """Return a command line that runs this meshctl from any directory."""
     program = Path(sys.argv[0]).resolve()
     return [sys.executable, "-m", "meshctl"] if program.name == "__main__.py" else [str(program)]
@@ -73,8 +73,8 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
                 return
             case _:
                 answer = {"version": __version__, "api_version": API_VERSION}
-    except (CommandError, cni.Fail, OSError, ValueError, KeyError, TypeError) as error:
-        click.echo(json.dumps({"error": _message(error)}))
+    except (CommandError, cni.CniError, OSError, ValueError, KeyError, TypeError) as error:
+        click.echo(json.dumps({"error": _error_line(error)}))
         ctx.exit(1)
     click.echo(json.dumps(answer))
 
@@ -82,7 +82,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
 def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
     """Run a CNI operation. This process may be in the container's network namespace afterwards.
 
-    Raises the CNI plugin's Fail, or OSError.
+    Raises the CNI plugin's CniError, or OSError.
     """
     network = asked["network"]
     options = asked["network_options"]
@@ -101,18 +101,18 @@ def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
         "network": (network.get("options") or {}).get("network", network["name"]),
         "socket": str(Path(api).absolute().with_name("cni.sock")),
         "runtimeConfig": {
-            "portMappings": list(ports(asked.get("port_mappings") or [])),
+            "portMappings": list(to_cni_port_mappings(asked.get("port_mappings") or [])),
             "ips": options.get("static_ips") or [],
             "mac": options.get("static_mac") or "",
             "aliases": options.get("aliases") or [],
         },
         # Only ADD reads the options, so that an invalid option cannot make a teardown fail.
-        **(_settings(network, options.get("options") or {}) if command == "ADD" else {SETTINGS: {}}),
+        **(_to_cni_config(network, options.get("options") or {}) if command == "ADD" else {SETTINGS: {}}),
     }
     return cni.COMMANDS[command](config, json.dumps(config).encode()).decode()
 
 
-def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:
+def _to_cni_config(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any]:
     """Convert podman's network routes and per-container options to CNI configuration keys. Raises Failed."""
     labels = {key.removeprefix(LABEL): value for key, value in options.items() if key.startswith(LABEL)}
     if unknown := sorted(key for key in options.keys() - {*CONTAINER_OPTIONS} if not key.startswith(LABEL)):
@@ -133,7 +133,7 @@ def _settings(network: dict[str, Any], options: dict[str, str]) -> dict[str, Any
     }
 
 
-def ports(mappings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+def to_cni_port_mappings(mappings: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
     """Convert podman's port mappings to CNI's, which have one port and one protocol each."""
     for mapping in mappings:
         for protocol in (mapping.get("protocol") or "tcp").split(","):
@@ -162,12 +162,12 @@ def status(result: dict[str, Any], asked: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def _message(error: Exception) -> str:
+def _error_line(error: Exception) -> str:
     """Return an error as one line, with its hint."""
     match error:
         case CommandError():
             return f"{error.what} ({error.hint})" if error.hint else error.what
-        case cni.Fail():
+        case cni.CniError():
             return f"{error.msg} ({error.details})" if error.details else error.msg
         case OSError():
             return reason(error)

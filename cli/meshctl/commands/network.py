@@ -5,12 +5,12 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.group import Group, repeatable
+from meshctl.group import Group, repeatable_option
 from meshctl.listing import LABELS, Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
 from meshctl.report import created, warn
-from meshctl.table import moment, pairs, table
+from meshctl.table import format_timestamp, key_value_lines, table
 
 NETWORKS = Listing(
     Column("NAME", "name", cut=True),
@@ -66,7 +66,7 @@ def network() -> None:
     help="Assign addresses automatically only from this range. "
     "An endpoint can still request another with --ip.",
 )
-@repeatable("--exclude", type=IP, text="Never assign this address.")
+@repeatable_option("--exclude", type=IP, text="Never assign this address.")
 @click.option("--ipv6", is_flag=True, help="Add an IPv6 subnet.")
 @click.option("--internal", is_flag=True, help="Give the network no route to the outside.")
 @click.option(
@@ -99,8 +99,8 @@ def network() -> None:
     help="Host interface for a macvlan or ipvlan network.  [default: the default route's interface]",
 )
 @click.option("--mode", type=WORD, metavar="MODE", help=MODES)
-@repeatable("--opt", "options", type=KEY_VALUE, text=OPTIONS)
-@repeatable("--label", "labels", type=KEY_VALUE, text="Set a label.")
+@repeatable_option("--opt", "options", type=KEY_VALUE, text=OPTIONS)
+@repeatable_option("--label", "labels", type=KEY_VALUE, text="Set a label.")
 @click.pass_obj
 def create(invocation: Invocation, /, **wanted: Any) -> None:
     """Create the network NAME.
@@ -141,7 +141,7 @@ def list_networks(invocation: Invocation) -> list[Record]:
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of networks, including their address blocks."""
-    batch.for_each(ctx, names, lambda name: ctx.obj.client.get("networks", name), _inspect_lines)
+    batch.run_for_each_name(ctx, names, lambda name: ctx.obj.client.get("networks", name), _inspect_lines)
 
 
 @network.command()
@@ -172,11 +172,11 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:
     # Built-in networks have the creation time 0, which is shown as "-".
-    shown = {**found, "created": moment(found.get("created") or None)}
+    shown = {**found, "created": format_timestamp(found.get("created") or None)}
     if "heirs" in shown:
         shown["successors"] = shown.pop("heirs")
     blocks = shown.pop("blocks", None) or []
-    lines = pairs((name.replace("_", " "), value) for name, value in shown.items())
+    lines = key_value_lines((name.replace("_", " "), value) for name, value in shown.items())
     head = ("BLOCK", "OWNER", "FREE")
     rows = [[block.get(column.lower()) for column in head] for block in blocks]
     return [*lines, "", *table(head, rows)] if blocks else lines

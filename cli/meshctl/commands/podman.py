@@ -31,15 +31,15 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     options = wanted.get("options") or {}
     name = options.get("network", wanted["name"])
     _refuse_unsupported(wanted, name)
-    request = _request(wanted, name)
+    request = _network_request_body(wanted, name)
     local = {"metric": str(metric(options["metric"]))} if "metric" in options else {}
     try:
         found = client.get("networks", name)
     except NotFound:
         _check_routes(wanted, request["subnets"])
-        found = _create(client, request)
+        found = _post_network(client, request)
     else:
-        if differences := [*_differences(found, request)]:
+        if differences := [*_network_differences(found, request)]:
             raise Failed(
                 f"network {name} exists, but {'; '.join(differences)}; nothing was changed",
                 "omit the differing settings to join the network as it is, or choose another name",
@@ -57,7 +57,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
 
 def metric(text: str) -> int:
     """Read the option `metric`. Raises Failed."""
-    if (found := _number("metric", text)) > METRIC_MAX:
+    if (found := _parse_number_option("metric", text)) > METRIC_MAX:
         raise Failed(f"option metric cannot be {found}", f"give at most {METRIC_MAX}")
     return found
 
@@ -82,7 +82,7 @@ def _refuse_unsupported(wanted: dict[str, Any], name: str) -> None:
     raise Failed(f"meshd does not support {flag}; nothing was created", hint)
 
 
-def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
+def _network_request_body(wanted: dict[str, Any], name: str) -> dict[str, Any]:
     """Return the body of POST /v1/networks."""
     subnets = wanted.get("subnets") or []
     request: dict[str, Any] = {
@@ -95,11 +95,11 @@ def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
     }
     for key, value in (wanted.get("options") or {}).items():
         if key == DOCKER_MTU:
-            request["mtu"] = _number(key, value)
+            request["mtu"] = _parse_number_option(key, value)
         elif key in TEXT_OPTIONS:
             request[key] = value
         elif key in NUMBER_OPTIONS:
-            request[key] = _number(key, value)
+            request[key] = _parse_number_option(key, value)
         elif key in SWITCH_OPTIONS:
             if value.lower() not in SWITCHES:
                 raise Failed(f"option {key} cannot be {value!r}", "give yes or no")
@@ -109,13 +109,13 @@ def _request(wanted: dict[str, Any], name: str) -> dict[str, Any]:
     return request
 
 
-def _number(key: str, text: str) -> int:
+def _parse_number_option(key: str, text: str) -> int:
     if not (text.isascii() and text.isdigit()):
         raise Failed(f"option {key} cannot be {text!r}", "give a whole number")
     return int(text)
 
 
-def _create(client: Client, request: dict[str, Any]) -> Any:
+def _post_network(client: Client, request: dict[str, Any]) -> Any:
     try:
         return client.post("networks", body=request)[1]
     except Failed as error:
@@ -126,7 +126,7 @@ def _create(client: Client, request: dict[str, Any]) -> Any:
         raise
 
 
-def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str]:
+def _network_differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str]:
     """Yield each difference between an existing network and the request."""
     for key in ("subnets", "gateways"):
         for text in request[key]:
@@ -138,7 +138,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
         yield "it has no IPv6 subnet"
     actual = {**OPTION_DEFAULTS, **found.get("options", {})}
     for key, value in request["options"].items():
-        if _normalized(value) != _normalized(actual.get(key, "no")):
+        if _normalize_option_value(value) != _normalize_option_value(actual.get(key, "no")):
             yield f"its option {key} is {actual.get(key, 'not set')}, not {value or 'yes'}"
     for key in (*TEXT_OPTIONS, *NUMBER_OPTIONS, *SWITCH_OPTIONS):
         field = key.replace("-", "_")
@@ -146,7 +146,7 @@ def _differences(found: dict[str, Any], request: dict[str, Any]) -> Iterator[str
             yield f"its {key} is {_value_text(value)}, not {_value_text(request[field])}"
 
 
-def _normalized(value: str) -> bool | set[str]:
+def _normalize_option_value(value: str) -> bool | set[str]:
     """Make an option's value comparable: convert yes/no to a bool, and a comma-separated list to a set."""
     return SWITCHES.get(value.lower(), {word.strip() for word in value.split(",")})
 

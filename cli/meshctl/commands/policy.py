@@ -12,15 +12,15 @@ from meshctl.errors import EXIT_FAILED, WrongUsage
 from meshctl.group import Group
 from meshctl.listing import Column, Listing, ListOptions, Record
 from meshctl.output import Invocation
-from meshctl.params import DURATION, NETWORK, WORD, Name, once
+from meshctl.params import DURATION, NETWORK, WORD, Name, reject_repeated_option
 from meshctl.report import created, note, removed, warn
-from meshctl.table import moment
+from meshctl.table import format_timestamp
 
 SHORT_ID = 8
 END = Name("endpoints", "services")
 
 
-def _end(entry: Record, key: str, direction: str) -> object:
+def _selector_cell(entry: Record, key: str, direction: str) -> object:
     """Return the FROM or TO cell for a rule or isolation in `meshctl policy ls`.
 
     An isolation has only one selector. It is shown under FROM if it isolates egress, and under TO for
@@ -31,7 +31,7 @@ def _end(entry: Record, key: str, direction: str) -> object:
     return entry["select"] if entry["direction"] == direction else entry[key]
 
 
-def _action(entry: Record) -> str:
+def _action_cell(entry: Record) -> str:
     if entry["kind"] == "rule":
         return "allow"
     mode = "audit" if entry["audit"] else "reject" if entry.get("reject") else "isolate"
@@ -41,9 +41,9 @@ def _action(entry: Record) -> str:
 ENTRIES = Listing(
     Column("ID", lambda entry: entry["id"][:SHORT_ID]),
     Column("NETWORK", "network", cut=True),
-    Column("ACTION", _action),
-    Column("FROM", lambda entry: _end(entry, "from", "egress"), cut=True),
-    Column("TO", lambda entry: _end(entry, "to", "ingress"), cut=True),
+    Column("ACTION", _action_cell),
+    Column("FROM", lambda entry: _selector_cell(entry, "from", "egress"), cut=True),
+    Column("TO", lambda entry: _selector_cell(entry, "to", "ingress"), cut=True),
     Column("PORTS", lambda entry: "all" if entry["ports"] == [] else entry["ports"], cut=True),
     quiet="ID",
 )
@@ -58,8 +58,8 @@ _DENIED_COLUMNS = (
     Column("VERDICT", "verdict"),
     Column("DIRECTION", "direction"),
     Column("HOST", "host", cut=True),
-    Column("FIRST", lambda flow: moment(flow.get("first_seen"), local=True)),
-    Column("LAST", lambda flow: moment(flow.get("last_seen"), local=True)),
+    Column("FIRST", lambda flow: format_timestamp(flow.get("first_seen"), local=True)),
+    Column("LAST", lambda flow: format_timestamp(flow.get("last_seen"), local=True)),
 )
 _POLICIES = Column("NETWORKPOLICY", "network_policies")
 DENIED = Listing(*_DENIED_COLUMNS, _POLICIES._replace(wide=True), quiet="FROM")
@@ -70,7 +70,9 @@ selector_option = partial(
     click.option,
     metavar="SELECTOR",
     multiple=True,
-    callback=once("run the command once for each selector; join labels that must all match with commas"),
+    callback=reject_repeated_option(
+        "run the command once for each selector; join labels that must all match with commas"
+    ),
 )
 
 
@@ -106,7 +108,7 @@ def isolate(invocation: Invocation, /, select: str | None, **wanted: Any) -> Non
     This also applies to endpoints that start later. To end --audit or --reject, repeat the command without
     that flag.
     """
-    _add(invocation, "isolations", {**wanted, "select": select or "*"})
+    _add_policy_entry(invocation, "isolations", {**wanted, "select": select or "*"})
 
 
 @policy.command()
@@ -137,21 +139,21 @@ def allow(invocation: Invocation, /, exceptions: tuple[str, ...], **rule: Any) -
 
     One rule is enough even if both the source (egress) and the destination (ingress) are isolated.
     """
-    _add(invocation, "rules", {**rule, "except": exceptions} if exceptions else rule)
+    _add_policy_entry(invocation, "rules", {**rule, "except": exceptions} if exceptions else rule)
 
 
-def _add(invocation: Invocation, kind: str, entry: Record) -> None:
+def _add_policy_entry(invocation: Invocation, kind: str, entry: Record) -> None:
     change = created(
         invocation.client.for_all_hosts().post("policy", kind, body=entry),
         "the policy already has this entry",
     )
     for text in change.get("notes", ()):
         note(text)
-    _warn(change)
+    _print_warnings(change)
     invocation.emit(change, lambda: ENTRIES.lines(invocation, change["entries"]))
 
 
-def _warn(answer: Record) -> Record:
+def _print_warnings(answer: Record) -> Record:
     warn(*answer.get("warnings", ()))
     return answer
 
@@ -173,10 +175,10 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     Connections that only a removed rule allowed stop at once. It is not an error if an id does not exist.
     """
     client = ctx.obj.client
-    batch.for_each(
+    batch.run_for_each_name(
         ctx,
         ids,
-        lambda id_: _warn(removed(lambda: client.for_all_hosts().delete("policy", "entries", id_))),
+        lambda id_: _print_warnings(removed(lambda: client.for_all_hosts().delete("policy", "entries", id_))),
         lambda _: [],
     )
 
@@ -189,7 +191,7 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     type=WORD,
     metavar="PORT",
     multiple=True,
-    callback=once("run the command once for each port"),
+    callback=reject_repeated_option("run the command once for each port"),
     help="The port: 5432, 53/udp, 3868/sctp, 8000-8100, icmp for ping, or 47/ip.  [default: all]",
 )
 @click.option("--network", type=NETWORK, help="The network, if FROM and TO share several.")
@@ -233,7 +235,7 @@ def denied(
     """
     if suggest and choice.write:
         raise WrongUsage("--suggest cannot be combined with --quiet or --format")
-    answer = _warn(invocation.client.for_all_hosts().get("policy", "denied", network=network))
+    answer = _print_warnings(invocation.client.for_all_hosts().get("policy", "denied", network=network))
     start = 0 if since is None else time.time() - since
     flows = choice.select(flow for flow in answer["flows"] if (flow.get("last_seen") or start) >= start)
     if suggest:

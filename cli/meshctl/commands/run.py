@@ -12,12 +12,12 @@ import click
 from click.core import ParameterSource
 
 from meshctl.client import Client
-from meshctl.commands.attach import DEFAULT_NETWORK, attach_to, endpoint_options, remove_endpoint
+from meshctl.commands.attach import DEFAULT_NETWORK, attach_namespace, endpoint_options, remove_endpoint
 from meshctl.commands.endpoint import wait_until_idle
 from meshctl.errors import CommandError, WrongUsage
 from meshctl.namespaces import resolver
 from meshctl.namespaces.interface import loopback_up
-from meshctl.namespaces.netns import opened
+from meshctl.namespaces.netns import open_namespace
 from meshctl.namespaces.process import Child, NotExecuted, signals_held, signals_raised
 from meshctl.params import NETWORK
 from meshctl.report import print_error, report
@@ -101,13 +101,13 @@ def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str
             child = Child(argv, fresh=network != "host")
             try:
                 if network == "none":
-                    with opened(child.namespace) as namespace:
+                    with open_namespace(child.namespace) as namespace:
                         namespace.run(loopback_up)
                 elif network != "host":
                     if resolver.search_domains():
                         wanted = {**wanted, "cluster_search": True}
-                    with opened(child.namespace) as namespace:
-                        made = attach_to(client, namespace, network, wanted)
+                    with open_namespace(child.namespace) as namespace:
+                        made = attach_namespace(client, namespace, network, wanted)
                     endpoint = made["id"]
                     resolv_conf = resolver.container_resolv_conf(made["plumb"].get("name_server", ""))
                 held.enter_context(signals_held())

@@ -6,15 +6,15 @@ import click
 
 from meshctl import batch, checkoptions
 from meshctl.commands import servicedrain
-from meshctl.group import Group, combine_options, repeatable
+from meshctl.group import Group, combine_options, repeatable_option
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
 from meshctl.report import created, removed, warn
-from meshctl.table import first_few, moment, pairs, printable, table
+from meshctl.table import abbreviate_names, format_timestamp, format_value, key_value_lines, table
 
 
-def _ready(service: Record) -> str:
+def _ready_backends_cell(service: Record) -> str:
     backends = service["backends"]
     return f"{sum(backend['state'] == 'ready' for backend in backends)}/{len(backends)}"
 
@@ -26,7 +26,7 @@ SERVICES = Listing(
     Column("IPS", "ips"),
     Column("PORTS", "ports"),
     Column("PUBLISHED", "published"),
-    Column("READY", _ready),
+    Column("READY", _ready_backends_cell),
     Column("SELECTOR", "selector", wide=True),
     Column("CHECK", "check", wide=True),
     Column("AFFINITY", "affinity", wide=True),
@@ -47,13 +47,13 @@ settings = combine_options(  # shared by create and update
         multiple=True,
         help="Use the endpoints that have this label as backends. Repeatable; all must match.",
     ),
-    repeatable(
+    repeatable_option(
         "--port",
         "ports",
         metavar="PORT[:BACKEND_PORT][/udp]",
         text="A port of the service, and the backends' port if that differs. Both can be ranges: 90-99.",
     ),
-    repeatable(
+    repeatable_option(
         "-p",
         "--publish",
         "published",
@@ -62,13 +62,13 @@ settings = combine_options(  # shared by create and update
         "subnet, open it only there. Both ports can be ranges.",
     ),
     checkoptions.options,
-    repeatable(
+    repeatable_option(
         "--https",
         "https",
         metavar="HOST_NAME",
         text="Have Traefik send HTTPS requests for this host name to the first TCP port.",
     ),
-    repeatable(
+    repeatable_option(
         "--lan-address",
         "lan_addresses",
         metavar="ADDRESS",
@@ -110,9 +110,11 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     for key in ("https", "spread", "lan_addresses"):
         if not wanted[key]:
             del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
-    wanted["check"] = checkoptions.pop_check(wanted) or ""
+    wanted["check"] = checkoptions.pop_check_options(wanted) or ""
     response = invocation.client.for_all_hosts().post("services", body=wanted)
-    _show(invocation, created(response, f"service {response[1]['name']} already exists with these settings"))
+    _print_service(
+        invocation, created(response, f"service {response[1]['name']} already exists with these settings")
+    )
 
 
 @service.command("ls")
@@ -128,7 +130,7 @@ def list_services(invocation: Invocation, network: str | None) -> list[Record]:
 @click.pass_context
 def inspect(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Show details of services, including their backends."""
-    batch.for_each(ctx, names, lambda name: ctx.obj.client.get("services", name), _inspect_lines)
+    batch.run_for_each_name(ctx, names, lambda name: ctx.obj.client.get("services", name), _inspect_lines)
 
 
 @service.command()
@@ -148,7 +150,9 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
     An option replaces the whole setting: to add a port, give --port for the existing ports too. --check and
     each --check-* option are separate settings.
     """
-    given["check"] = checkoptions.pop_check(given, lambda: invocation.client.get("services", name)["check"])
+    given["check"] = checkoptions.pop_check_options(
+        given, lambda: invocation.client.get("services", name)["check"]
+    )
     changes = {key: given[key] for key in SETTINGS if given[key] not in (None, ())}
     for option, key, empty in (
         ("select", "selector", ()),
@@ -166,7 +170,7 @@ def update(invocation: Invocation, /, name: str, **given: Any) -> None:
             "nothing to change: give --select, --port, --publish, --check, --https, --lan-address, "
             "--affinity or --spread"
         )
-    _show(invocation, invocation.client.for_all_hosts().patch("services", name, body=changes))
+    _print_service(invocation, invocation.client.for_all_hosts().patch("services", name, body=changes))
 
 
 @service.command()
@@ -184,16 +188,16 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
         warn(*answer.get("warnings", ()))
         return answer
 
-    batch.for_each(ctx, names, remove, lambda _: [])
+    batch.run_for_each_name(ctx, names, remove, lambda _: [])
 
 
-def _show(invocation: Invocation, found: Record) -> None:
+def _print_service(invocation: Invocation, found: Record) -> None:
     warn(*found["warnings"])
     SERVICES.show(invocation, found)
 
 
 def _inspect_lines(found: Record) -> list[str]:
-    shown = {**found, "created": moment(found["created"])}
+    shown = {**found, "created": format_timestamp(found["created"])}
     backends = shown.pop("backends")
     holders = shown.pop("lan_holders", [])
     for key in ("warnings", "lan_addresses"):
@@ -201,7 +205,7 @@ def _inspect_lines(found: Record) -> list[str]:
             shown.pop(key, None)
     if not shown.get("label"):
         shown = {key: value for key, value in shown.items() if key not in ("label", "follows_label")}
-    lines = pairs(shown.items())
+    lines = key_value_lines(shown.items())
     if holders:
         rows = [[each[key] for key in ("address", "host", "state", "reason")] for each in holders]
         lines += ["", *table(("LAN ADDRESS", "HOST", "STATE", "REASON"), rows)]
@@ -210,8 +214,6 @@ def _inspect_lines(found: Record) -> list[str]:
     head = ("ENDPOINT", "HOST", "IPS", "STATE", "REASON")
     lines += ["", *table(head, [[backend[column.lower()] for column in head] for backend in backends])]
     if used := [each["endpoint"] for each in backends if each["active"] and each["state"] != "ready"]:
-        lines += [
-            "",
-            f"For lack of a ready backend, new connections still go to {printable(first_few(used))}.",
-        ]
+        names = format_value(abbreviate_names(used))
+        lines += ["", f"For lack of a ready backend, new connections still go to {names}."]
     return lines

@@ -14,7 +14,7 @@ from meshctl.output import Invocation
 from meshctl.params import DURATION, Name
 from meshctl.progress import progress
 from meshctl.report import note
-from meshctl.table import first_few, printable
+from meshctl.table import abbreviate_names, format_value
 
 POLL_S = 0.25
 # Traefik connects to backends directly, and learns of a change only when it next polls its feed.
@@ -38,7 +38,7 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
     client = invocation.client
     deadline = time.monotonic() + timeout
     local = _local_backends(client, names)
-    backends = _by_id(local)
+    backends = _backends_by_id(local)
     affected = [
         service
         for service in client.get("services")
@@ -55,7 +55,7 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
             time.sleep(FEED_DELAY_S)
         for each in drained:
             endpoint.require_idle(client, each, deadline - time.monotonic())
-    _show(invocation, _by_id(_local_backends(client, names)), "is drained")
+    _print_backend_states(invocation, _backends_by_id(_local_backends(client, names)), "is drained")
 
 
 @click.command()
@@ -68,17 +68,17 @@ def undrain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -
     """
     client = invocation.client
     deadline = time.monotonic() + timeout
-    backends = _by_id(_local_backends(client, names))
+    backends = _backends_by_id(_local_backends(client, names))
     set_draining(client, [id_ for id_, each in backends.items() if each["state"] == "draining"], "undrain")
     with progress("waiting for the backends to become ready"):
-        while problems := _problems(local := _local_backends(client, names)):
+        while problems := _not_serving_reasons(local := _local_backends(client, names)):
             if time.monotonic() >= deadline:
                 raise Failed(
-                    first_few(problems),
+                    abbreviate_names(problems),
                     "check the containers' logs before you update another host, or raise --timeout",
                 )
             time.sleep(POLL_S)
-    _show(invocation, _by_id(local), "is ready")
+    _print_backend_states(invocation, _backends_by_id(local), "is ready")
 
 
 def _local_backends(client: Client, names: tuple[str, ...]) -> dict[str, list[Record]]:
@@ -89,7 +89,7 @@ def _local_backends(client: Client, names: tuple[str, ...]) -> dict[str, list[Re
     return {name: [each for each in services[name]["backends"] if each["id"] in here] for name in names}
 
 
-def _by_id(local: dict[str, list[Record]]) -> dict[str, Record]:
+def _backends_by_id(local: dict[str, list[Record]]) -> dict[str, Record]:
     return {each["id"]: each for backends in local.values() for each in backends}
 
 
@@ -116,7 +116,7 @@ def set_draining(client: Client, ids: list[str], action: str) -> list[Record]:
     return changed
 
 
-def _problems(local: dict[str, list[Record]]) -> list[str]:
+def _not_serving_reasons(local: dict[str, list[Record]]) -> list[str]:
     """Return the reasons why this host does not serve all the services yet."""
     return [f"service {name} has no backend on this host" for name in local if not local[name]] + [
         f"{each['endpoint']} is {each['state']} ({each['reason']})"
@@ -126,6 +126,6 @@ def _problems(local: dict[str, list[Record]]) -> list[str]:
     ]
 
 
-def _show(invocation: Invocation, backends: dict[str, Record], state: str) -> None:
+def _print_backend_states(invocation: Invocation, backends: dict[str, Record], state: str) -> None:
     found = [*backends.values()]
-    invocation.emit(found, lambda: [f"{printable(each['endpoint'])} {state}" for each in found])
+    invocation.emit(found, lambda: [f"{format_value(each['endpoint'])} {state}" for each in found])

@@ -9,8 +9,8 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import CommandError
-from meshctl.output import Invocation, forget_command
-from meshctl.table import coloured_state, first_few, format_quantity, pairs, printable
+from meshctl.output import Invocation, forget_host_command_line
+from meshctl.table import abbreviate_names, coloured_state, format_quantity, format_value, key_value_lines
 
 DRIFT = ("missing", "stale")
 DRAINING = "accepts no new endpoints until you run meshctl undrain"
@@ -33,27 +33,29 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     if dismiss:
         invocation.client.delete("replaced")
     found = invocation.client.get("status")
-    invocation.emit(found, lambda: _details(found) if verbose else _summary_lines(invocation.client, found))
+    invocation.emit(
+        found, lambda: _detail_lines(found) if verbose else _summary_lines(invocation.client, found)
+    )
 
 
 def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     host = found.get("host") or {}
     cluster = found.get("cluster") or {}
-    name = printable(host.get("name"))
-    hosts = _count(cluster.get("alive"), "host")
-    networks = _count(found.get("networks"), "network")
-    figures = f"{hosts} alive, {networks}, {_count(found.get('endpoints'), 'endpoint')}"
-    figures += f", {_count(found['services'], 'service')}" if found.get("services") else ""
+    name = format_value(host.get("name"))
+    hosts = _format_count(cluster.get("alive"), "host")
+    networks = _format_count(found.get("networks"), "network")
+    figures = f"{hosts} alive, {networks}, {_format_count(found.get('endpoints'), 'endpoint')}"
+    figures += f", {_format_count(found['services'], 'service')}" if found.get("services") else ""
     containers = {
         "unhealthy": container_names(found.get("unhealthy") or []),
-        "stopped": _stopped(client, found),
+        "stopped": _stopped_container_lines(client, found),
     }
     for state, names in containers.items():
         if names:
-            figures += f", {_count(len(names), f'{state} container')} ({first_few(names)})"
+            figures += f", {_format_count(len(names), f'{state} container')} ({abbreviate_names(names)})"
     drained = [f"draining: it {DRAINING}"] if host.get("draining") else []
     policy = found.get("network_policy") or {}
-    figures += f"; NetworkPolicy {_rules(policy)}" if policy.get("enforcing") else ""
+    figures += f"; NetworkPolicy {_policy_age_text(policy)}" if policy.get("enforcing") else ""
     acceleration = found.get("acceleration") or {}
     figures += "; acceleration is active" if acceleration.get("active") else ""
     figures += "; acceleration is starting" if acceleration.get("problem") == "starting" else ""
@@ -61,12 +63,13 @@ def _summary_lines(client: Client, found: dict[str, Any]) -> list[str]:
     if not troubles:
         return ["; ".join([f"all is well on {name}: {figures}", *drained])]
     lines = [
-        coloured_state(line, 0, line.partition(":")[0]) if terminal.colours() else line for line in troubles
+        coloured_state(line, 0, line.partition(":")[0]) if terminal.supports_colour() else line
+        for line in troubles
     ]
-    return [f"{name} has {_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
+    return [f"{name} has {_format_count(len(troubles), 'problem')}; {figures}", *lines, *drained]
 
 
-def _stopped(client: Client, found: dict[str, Any]) -> list[str]:
+def _stopped_container_lines(client: Client, found: dict[str, Any]) -> list[str]:
     """Name the containers that have stopped recently, except for finished jobs."""
     if "unhealthy" in found and found.get("ready"):  # release 0.2.1807 has neither that key nor the route
         with contextlib.suppress(CommandError):  # the rest of the status matters more
@@ -77,10 +80,10 @@ def _stopped(client: Client, found: dict[str, Any]) -> list[str]:
 
 def container_names(entries: list[dict[str, Any]]) -> list[str]:
     """Name each container once, although it may have an entry for each of its networks."""
-    return [*dict.fromkeys(printable(f"{each['name']} on {each['host']}") for each in entries)]
+    return [*dict.fromkeys(format_value(f"{each['name']} on {each['host']}") for each in entries)]
 
 
-def _rules(policy: dict[str, Any]) -> str:
+def _policy_age_text(policy: dict[str, Any]) -> str:
     """Say how old the NetworkPolicy rules are."""
     if (age_s := policy.get("age_s")) is None:
         return "rules have not arrived yet"
@@ -96,13 +99,13 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
     kernel = found.get("kernel") or {}
     if cluster.get("failed") or cluster.get("suspect"):
         members = client.get("members")
-        if failed := _names(members, "failed"):
+        if failed := _host_names_in_state(members, "failed"):
             first, *others = _failed_hosts(members)
             lines.append(
                 f"failed: {failed}: to find the cause, run: meshctl ping {shlex.quote(first)}; "
-                f"if it is permanently off: {forget_command('HOST' if others else first)}"
+                f"if it is permanently off: {forget_host_command_line('HOST' if others else first)}"
             )
-        if suspect := _names(members, "suspect"):
+        if suspect := _host_names_in_state(members, "suspect"):
             lines.append(f"suspect: {suspect}: not responding; check again in a few seconds")
     if not kernel.get("in_sync"):
         drift = ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
@@ -110,7 +113,7 @@ def _problem_lines(client: Client, found: dict[str, Any]) -> list[str]:
         if kernel.get("repairable") is False:
             outlook = "meshd cannot repair this with this kernel or nft; for details: meshctl doctor"
         lines.append(f"kernel: {drift}: {outlook}")
-    return lines + [f"health: {printable(line)}" for line in found.get("health") or []]
+    return lines + [f"health: {format_value(line)}" for line in found.get("health") or []]
 
 
 def _failed_hosts(members: list[dict[str, Any]]) -> list[str]:
@@ -121,25 +124,25 @@ def _failed_hosts(members: list[dict[str, Any]]) -> list[str]:
     names = [each.get("name") for each in members]
     failed = [each for each in members if each.get("state") == "failed"]
     failed.sort(key=lambda each: bool(each.get("behind_nat")))
-    return [printable(each.get("name" if names.count(each.get("name")) == 1 else "id")) for each in failed]
+    return [format_value(each.get("name" if names.count(each.get("name")) == 1 else "id")) for each in failed]
 
 
-def _names(members: list[dict[str, Any]], state: str) -> str:
-    names = [printable(each.get("name")) for each in members if each.get("state") == state]
+def _host_names_in_state(members: list[dict[str, Any]], state: str) -> str:
+    names = [format_value(each.get("name")) for each in members if each.get("state") == state]
     more = f" and {len(names) - SHOWN} more (meshctl members)" if len(names) > SHOWN else ""
     return ", ".join(names[:SHOWN]) + more
 
 
-def _count(number: int | None, what: str) -> str:
+def _format_count(number: int | None, what: str) -> str:
     return f"{number or 0} {what}{'' if number == 1 else 's'}"
 
 
-def _details(found: dict[str, Any]) -> list[str]:
+def _detail_lines(found: dict[str, Any]) -> list[str]:
     host, cluster, kernel = (found.get(part) or {} for part in ("host", "cluster", "kernel"))
     policy = found.get("network_policy") or {}
     counts = [f"{cluster.get(state, 0)} {state}" for state in ("alive", "suspect", "failed")]
     drift = "in sync" if kernel.get("in_sync") else ", ".join(f"{kernel.get(kind)} {kind}" for kind in DRIFT)
-    return pairs(
+    return key_value_lines(
         [
             ("ready", found.get("ready")),
             ("host", f"{host.get('name')} ({host.get('address')}), id {host.get('id')}"),
@@ -155,21 +158,21 @@ def _details(found: dict[str, Any]) -> list[str]:
                 if (whose := found.get("encryption"))
                 else []
             ),
-            *([("NetworkPolicy", _rules(policy))] if policy.get("enforcing") else []),
-            *(("acceleration", line) for line in _acceleration(found.get("acceleration") or {})),
-            ("loop", _lag(found.get("loop") or {})),
-            *(("checksums", _offload(device)) for device in found.get("offload") or []),
+            *([("NetworkPolicy", _policy_age_text(policy))] if policy.get("enforcing") else []),
+            *(("acceleration", line) for line in _acceleration_lines(found.get("acceleration") or {})),
+            ("loop", _loop_lag_text(found.get("loop") or {})),
+            *(("checksums", _offload_text(device)) for device in found.get("offload") or []),
             ("primary key", (found.get("keys") or {}).get("primary")),
             *(("health", finding) for finding in found.get("health") or []),
         ]
     )
 
 
-def _acceleration(state: dict[str, Any]) -> list[str]:
+def _acceleration_lines(state: dict[str, Any]) -> list[str]:
     """Describe acceleration in up to three lines, or in none if it is turned off."""
     if not state.get("active"):
         return [f"not active: {state.get('problem')}"] if state.get("enabled") else []
-    lines = [f"active for {_count(state.get('endpoints'), 'endpoint')} on this host"]
+    lines = [f"active for {_format_count(state.get('endpoints'), 'endpoint')} on this host"]
     if excluded := state.get("excluded"):
         lines.append("excluded: " + ", ".join(f"{count} {reason}" for reason, count in excluded.items()))
     if reason := state.get("kernel_tunnel"):
@@ -177,7 +180,7 @@ def _acceleration(state: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _offload(device: dict[str, Any]) -> str:
+def _offload_text(device: dict[str, Any]) -> str:
     if device.get("result") == "untested":
         return f"untested: {device.get('device')}"
     driver = f" ({device['driver']})" if device.get("driver") else ""
@@ -187,6 +190,6 @@ def _offload(device: dict[str, Any]) -> str:
     )
 
 
-def _lag(loop: dict[str, Any]) -> str:
+def _loop_lag_text(loop: dict[str, Any]) -> str:
     last, worst = (format_quantity(loop.get(key), "ms") or "-" for key in ("lag_ms", "lag_worst_ms"))
     return f"{last} late, at worst {worst} within a minute"

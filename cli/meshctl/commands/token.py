@@ -17,7 +17,7 @@ from meshctl.setup.files import seed
 from meshctl.setup.ownaddress import is_private
 from meshctl.setup.publicaddress import ADDRESS, FOR_OTHER_SITES, resolved_seeds, with_addresses
 from meshctl.setup.token import PREFIX, Token, address_and_port, decode, encode, from_daemon
-from meshctl.table import first_few, moment, printable
+from meshctl.table import abbreviate_names, format_timestamp, format_value
 
 ID_DIGITS = 8
 
@@ -26,8 +26,8 @@ TOKENS = Listing(
     Column("KIND", "kind"),
     Column("STATE", "state"),
     Column("HOST", lambda token: token.get("host") or None, cut=True),
-    Column("CREATED", lambda token: moment(token.get("created"), local=True), wide=True),
-    Column("EXPIRES", lambda token: moment(token.get("expires"), local=True)),
+    Column("CREATED", lambda token: format_timestamp(token.get("created"), local=True), wide=True),
+    Column("EXPIRES", lambda token: format_timestamp(token.get("expires"), local=True)),
     Column("JOINED", "joined", cut=True),
     quiet="ID",
 )
@@ -78,7 +78,7 @@ def token(
     _warn_if_unreachable(made, members, for_other_site=bool(addresses))
     text = encode(made)
     seeds = [*made.seeds, *made.names]
-    document = {"token": text, "join": f"meshctl join {text}", "seeds": seeds, "id": _id_of(made)}
+    document = {"token": text, "join": f"meshctl join {text}", "seeds": seeds, "id": _token_id(made)}
     ctx.obj.emit(document, lambda: [text])
 
 
@@ -103,7 +103,8 @@ def list_tokens(invocation: Invocation, all_: bool) -> list[Record]:
     found = invocation.client.for_all_hosts().get("tokens")
     if found["unanswered"]:
         warn(
-            f"tokens created on {first_few(found['unanswered'])} are not listed: unreachable, or not upgraded"
+            f"tokens created on {abbreviate_names(found['unanswered'])} are not listed: "
+            "unreachable, or not upgraded"
         )
     return [each for each in found["tokens"] if all_ or each["state"] == "valid"]
 
@@ -117,14 +118,14 @@ def revoke(invocation: Invocation, id_: str) -> None:
     ID is an id from `meshctl token ls`, or the token itself. Hosts that joined with the token remain members.
     To invalidate the shared token, run `meshctl key rotate`.
     """
-    wanted = _id_of(decode(id_)) if PREFIX in id_.lower() else id_.lower()
+    wanted = _token_id(decode(id_)) if PREFIX in id_.lower() else id_.lower()
     if len(wanted) != ID_DIGITS or not wanted.isalnum():
         raise WrongUsage("that is neither a token nor a token id", "meshctl token ls lists the ids")
     found = invocation.client.for_all_hosts().delete("tokens", wanted)
     if found["joined"]:
-        note(f"hosts that joined with it stay members: {printable(found['joined'])}")
-    invocation.emit(found, lambda: [f"token {printable(found['id'])} is revoked"])
+        note(f"hosts that joined with it stay members: {format_value(found['joined'])}")
+    invocation.emit(found, lambda: [f"token {format_value(found['id'])} is revoked"])
 
 
-def _id_of(made: Token) -> str:
+def _token_id(made: Token) -> str:
     return hashlib.sha256(base64.b64decode(made.key.partition(":")[2])).hexdigest()[:ID_DIGITS]

@@ -73,7 +73,7 @@ def trace(ctx: click.Context, source: str, target: str, port: int | None, udp: b
         raise WrongUsage("--udp needs --port")
     with evidence.devices_checked_if_unreachable():
         found = Tracer(client, port, udp=udp).trace(source, target)
-    _show(ctx, found)
+    _print_trace_result(ctx, found)
 
 
 @click.command()
@@ -85,17 +85,17 @@ def ping(ctx: click.Context, to: str) -> None:
     This checks the round-trip time, the MTU, and UDP in both directions. If you name an endpoint, its host is
     tested. The exit status is 0 if all checks pass, and 1 if there is a problem.
     """
-    _show(ctx, Client(ctx.obj.socket, ANSWER_S).post("ping", body={"to": to})[1])
+    _print_trace_result(ctx, Client(ctx.obj.socket, ANSWER_S).post("ping", body={"to": to})[1])
 
 
-def _show(ctx: click.Context, found: dict[str, Any]) -> None:
+def _print_trace_result(ctx: click.Context, found: dict[str, Any]) -> None:
     invocation: Invocation = ctx.obj
-    invocation.emit(found, lambda: _lines(found))
+    invocation.emit(found, lambda: _trace_result_lines(found))
     if not found["ok"]:
         ctx.exit(EXIT_FAILED)
 
 
-def _lines(found: dict[str, Any]) -> Iterator[str]:
+def _trace_result_lines(found: dict[str, Any]) -> Iterator[str]:
     """Yield a line for each step up to the first failed one, and then the verdict.
 
     The verdict repeats the failed step's detail, so the table omits it. The JSON output has all steps.

@@ -18,7 +18,7 @@ from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.output import Invocation, write
 from meshctl.params import DURATION, Name
-from meshctl.table import escaped, printable, table
+from meshctl.table import escape_unprintable, format_value, table
 
 NET = Path("/sys/class/net")
 SBIN = "/usr/sbin:/sbin"
@@ -46,7 +46,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     and the others. EXPRESSION is a tcpdump filter, as in `meshctl capture web tcp port 80`. Requires tcpdump
     and root.
     """
-    device = _device(invocation.client, what)
+    device = _capture_device(invocation.client, what)
     program = shutil.which("tcpdump", path=f"{os.environ.get('PATH', os.defpath)}:{SBIN}")
     if program is None:
         raise Failed("tcpdump is not installed", "apt install tcpdump")
@@ -59,7 +59,7 @@ def capture(invocation: Invocation, what: str, file: str | None, expression: tup
     os.execv(program, [program, "-n", "-i", device, *written, "--", *expression])  # noqa: S606
 
 
-def _device(client: Client, what: str) -> str:
+def _capture_device(client: Client, what: str) -> str:
     """Return the host device on which to capture a network's or endpoint's packets. Raises Failed."""
     for network in client.get("networks"):
         if what in (network["name"], network["id"]):
@@ -107,25 +107,29 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
     receives.
     """
     client = invocation.client
-    before = _counters()
+    before = _read_device_counters()
     at = time.monotonic()
     for _ in range(times) if times else itertools.count():
         if terminal.wait_for_key("q", within_s=every):
             return
-        now = _counters()
+        now = _read_device_counters()
         since = time.monotonic() - at
         at += since
         status = client.get("status")
-        rates = _rates(client.get("endpoints", host=status["host"]["id"]), before, now, since)
+        rates = _traffic_rates(client.get("endpoints", host=status["host"]["id"]), before, now, since)
         before = now
         if invocation.output == "json":
             invocation.emit({"status": status, "endpoints": rates}, list)
         else:
-            lines = [*_header_lines(status), *_rows(rates, shutil.get_terminal_size().lines - 4)]
-            write((CLEAR if terminal.is_terminal(sys.stdout) else "") + "\n".join(map(escaped, lines)) + "\n")
+            lines = [*_header_lines(status), *_rate_table_lines(rates, shutil.get_terminal_size().lines - 4)]
+            write(
+                (CLEAR if terminal.is_terminal(sys.stdout) else "")
+                + "\n".join(map(escape_unprintable, lines))
+                + "\n"
+            )
 
 
-def _counters() -> Counters:
+def _read_device_counters() -> Counters:
     """Read the kernel's counters of all endpoint devices, skipping any that disappear meanwhile."""
     found = {}
     for device in NET.glob(f"{ENDS}????????"):
@@ -134,7 +138,7 @@ def _counters() -> Counters:
     return found
 
 
-def _rates(endpoints: list[Record], before: Counters, now: Counters, since: float) -> list[Record]:
+def _traffic_rates(endpoints: list[Record], before: Counters, now: Counters, since: float) -> list[Record]:
     """Compute each endpoint's rates per second, busiest first.
 
     The counters are those of the host's end of the veth pair, so rx is traffic that the container sent.
@@ -162,19 +166,20 @@ def _header_lines(status: dict[str, Any]) -> list[str]:
     drift = "in sync" if kernel["in_sync"] else f"{kernel['missing']} missing, {kernel['stale']} stale"
     hosts = f"{cluster['alive']} hosts alive, {cluster['failed']} failed"
     late = f"{loop['lag_ms']:.0f} ms late, at worst {loop['lag_worst_ms']:.0f}"
-    return [f"{printable(status['host']['name'])}: {hosts}; kernel {drift}; daemon {late}", ""]
+    return [f"{format_value(status['host']['name'])}: {hosts}; kernel {drift}; daemon {late}", ""]
 
 
-def _rows(rates: list[dict[str, Any]], most: int) -> list[str]:
+def _rate_table_lines(rates: list[dict[str, Any]], most: int) -> list[str]:
     rows = [
-        [each["name"], each["network"], _bits(each["in_bytes_s"]), _bits(each["out_bytes_s"]),
+        [each["name"], each["network"],
+         _format_bit_rate(each["in_bytes_s"]), _format_bit_rate(each["out_bytes_s"]),
          f"{each['in_packets_s']:.0f}", f"{each['out_packets_s']:.0f}"]
         for each in rates[: max(most, 5)]
     ]  # fmt: skip
     return table(("ENDPOINT", "NETWORK", "IN", "OUT", "PACKETS/S IN", "PACKETS/S OUT"), rows)
 
 
-def _bits(bytes_s: float) -> str:
+def _format_bit_rate(bytes_s: float) -> str:
     """Format bytes per second as bit/s, kbit/s, Mbit/s or Gbit/s."""
     rate = 8 * bytes_s
     unit = "bit/s"

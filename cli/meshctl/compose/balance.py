@@ -9,29 +9,31 @@ LABEL = "meshd.service"
 PORTS = re.compile(r"(\d+)(?:-(\d+))?(?::[\d-]+)?(?:/(\w+))?")  # PORT[-LAST][:BACKEND_PORT][/PROTOCOL]
 
 
-class Balanced(NamedTuple):
+class BalancingChanges(NamedTuple):
     """The changes that make a Compose service a load-balanced one."""
 
     label: str
     ports: list[Record]  # the entries of ``ports`` that Docker still publishes
 
 
-def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balanced | None:
+def derive_balancing_changes(
+    config: Record, image: Record, given: str, *, publish: bool
+) -> BalancingChanges | None:
     """Complete the words that the placement has ``given``. Return None if no port is known.
 
     ``config`` is the Compose service, and ``image`` its image's configuration. With ``publish``, the meshd
     service takes over the published ports, so that they stay open while a replica is replaced.
     """
-    words = [*filter(_ports, given.split())]
+    words = [*filter(_parse_port_range, given.split())]
     kept = []
     entries = config.get("ports", ())
     declared = [f"{each['target']}/{each.get('protocol', 'tcp')}" for each in entries]
     exposed = sorted(image.get("ExposedPorts") or (), key=lambda text: (len(text), text))
     for text in (*declared, *map(str, config.get("expose", ())), *exposed):
-        if not any(_ports(text) & _ports(word) for word in words):
+        if not any(_parse_port_range(text) & _parse_port_range(word) for word in words):
             words.append(text if "/" in text else f"{text}/tcp")
-    ports = [port for word in words for port in _ports(word)]
-    words += (word for word in given.split() if not _ports(word))
+    ports = [port for word in words for port in _parse_port_range(word)]
+    words += (word for word in given.split() if not _parse_port_range(word))
     for entry, target in zip(entries, declared, strict=True):
         port = str(entry.get("published", ""))
         address = entry.get("host_ip", "")
@@ -43,10 +45,10 @@ def derive(config: Record, image: Record, given: str, *, publish: bool) -> Balan
     is_checked = any(word.startswith("check=") for word in words) or _has_health_check(config, image)
     if not is_checked and any(protocol == "tcp" for _, protocol in ports):
         words.append("check=tcp")
-    return Balanced(" ".join(words), kept) if words else None
+    return BalancingChanges(" ".join(words), kept) if words else None
 
 
-def _ports(word: str) -> set[tuple[int, str]]:
+def _parse_port_range(word: str) -> set[tuple[int, str]]:
     if not (found := PORTS.fullmatch(word)):
         return set()
     first = int(found[1])

@@ -7,22 +7,24 @@ from pathlib import Path
 from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose import data, networks, survey, ties
-from meshctl.compose.data import Store
-from meshctl.compose.placement import Placement, check_names, listed
+from meshctl.compose.data import DataMount
+from meshctl.compose.placement import Placement, check_names, format_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Project, inspect
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
-from meshctl.table import first_few
+from meshctl.table import abbreviate_names
 
 
 def make_plan(client: Client, me: str, project: Project, placement: Placement, copied: Sequence[str]) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
     check_names("the placement", "service", [*placement.services, *placement.balance], project.services)
-    dockercli.output(None, "version")  # fails with advice if Docker is down
-    stores = data.declared(project)
-    before = survey.take(client, project.name, volumes=(one.source for one in stores if one.kind == "volume"))
+    dockercli.run_for_output(None, "version")  # fails with advice if Docker is down
+    stores = data.declared_mounts(project)
+    before = survey.query_hosts(
+        client, project.name, volumes=(one.source for one in stores if one.kind == "volume")
+    )
     check_names("the placement", "host", placement.all_hosts(), before.hosts)
     if why := before.silent().get(me):
         raise Failed(
@@ -32,27 +34,32 @@ def make_plan(client: Client, me: str, project: Project, placement: Placement, c
     per_host = data.select("per_host", placement.per_host, stores, project)
     moved = data.select("--copied", copied, stores, project)
     stores = [
-        each for each in stores if each.source not in per_host and not data.is_everywhere(project, each)
+        each for each in stores if each.source not in per_host and not data.is_host_independent(project, each)
     ]
     plan = Plan(me, project, placement, networks.plan(client, project, placement), stores, before)
-    on_lan = [key for key, config in project.networks.items() if _driver(config) in networks.LAN_DRIVERS]
-    found = [*ties.of_stores(stores), *ties.of_services(project, [*plan.networks, *on_lan])]
+    on_lan = [
+        key for key, config in project.networks.items() if _network_driver(config) in networks.LAN_DRIVERS
+    ]
+    found = [
+        *ties.shared_mount_constraints(stores),
+        *ties.service_setting_constraints(project, [*plan.networks, *on_lan]),
+    ]
     for store in stores:
         if store.source in moved:
-            _check_copy(plan, store)
+            _check_copied_store(plan, store)
         elif holders := store.holders(before):
-            found.append(ties.to_data(store, holders, store.copies(before)))
-    ties.check(project, placement, found)
+            found.append(ties.data_location_constraint(store, holders, store.copies(before)))
+    ties.check_placement(project, placement, found)
     unmoved = [each for each in stores if each.source not in moved]
-    _check_left_files(plan, unmoved)
-    _check_silent_hosts(plan, unmoved)
-    _check_orphans(plan)
+    _check_data_left_behind(plan, unmoved)
+    _check_unreachable_hosts(plan, unmoved)
+    _check_renamed_services(plan)
     _check_docker(plan)
-    warn(*_warnings(plan))
+    warn(*_plan_warnings(plan))
     return plan
 
 
-def _driver(network: Record) -> str | None:
+def _network_driver(network: Record) -> str | None:
     return (
         inspect("network", network["name"]).get("Driver")
         if network.get("external")
@@ -67,7 +74,7 @@ def _has_files(folder: object) -> bool:
         return isinstance(error, PermissionError)
 
 
-def _check_left_files(plan: Plan, stores: list[Store]) -> None:
+def _check_data_left_behind(plan: Plan, stores: list[DataMount]) -> None:
     """Raise Failed if this host may have the data of another host's service, though no container shows it."""
     unused = (each for each in stores if each.kind == "folder" and each.users.isdisjoint(plan.local()))
     left = [
@@ -75,19 +82,19 @@ def _check_left_files(plan: Plan, stores: list[Store]) -> None:
     ]
     if with_data := [each for each in left if any(map(data.DATA_PATH.fullmatch, each.written_at))]:
         users = {user for each in with_data for user in each.users}
-        there = listed(frozenset().union(*map(plan.placement.hosts, users)))
+        there = format_names(frozenset().union(*map(plan.placement.hosts, users)))
         raise Failed(
-            f"this host has files in {listed(each.name for each in with_data)}, but the placement has "
-            f"{listed(users)} on {there}; nothing was changed",
+            f"this host has files in {format_names(each.name for each in with_data)}, but the placement has "
+            f"{format_names(users)} on {there}; nothing was changed",
             f"if the current data is on {there}, run `up` there first, or add: {data.flags(with_data)}\n"
-            f"otherwise copy it there before that, or place {listed(users)} on {plan.me}",
+            f"otherwise copy it there before that, or place {format_names(users)} on {plan.me}",
         )
     if left:
-        names = first_few([each.name for each in left])
+        names = abbreviate_names([each.name for each in left])
         warn(f"the services that mount {names} will use their own hosts' files, not those here")
 
 
-def _check_orphans(plan: Plan) -> None:
+def _check_renamed_services(plan: Plan) -> None:
     """Raise Failed if a service was renamed, and its old container would share its data with the new one."""
     for store in plan.stores:
         for each in store.containers(plan.before, plan.me):
@@ -99,7 +106,7 @@ def _check_orphans(plan: Plan) -> None:
                 )
 
 
-def _check_copy(plan: Plan, store: Store) -> None:
+def _check_copied_store(plan: Plan, store: DataMount) -> None:
     """Raise Failed if a store that the user says was copied is still written to, or has not arrived."""
     hosts = frozenset().union(*map(plan.placement.hosts, store.users))
     for host in sorted(plan.before.hosts.keys() - hosts):
@@ -122,10 +129,10 @@ def _check_copy(plan: Plan, store: Store) -> None:
     if plan.me in hosts:
         folder = store.path or inspect("volume", store.source).get("Mountpoint")
         if not _has_files(folder) and not os.path.isfile(str(folder)):
-            warn(f"{store} is empty on this host, so {listed(store.users)} starts without data")
+            warn(f"{store} is empty on this host, so {format_names(store.users)} starts without data")
 
 
-def _check_silent_hosts(plan: Plan, stores: list[Store]) -> None:
+def _check_unreachable_hosts(plan: Plan, stores: list[DataMount]) -> None:
     """Raise Failed if a service would start without data that a host which cannot be asked may have."""
     silent = plan.before.silent()
     before = plan.before
@@ -138,7 +145,7 @@ def _check_silent_hosts(plan: Plan, stores: list[Store]) -> None:
     former = (networks.former_hosts(each.existing) for each in plan.networks.values())
     involved = plan.placement.all_hosts().union(*former)
     for host in sorted(silent) if new else ():
-        what = f"{silent[host]}, and it may have the data of {listed(map(str, new))}"
+        what = f"{silent[host]}, and it may have the data of {format_names(map(str, new))}"
         if host in involved:
             flags = data.flags(new)
             hint = (
@@ -158,17 +165,18 @@ def _check_docker(plan: Plan) -> None:
         if (
             elsewhere
             and network.outdated.get("Driver") == "meshd"
-            and network.is_blocked()
+            and network.is_subnet_still_taken()
             and not network.existing
         ):
             raise Failed(
-                f"Docker's network {network.name} must be replaced, but {listed(elsewhere)} may still use "
+                f"Docker's network {network.name} must be replaced, "
+                f"but {format_names(elsewhere)} may still use "
                 "its subnet; nothing was changed",
                 "run docker compose down there, which keeps named volumes, and repeat this command",
             )
-        if network.outdated and (others := {*dockercli.users_of(network.outdated, None)} - own):
+        if network.outdated and (others := {*dockercli.containers_on_network(network.outdated, None)} - own):
             raise Failed(
-                f"Docker's network {network.name} must be replaced, but {listed(others)} is on it too; "
+                f"Docker's network {network.name} must be replaced, but {format_names(others)} is on it too; "
                 "nothing was changed",
                 f"remove each such container, or run: docker network disconnect {network.name} CONTAINER",
             )
@@ -189,7 +197,7 @@ def _check_docker(plan: Plan) -> None:
                 raise Failed(f"this host lacks the external {kind} {name}; nothing was changed", create)
 
 
-def _warnings(plan: Plan) -> Iterator[str]:
+def _plan_warnings(plan: Plan) -> Iterator[str]:
     """Yield the differences from a single host that are no reason to refuse."""
     project = plan.project
     hosts = plan.placement.hosts
@@ -197,13 +205,13 @@ def _warnings(plan: Plan) -> Iterator[str]:
         users = [name for name, config in project.services.items() if key in config.get("networks", ())]
         if len(frozenset().union(*map(hosts, users))) > 1:
             yield f"network {key} is not a cluster network, so each host has a separate one"
-    for store in data.declared(project):
+    for store in data.declared_mounts(project):
         if store.name.endswith("/docker.sock") and (users := [*store.users.intersection(plan.starting())]):
-            yield f"through Docker's socket, {listed(users)} can see only this host's containers"
+            yield f"through Docker's socket, {format_names(users)} can see only this host's containers"
     for store in plan.stores:
         is_input = store.kind == "folder" and not store.written_at
         if is_input and not store.users.isdisjoint(plan.starting()) and not Path(str(store.path)).exists():
-            yield f"{store.name} is missing on this host, so {listed(store.users)} gets an empty folder"
+            yield f"{store.name} is missing on this host, so {format_names(store.users)} gets an empty folder"
     for name in plan.starting():
         if project.services[name].get("network_mode") == "host":
             yield f"{name} uses the host's network, so it reaches remote containers only by published ports"

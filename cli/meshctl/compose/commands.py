@@ -10,12 +10,12 @@ import click
 
 from meshctl import dockercli
 from meshctl.compose import checks, override, placement, plan, survey, teardown, waiting
-from meshctl.compose.balance import Balanced
-from meshctl.compose.placement import listed
+from meshctl.compose.balance import BalancingChanges
+from meshctl.compose.placement import format_names
 from meshctl.compose.project import Compose
 from meshctl.compose.rollout import Rollout
 from meshctl.errors import Failed
-from meshctl.group import Group, combine_options, repeatable
+from meshctl.group import Group, combine_options, repeatable_option
 from meshctl.listing import Column, Listing, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD
@@ -26,18 +26,20 @@ CONTAINERS = Listing(
     Column("HOST", "host"),
     Column("NAME", "name", cut=True),
     Column("IMAGE", "image", cut=True),
-    Column("STATE", survey.state_of),
+    Column("STATE", survey.describe_container_state),
 )
 NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
 FILE = click.Path(exists=True, dir_okay=False)
 
 project_options = combine_options(
-    repeatable("-f", "--file", "files", type=FILE, text="Compose file, as in docker compose."),
+    repeatable_option("-f", "--file", "files", type=FILE, text="Compose file, as in docker compose."),
     click.option(
         "-p", "--project-name", type=WORD, metavar="NAME", help="Project name, as in docker compose."
     ),
-    repeatable("--env-file", "env_files", type=FILE, text="File with variables, as in docker compose."),
-    repeatable("--profile", "profiles", type=WORD, metavar="NAME", text="Enable a Compose profile."),
+    repeatable_option(
+        "--env-file", "env_files", type=FILE, text="File with variables, as in docker compose."
+    ),
+    repeatable_option("--profile", "profiles", type=WORD, metavar="NAME", text="Enable a Compose profile."),
 )
 
 
@@ -58,13 +60,15 @@ def compose(**_: Any) -> None:
 @click.option(
     "--timeout", type=DURATION, default="5m", show_default=True, help="How long to wait for each dependency."
 )
-@repeatable(
+@repeatable_option(
     "--copied",
     type=WORD,
     metavar="VOLUME",
     text="Confirm that a volume or folder was copied to its new host.",
 )
-@repeatable("--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged.")
+@repeatable_option(
+    "--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged."
+)
 @click.option("--build", is_flag=True, help="Build this host's images even if they exist.")
 @click.option("--no-drain", is_flag=True, help="Replace replicas at once, even if requests are lost.")
 @click.option(
@@ -80,14 +84,14 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     """
     client = ctx.obj.client
     me = _host_name(ctx.obj, changing=not dry_run)
-    command, options = _locate(ctx)
+    command, options = _locate_project(ctx)
     placed = placement.read(command.folder / placement.FILE, me)
-    override.check_loadable(command)
+    override.check_loader_is_used(command)
     project = command.read()
     placement.check_names("--recreate", "service", flags["recreate"], project.services)
     made = checks.make_plan(client, me, project, placed, flags["copied"])
     if dry_run:
-        steps = [*_steps(made, plan.balancing(client, made))]
+        steps = [*_describe_plan(made, plan.plan_load_balancing(client, made))]
         ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
         return
     dockercli.check_dns(client)
@@ -96,7 +100,7 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
             signal.signal(number, signal.default_int_handler)
     rollout = Rollout(client, command, made, timeout, not flags["no_drain"], flags["recreate"])
     rollout.run(options, build=flags["build"])
-    said = f"{project.name} on {me}: {listed(made.starting()) or 'no service is placed here'}"
+    said = f"{project.name} on {me}: {format_names(made.starting()) or 'no service is placed here'}"
     ctx.obj.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
 
 
@@ -109,8 +113,8 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
     A service is "missing" if the placement gives it a host on which it has no container.
     """
     me = _host_name(invocation, changing=False)
-    project = _locate(click.get_current_context())[0].read()
-    now = survey.take(invocation.client, project.name)
+    project = _locate_project(click.get_current_context())[0].read()
+    now = survey.query_hosts(invocation.client, project.name)
     warn(*now.silent().values())
     keys = ("service", "state", *NO_CONTAINER)
     found = [
@@ -145,7 +149,7 @@ def down(ctx: click.Context, /, **_: Any) -> None:
     `docker compose up` runs the whole project on one host again.
     """
     me = _host_name(ctx.obj, changing=True)
-    command = _locate(ctx)[0]
+    command = _locate_project(ctx)[0]
     project = command.read()
     removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
     ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)
@@ -158,16 +162,18 @@ def _host_name(invocation: Invocation, *, changing: bool) -> str:
     return name
 
 
-def _locate(ctx: click.Context) -> tuple[Compose, Record]:
+def _locate_project(ctx: click.Context) -> tuple[Compose, Record]:
     """Find the project from the options before and after the command."""
     before = (ctx.parent or ctx).params
     after = ctx.params
     files, env_files, profiles = (before[key] + after[key] for key in ("files", "env_files", "profiles"))
-    command, options = override.locate(files, after["project_name"] or before["project_name"], env_files)
+    command, options = override.locate_user_files(
+        files, after["project_name"] or before["project_name"], env_files
+    )
     return command._replace(profiles=profiles), options
 
 
-def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
+def _describe_plan(made: plan.Plan, balanced: Mapping[str, BalancingChanges]) -> Iterator[str]:
     """Describe a plan."""
     project = made.project
     hosts = made.placement.hosts
@@ -182,7 +188,7 @@ def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
         ]
         yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
     if outdated := [each.name for each in made.networks.values() if each.outdated]:
-        yield f"stop and recreate the containers, to replace Docker's network {listed(outdated)}"
+        yield f"stop and recreate the containers, to replace Docker's network {format_names(outdated)}"
     for each in made.leaving():
         yield f"remove container {each['name']}, and keep its volumes"
     order = TopologicalSorter({name: project.dependencies(name) for name in made.starting()}).static_order()
@@ -190,8 +196,10 @@ def _steps(made: plan.Plan, balanced: Mapping[str, Balanced]) -> Iterator[str]:
         yield f"run {name}"
         for other, how in project.dependencies(name).items():
             if made.me not in hosts(other) and other in project.enabled:
-                yield f"  wait for {other} on {listed(hosts(other))} to {waiting.GOALS[how['condition']]}"
+                yield (
+                    f"  wait for {other} on {format_names(hosts(other))} to {waiting.GOALS[how['condition']]}"
+                )
         if name in balanced:
-            yield f"  balance over {listed(hosts(name))}: {balanced[name].label}"
+            yield f"  balance over {format_names(hosts(name))}: {balanced[name].label}"
     for name in sorted(project.enabled.difference(made.local())):
-        yield f"leave {name} to {listed(hosts(name))}"
+        yield f"leave {name} to {format_names(hosts(name))}"

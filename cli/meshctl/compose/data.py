@@ -25,7 +25,7 @@ ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 
 
 @dataclass
-class Store:
+class DataMount:
     """A volume or a bind mount."""
 
     name: str  # as the user knows it: "db", "./media", or SERVICE:PATH for an anonymous volume
@@ -38,7 +38,7 @@ class Store:
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
 
-    def overlaps(self, other: "Store") -> bool:
+    def overlaps(self, other: "DataMount") -> bool:
         """Return whether a file can be in both stores."""
         if self.path and other.path:
             return self.path.is_relative_to(other.path) or other.path.is_relative_to(self.path)
@@ -47,7 +47,7 @@ class Store:
     def containers(self, survey: Survey, host: str) -> list[Record]:
         """Return a host's containers that may have written to the store."""
         started = (each for each in survey.containers(host) if each["state"] != "created")
-        return [each for each in started if self.source in _sources(each)]
+        return [each for each in started if self.source in _mount_sources(each)]
 
     def is_in_use(self, survey: Survey, host: str) -> bool:
         """Return whether a container on the host may be writing to the store."""
@@ -63,13 +63,13 @@ class Store:
         return {host for host in survey.hosts if self.containers(survey, host)} or self.copies(survey)
 
 
-def declared(project: Project) -> list[Store]:
+def declared_mounts(project: Project) -> list[DataMount]:
     """Return the named volumes and bind mounts of a project's services."""
-    found: dict[str, Store] = {}
+    found: dict[str, DataMount] = {}
     for service, config in project.services.items():
         for mount in config.get("volumes", ()):
             if mount["type"] in ("bind", "volume") and mount.get("source"):
-                store = _store(project, mount)
+                store = _parse_mount(project, mount)
                 store = found.setdefault(store.source, store)
                 store.users.add(service)
                 if not mount.get("read_only"):
@@ -77,24 +77,26 @@ def declared(project: Project) -> list[Store]:
     return [*found.values()]
 
 
-def anonymous(project: Project, survey: Survey) -> list[Store]:
+def anonymous(project: Project, survey: Survey) -> list[DataMount]:
     """Return the anonymous volumes of the existing containers. Most come from an image's VOLUME."""
-    sources = {source for host in survey.hosts for one in survey.containers(host) for source in _sources(one)}
+    sources = {
+        source for host in survey.hosts for one in survey.containers(host) for source in _mount_sources(one)
+    }
     parts = {source: source.partition(":") for source in sorted(sources)}
     return [
-        Store(source, source, "anonymous volume", users={service}, written_at={target})
+        DataMount(source, source, "anonymous volume", users={service}, written_at={target})
         for source, (service, _, target) in parts.items()
         if target and service in project.services
     ]
 
 
-def is_everywhere(project: Project, store: Store) -> bool:
+def is_host_independent(project: Project, store: DataMount) -> bool:
     """Return whether a store is as good on one host as on another."""
     options = project.volumes.get(store.name, {}).get("driver_opts", {})
     return options.get("type") in NETWORK_FILE_SYSTEMS or bool(HOST_PATH.fullmatch(str(store.path)))
 
 
-def select(where: str, names: Iterable[str], stores: Collection[Store], project: Project) -> set[str]:
+def select(where: str, names: Iterable[str], stores: Collection[DataMount], project: Project) -> set[str]:
     """Return the sources of the stores that the user names. Raises Failed."""
     found = set()
     for name in names:
@@ -108,27 +110,27 @@ def select(where: str, names: Iterable[str], stores: Collection[Store], project:
     return found
 
 
-def flags(stores: Iterable[Store]) -> str:
+def flags(stores: Iterable[DataMount]) -> str:
     """Return the options that confirm a copy of the stores."""
     return " ".join(f"--copied {shlex.quote(each.name)}" for each in stores)
 
 
-def _store(project: Project, mount: Record) -> Store:
+def _parse_mount(project: Project, mount: Record) -> DataMount:
     source = mount["source"].replace("$$", "$")
     if mount["type"] == "volume":
         volume = project.volumes.get(source, {})
         device = volume.get("driver_opts", {}).get("device", "")
-        return Store(
+        return DataMount(
             source, volume.get("name", source), "volume", PurePath(device) if "/" in device else None
         )
     path = PurePath(posixpath.normpath(source))
     name = str(path)
     if path.is_relative_to(project.folder):
         name = "/".join((".", *path.relative_to(project.folder).parts))
-    return Store(name, name, "folder", path)
+    return DataMount(name, name, "folder", path)
 
 
-def _sources(container: Record) -> Iterator[str]:
+def _mount_sources(container: Record) -> Iterator[str]:
     for mount in container["mounts"]:
         is_anonymous = ANONYMOUS.fullmatch(mount["source"])
         yield f"{container['service']}:{mount['target']}" if is_anonymous else mount["source"]

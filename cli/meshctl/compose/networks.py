@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose.placement import Placement, listed
+from meshctl.compose.placement import Placement, format_names
 from meshctl.compose.project import Project, inspect
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
@@ -35,7 +35,7 @@ class Network(NamedTuple):
     existing: Record  # the cluster's network, or {} if it is missing
     outdated: Record  # this host's Docker network of that name if it must be replaced, or else {}
 
-    def is_blocked(self) -> bool:
+    def is_subnet_still_taken(self) -> bool:
         """Return whether the network's subnet is free only after the outdated network is removed."""
         old = [
             ip_network(each["Subnet"], False) for each in self.outdated.get("IPAM", {}).get("Config") or ()
@@ -72,19 +72,23 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                     "nothing was changed",
                     "recreate that network with --encrypted, or remove the setting",
                 )
-            if exposed := _exposed(existing, fixed):
+            if exposed := _unreserved_fixed_addresses(existing, fixed):
                 warn(
-                    f"network {name} may give {listed(exposed)} to another container: it needs an --ip-range"
+                    f"network {name} may give {format_names(exposed)} to another container: "
+                    "it needs an --ip-range"
                 )
         elif config.get("driver", "bridge") in CONVERTED_DRIVERS:
             try:
-                request = request_for(config, fixed, encrypted=placement.encrypted)
+                request = build_network_request(config, fixed, encrypted=placement.encrypted)
             except ValueError as error:
                 hint = "change the network in an override file of your own"
                 raise Failed(f"network {key}: {error}; nothing was changed", hint) from None
-            request["labels"] |= {PROJECT_LABEL: project.name, HOSTS_LABEL: listed(placement.all_hosts())}
+            request["labels"] |= {
+                PROJECT_LABEL: project.name,
+                HOSTS_LABEL: format_names(placement.all_hosts()),
+            }
             if existing := find(client, request["name"]):
-                _check_existing(existing, request, fixed)
+                _check_existing_network(existing, request, fixed)
             _check_host_list(placement.all_hosts() | former_hosts(existing))
         else:
             continue
@@ -93,7 +97,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
     return found
 
 
-def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Record:
+def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Record:
     """Translate a network of a Compose file. Raises ValueError if it cannot be a cluster network."""
     options = dict(config.get("driver_opts", {}))
     ipam = config.get("ipam", {})
@@ -105,7 +109,7 @@ def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Rec
     if ipam.get("driver", "default") not in ("default", "meshd"):
         unknown.append(f"the IPAM driver {ipam['driver']}")
     if unknown:
-        raise ValueError(f"a cluster network does not support {listed(unknown)}")
+        raise ValueError(f"a cluster network does not support {format_names(unknown)}")
     families = {4: config.get("enable_ipv4", True), 6: config.get("enable_ipv6", False)}
     pools = {ip_network(each.get("subnet", ""), False): each for each in ipam.get("config", ())}
     pools = {subnet: pool for subnet, pool in pools.items() if families[subnet.version]}
@@ -115,7 +119,9 @@ def request_for(config: Record, fixed: Iterable[str], *, encrypted: bool) -> Rec
         "name": config["name"].lower(),
         "subnets": [*map(str, pools)],
         "gateways": [pool["gateway"] for pool in pools.values() if "gateway" in pool],
-        "ip_range": _ranges(pools, [each for each in fixed if families[ip_address(each).version]]),
+        "ip_range": _automatic_address_ranges(
+            pools, [each for each in fixed if families[ip_address(each).version]]
+        ),
         "exclude": [each for pool in pools.values() for each in pool.get("aux_addresses", {}).values()],
         "ipv4": families[4],
         "ipv6": families[6],
@@ -133,7 +139,7 @@ def former_hosts(existing: Record) -> set[str]:
 
 def _check_host_list(hosts: frozenset[str]) -> None:
     """Raise Failed if the names of a project's hosts do not fit in HOSTS_LABEL."""
-    if (length := len(listed(hosts))) > HOSTS_MAX_CHARS:
+    if (length := len(format_names(hosts))) > HOSTS_MAX_CHARS:
         raise Failed(
             f"the names of the project's {len(hosts)} present and former hosts take {length:,} characters, "
             f"and at most {HOSTS_MAX_CHARS:,} can be recorded; nothing was changed",
@@ -148,7 +154,7 @@ def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:
         return made
     existing = find(client, network.request["name"])
     if HOSTS_LABEL in network.request.get("labels", ()) and not hosts <= former_hosts(existing):
-        labels = {HOSTS_LABEL: listed(hosts | former_hosts(existing))}
+        labels = {HOSTS_LABEL: format_names(hosts | former_hosts(existing))}
         client.patch("networks", network.request["name"], body={"labels": labels})
     return existing
 
@@ -158,7 +164,7 @@ def _fixed_addresses(project: Project, key: str) -> list[str]:
     return [each[name] for each in attachments for name in ("ipv4_address", "ipv6_address") if name in each]
 
 
-def _ranges(pools: dict[Prefix, Record], fixed: list[str]) -> list[str]:
+def _automatic_address_ranges(pools: dict[Prefix, Record], fixed: list[str]) -> list[str]:
     """Choose ranges for automatic addresses that contain none of the ``fixed`` ones.
 
     An endpoint's automatic addresses have the same offset in the IPv4 and the IPv6 subnet. So the range of
@@ -189,13 +195,13 @@ def _ranges(pools: dict[Prefix, Record], fixed: list[str]) -> list[str]:
     return found
 
 
-def _exposed(existing: Record, fixed: list[str]) -> list[str]:
+def _unreserved_fixed_addresses(existing: Record, fixed: list[str]) -> list[str]:
     """Return the fixed addresses that an existing network may assign automatically."""
     automatic = [*map(ip_network, existing["ip_range"] or existing["subnets"])]
     return [each for each in fixed if any(ip_address(each) in block for block in automatic)]
 
 
-def _check_existing(existing: Record, request: Record, fixed: list[str]) -> None:
+def _check_existing_network(existing: Record, request: Record, fixed: list[str]) -> None:
     equal = {
         "driver": existing["driver"] == "overlay",
         "subnets": {*request["subnets"]} <= {*existing["subnets"]},
@@ -205,9 +211,12 @@ def _check_existing(existing: Record, request: Record, fixed: list[str]) -> None
         "internal": request["internal"] == existing["internal"],
         "MTU": request["mtu"] in (None, existing["mtu"]),
         "encryption": request["options"].items() <= existing["options"].items(),
-        "the range for automatic addresses": not _exposed(existing, fixed),
+        "the range for automatic addresses": not _unreserved_fixed_addresses(existing, fixed),
     }
     if differing := [name for name, same in equal.items() if not same]:
-        what = f"the cluster's network {existing['name']} differs from the project's in {listed(differing)}"
+        what = (
+            f"the cluster's network {existing['name']} differs from the "
+            f"project's in {format_names(differing)}"
+        )
         rm = f"if the network is still there after that: meshctl network rm {existing['name']}"
         raise Failed(f"{what}; nothing was changed", f"{RECREATE}\n{rm}")

@@ -16,7 +16,7 @@ from meshctl.compose.project import Compose
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
-from meshctl.setup.files import put
+from meshctl.setup.files import replace_atomically
 
 STATE = Path("/var/lib/meshd-compose")
 # The files that Compose looks for. It loads the first of each list that exists.
@@ -36,7 +36,9 @@ SECTIONS = ("services", "networks", "volumes", "secrets", "configs")
 UNPLACED = "run-meshctl-compose-up-to-place-new-services"
 
 
-def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> tuple[Compose, Record]:
+def locate_user_files(
+    files: Sequence[str], name: str | None, env_files: Sequence[str]
+) -> tuple[Compose, Record]:
     """Return the command for the user's own files, and the options that select them. Raises Failed.
 
     An option that is not given keeps the value that it had in the last `up`.
@@ -46,7 +48,7 @@ def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> 
     here = shells if shells.is_absolute() and shells.resolve() == Path.cwd() else Path.cwd()
     folder = Path(os.path.normpath(here / files[0])).parent if files else here
     options: Record = {}
-    for path in _loaders(folder):
+    for path in _generated_loader_files(folder):
         with contextlib.suppress(ValueError, IndexError, TypeError):
             options |= json.loads(path.read_text().splitlines()[1].removeprefix(OPTIONS))
     for key, paths in (("files", files), ("env_files", env_files)):
@@ -55,26 +57,26 @@ def locate(files: Sequence[str], name: str | None, env_files: Sequence[str]) -> 
     if name:
         options["name"] = name
     env_files = tuple(options.get("env_files", ()))
-    chosen = options.get("files") or _listed_files(folder, env_files) or _default_files(folder)
-    own = tuple(each for each in chosen if not _is_for_loader(folder / each))
+    chosen = options.get("files") or _files_from_environment(folder, env_files) or _default_files(folder)
+    own = tuple(each for each in chosen if not _is_loader_path(folder / each))
     if not own:
         raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
     return Compose(folder, own, options.get("name"), env_files), options
 
 
-def part_path(project: str) -> Path:
+def host_override_path(project: str) -> Path:
     """Return the path of the override file with this host's part."""
     return STATE / f"{project}.yaml"
 
 
-def part(plan: Plan, balanced: Mapping[str, balance.Balanced]) -> str:
+def part(plan: Plan, balanced: Mapping[str, balance.BalancingChanges]) -> str:
     """Return the override file with this host's part."""
     lines = [MARK, "services:"]
     for name in plan.project.services:
         if name in plan.local():
             lines += [
                 f"  {_json(name)}:",
-                *(f"    {each}" for each in _service(plan, name, balanced.get(name))),
+                *(f"    {each}" for each in _service_override_lines(plan, name, balanced.get(name))),
             ]
         else:
             lines.append(f"  {_json(name)}: !reset null")
@@ -86,12 +88,12 @@ def part(plan: Plan, balanced: Mapping[str, balance.Balanced]) -> str:
     return "\n".join([*lines, ""])
 
 
-def check_loadable(compose: Compose) -> None:
+def check_loader_is_used(compose: Compose) -> None:
     """Raise Failed if a plain `docker compose up` would skip the loader, and so start all hosts' services."""
     loader = compose.folder / OVERRIDES[0]
-    listed = _listed_files(compose.folder, compose.env_files)
+    listed = _files_from_environment(compose.folder, compose.env_files)
     purpose = "which limits plain Compose commands to this host's services; nothing was changed"
-    if not _is_for_loader(loader):
+    if not _is_loader_path(loader):
         hint = f"give your file the other name that Compose accepts: mv -n {OVERRIDES[0]} {OVERRIDES[1]}"
         raise Failed(f"the name {loader.name} is needed for a generated file, {purpose}", hint)
     if listed and compose.folder / listed[-1] != loader:
@@ -103,10 +105,10 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
     """Write this host's part and the loader."""
     # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
     empty = STATE / ".empty.yaml"
-    save(empty, "services: {}\n")
-    save(part_path(project), text)
+    write_state_file(empty, "services: {}\n")
+    write_state_file(host_override_path(project), text)
     include: Record = {
-        "path": [str(empty), *compose.files, str(part_path(project))],
+        "path": [str(empty), *compose.files, str(host_override_path(project))],
         "project_directory": ".",
     }
     if compose.env_files:
@@ -121,29 +123,33 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
     ]
     lines += [f"name: {_json(project)}"] if options else []
     lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
-    has_main = _default_files(compose.folder) or _listed_files(compose.folder, compose.env_files)
-    put(compose.folder / (OVERRIDES[0] if has_main else BASES[0]), "\n".join(lines).encode(), 0o644)
+    has_main = _default_files(compose.folder) or _files_from_environment(compose.folder, compose.env_files)
+    replace_atomically(
+        compose.folder / (OVERRIDES[0] if has_main else BASES[0]), "\n".join(lines).encode(), 0o644
+    )
     if "files" in options:
         warn("run plain `docker compose` commands without -f, or they also start the other hosts' services")
 
 
 def uninstall(compose: Compose, project: str) -> None:
     """Remove the files that ``install`` wrote."""
-    listed = [compose.folder / each for each in _listed_files(compose.folder, compose.env_files)]
-    for path in (*_loaders(compose.folder), part_path(project)):
+    listed = [compose.folder / each for each in _files_from_environment(compose.folder, compose.env_files)]
+    for path in (*_generated_loader_files(compose.folder), host_override_path(project)):
         path.unlink(missing_ok=True)
         if path in listed:  # Compose fails without it
             path.write_text(f"{MARK}\nservices: {{}}\n")
 
 
-def save(path: Path, text: str) -> None:
+def write_state_file(path: Path, text: str) -> None:
     """Write a file in STATE, where the daemon and all users of Docker can read it."""
     STATE.mkdir(exist_ok=True)
     STATE.chmod(0o755)
-    put(path, text.encode(), 0o644)
+    replace_atomically(path, text.encode(), 0o644)
 
 
-def _service(plan: Plan, name: str, balanced: balance.Balanced | None) -> Iterator[str]:
+def _service_override_lines(
+    plan: Plan, name: str, balanced: balance.BalancingChanges | None
+) -> Iterator[str]:
     project = plan.project
     config = plan.project.services[name]
     remote = project.services.keys() - plan.local()
@@ -181,24 +187,28 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _loaders(folder: Path) -> list[Path]:
+def _generated_loader_files(folder: Path) -> list[Path]:
     paths = (folder / BASES[0], folder / OVERRIDES[0])
     return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
 
 
-def _is_for_loader(path: Path) -> bool:
-    return path in _loaders(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
+def _is_loader_path(path: Path) -> bool:
+    return path in _generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
 
 
 def _default_files(folder: Path) -> list[str]:
     bases, overrides = (
-        [name for name in names if (folder / name).exists() and folder / name not in _loaders(folder)]
+        [
+            name
+            for name in names
+            if (folder / name).exists() and folder / name not in _generated_loader_files(folder)
+        ]
         for names in (BASES, OVERRIDES)
     )
     return [bases[0], *overrides[:1]] if bases else []
 
 
-def _listed_files(folder: Path, env_files: tuple[str, ...]) -> list[str]:
+def _files_from_environment(folder: Path, env_files: tuple[str, ...]) -> list[str]:
     """Return the files that COMPOSE_FILE lists, in the environment or in an env file."""
     probe = (
         '{"name": "probe", "x-files": ["${COMPOSE_FILE:-}", "${COMPOSE_PATH_SEPARATOR:-:}"], "services": {}}'

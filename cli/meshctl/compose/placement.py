@@ -56,15 +56,15 @@ def read(path: Path, me: str) -> Placement:
 def check_names(where: str, kind: str, given: Iterable[str], known: Collection[str]) -> None:
     """Raise Failed if a file or option names an unknown host, service or volume."""
     if unknown := sorted({*given}.difference(known)):
-        hint = f"choose from: {listed(known)}" if known else "remove it"
+        hint = f"choose from: {format_names(known)}" if known else "remove it"
         if unknown[0] in Placement.__struct_fields__:
             hint = f"move the setting {unknown[0]} to the top of the file"
         elif meant := closest_match(unknown[0], [*known]):
             hint = f"did you mean {meant}?\n{hint}"
-        raise Failed(f"{where} names an unknown {kind}: {listed(unknown)}; nothing was changed", hint)
+        raise Failed(f"{where} names an unknown {kind}: {format_names(unknown)}; nothing was changed", hint)
 
 
-def lines(default: str, hosts: Mapping[str, frozenset[str]]) -> list[str]:
+def services_table_lines(default: str, hosts: Mapping[str, frozenset[str]]) -> list[str]:
     """Write the [services] table that gives each service these hosts."""
     found = ["[services]"]
     for service, on in sorted(hosts.items()):
@@ -74,6 +74,6 @@ def lines(default: str, hosts: Mapping[str, frozenset[str]]) -> list[str]:
     return found
 
 
-def listed(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str]) -> str:
     """List names in a message."""
     return ", ".join(sorted(names))

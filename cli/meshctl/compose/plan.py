@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 from meshctl.client import Client
 from meshctl.compose import balance
-from meshctl.compose.balance import Balanced
-from meshctl.compose.data import Store
+from meshctl.compose.balance import BalancingChanges
+from meshctl.compose.data import DataMount
 from meshctl.compose.networks import Network
 from meshctl.compose.placement import Placement
 from meshctl.compose.project import Project, inspect
@@ -22,7 +22,7 @@ class Plan(NamedTuple):
     project: Project
     placement: Placement
     networks: dict[str, Network]  # the networks that span hosts, by key
-    stores: list[Store]  # the volumes and folders that belong on one host
+    stores: list[DataMount]  # the volumes and folders that belong on one host
     before: Survey
 
     def local(self) -> list[str]:
@@ -51,7 +51,7 @@ class Plan(NamedTuple):
         return (wanted or labelled) and bool(self.networks_of(service))
 
 
-def balancing(client: Client, plan: Plan) -> dict[str, Balanced]:
+def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChanges]:
     """Return the labels for this host's replicated services, from the images that it has. Raises Failed."""
     found = {}
     project = plan.project
@@ -68,7 +68,9 @@ def balancing(client: Client, plan: Plan) -> dict[str, Balanced]:
         is_open = not all((each.existing or each.request)["internal"] for each in plan.networks_of(name))
         words = given if isinstance(given, str) else ""
         hint = f'under [balance] in the placement, write {name} = "PORT", or {name} = false if it serves none'
-        if derived := balance.derive(config, image.get("Config") or {}, words, publish=is_open):
+        if derived := balance.derive_balancing_changes(
+            config, image.get("Config") or {}, words, publish=is_open
+        ):
             _check_label(client, plan, name, derived.label)
             found[name] = derived
         elif image and (given or any(name in project.dependencies(each) for each in project.services)):

@@ -103,7 +103,7 @@ class Compose(NamedTuple):
     def _argv(self, args: Iterable[str]) -> list[str]:
         return [
             *("env", f"PWD={self.folder}"),
-            *_program(),
+            *_find_compose_command(),
             *(f"--file={each}" for each in self.files),
             *([f"--project-name={self.name}"] if self.name else []),
             *(f"--env-file={each}" for each in self.env_files),
@@ -119,7 +119,7 @@ def inspect(kind: str, name: str) -> Record:
 
 
 @functools.cache
-def _program() -> list[str]:
+def _find_compose_command() -> list[str]:
     found = "it is not installed"
     for program in (["docker", "compose"], ["docker-compose"]):
         if shutil.which(program[0]) and not (done := dockercli.run([*program, "version"])).returncode:

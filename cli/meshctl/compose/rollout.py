@@ -10,8 +10,8 @@ from pathlib import Path
 from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose import balance, override, survey, takeover, waiting
-from meshctl.compose.placement import listed
-from meshctl.compose.plan import Plan, balancing
+from meshctl.compose.placement import format_names
+from meshctl.compose.plan import Plan, plan_load_balancing
 from meshctl.compose.project import Compose, inspect
 from meshctl.compose.survey import LIVE, Survey
 from meshctl.compose.waiting import ELSEWHERE, Waiter
@@ -41,25 +41,25 @@ class Rollout:
     @property
     def compose(self) -> Compose:
         """The command for this host's part."""
-        return self.original.with_file(override.part_path(self.plan.project.name))
+        return self.original.with_file(override.host_override_path(self.plan.project.name))
 
     def run(self, options: Record, *, build: bool) -> None:
         """Start this host's part. ``options`` are those that later commands remember. Raises Failed."""
         plan = self.plan
         self._get_images(build=build)
-        labels = balancing(self.client, plan)
+        labels = plan_load_balancing(self.client, plan)
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
                 self.balanced[name] = label
         part = override.part(plan, labels)
-        with self._draft(part) as draft:
+        with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
-        self._note_data(plan.before)
+        self._record_local_data(plan.before)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.install(self.original, options, plan.project.name, part)
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
         replicas = [each for each in plan.leaving() if not stopped and plan.wants_balancing(each["service"])]
-        _remove([each for each in plan.leaving() if each not in replicas])
+        _remove_containers([each for each in plan.leaving() if each not in replicas])
         if kept := sorted(stopped.intersection(plan.local())):
             # Unlike a removal, this passes anonymous volumes on to the new containers.
             self.compose.run("up", "--no-start", "--force-recreate", *kept)
@@ -67,22 +67,26 @@ class Rollout:
             self._start_in_order()
         finally:
             with contextlib.suppress(CommandError):
-                self._note_data(self._survey())
-        with waiting.drained(self.client, plan, replicas if self.drain else [], self.timeout):
-            _remove(replicas)
-        for service, backend in waiting.backends(self.client, plan.me, self._survey().containers(plan.me)):
+                self._record_local_data(self._survey_hosts())
+        with waiting.drain_during_replacement(
+            self.client, plan, replicas if self.drain else [], self.timeout
+        ):
+            _remove_containers(replicas)
+        for service, backend in waiting.backends(
+            self.client, plan.me, self._survey_hosts().containers(plan.me)
+        ):
             if backend["state"] == "draining":
                 name = f"{service['network']}/{service['name']}"
                 warn(f"{backend['endpoint']} is drained; to use it again: meshctl service undrain {name}")
         # A port cannot be published on all hosts while the project's old container has it on one of them.
-        if not takeover.remaining_hosts(self.client, plan):
+        if not takeover.unmigrated_hosts(self.client, plan):
             self._wait_until_balanced(plan.starting(), healthy=False)
 
-    def _survey(self, hosts: Collection[str] = ()) -> Survey:
-        return survey.take(self.client, self.plan.project.name, hosts={self.plan.me, *hosts})
+    def _survey_hosts(self, hosts: Collection[str] = ()) -> Survey:
+        return survey.query_hosts(self.client, self.plan.project.name, hosts={self.plan.me, *hosts})
 
     @contextlib.contextmanager
-    def _draft(self, part: str) -> Iterator[Compose]:
+    def _with_temporary_override(self, part: str) -> Iterator[Compose]:
         with tempfile.TemporaryDirectory() as folder:
             Path(folder, "part.yaml").write_text(part, encoding="utf-8")
             yield self.original.with_file(Path(folder, "part.yaml"))
@@ -90,7 +94,7 @@ class Rollout:
     def _get_images(self, *, build: bool) -> None:
         """Build and pull images while the old containers still serve."""
         project = self.plan.project
-        with self._draft(override.part(self.plan, {})) as draft:
+        with self._with_temporary_override(override.part(self.plan, {})) as draft:
             # Builds come first, because another service may use their image.
             for name in sorted(self.plan.starting(), key=lambda name: "build" not in project.services[name]):
                 config = project.services[name]
@@ -106,7 +110,7 @@ class Rollout:
                     what = f"this host lacks the image {project.image(name)} of {name}; nothing was changed"
                     raise Failed(what, "pull, load or build it here")
 
-    def _note_data(self, now: Survey) -> None:
+    def _record_local_data(self, now: Survey) -> None:
         """Record which data is on this host, so that other hosts still know once its containers are gone."""
         plan = self.plan
         held = [
@@ -116,42 +120,45 @@ class Rollout:
             if each.containers(now, plan.me) or each.source in now.hosts[plan.me]["data"]
         ]
         if not now.hosts[plan.me]["error"]:
-            override.save(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
+            override.write_state_file(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
 
     def _start_in_order(self) -> None:
         plan = self.plan
         pending = self.plan.starting()
         updated = set[str]()
         hosts = {
-            host for name in pending for other in self._awaited(name) for host in plan.placement.hosts(other)
+            host
+            for name in pending
+            for other in self._awaited_dependencies(name)
+            for host in plan.placement.hosts(other)
         }
         waiter = Waiter(self.timeout, ELSEWHERE)
         while pending:
-            now = self._survey(hosts)
+            now = self._survey_hosts(hosts)
             is_over = waiter.is_over()
             reasons = {
-                name: [*self._reasons(now, name, skip_optional=is_over)]
+                name: [*self._wait_reasons(now, name, skip_optional=is_over)]
                 for name in pending
-                if self._awaited(name).keys().isdisjoint(pending)
+                if self._awaited_dependencies(name).keys().isdisjoint(pending)
             }
             if ready := [name for name in reasons if not reasons[name]]:
-                updated |= self._start(ready, now, updated)
+                updated |= self._start_services(ready, now, updated)
                 pending = [name for name in pending if name not in ready]
                 waiter = Waiter(self.timeout, ELSEWHERE)
             elif is_over or not waiter.is_over():  # optional dependencies get one more round
                 waiter.pause([reason for each in reasons.values() for reason in each])
 
-    def _awaited(self, name: str) -> dict[str, Record]:
+    def _awaited_dependencies(self, name: str) -> dict[str, Record]:
         project = self.plan.project
         wanted = project.dependencies(name).items()
         return {other: how for other, how in wanted if other in project.enabled and project.scale(other)}
 
-    def _reasons(self, now: Survey, name: str, *, skip_optional: bool) -> Iterator[str]:
+    def _wait_reasons(self, now: Survey, name: str, *, skip_optional: bool) -> Iterator[str]:
         """Yield what a service still waits for. Raises Failed if a required dependency has failed."""
-        for other, how in self._awaited(name).items():
+        for other, how in self._awaited_dependencies(name).items():
             is_required = how.get("required", True)
             try:
-                goal = waiting.unmet(self.client, self.plan, now, other, how["condition"])
+                goal = waiting.unmet_condition_reason(self.client, self.plan, now, other, how["condition"])
             except Failed as error:
                 if is_required:
                     raise Failed(f"{error.what}; {name} was not started or updated", error.hint) from None
@@ -159,7 +166,7 @@ class Rollout:
             if goal and (is_required or not skip_optional):
                 yield f"{name} waits for {goal}"
 
-    def _start(self, names: list[str], now: Survey, updated: set[str]) -> set[str]:
+    def _start_services(self, names: list[str], now: Survey, updated: set[str]) -> set[str]:
         """Start or update services whose dependencies are met. Return those that were restarted."""
         plan = self.plan
         live = [each for name in names for each in now.containers(plan.me, name) if each["state"] in LIVE]
@@ -168,7 +175,7 @@ class Rollout:
             for each in live
             if any(
                 how.get("restart") and other in updated
-                for other, how in self._awaited(each["service"]).items()
+                for other, how in self._awaited_dependencies(each["service"]).items()
             )
         }
         forced = {*names}.intersection(self.recreate)
@@ -181,7 +188,7 @@ class Rollout:
             replicas = [
                 each for each in replicas if each["name"] in touched or each["service"] in restarted | forced
             ]
-        with waiting.drained(self.client, plan, replicas, self.timeout):
+        with waiting.drain_during_replacement(self.client, plan, replicas, self.timeout):
             if restarted:
                 self.compose.run("stop", *sorted(restarted))
             if forced:
@@ -191,7 +198,7 @@ class Rollout:
             self.compose.run("up", "--no-start", *names)
             self.compose.run("up", "--detach", "--no-deps", "--no-recreate", *names)
         self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
-        remaining = {each["id"] for each in self._survey().containers(plan.me)}
+        remaining = {each["id"] for each in self._survey_hosts().containers(plan.me)}
         return restarted | {each["service"] for each in live if each["id"] not in remaining}
 
     def _has_other_replicas(self, name: str) -> bool:
@@ -215,12 +222,12 @@ class Rollout:
         waiter = Waiter(self.timeout, NOT_READY)
         while names := self.balanced.keys() & names:
             reasons = []
-            for each in self._survey().containers(self.plan.me):
+            for each in self._survey_hosts().containers(self.plan.me):
                 if each["service"] not in names or (each["health"] == "starting" and not healthy):
                     continue
                 if each["state"] == "exited":
                     if each["exit_code"]:
-                        what = f"{each['name']} has {survey.state_of(each)}"
+                        what = f"{each['name']} has {survey.describe_container_state(each)}"
                         raise Failed(what, f"docker compose logs {each['service']}")
                     continue
                 found = [backend for _, backend in waiting.backends(self.client, self.plan.me, [each])]
@@ -234,9 +241,12 @@ class Rollout:
             waiter.pause(reasons)
 
 
-def _remove(containers: list[Record]) -> None:
+def _remove_containers(containers: list[Record]) -> None:
     """Stop and remove containers, but not their volumes."""
     if ids := [each["id"] for each in containers]:
-        note(f"removing {listed(each['name'] for each in containers)}, placed elsewhere; volumes are kept")
-        dockercli.output(None, "stop", *ids)
-        dockercli.output(None, "rm", *ids)
+        note(
+            f"removing {format_names(each['name'] for each in containers)}, "
+            "placed elsewhere; volumes are kept"
+        )
+        dockercli.run_for_output(None, "stop", *ids)
+        dockercli.run_for_output(None, "rm", *ids)

@@ -29,7 +29,9 @@ class Survey(NamedTuple):
         return {host: f"{host} cannot be asked: {error}" for host, error in errors.items() if error}
 
 
-def take(client: Client, project: str, *, hosts: Iterable[str] = (), volumes: Iterable[str] = ()) -> Survey:
+def query_hosts(
+    client: Client, project: str, *, hosts: Iterable[str] = (), volumes: Iterable[str] = ()
+) -> Survey:
     """Ask some hosts, or else all, for a project's containers and for which of the ``volumes`` they have."""
     found = client.for_all_hosts().get(
         "compose", project, hosts=",".join(hosts) or None, volumes=",".join(volumes) or None
@@ -37,7 +39,7 @@ def take(client: Client, project: str, *, hosts: Iterable[str] = (), volumes: It
     return Survey({each["host"]: each for each in found["hosts"]})
 
 
-def state_of(container: Record) -> str:
+def describe_container_state(container: Record) -> str:
     """Describe a container's state, as in "healthy" or "exited (1)"."""
     if container["state"] == "exited":
         return f"exited ({container['exit_code']})"

@@ -4,7 +4,7 @@ from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose import networks, override, survey
 from meshctl.compose.networks import Network
-from meshctl.compose.placement import listed
+from meshctl.compose.placement import format_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Compose
 from meshctl.compose.waiting import ELSEWHERE, Waiter
@@ -18,33 +18,41 @@ ROUTES_S = 45.0  # a host publishes a change of its routes within half a minute
 def set_up_networks(client: Client, original: Compose, plan: Plan, timeout: float) -> set[str]:
     """Create the networks in the cluster and in Docker. Return the services that had to be stopped."""
     wanted = plan.networks.values()
-    made = {each.name: _create(client, plan, each, timeout) for each in wanted if not each.is_blocked()}
+    made = {
+        each.name: _create_cluster_network(client, plan, each, timeout)
+        for each in wanted
+        if not each.is_subnet_still_taken()
+    }
     outdated = {each.outdated["Id"] for each in wanted if each.outdated}
     present = {each["service"] for each in plan.before.containers(plan.me)} & plan.project.services.keys()
     stopped = present if outdated else set()
     added = []
     try:
         if stopped:
-            note(f"stopping {listed(stopped)} to replace Docker's networks; volumes are kept")
+            note(f"stopping {format_names(stopped)} to replace Docker's networks; volumes are kept")
             original.run("stop", *sorted(stopped))
         if outdated:
-            dockercli.output(None, "network", "rm", *outdated)
-        made |= {each.name: _create(client, plan, each, timeout) for each in wanted if each.is_blocked()}
+            dockercli.run_for_output(None, "network", "rm", *outdated)
+        made |= {
+            each.name: _create_cluster_network(client, plan, each, timeout)
+            for each in wanted
+            if each.is_subnet_still_taken()
+        }
         for name in made.keys() - {each["Name"] for each in dockercli.meshd_networks(None)}:
             dockercli.create_network(made[name], None, name)
             added.append(name)
     except Failed as error:
         running = sorted(stopped & plan.before.running(plan.me))
-        if not running or override.part_path(plan.project.name).exists():
+        if not running or override.host_override_path(plan.project.name).exists():
             raise
         if added:
-            dockercli.output(None, "network", "rm", *added)
+            dockercli.run_for_output(None, "network", "rm", *added)
         original.run("up", "--detach", "--force-recreate", *running)
         raise Failed(f"{error.what}; the project runs on this host alone again", error.hint) from None
     return stopped
 
 
-def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Record:
+def _create_cluster_network(client: Client, plan: Plan, network: Network, timeout: float) -> Record:
     """Create a cluster network. If the project's old network has its subnet, wait for that host."""
     waiter = Waiter(timeout, ELSEWHERE)
     routes = None
@@ -55,7 +63,7 @@ def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Rec
             if "overlaps" not in error.what:
                 raise
             if hosts := [
-                host for host in remaining_hosts(client, plan) if error.what.endswith(f" of {host}")
+                host for host in unmigrated_hosts(client, plan) if error.what.endswith(f" of {host}")
             ]:
                 routes = Waiter(ROUTES_S, "")
                 goal = f"meshctl compose up on {hosts[0]}, whose containers have its subnet"
@@ -70,10 +78,10 @@ def _create(client: Client, plan: Plan, network: Network, timeout: float) -> Rec
                 ) from None
 
 
-def remaining_hosts(client: Client, plan: Plan) -> list[str]:
+def unmigrated_hosts(client: Client, plan: Plan) -> list[str]:
     """Return the other hosts on which the project is still on Docker's own networks."""
     names = {each.name for each in plan.networks.values()}
-    now = survey.take(
+    now = survey.query_hosts(
         client, plan.project.name, hosts={plan.me, *filter(plan.before.containers, plan.before.hosts)}
     )
     return [

@@ -6,28 +6,28 @@ import time
 from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose import data, networks, override, survey
-from meshctl.compose.placement import listed
+from meshctl.compose.placement import format_names
 from meshctl.compose.project import Compose, Project
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
 from meshctl.report import note, warn
-from meshctl.table import first_few
+from meshctl.table import abbreviate_names
 
 GOSSIP_S = 1.0  # time for the news of other hosts' removed endpoints to arrive
 
 
 def down(client: Client, me: str, compose: Compose, project: Project) -> list[Record]:
     """Remove this host's containers, Docker networks and generated files. Return the containers."""
-    stores = data.declared(project)
-    before = survey.take(client, project.name)
+    stores = data.declared_mounts(project)
+    before = survey.query_hosts(client, project.name)
     containers = before.containers(me)
     # The user's files alone are enough, and work even if they have changed since the last `up`.
     compose.run("down", "--remove-orphans")
-    if left := dockercli.output(
+    if left := dockercli.run_for_output(
         None, "ps", "-aq", f"--filter=label=com.docker.compose.project={project.name}"
     ):
-        dockercli.output(None, "stop", *left.split())  # those of inactive profiles
-        dockercli.output(None, "rm", *left.split())
+        dockercli.run_for_output(None, "stop", *left.split())  # those of inactive profiles
+        dockercli.run_for_output(None, "rm", *left.split())
     own = {each["name"] for each in project.networks.values() if not each.get("external")}
     created = [
         found
@@ -40,7 +40,9 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
             dockercli.remove_network(each, None)
     override.uninstall(compose, project.name)
     for host, answer in before.hosts.items():
-        if host != me and (names := first_few([one.name for one in stores if one.source in answer["data"]])):
+        if host != me and (
+            names := abbreviate_names([one.name for one in stores if one.source in answer["data"]])
+        ):
             note(f"{host} has the data of {names}; copy it before you run the whole project here")
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
@@ -53,10 +55,10 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
 
 
 def _remove_from_cluster(client: Client, project: Project, created: list[Record]) -> None:
-    now = survey.take(client, project.name)
+    now = survey.query_hosts(client, project.name)
     silent = now.silent().keys() & set().union(*map(networks.former_hosts, created))
     if others := silent | {host for host in now.hosts if now.containers(host)}:
-        note(f"to remove the rest of the project, also run this command on {listed(others)}")
+        note(f"to remove the rest of the project, also run this command on {format_names(others)}")
         return
     time.sleep(GOSSIP_S)
     for service in client.get("services"):

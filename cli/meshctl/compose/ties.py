@@ -4,25 +4,25 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshctl.compose.data import Store, flags
-from meshctl.compose.placement import Placement, lines, listed
+from meshctl.compose.data import DataMount, flags
+from meshctl.compose.placement import Placement, format_names, services_table_lines
 from meshctl.compose.project import COMPLETED, Project
 from meshctl.errors import Failed
 from meshctl.listing import Record
-from meshctl.table import first_few
+from meshctl.table import abbreviate_names
 
 Hosts = Mapping[str, frozenset[str]]  # by service
 REASONS_MAX = 5  # limit on the reasons that a refusal lists
 
 
-class Tie(NamedTuple):
+class ColocationConstraint(NamedTuple):
     """A reason why services must run on the same hosts."""
 
     services: tuple[str, ...]
     why: str
     # If true, all of them need one single host. Otherwise, the second is needed on each host of the first.
     single: bool = True
-    store: Store | None = None
+    store: DataMount | None = None
     holders: frozenset[str] = frozenset()  # the hosts that have the store's data, and must keep the services
 
     def holds(self, hosts: Hosts) -> bool:
@@ -35,56 +35,65 @@ class Tie(NamedTuple):
         return self.holders <= used if self.store.written_at else used <= self.holders
 
 
-def of_stores(stores: Sequence[Store]) -> Iterator[Tie]:
+def shared_mount_constraints(stores: Sequence[DataMount]) -> Iterator[ColocationConstraint]:
     """Yield a tie for each store that a service may write to."""
     for store in stores:
         if store.written_at and store.kind != "anonymous volume":
             users = {user for other in stores if store.overlaps(other) for user in other.users}
-            yield Tie(tuple(sorted(users)), f"the writable {store} would be split", store=store)
+            yield ColocationConstraint(
+                tuple(sorted(users)), f"the writable {store} would be split", store=store
+            )
 
 
-def to_data(store: Store, holders: set[str], copies: set[str]) -> Tie:
+def data_location_constraint(store: DataMount, holders: set[str], copies: set[str]) -> ColocationConstraint:
     """Return the tie between a store's users and the hosts that have its data."""
-    why = f"the data of {store} is on {listed(holders)}"
+    why = f"the data of {store} is on {format_names(holders)}"
     if len(both := holders | copies) > 1:
-        why += f", but check which of the copies on {listed(both)} is current before you overwrite one"
-    return Tie(tuple(sorted(store.users)), why, store=store, holders=frozenset(holders))
+        why += f", but check which of the copies on {format_names(both)} is current before you overwrite one"
+    return ColocationConstraint(tuple(sorted(store.users)), why, store=store, holders=frozenset(holders))
 
 
-def of_services(project: Project, reaching: Collection[str]) -> Iterator[Tie]:
+def service_setting_constraints(
+    project: Project, reaching: Collection[str]
+) -> Iterator[ColocationConstraint]:
     """Yield the ties in the services' settings. ``reaching`` are the keys of the networks that span hosts."""
     named = {f"container:{each.get('container_name')}": name for name, each in project.services.items()}
     named |= {f"container:{project.name}-{name}-1": name for name in project.services}
     named |= {f"service:{name}": name for name in project.services}
     for name, config in project.services.items():
-        for key, value in _references(config):
+        for key, value in _container_references(config):
             if other := named.get(value):
-                yield Tie((name, other), f"{name} needs {other} on its host for {key}", single=False)
+                yield ColocationConstraint(
+                    (name, other), f"{name} needs {other} on its host for {key}", single=False
+                )
         for other, how in project.dependencies(name).items():
-            shared = _networks(config) & _networks(project.services[other])
+            shared = _service_networks(config) & _service_networks(project.services[other])
             if how["condition"] == COMPLETED:
                 why = f"{name} waits for the job {other}, and can know of its success only on the same host"
-                yield Tie((name, other), why, single=False)
+                yield ColocationConstraint((name, other), why, single=False)
             elif shared and shared.isdisjoint(reaching):
-                why = f"{name} reaches {other} only over the network {listed(shared)}, which ends at its host"
-                yield Tie((name, other), why, single=False)
+                why = (
+                    f"{name} reaches {other} only over the network {format_names(shared)}, "
+                    "which ends at its host"
+                )
+                yield ColocationConstraint((name, other), why, single=False)
         for attachment in (config, *(config.get("networks", {}).get(key) or {} for key in reaching)):
             for key in sorted({"ipv4_address", "ipv6_address", "mac_address"} & attachment.keys()):
-                yield Tie((name,), f"replicas cannot share the {key} {attachment[key]}")
+                yield ColocationConstraint((name,), f"replicas cannot share the {key} {attachment[key]}")
 
 
-def check(project: Project, placement: Placement, ties: Sequence[Tie]) -> None:
+def check_placement(project: Project, placement: Placement, ties: Sequence[ColocationConstraint]) -> None:
     """Raise Failed if the placement breaks a tie. The hint has a placement that breaks none."""
     hosts = {name: placement.hosts(name) for name in project.services}
     broken = [tie for tie in ties if not tie.holds(hosts)]
     if not broken:
         return
-    first, *others = (_describe(tie, hosts) for tie in broken)
+    first, *others = (_describe_violation(tie, hosts) for tie in broken)
     hints = [f"also, {each}" for each in others[: REASONS_MAX - 1]]
     if len(broken) > REASONS_MAX:
         hints.append(f"{len(broken) - REASONS_MAX} more reasons are not shown")
-    if repaired := _repair(hosts, ties, placement.default):
-        table = lines(placement.default, repaired)
+    if repaired := _suggest_valid_placement(hosts, ties, placement.default):
+        table = services_table_lines(placement.default, repaired)
         alone = f"an empty [services] works, which keeps all services on {placement.default}"
         hints += ["this placement works:", *table] if table[1:] else [alone]
     left = (tie.store for tie in broken if tie.store and tie.holders)
@@ -100,15 +109,17 @@ def check(project: Project, placement: Placement, ties: Sequence[Tie]) -> None:
     raise Failed(f"{first}; nothing was changed", "\n".join(hints))
 
 
-def _describe(tie: Tie, hosts: Hosts) -> str:
+def _describe_violation(tie: ColocationConstraint, hosts: Hosts) -> str:
     by_hosts: dict[str, list[str]] = {}
     for name in tie.services:
-        by_hosts.setdefault(listed(hosts[name]), []).append(name)
-    placed = "; ".join(f"{first_few(names)} on {on}" for on, names in by_hosts.items())
+        by_hosts.setdefault(format_names(hosts[name]), []).append(name)
+    placed = "; ".join(f"{abbreviate_names(names)} on {on}" for on, names in by_hosts.items())
     return f"{tie.why} (the placement has {placed})"
 
 
-def _repair(placed: Hosts, ties: Sequence[Tie], default: str) -> Hosts | None:
+def _suggest_valid_placement(
+    placed: Hosts, ties: Sequence[ColocationConstraint], default: str
+) -> Hosts | None:
     """Gather the services around each broken tie on one host. Return None if their data is on several."""
     groups = {name: {name} for name in placed}
     for tie in ties:
@@ -132,7 +143,7 @@ def _repair(placed: Hosts, ties: Sequence[Tie], default: str) -> Hosts | None:
     return hosts if all(tie.holds(hosts) for tie in ties) else None
 
 
-def _references(config: Record) -> Iterator[tuple[str, str]]:
+def _container_references(config: Record) -> Iterator[tuple[str, str]]:
     """Yield the settings that may refer to another container, as service:NAME or container:NAME."""
     for key in ("network_mode", "ipc", "pid"):
         yield key, config.get(key, "")
@@ -143,6 +154,6 @@ def _references(config: Record) -> Iterator[tuple[str, str]]:
         yield "additional_contexts", value
 
 
-def _networks(config: Record) -> set[str]:
+def _service_networks(config: Record) -> set[str]:
     mode = config.get("network_mode")
     return {mode} if mode in ("host", "bridge") else {*config.get("networks", ())}

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterator, Sequence
 
 from meshctl.client import Client
 from meshctl.commands import endpoint, servicedrain
-from meshctl.compose.placement import listed
+from meshctl.compose.placement import format_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import COMPLETED, HEALTHY, STARTED
-from meshctl.compose.survey import Survey, state_of
+from meshctl.compose.survey import Survey, describe_container_state
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import note, warn
@@ -48,7 +48,7 @@ class Waiter:
         time.sleep(POLL_S)
 
 
-def unmet(client: Client, plan: Plan, now: Survey, service: str, condition: str) -> str:
+def unmet_condition_reason(client: Client, plan: Plan, now: Survey, service: str, condition: str) -> str:
     """Say why a service does not meet a condition of depends_on yet, or return "" if it does.
 
     The replicas on this host count if there are any, and otherwise those of any one host. Raises Failed if
@@ -65,12 +65,12 @@ def unmet(client: Client, plan: Plan, now: Survey, service: str, condition: str)
         if not state:
             return ""
         states.append(state)
-    return f"{service} on {' or '.join(sorted(hosts))} to {GOALS[condition]} ({listed({*states})})"
+    return f"{service} on {' or '.join(sorted(hosts))} to {GOALS[condition]} ({format_names({*states})})"
 
 
 def _container_state(client: Client, plan: Plan, host: str, container: Record, condition: str) -> str:
     service = container["service"]
-    state = state_of(container)
+    state = describe_container_state(container)
     config = plan.project.services[service]
     has_ended = container["state"] == "exited"
     is_server = config.get("restart") in ("always", "unless-stopped") or "healthcheck" in config
@@ -108,7 +108,9 @@ def backends(client: Client, host: str, containers: Collection[Record]) -> list[
 
 
 @contextlib.contextmanager
-def drained(client: Client, plan: Plan, containers: Sequence[Record], timeout: float) -> Iterator[None]:
+def drain_during_replacement(
+    client: Client, plan: Plan, containers: Sequence[Record], timeout: float
+) -> Iterator[None]:
     """Drain containers while the block replaces them, once other hosts can serve."""
     waiter = Waiter(
         timeout,
@@ -121,25 +123,29 @@ def drained(client: Client, plan: Plan, containers: Sequence[Record], timeout: f
         while found := backends(client, plan.me, containers):
             # Hosts that update at the same time take turns by the clock, or each would rely on the other.
             time.sleep((hosts.index(plan.me) * TURN_S - time.time()) % (len(hosts) * TURN_S))
-            if not (needed := _needed(client, plan.me, containers)):
+            if not (needed := _services_without_other_backends(client, plan.me, containers)):
                 ids = [*{each["id"] for _, each in found if each["state"] != "draining"}]
                 endpoints = servicedrain.set_draining(client, ids, "drain")
                 time.sleep(POLL_S)
                 serving = {service["id"] for service, each in found if each["state"] == "ready"}
-                if not (needed := _needed(client, plan.me, containers, serving)):  # the clocks may differ
-                    note(f"draining {listed({each['endpoint'] for _, each in found})}")
+                if not (
+                    needed := _services_without_other_backends(client, plan.me, containers, serving)
+                ):  # the clocks may differ
+                    note(f"draining {format_names({each['endpoint'] for _, each in found})}")
                     if any(service["https"] for service, _ in found):
                         time.sleep(servicedrain.FEED_DELAY_S)
                     _wait_until_idle(client, endpoints, min(timeout, DRAIN_S))
                     break
                 servicedrain.set_draining(client, ids, "undrain")
-            waiter.pause([f"waiting for a ready replica of {listed(needed)} on another host"])
+            waiter.pause([f"waiting for a ready replica of {format_names(needed)} on another host"])
         yield
     finally:
         servicedrain.set_draining(client, ids, "undrain")
 
 
-def _needed(client: Client, me: str, containers: Sequence[Record], served: Collection[str] = ()) -> set[str]:
+def _services_without_other_backends(
+    client: Client, me: str, containers: Sequence[Record], served: Collection[str] = ()
+) -> set[str]:
     """Return the services that only these containers serve. ``served`` has the ids of those just drained."""
     return {
         service["name"]

@@ -106,7 +106,7 @@ def up(
     command = (
         "init; then run the meshctl join command that it prints on the other hosts" if bare else "status"
     )
-    _print(invocation, directory, f"next: meshctl lab exec {where}host1 -- meshctl {command}")
+    _print_hosts(invocation, directory, f"next: meshctl lab exec {where}host1 -- meshctl {command}")
 
 
 @lab.command()
@@ -114,7 +114,7 @@ def up(
 @click.pass_obj
 def status(invocation: Invocation, directory: Path) -> None:
     """List the lab's hosts."""
-    _print(invocation, directory)
+    _print_hosts(invocation, directory)
 
 
 @lab.command("exec", context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
@@ -146,7 +146,7 @@ def kill(invocation: Invocation, directory: Path, host: str) -> None:
     if not chosen.alive:
         raise Failed(f"meshd is not running on {host}", f"meshctl lab start {shlex.quote(host)}")
     chosen.kill()
-    invocation.emit(_row(chosen), list)
+    invocation.emit(_host_row(chosen), list)
 
 
 @lab.command()
@@ -159,7 +159,7 @@ def start(invocation: Invocation, directory: Path, host: str) -> None:
     with progress(f"starting meshd on {host}"):
         chosen.start()
         wireguard.provide(chosen)
-    invocation.emit(_row(chosen), list)
+    invocation.emit(_host_row(chosen), list)
 
 
 @lab.command()
@@ -177,7 +177,7 @@ def down(invocation: Invocation, directory: Path) -> None:
     invocation.emit({"removed": there}, list)
 
 
-def _row(host: Host) -> dict[str, Any]:
+def _host_row(host: Host) -> dict[str, Any]:
     return {
         "host": host.name,
         "ns": host.ns,
@@ -188,8 +188,8 @@ def _row(host: Host) -> dict[str, Any]:
     }
 
 
-def _print(invocation: Invocation, directory: Path, *more: str) -> None:
-    rows = [_row(host) for host in Lab.load(directory).hosts]
+def _print_hosts(invocation: Invocation, directory: Path, *more: str) -> None:
+    rows = [_host_row(host) for host in Lab.load(directory).hosts]
     shown = ("host", "ns", "address", "pid", "alive")
     cells = [[row[column] for column in shown] for row in rows]
     invocation.emit(rows, lambda: [*table([column.upper() for column in shown], cells), *more])

@@ -90,11 +90,11 @@ def start(
             f"{code} is not readable by other users, and the daemon runs as its own user",
             f"chmod -R a+rX {shlex.quote(str(code))}",
         )
-    command = _command(keeper, host_dir, config, mounts, code)
+    command = _daemon_command_line(keeper, host_dir, config, mounts, code)
     environment = {
         "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
         "LANG": "C.UTF-8",
-        "PYTHONPATH": ":".join(map(str, [code.parent, *_packages()])),
+        "PYTHONPATH": ":".join(map(str, [code.parent, *_site_package_dirs()])),
         "PYTHONDONTWRITEBYTECODE": "1",
     }
     passed: list[int] = []
@@ -114,14 +114,16 @@ def start(
             os.close(fd)
 
 
-def _packages() -> list[Path]:
+def _site_package_dirs() -> list[Path]:
     return [Path(path) for path in sys.path if Path(path).name in ("site-packages", "dist-packages")]
 
 
-def _command(keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Path], code: Path) -> list[str]:
+def _daemon_command_line(
+    keeper: int, host_dir: Path, config: Path, mounts: Mapping[Path, Path], code: Path
+) -> list[str]:
     # Run the virtual environment's base interpreter. The environment's packages are passed in PYTHONPATH.
     python = Path(sys.executable).resolve()
-    packages = _packages()
+    packages = _site_package_dirs()
     empty = host_dir / "empty"
     empty.mkdir(mode=0o755, exist_ok=True)
     hidden = [(empty, folder) for path in packages if (folder := path / NOT_ON_HOSTS).is_dir()]

@@ -21,7 +21,7 @@ from meshctl.lab.files import ROOT
 from meshctl.lab.host import Host, wait_for
 from meshctl.lab.ping import Ping, Pings, ping
 from meshctl.namespaces.process import EXIT_SIGNAL, signals_raised
-from meshctl.output import ReaderGone, write
+from meshctl.output import StdoutClosed, write
 
 PINGS = 3
 PING_EVERY_MS = 10
@@ -373,12 +373,12 @@ def run_demo(story: Narrator) -> None:
         demo = Demo(story, lab)
         for act in STEPS:
             title = (act.__doc__ or act.__name__).removesuffix(".")
-            with story.step(title[0].lower() + title[1:]), _showing_tracebacks(story, lab):
+            with story.step(title[0].lower() + title[1:]), _print_tracebacks_on_failure(story, lab):
                 act(demo)
 
 
 @contextlib.contextmanager
-def _showing_tracebacks(story: Narrator, lab: Lab) -> Iterator[None]:
+def _print_tracebacks_on_failure(story: Narrator, lab: Lab) -> Iterator[None]:
     """If the block fails, print the daemons' tracebacks, because their logs are removed with the lab."""
     try:
         yield
@@ -402,7 +402,7 @@ def main() -> int:
     try:
         with signals_raised():
             run_demo(story)
-    except ReaderGone:  # as in `make demo | head`; the remaining steps did not run
+    except StdoutClosed:  # as in `make demo | head`; the remaining steps did not run
         return EXIT_SIGNAL + signal.SIGPIPE
     except CommandError as error:
         story.say(f"   failed: {error.what}", RED)

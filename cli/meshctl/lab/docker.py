@@ -48,11 +48,11 @@ meshd-docker-names.socket, and gives the helper the same priority as its unit do
 
 def check() -> None:
     """Raise Failed unless the programs that ``start`` needs are installed."""
-    if missing := [program for program in PACKAGES if _find(program) is None]:
+    if missing := [program for program in PACKAGES if _find_program(program) is None]:
         packages = " ".join(PACKAGES[program] for program in missing)
         raise Failed(f"--docker needs {', '.join(missing)}; nothing was created", f"apt install {packages}")
     # A dynamically linked ELF file names its loader near the start.
-    if b"ld-linux" in Path(_find("busybox") or "").read_bytes()[:4096]:
+    if b"ld-linux" in Path(_find_program("busybox") or "").read_bytes()[:4096]:
         raise Failed(
             "--docker needs a statically linked busybox; nothing was created", "apt install busybox-static"
         )
@@ -74,7 +74,7 @@ def start(hosts: Sequence[Host]) -> None:
         _wait_for_engine(host)
         os.chown(host.dir / "run" / "docker-names.sock", files.LAB_UID, files.LAB_UID)
         (host.dir / "busybox.tar").write_bytes(_image())
-        done = _docker(host, "import", "--change", 'CMD ["sh"]', str(host.dir / "busybox.tar"), "busybox")
+        done = _run_docker(host, "import", "--change", 'CMD ["sh"]', str(host.dir / "busybox.tar"), "busybox")
         if done.returncode:
             raise Failed(f"Docker on {host.name} did not import the image: {done.stderr.strip()}")
 
@@ -100,18 +100,18 @@ def _wait_for_engine(host: Host) -> None:
         raise Failed(error.what, f"see {host.dir / 'docker.log'}; meshctl lab down removes the lab") from None
 
 
-def _docker(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
+def _run_docker(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
     return host.run("docker", "--host", "unix:///run/docker.sock", *words)
 
 
 def _is_running(host: Host) -> bool:
     return (
         host.run("test", "-S", "/run/docker.sock").returncode == 0
-        and _docker(host, "version").returncode == 0
+        and _run_docker(host, "version").returncode == 0
     )
 
 
-def _find(program: str) -> str | None:
+def _find_program(program: str) -> str | None:
     return shutil.which(program, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin")
 
 
@@ -128,7 +128,7 @@ def _cgroup_mounts() -> str:
 
 def _image() -> bytes:
     """Return a root file system that holds only this machine's busybox, as a tar archive."""
-    busybox = Path(_find("busybox") or "busybox").resolve()
+    busybox = Path(_find_program("busybox") or "busybox").resolve()
     applets = subprocess.run([busybox, "--list"], capture_output=True, text=True, check=True).stdout.split()
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:

@@ -60,7 +60,7 @@ class Ping:
         self._count = count
         self._within_s = within_s
         # Kill ping if the caller never calls ``result``.
-        self._abandon = weakref.finalize(self, _end, self._process, self._output)
+        self._abandon = weakref.finalize(self, _kill_process, self._process, self._output)
 
     def result(self) -> Pings:
         """Wait for ping to finish, or stop it, and count the packets. Raises Failed if ping could not run."""
@@ -97,7 +97,7 @@ class Ping:
         return False
 
 
-def _end(process: subprocess.Popen[bytes], output: IO[str]) -> None:
+def _kill_process(process: subprocess.Popen[bytes], output: IO[str]) -> None:
     with output, process:
         process.kill()
 

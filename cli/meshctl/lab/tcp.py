@@ -6,13 +6,13 @@ import threading
 from collections import Counter
 from typing import Self
 
-from meshctl.namespaces.netns import opened
+from meshctl.namespaces.netns import open_namespace
 
 ANSWER_S = 10.0
 
 
-def _socket_in(namespace: str) -> socket.socket:
-    with opened(f"/run/netns/{namespace}") as found:
+def _socket_in_namespace(namespace: str) -> socket.socket:
+    with open_namespace(f"/run/netns/{namespace}") as found:
         return found.run(socket.socket)
 
 
@@ -21,7 +21,7 @@ class Server:
 
     def __init__(self, namespace: str, name: str, port: int) -> None:
         self._name = name
-        self._listener = _socket_in(namespace)
+        self._listener = _socket_in_namespace(namespace)
         self._listener.bind(("", port))
         self._listener.listen()
         threading.Thread(target=self._serve, daemon=True).start()
@@ -52,7 +52,7 @@ def call(namespace: str, address: str, port: int, times: int, timeout_s: float =
     """Connect several times, and count the answers and errors."""
     seen: Counter[str] = Counter()
     for _ in range(times):
-        with _socket_in(namespace) as sock:
+        with _socket_in_namespace(namespace) as sock:
             sock.settimeout(timeout_s)
             try:
                 sock.connect((address, port))

@@ -36,7 +36,9 @@ NAMED_MAX = 5
 
 
 @contextmanager
-def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Iterator[dict[str, Any]]:
+def collect_container_evidence(
+    ends: Mapping[str, Any], port: int, *, udp: bool = False
+) -> Iterator[dict[str, Any]]:
     """Send probes from, and inspect, the containers on this host that are ends of the traced path.
 
     Yields the results as fields for the trace request. ``ends`` is the daemon's description of the path's
@@ -48,7 +50,7 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
     fields: dict[str, Any] = {}
     with ExitStack() as stack:
         entered = {
-            end["id"]: stack.enter_context(probe.namespace_of(end))
+            end["id"]: stack.enter_context(probe.endpoint_namespace_runner(end))
             for end in (source, target)
             if end["id"] in local
         }
@@ -58,7 +60,7 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
             if not target["id"] and not ends.get("port"):
                 # The route to the outside may use another network, such as Docker's bridge. Applications then
                 # send from their address on that network, and firewalls may treat that address differently.
-                chosen = within(lambda: probe.source_for(target["ip"]))
+                chosen = within(lambda: probe.source_address_for(target["ip"]))
                 sender = sender if chosen in ("", target["ip"]) else chosen
                 source = source | {"sender": sender}
             at = (sender, target["ip"], port)
@@ -75,26 +77,28 @@ def collected(ends: Mapping[str, Any], port: int, *, udp: bool = False) -> Itera
                     and reply["answer"] == "answered"
                     and not reply.get("lost")
                 ):
-                    reply |= {"ignored": True} if within(lambda: probe.is_ignored(*at)) else {}
+                    reply |= {"ignored": True} if within(lambda: probe.is_connection_ignored(*at)) else {}
             fields["reply"] = reply
             works = reply["answer"] == "answered" and reply["full"] is not False
             works &= not (reply.get("lost") or reply.get("ignored"))
-            size = within(lambda: probe.full_size(target["ip"], mtu)) if reply["full"] is False else 0
-            stack.enter_context(probe.probing(within, *at, size, udp=udp))
+            size = (
+                within(lambda: probe.largest_probe_size(target["ip"], mtu)) if reply["full"] is False else 0
+            )
+            stack.enter_context(probe.probe_in_background(within, *at, size, udp=udp))
         if any(entered.values()) and not works:
             with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
                 fields["inside"] = _inspect_containers(entered, source, target, port, udp=udp)
-        if not works and (sockets := sockets_behind(ends, fields.get("inside", {}))):
+        if not works and (sockets := backend_tcp_listeners(ends, fields.get("inside", {}))):
             fields["inside"] = fields.get("inside", {}) | sockets
         yield fields
 
 
-def sockets_behind(ends: Mapping[str, Any], inspected: Container[str] = ()) -> dict[str, Any]:
+def backend_tcp_listeners(ends: Mapping[str, Any], inspected: Container[str] = ()) -> dict[str, Any]:
     """List the TCP listeners of the local containers behind a published port or a service, by endpoint id."""
     found: dict[str, Any] = {}
     for end in ends.get("behind", ()) if os.geteuid() == 0 else ():
         if end["id"] not in inspected:
-            with probe.namespace_of(end) as within:
+            with probe.endpoint_namespace_runner(end) as within:
                 found |= _inspect_containers(
                     {end["id"]: within}, ends["source"], end, 0, udp=False, only_sockets=True
                 )
@@ -102,19 +106,19 @@ def sockets_behind(ends: Mapping[str, Any], inspected: Container[str] = ()) -> d
 
 
 @contextmanager
-def name_looked_up(source: Mapping[str, str], name: str) -> Iterator[dict[str, Any]]:
+def probe_name_lookup(source: Mapping[str, str], name: str) -> Iterator[dict[str, Any]]:
     """Query the source container's resolvers for exactly ``name``, and yield the result as a dict.
 
     If the name resolves, the dict has the key ``addresses``. If it does not resolve, the dict is a trace
     request that asks the daemon for the cause, and the DNS query is repeated until the block ends. If the
     container cannot be entered, the dict is empty.
     """
-    with probe.namespace_of(source) as within:
+    with probe.endpoint_namespace_runner(source) as within:
         if within is None:
             yield {}
             return
         own, kind = _name_server(source)
-        answers = within(lambda: _ask_in_turn(source, lookup.configuration(), name))
+        answers = within(lambda: _query_resolvers_in_order(source, lookup.container_etc_path(), name))
         server = [*answers][-1]
         if addresses := answers[server].addresses:
             yield {"addresses": addresses}
@@ -122,7 +126,7 @@ def name_looked_up(source: Mapping[str, str], name: str) -> Iterator[dict[str, A
         direct = answers.get(own) or within(partial(lookup.ask, own, name, kind))
         asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
         fields: dict[str, Any] = {"from": source["id"], "to": server, "lookup": asked}
-        with probe.repeating(within, partial(lookup.ask, server, name, kind, wait_s=0)):
+        with probe.repeat_in_background(within, partial(lookup.ask, server, name, kind, wait_s=0)):
             fails = (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown"
             if fails or ip_address(server).is_loopback:  # the survey finds a local forwarder's upstream
                 resolver = {"id": "", "ip": server}
@@ -132,27 +136,27 @@ def name_looked_up(source: Mapping[str, str], name: str) -> Iterator[dict[str, A
             yield fields
 
 
-class Resolved(NamedTuple):
+class ResolvedAddresses(NamedTuple):
     """The addresses that a program in a container gets for a name."""
 
     addresses: Sequence[str]
     pinned: bool = False  # whether they come from the container's /etc/hosts
 
 
-def resolve(source: Mapping[str, str], name: str) -> Resolved | None:
+def resolve(source: Mapping[str, str], name: str) -> ResolvedAddresses | None:
     """Resolve a name as libc does in the source container. Returns None if that cannot be entered."""
 
-    def work() -> Resolved:
-        etc = lookup.configuration()
+    def work() -> ResolvedAddresses:
+        etc = lookup.container_etc_path()
         if etc and (pinned := lookup.hosts_file_addresses(etc, name)):
-            return Resolved(pinned, pinned=True)
-        for candidate in lookup.candidates(etc, name) if etc else [name]:
-            answer = [*_ask_in_turn(source, etc, candidate).values()][-1]
+            return ResolvedAddresses(pinned, pinned=True)
+        for candidate in lookup.search_list_names(etc, name) if etc else [name]:
+            answer = [*_query_resolvers_in_order(source, etc, candidate).values()][-1]
             if answer.result not in ("unknown", "failed"):  # libc stops searching if no server replies
-                return Resolved(answer.addresses)
-        return Resolved(())
+                return ResolvedAddresses(answer.addresses)
+        return ResolvedAddresses(())
 
-    with probe.namespace_of(source) as within:
+    with probe.endpoint_namespace_runner(source) as within:
         return None if within is None else within(work)
 
 
@@ -161,7 +165,7 @@ def _name_server(source: Mapping[str, str]) -> tuple[str, int]:
     return (MESHD6, lookup.AAAA) if ":" in source["ip"] else (MESHD, lookup.A)
 
 
-def _ask_in_turn(source: Mapping[str, str], etc: str, name: str) -> dict[str, lookup.Answer]:
+def _query_resolvers_in_order(source: Mapping[str, str], etc: str, name: str) -> dict[str, lookup.DnsAnswer]:
     """Query the container's resolvers, from its namespace. Like libc, stop at a definite answer."""
     (own, kind), answers = _name_server(source), {}
     for server in lookup.resolvers(etc) if etc else [own]:
@@ -179,7 +183,7 @@ def devices_checked_if_unreachable() -> Iterator[None]:
     except Unreachable as error:
         broken = []
         with suppress(OSError), closing(plugin.netlink()) as sock:
-            links = plugin.dump(sock, plugin.RTM_GETLINK, probe.IFINFOMSG_BYTES)
+            links = plugin.request_netlink_dump(sock, plugin.RTM_GETLINK, probe.IFINFOMSG_BYTES)
             for head, attributes in plugin.parse_netlink_dump(links, probe.IFINFOMSG_BYTES):
                 name = attributes.get(plugin.IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
                 if (role := DEVICES.get(name[:2])) and re.fullmatch(r"m.[0-9a-f]{8}", name):
@@ -201,7 +205,7 @@ def _probes_for_remote_source(
     """If the source is on another host, probe the target from here, using the source's address."""
     if not (bridge := ends.get("bridge")):
         return nullcontext()
-    return probe.probing(
+    return probe.probe_in_background(
         lambda work: work(), ends["source"]["ip"], ends["target"]["ip"], port, bridge=bridge, udp=udp
     )
 

@@ -35,9 +35,11 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
             "interfaces": {name: index for index, name in names if name.isprintable()},
             "default_routes": _default_routes(inside),
         }
-        steps = _steps(client, endpoint, state)
+        steps = _fetch_netlink_steps(client, endpoint, state)
         ifname = plumb["ifname"].encode()
-        refused = namespace.run(lambda: plugin.plumb(steps, holder or host, inside, namespace.fd, ifname))
+        refused = namespace.run(
+            lambda: plugin.configure_interface(steps, holder or host, inside, namespace.fd, ifname)
+        )
     if refused:
         raise Failed(refused)
 
@@ -71,7 +73,7 @@ def _socket_with_interface(plumb: dict[str, Any], path: str, host: Any, inside: 
 def _default_routes(inside: Any) -> list[dict[str, int]]:
     found = []
     for head, attributes in plugin.parse_netlink_dump(
-        plugin.dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size
+        plugin.request_netlink_dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size
     ):
         family, *kind = RTMSG.unpack(head)
         if kind == [0, plugin.MAIN_TABLE, RTN_UNICAST]:
@@ -84,7 +86,9 @@ def _default_routes(inside: Any) -> list[dict[str, int]]:
     return found
 
 
-def _steps(client: Client, endpoint: dict[str, Any], state: dict[str, Any]) -> list[tuple[bytes, bytes]]:
+def _fetch_netlink_steps(
+    client: Client, endpoint: dict[str, Any], state: dict[str, Any]
+) -> list[tuple[bytes, bytes]]:
     try:
         _, steps = client.post("endpoints", "steps", endpoint["id"], body=state)
     except NotFound as error:

@@ -24,45 +24,45 @@ FILE_BYTES_MAX = 1 << 16
 NAME = re.compile(r"(?=.{1,253}$)([\w-]{1,63}\.)*[\w-]{1,63}", re.ASCII)
 
 
-class Answer(NamedTuple):
+class DnsAnswer(NamedTuple):
     """The outcome of a query."""
 
     result: str  # "answered", "unknown" (no address), "failed", "refused", "silent" or "unreachable"
     addresses: tuple[str, ...] = ()
 
 
-def query(name: str, kind: int = A) -> bytes:
+def pack_dns_query(name: str, kind: int = A) -> bytes:
     """Pack a recursive query (RFC 1035, section 4.1)."""
     labels = b"".join(bytes([len(label)]) + label for label in name.encode().split(b"."))
     return os.urandom(2) + b"\1\0\0\1" + bytes(6) + labels + b"\0" + kind.to_bytes(2, "big") + b"\0\1"
 
 
-def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> Answer:
+def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> DnsAnswer:
     """Query a server for a name's addresses. If ``wait_s`` is 0, only send one query."""
     with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(wait_s)
         try:
             sock.connect((server, DNS_PORT))
         except OSError:
-            return Answer("unreachable")
+            return DnsAnswer("unreachable")
         for _ in range(ATTEMPTS):
             try:
-                sock.send(query(name, kind))
-                return parse(sock.recv(4096), kind)
+                sock.send(pack_dns_query(name, kind))
+                return parse_dns_reply(sock.recv(4096), kind)
             except TimeoutError:
                 continue
             except ConnectionRefusedError:
-                return Answer("refused")
+                return DnsAnswer("refused")
             except OSError:
                 break
-        return Answer("silent")
+        return DnsAnswer("silent")
 
 
-def parse(reply: bytes, kind: int) -> Answer:
+def parse_dns_reply(reply: bytes, kind: int) -> DnsAnswer:
     """Find the addresses of type ``kind`` in a reply."""
     with suppress(IndexError, ValueError):
         if reply[3] & 0xF not in (NOERROR, NXDOMAIN):
-            return Answer("failed")
+            return DnsAnswer("failed")
         at = _skip_name(reply, HEADER_BYTES) + 4
         found = []
         for _ in range(int.from_bytes(reply[6:8], "big")):
@@ -71,8 +71,8 @@ def parse(reply: bytes, kind: int) -> Answer:
             if int.from_bytes(reply[at - 10 : at - 8], "big") == kind:
                 found.append(str(ip_address(data)))
             at += len(data)
-        return Answer("answered" if found else "unknown", tuple(found))
-    return Answer("failed")
+        return DnsAnswer("answered" if found else "unknown", tuple(found))
+    return DnsAnswer("failed")
 
 
 def _skip_name(reply: bytes, at: int) -> int:
@@ -81,7 +81,7 @@ def _skip_name(reply: bytes, at: int) -> int:
     return at + (2 if reply[at] else 1)
 
 
-def configuration() -> str:
+def container_etc_path() -> str:
     """Return the path of the /etc that the current network namespace's processes use, or "" if not found."""
     here = os.stat("/proc/thread-self/ns/net")
     for path in (*glob.iglob("/proc/[0-9]*/ns/net"), *glob.iglob(f"{NAMED}/*")):
@@ -96,16 +96,16 @@ def configuration() -> str:
 
 def resolvers(etc: str) -> list[str]:
     """Return the name servers in a container's resolv.conf."""
-    lines = _lines(f"{etc}/resolv.conf")
-    found = [_address(words[1]) for words in lines if words[0] == "nameserver" and words[1:]]
+    lines = _read_split_lines(f"{etc}/resolv.conf")
+    found = [_normalize_address(words[1]) for words in lines if words[0] == "nameserver" and words[1:]]
     return [*filter(None, found)][:SERVERS_MAX] or ["127.0.0.1"]
 
 
-def candidates(etc: str, name: str) -> list[str]:
+def search_list_names(etc: str, name: str) -> list[str]:
     """Return the names that libc tries for ``name``, in order, given the search list and ndots."""
     domains = []
     ndots = 1
-    for keyword, *values in _lines(f"{etc}/resolv.conf"):
+    for keyword, *values in _read_split_lines(f"{etc}/resolv.conf"):
         if keyword in ("search", "domain"):
             domains = [each.strip(".") for each in values if each.strip(".")]
         for option in values if keyword == "options" else ():
@@ -117,17 +117,26 @@ def candidates(etc: str, name: str) -> list[str]:
 
 def hosts_file_addresses(etc: str, name: str) -> list[str]:
     """Return the addresses that a container's hosts file gives for a name."""
-    return [*filter(None, (_address(words[0]) for words in _lines(f"{etc}/hosts") if name in words[1:]))]
+    return [
+        *filter(
+            None,
+            (
+                _normalize_address(words[0])
+                for words in _read_split_lines(f"{etc}/hosts")
+                if name in words[1:]
+            ),
+        )
+    ]
 
 
-def _address(text: str) -> str:
+def _normalize_address(text: str) -> str:
     try:
         return str(ip_address(text.partition("%")[0]))
     except ValueError:
         return ""
 
 
-def _lines(path: str) -> list[list[str]]:
+def _read_split_lines(path: str) -> list[list[str]]:
     """Return the words of each line of a container's file, which may be huge or even a device."""
     with suppress(OSError):
         if stat.S_ISREG(os.stat(path).st_mode):

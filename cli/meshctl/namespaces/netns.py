@@ -57,11 +57,11 @@ def path_of(netns: str | None, pid: int | None) -> str:
     try:
         return netns if netns.startswith("/") else f"{Path.cwd()}/{netns.removeprefix('./')}"
     except FileNotFoundError:
-        raise _missing(netns) from None
+        raise _not_found_error(netns) from None
 
 
 @contextlib.contextmanager
-def opened(path: str) -> Iterator[Namespace]:
+def open_namespace(path: str) -> Iterator[Namespace]:
     """Open the network namespace at ``path``.
 
     Raises NotFound if the path does not exist, and Failed if it is not a network namespace, is our own
@@ -72,7 +72,7 @@ def opened(path: str) -> Iterator[Namespace]:
         if os.path.samestat(os.fstat(fd), os.stat(OWN)):
             what = f"{path} is this host's own namespace; nothing was changed"
             raise Failed(what, "specify a container's namespace")
-        yield Namespace(fd, path, inside(fd, path, _cookie))
+        yield Namespace(fd, path, inside(fd, path, _current_netns_cookie))
     finally:
         os.close(fd)
 
@@ -107,7 +107,7 @@ def create() -> Namespace:
 
     def unshare_and_open() -> tuple[int, int]:
         unshare()  # affects only this thread
-        return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC), _cookie()
+        return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC), _current_netns_cookie()
 
     with open(OWN, "rb") as own:
         fd, cookie = inside(own.fileno(), "a new network namespace", unshare_and_open)
@@ -133,7 +133,7 @@ def _open(path: str) -> int:
     try:
         looked = os.open(path, os.O_PATH | os.O_CLOEXEC)
     except (FileNotFoundError, ProcessLookupError):
-        raise _missing(path) from None
+        raise _not_found_error(path) from None
     except OSError as error:
         raise syscall_error(f"{path} cannot be opened", error) from None
     try:
@@ -150,13 +150,13 @@ def _open(path: str) -> int:
     return fd
 
 
-def _missing(path: str) -> NotFound:
+def _not_found_error(path: str) -> NotFound:
     if path.startswith("/proc/") and path.endswith("/ns/net"):
         return NotFound(f"no process has the id {path.split('/')[2]}")
     return NotFound(f"no such network namespace: {path}", "ip netns lists the named namespaces")
 
 
-def _cookie() -> int:
+def _current_netns_cookie() -> int:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as anyone:
         return int.from_bytes(anyone.getsockopt(socket.SOL_SOCKET, SO_NETNS_COOKIE, 8), "little")
 

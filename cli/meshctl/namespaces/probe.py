@@ -21,7 +21,7 @@ from typing import Any, Protocol, TypeVar
 from meshcni import plugin
 from meshctl.errors import CommandError
 from meshctl.namespaces import lookup
-from meshctl.namespaces.netns import NAMED, opened
+from meshctl.namespaces.netns import NAMED, open_namespace
 from meshctl.namespaces.resolver import DOMAIN
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class NamespaceRunner(Protocol):
 
 
 @contextmanager
-def namespace_of(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
+def endpoint_namespace_runner(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
     """Find the network namespace of the endpoint ``end``, and yield a function that runs code there.
 
     The current namespace is tried first. Yields None if no accessible namespace has the endpoint.
@@ -75,14 +75,14 @@ def namespace_of(end: Mapping[str, str]) -> Iterator[NamespaceRunner | None]:
             if inode in seen:
                 continue
             seen.add(inode)
-            with opened(path) as namespace:
+            with open_namespace(path) as namespace:
                 found = namespace.run(partial(_has_interface, end))
             if found:
                 break
     else:
         yield None
         return
-    with opened(path) as namespace:
+    with open_namespace(path) as namespace:
         yield namespace.run
 
 
@@ -101,9 +101,9 @@ def _has_interface(end: Mapping[str, str]) -> bool:
 
     The MAC alone does not identify it, because an ipvlan shares its MAC with its parent and its siblings."""
     with closing(plugin.netlink()) as sock:
-        links = plugin.dump(sock, plugin.RTM_GETLINK, IFINFOMSG_BYTES)
+        links = plugin.request_netlink_dump(sock, plugin.RTM_GETLINK, IFINFOMSG_BYTES)
         addresses = plugin.parse_netlink_dump(
-            plugin.dump(sock, plugin.RTM_GETADDR, IFADDRMSG_BYTES), IFADDRMSG_BYTES
+            plugin.request_netlink_dump(sock, plugin.RTM_GETADDR, IFADDRMSG_BYTES), IFADDRMSG_BYTES
         )
     ip = plugin.packed_ip(end["ip"])
     holders = {head[4:8] for head, attributes in addresses if attributes.get(plugin.IFA_ADDRESS) == ip}
@@ -139,12 +139,12 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
     found: dict[str, Any] = {"answer": answer, "full": None}
     if not mtu or answer == "unreachable":
         return found
-    chosen = source_for(target)
+    chosen = source_address_for(target)
     if answer == "answered" and chosen not in ("", source) and attempt(chosen) == "silent":
         found["bad_source"] = chosen
-    answered = _pings(source, target, 0, SERIES)
+    answered = _ping_series(source, target, 0, SERIES)
     if answered:
-        full = _pings(source, target, full_size(target, mtu), SERIES_FULL, enough=1)
+        full = _ping_series(source, target, largest_probe_size(target, mtu), SERIES_FULL, enough=1)
         lost = SERIES - answered
         inconclusive = lost > SERIES_LOST_MAX and not full
         found |= {"full": None if inconclusive else bool(full), "sent": SERIES, "lost": lost}
@@ -166,7 +166,7 @@ def try_backends(source: str, target: str, port: int) -> dict[str, int]:
     return {"sent": CONNECTIONS, "lost": CONNECTIONS - prompt}
 
 
-def is_ignored(source: str, target: str, port: int) -> bool:
+def is_connection_ignored(source: str, target: str, port: int) -> bool:
     """Open a TCP connection and end it. Return True if the target neither sends data nor closes its end.
 
     The kernel completes handshakes even for a frozen process, but only the process closes the connection.
@@ -183,7 +183,7 @@ def is_ignored(source: str, target: str, port: int) -> bool:
     return False
 
 
-def full_size(target: str, mtu: int) -> int:
+def largest_probe_size(target: str, mtu: int) -> int:
     """Return the size of the largest packet to test: the network's MTU, or the route's if that is larger."""
     option = (socket.IPPROTO_IPV6, IPV6_MTU) if ":" in target else (socket.IPPROTO_IP, IP_MTU)
     with suppress(OSError), socket.socket(_family(target), socket.SOCK_DGRAM) as sock:
@@ -198,10 +198,10 @@ def _is_local(address: str) -> bool:
 
     The kernel picks an address as the source for packets to that same address only if it is local.
     """
-    return source_for(address) == address and not ip_address(address).is_loopback
+    return source_address_for(address) == address and not ip_address(address).is_loopback
 
 
-def source_for(address: str) -> str:
+def source_address_for(address: str) -> str:
     """Return the source address that the routes choose for a destination, or "" if there is no route."""
     with suppress(OSError), socket.socket(_family(address), socket.SOCK_DGRAM) as sock:
         sock.connect((address, DISCARD))  # sends nothing
@@ -209,7 +209,7 @@ def source_for(address: str) -> str:
     return ""
 
 
-def probing(
+def probe_in_background(
     within: NamespaceRunner,
     source: str,
     target: str,
@@ -225,12 +225,16 @@ def probing(
     sends the probes on that bridge, with ``source`` as their source address.
     """
     if port:
-        return repeating(within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp))
-    return repeating(within, lambda: _exchange(source, target, size, 1, 1, wait_s=0, bridge=bridge))
+        return repeat_in_background(
+            within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp)
+        )
+    return repeat_in_background(
+        within, lambda: _send_echo_requests(source, target, size, 1, 1, wait_s=0, bridge=bridge)
+    )
 
 
 @contextmanager
-def repeating(within: NamespaceRunner, send: Callable[[], object]) -> Iterator[None]:
+def repeat_in_background(within: NamespaceRunner, send: Callable[[], object]) -> Iterator[None]:
     """Call ``send`` in a namespace again and again while the block runs."""
     over = threading.Event()
 
@@ -269,7 +273,7 @@ def _connect(
             _bind(sock, source, bridge)
             sock.connect((target, port))
             if udp:
-                sock.send(lookup.query(DOMAIN) if port == lookup.DNS_PORT else b"\n")
+                sock.send(lookup.pack_dns_query(DOMAIN) if port == lookup.DNS_PORT else b"\n")
                 sock.recv(1)
         except ConnectionRefusedError:
             return "refused"
@@ -281,20 +285,20 @@ def _connect(
 def _ping(source: str, target: str, wait_s: float) -> str:
     """Send one small ping, and return "answered", "silent" or "unreachable"."""
     try:
-        return "answered" if _exchange(source, target, 0, 1, 1, wait_s) else "silent"
+        return "answered" if _send_echo_requests(source, target, 0, 1, 1, wait_s) else "silent"
     except OSError as error:
         return "unreachable" if error.errno in NO_WAY else "silent"
 
 
-def _pings(source: str, target: str, size: int, count: int, enough: int = 0) -> int:
+def _ping_series(source: str, target: str, size: int, count: int, enough: int = 0) -> int:
     """Send a series of pings, and return how many were answered. Stop waiting after ``enough`` answers."""
     try:
-        return _exchange(source, target, size, count, enough or count, ANSWER_S)
+        return _send_echo_requests(source, target, size, count, enough or count, ANSWER_S)
     except OSError:
         return 0
 
 
-def _exchange(
+def _send_echo_requests(
     source: str, target: str, size: int, count: int, enough: int, wait_s: float, bridge: str = ""
 ) -> int:
     """Send pings without fragmentation, and count the answers. Raises OSError if none can be sent."""
@@ -314,7 +318,7 @@ def _exchange(
         for number in range(count):
             with suppress(PermissionError):  # the namespace's own firewall dropped the ping
                 ours = (int.from_bytes(identifier, "big"), number)
-                sock.sendto(_echo(ECHO_REQUEST[version], ours, payload), (target, 0))
+                sock.sendto(_pack_echo_request(ECHO_REQUEST[version], ours, payload), (target, 0))
             until = time.monotonic() + (wait_s if number == count - 1 else SERIES_EVERY_S)
             while len(answered) < enough and (left := until - time.monotonic()) > 0:
                 sock.settimeout(left)
@@ -325,7 +329,7 @@ def _exchange(
     return len(answered)
 
 
-def _echo(kind: int, ours: tuple[int, int], payload: bytes) -> bytes:
+def _pack_echo_request(kind: int, ours: tuple[int, int], payload: bytes) -> bytes:
     """Pack an echo request with its checksum (RFC 1071). For IPv6, the kernel overwrites the checksum."""
     packed = _ECHO.pack(kind, 0, 0, *ours) + payload + bytes(len(payload) % 2)
     total = sum(struct.unpack(f"!{len(packed) // 2}H", packed))

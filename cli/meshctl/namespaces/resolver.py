@@ -30,8 +30,8 @@ MS_BIND, MS_REC, MS_SLAVE = 0x1000, 0x4000, 0x80000  # linux/mount.h
 
 def container_resolv_conf(first: str = "") -> str | None:
     """Return the command's resolv.conf, or None to keep the host's. ``first`` is a name server to prepend."""
-    own = _read(RESOLV_CONF)
-    text = reachable_resolv_conf(own, map(_read, BEHIND)) or own
+    own = _read_text_or_empty(RESOLV_CONF)
+    text = reachable_resolv_conf(own, map(_read_text_or_empty, BEHIND)) or own
     if first:
         text = f"nameserver {first}\n{text}"
     # Put mesh.internal first. Otherwise a wildcard DNS record in the host's domains would hide container
@@ -44,7 +44,7 @@ def container_resolv_conf(first: str = "") -> str | None:
 def search_domains() -> list[str]:
     """Return the host's DNS search list as libc does: from resolv.conf, or else the host name's domain."""
     found = socket.gethostname().split(".", 1)[1:]
-    for words in map(str.split, _read(RESOLV_CONF).splitlines()):
+    for words in map(str.split, _read_text_or_empty(RESOLV_CONF).splitlines()):
         if words[1:] and words[0] in ("search", "domain"):
             found = words[1:]
     return [each for each in found if each.strip(".")]
@@ -57,17 +57,17 @@ def reachable_resolv_conf(own: str, behind: Iterable[str]) -> str | None:
     their upstream servers. The result is based on the first of all these texts that has a server that is
     neither loopback nor link-local. If none has, the result names meshd's name server.
     """
-    if {_is_local(line) for line in own.splitlines()} - {None} == {False}:
+    if {_is_host_only_server(line) for line in own.splitlines()} - {None} == {False}:
         return None
     for text in (own, *behind):
-        kept = _without_local(text)
-        if any(_is_local(line) is False for line in kept):
+        kept = _drop_host_only_servers(text)
+        if any(_is_host_only_server(line) is False for line in kept):
             return "\n".join(kept) + "\n"
-    return "\n".join([*_without_local(own), f"nameserver {MESHD}"]) + "\n"
+    return "\n".join([*_drop_host_only_servers(own), f"nameserver {MESHD}"]) + "\n"
 
 
-def _without_local(text: str) -> list[str]:
-    return [line for line in text.splitlines() if not _is_local(line)]
+def _drop_host_only_servers(text: str) -> list[str]:
+    return [line for line in text.splitlines() if not _is_host_only_server(line)]
 
 
 def mount(text: str) -> None:
@@ -85,7 +85,7 @@ def _mount(source: bytes, target: bytes, flags: int) -> None:
     check(libc.mount(source, target, None, ctypes.c_ulong(flags), None))
 
 
-def _is_local(line: str) -> bool | None:
+def _is_host_only_server(line: str) -> bool | None:
     """Return whether a resolv.conf line names a server that only the host can reach.
 
     Returns None if the line names no server.
@@ -102,7 +102,7 @@ def _is_local(line: str) -> bool | None:
     return ip.is_loopback or ip.is_unspecified or (ip.version == 6 and ip.is_link_local)
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     with contextlib.suppress(OSError):
         return path.read_text(errors="replace")
     return ""

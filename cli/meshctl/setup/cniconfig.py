@@ -66,14 +66,14 @@ def write(directory: Path, network: str, api_socket: str) -> Path:
     try:
         directory.mkdir(parents=True, exist_ok=True)
         existing = path.read_bytes() if path.exists() else None
-        if existing is not None and network in _networks(existing):
+        if existing is not None and network in _networks_in_config(existing):
             note(f"{path} already names network {network} and is left unchanged")
         else:
             if existing is not None:
                 backup = path.with_name(f"{FILE_NAME}.old")
-                files.put(backup, existing, 0o644)
+                files.replace_atomically(backup, existing, 0o644)
                 note(f"the previous configuration is saved as {backup}")
-            files.put(path, json.dumps(wanted, indent=2).encode() + b"\n", 0o644)
+            files.replace_atomically(path, json.dumps(wanted, indent=2).encode() + b"\n", 0o644)
         first = min(each for each in directory.iterdir() if each.suffix in CONFIG_SUFFIXES)
     except OSError as error:
         what = f"{path} cannot be written: {reason(error)}; only the plugin was installed"
@@ -83,7 +83,7 @@ def write(directory: Path, network: str, api_socket: str) -> Path:
     return path
 
 
-def _networks(text: bytes) -> list[Any]:
+def _networks_in_config(text: bytes) -> list[Any]:
     """Return the meshd networks that a configuration file names; none if the file is malformed."""
     try:
         config = json.loads(text)
@@ -109,6 +109,8 @@ def prepare_node(plugin_directory: Path) -> None:
     try:
         if LOADED_MODULE.exists():
             MODULES_FILE.parent.mkdir(parents=True, exist_ok=True)
-            files.put(MODULES_FILE, b"# Written by meshctl cni install.\nbr_netfilter\n", 0o644)
+            files.replace_atomically(
+                MODULES_FILE, b"# Written by meshctl cni install.\nbr_netfilter\n", 0o644
+            )
     except OSError as error:
         warn(f"{MODULES_FILE} cannot be written: {reason(error)}; br_netfilter will not be loaded at boot")

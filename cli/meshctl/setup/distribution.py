@@ -12,13 +12,13 @@ NAME = "meshd-network"
 FORMER = "meshd"
 
 
-def forget_former(folder: Path) -> list[Path]:
+def remove_old_pip_metadata(folder: Path) -> list[Path]:
     """Remove the files that pip lists for meshd but not for meshd-network, and return their paths.
 
     ``folder`` is the site-packages directory. Nothing is removed unless meshd-network is installed there.
     """
-    ours = _files(NAME, folder)
-    removed = sorted(_files(FORMER, folder) - ours) if ours else []
+    ours = _distribution_files(NAME, folder)
+    removed = sorted(_distribution_files(FORMER, folder) - ours) if ours else []
     for path in removed:
         path.unlink(missing_ok=True)
     for parent in {path.parent for path in removed}:
@@ -27,6 +27,6 @@ def forget_former(folder: Path) -> list[Path]:
     return removed
 
 
-def _files(name: str, folder: Path) -> set[Path]:
+def _distribution_files(name: str, folder: Path) -> set[Path]:
     found = metadata.distributions(name=name, path=[str(folder)])
     return {Path(str(file.locate())) for each in found for file in each.files or ()}

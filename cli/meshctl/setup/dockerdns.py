@@ -36,8 +36,8 @@ def configure(path: Path | None, redirected: Sequence[str]) -> tuple[Path, list[
     target = path.resolve()  # keep a symbolic link
     try:
         before = target.stat() if target.exists() else None
-        settings = _parse(path, target.read_bytes() if before else b"")
-        resolvers = _resolvers(path, settings.get("dns") or [], redirected)
+        settings = _parse_daemon_json(path, target.read_bytes() if before else b"")
+        resolvers = _updated_resolvers(path, settings.get("dns") or [], redirected)
         if resolvers == settings.get("dns"):
             return path, resolvers, False
         content = json.dumps(settings | {"dns": resolvers}, indent=2, ensure_ascii=False) + "\n"
@@ -45,13 +45,13 @@ def configure(path: Path | None, redirected: Sequence[str]) -> tuple[Path, list[
         mode, owner = (
             (stat.S_IMODE(before.st_mode), (before.st_uid, before.st_gid)) if before else (0o644, None)
         )
-        files.put(target, content.encode(), mode, owner)
+        files.replace_atomically(target, content.encode(), mode, owner)
     except OSError as error:
         raise Failed(f"{path}: {error.strerror}; {UNCHANGED}", "run this as root, or use --file") from None
     return path, resolvers, True
 
 
-def _parse(path: Path, content: bytes) -> dict[str, Any]:
+def _parse_daemon_json(path: Path, content: bytes) -> dict[str, Any]:
     def unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if len(found := dict(pairs)) < len(pairs):
             raise ValueError("a key appears twice")
@@ -66,7 +66,7 @@ def _parse(path: Path, content: bytes) -> dict[str, Any]:
     return settings
 
 
-def _resolvers(path: Path, present: object, redirected: Sequence[str]) -> list[str]:
+def _updated_resolvers(path: Path, present: object, redirected: Sequence[str]) -> list[str]:
     """Return the new value of "dns".
 
     The site's resolvers stay in front, because containers on no meshd network cannot use meshd's name server.

@@ -41,7 +41,7 @@ class ExistingConfig(NamedTuple):
         """Read the cluster.toml beside the keyring, which is optional. Raises Failed."""
         path = self.keyring.with_name("cluster.toml")
         try:
-            return tomllib.loads(_text(path))
+            return tomllib.loads(_read_config_text(path))
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
@@ -76,12 +76,12 @@ def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:
     """Read this host's configuration. Returns None if there is none, or if it cannot be parsed."""
     path = directory / "meshd.toml"
     try:
-        document = tomllib.loads(_text(path))
+        document = tomllib.loads(_read_config_text(path))
         host, gossip, pools = (dict(document.get(table, {})) for table in ("host", "gossip", "pools"))
-        live = _keys(Path(host.get("state_dir", state_dir)) / "keyring")
-        keys = live + _keys(Path(gossip.get("keyring", directory / "keyring")))
+        live = _read_keyring_keys(Path(host.get("state_dir", state_dir)) / "keyring")
+        keys = live + _read_keyring_keys(Path(gossip.get("keyring", directory / "keyring")))
         told = directory / "cluster.toml"
-        cluster = tomllib.loads(_text(told)) if told.exists() else {}
+        cluster = tomllib.loads(_read_config_text(told)) if told.exists() else {}
         further = cluster.get("operator", ""), cluster.get("secret", "")
         found = ExistingConfig(path, host, gossip, tuple(pools.get("v6", ())), keys, *further)
         return found if keys else None
@@ -89,14 +89,14 @@ def read_existing(directory: Path, state_dir: str) -> ExistingConfig | None:
         return None
 
 
-def _keys(path: Path) -> tuple[str, ...]:
+def _read_keyring_keys(path: Path) -> tuple[str, ...]:
     try:
-        return tuple(f"{key_id.lower()}:{key}" for key_id, key in KEY.findall(_text(path)))
+        return tuple(f"{key_id.lower()}:{key}" for key_id, key in KEY.findall(_read_config_text(path)))
     except FileNotFoundError:
         return ()
 
 
-def _text(path: Path) -> str:
+def _read_config_text(path: Path) -> str:
     """Read a file as the daemon does: in any Unicode encoding, with any line ends."""
     raw = path.read_bytes()
     return raw.decode(json.detect_encoding(raw)).replace("\r\n", "\n").replace("\r", "\n")

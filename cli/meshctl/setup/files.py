@@ -4,8 +4,8 @@ Each file is first written under a temporary name in the same directory, so a fu
 a partial file.
 
 ``write_new`` creates all of a host's configuration files or none. It uses link(2), which unlike rename(2)
-refuses to replace an existing file. ``put`` does replace a file, such as one that an earlier version
-installed.
+refuses to replace an existing file. ``replace_atomically`` does replace a file, such as one that an earlier
+version installed.
 """
 
 import contextlib
@@ -45,7 +45,9 @@ def seed(address: str, port: int | None) -> str:
     return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
 
 
-def configuration(directory: Path, token: "Token", port: int | None, /, **own: str | None) -> list[NewFile]:
+def build_config_files(
+    directory: Path, token: "Token", port: int | None, /, **own: str | None
+) -> list[NewFile]:
     """Return the files keyring, cluster.toml and meshd.toml, in the order in which to write them.
 
     meshd.toml comes last, so that a daemon never finds it without the keyring. ``own`` holds the options
@@ -76,7 +78,7 @@ def configuration(directory: Path, token: "Token", port: int | None, /, **own: s
 
 def _cluster_toml(token: "Token", **seeds: Sequence[str]) -> str:
     told = {"operator": token.operator, "secret": token.secret, "former": list(token.former), **seeds}
-    return "".join(_lines({key: value or None for key, value in told.items()}))
+    return "".join(_toml_key_lines({key: value or None for key, value in told.items()}))
 
 
 def write_token(keyring: Path, token: "Token", extra: Mapping[str, Sequence[str]]) -> None:
@@ -98,16 +100,16 @@ def write_token(keyring: Path, token: "Token", extra: Mapping[str, Sequence[str]
 
 def write_cluster_toml(keyring: Path, content: dict[str, Any]) -> None:
     """Replace the cluster.toml beside ``keyring``. Raises Failed."""
-    _replace(keyring.parent, {keyring.with_name("cluster.toml"): "".join(_lines(content))})
+    _replace(keyring.parent, {keyring.with_name("cluster.toml"): "".join(_toml_key_lines(content))})
 
 
 def _replace(directory: Path, texts: Mapping[Path, str]) -> None:
     try:
         for path, text in texts.items():
             with _temporary_file(path, text.encode(), 0o600) as draft:
-                _give_to_daemon(draft)
+                _chown_to_daemon(draft)
                 draft.rename(path)
-        _sync(directory)
+        _fsync_directory(directory)
     except OSError as error:
         raise write_error(directory, error, "--config-dir") from None
 
@@ -117,11 +119,11 @@ def toml(tables: dict[str, dict[str, Any]]) -> str:
 
     The values are written as JSON, which for these types is valid TOML.
     """
-    written = {table: "".join(_lines(keys)) for table, keys in tables.items()}
+    written = {table: "".join(_toml_key_lines(keys)) for table, keys in tables.items()}
     return "".join(f"[{table}]\n{lines}" for table, lines in written.items() if lines)
 
 
-def _lines(keys: dict[str, Any]) -> Iterator[str]:
+def _toml_key_lines(keys: dict[str, Any]) -> Iterator[str]:
     for key, value in keys.items():
         if value is not None:
             yield f"{key} = {json.dumps(value, ensure_ascii=False)}\n"
@@ -135,14 +137,14 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
         made = not directory.exists()
         directory.mkdir(mode=0o750, parents=True, exist_ok=True)
         if made:
-            _give_to_daemon(directory)
+            _chown_to_daemon(directory)
         for file in files:
             path = directory / file.name
             with _temporary_file(path, file.text.encode(), file.mode) as draft:
-                _give_to_daemon(draft)
+                _chown_to_daemon(draft)
                 os.link(draft, path)
             placed.append(path)
-        _sync(directory)
+        _fsync_directory(directory)
     except OSError as error:
         for path in placed:
             path.unlink(missing_ok=True)
@@ -154,7 +156,7 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
         raise write_error(directory, error, "--config-dir") from None
 
 
-def put(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> bool:
+def replace_atomically(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> bool:
     """Replace a file atomically, and return whether it changed. ``owner`` is (uid, gid). Raises OSError."""
     if path.is_file() and stat.S_IMODE(path.stat().st_mode) == mode and path.read_bytes() == content:
         return False
@@ -188,14 +190,14 @@ def _temporary_file(path: Path, content: bytes, mode: int) -> Iterator[Path]:
         draft.unlink(missing_ok=True)
 
 
-def _give_to_daemon(path: Path) -> None:
+def _chown_to_daemon(path: Path) -> None:
     with contextlib.suppress(KeyError):  # no such user: meshd is not installed as a service
         user = pwd.getpwnam(USER)
         if os.geteuid() == 0:
             os.chown(path, user.pw_uid, user.pw_gid)
 
 
-def _sync(directory: Path) -> None:
+def _fsync_directory(directory: Path) -> None:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

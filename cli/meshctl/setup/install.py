@@ -92,7 +92,7 @@ def install(invocation: Invocation, root: Path) -> None:
     """
     scripts = Path(sysconfig.get_path("scripts"))
     _check(scripts, root)
-    renamed = distribution.forget_former(Path(__file__).parents[2])
+    renamed = distribution.remove_old_pip_metadata(Path(__file__).parents[2])
     written, new = write(scripts, root)
     if not new:
         note("everything is already installed")
@@ -167,7 +167,7 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
                 lambda line: line[1] + _quote_for_unit(scripts / line[2]),
                 shipped_file(name).read_text(),
             )
-            new |= files.put(path, text.encode(), 0o644)
+            new |= files.replace_atomically(path, text.encode(), 0o644)
             written.append(path)
         path = root / DOCKER_WANTS
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
@@ -178,7 +178,9 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             # Keep the accept_ra settings that earlier installs wrote. They are derived from the host's IPv6
             # default route, which may be missing right now.
             lines = {*(path.read_text().splitlines() if path.exists() else ()), *_run_script("accept-ra")}
-            new |= files.put(path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644)
+            new |= files.replace_atomically(
+                path, "".join(f"{line}\n" for line in sorted(lines)).encode(), 0o644
+            )
             written.append(path)
     except OSError as error:
         raise Failed(f"{path} cannot be written: {reason(error)}", "run the command again as root") from None
@@ -200,17 +202,17 @@ def _run_script(name: str) -> list[str]:
 def _apply() -> None:
     """Make systemd load and apply the installed files. Raises Failed."""
     hint = "the files are written; fix this error, then run the command again"
-    systemd.call("systemd-sysusers", "meshd.conf", hint=hint)
+    systemd.run_command("systemd-sysusers", "meshd.conf", hint=hint)
     folders = [f"--prefix={path}" for path in ("/etc/meshd", "/var/lib/meshd", "/run/meshd")]
-    systemd.call("systemd-tmpfiles", "--create", *folders, "meshd.conf", hint=hint)
+    systemd.run_command("systemd-tmpfiles", "--create", *folders, "meshd.conf", hint=hint)
     settings = [f"/{place}" for place in (ACCEPT_RA, PLACES["90-meshd.conf"])]
     try:
-        systemd.call("/bin/sh", str(shipped_file("apply-sysctl")), *settings, hint=hint)
+        systemd.run_command("/bin/sh", str(shipped_file("apply-sysctl")), *settings, hint=hint)
     except CommandError as error:
         warn(f"{error.what}; meshctl status shows what is missing on this host")
     for line in _run_script("check-docker"):
         warn(line)
     if systemd.is_init_system():
-        systemd.call("systemctl", "daemon-reload", hint=hint)
+        systemd.run_command("systemctl", "daemon-reload", hint=hint)
         for line in _run_script("load-drop-ins"):
             warn(line)

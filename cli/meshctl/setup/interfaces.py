@@ -66,7 +66,7 @@ class HostNetwork:
                 link.get("master") or 0,
                 tuple(name for each in link.get_attrs("IFLA_PROP_LIST") for _, name in each["attrs"]),
             )
-            for link in _dump(self._ip.get_links)
+            for link in _dump_with_retries(self._ip.get_links)
         }
 
     def addresses(self) -> list[Address]:
@@ -77,7 +77,7 @@ class HostNetwork:
                 each["index"],
                 each["family"] == socket.AF_INET or not each["flags"] & IFA_F_UNSTABLE,
             )
-            for each in _dump(self._ip.get_addr)
+            for each in _dump_with_retries(self._ip.get_addr)
             if each["family"] in (socket.AF_INET, socket.AF_INET6)
             and each["scope"] != SCOPE_LINK
             and each.get("proto") != LAN_ADDRESS_PROTOCOL
@@ -98,7 +98,7 @@ class HostNetwork:
         return route.get("prefsrc") if route["type"] == RTN_UNICAST else None
 
 
-def _dump(read: Callable[[], Iterable[Any]]) -> list[Any]:
+def _dump_with_retries(read: Callable[[], Iterable[Any]]) -> list[Any]:
     from pyroute2 import NetlinkDumpInterrupted
 
     for _ in range(DUMP_TRIES - 1):

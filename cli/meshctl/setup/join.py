@@ -20,20 +20,27 @@ from meshctl.progress import progress
 from meshctl.report import note, warn
 from meshctl.setup import systemd
 from meshctl.setup.existing_config import ExistingConfig, read_existing
-from meshctl.setup.files import GOSSIP_PORT, configuration, seed, write_cluster_toml, write_new, write_token
+from meshctl.setup.files import (
+    GOSSIP_PORT,
+    build_config_files,
+    seed,
+    write_cluster_toml,
+    write_new,
+    write_token,
+)
 from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
 from meshctl.setup.ownaddress import (
     BIND,
     ChosenAddress,
     check_join,
+    choose_first_host_address,
     is_interface,
-    is_near,
     is_private,
-    of_first_host,
+    shares_16_bit_prefix,
 )
 from meshctl.setup.publicaddress import FOR_OTHER_SITES, resolved_seeds
 from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
-from meshctl.table import first_few
+from meshctl.table import abbreviate_names
 
 CONFIG_DIR = "/etc/meshd"
 STATE_DIR = "/var/lib/meshd"  # the daemon's default state directory, which init and join do not change
@@ -93,14 +100,14 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         text = encode(_existing_token(invocation.client, existing))
         note("this host has already created its cluster")
     else:
-        chosen = of_first_host(own["bind"])
+        chosen = choose_first_host_address(own["bind"])
         _check_advertise(own["advertise"], chosen.address)
         address = own["advertise"] or chosen.address
         code = new_code(os.urandom(CODE_BYTES))
-        v6 = (ula(os.urandom(5)),)
+        v6 = (unique_local_prefix(os.urandom(5)),)
         made = Token((seed(address, port),), new_key(os.urandom(34)), v6, public_key(code))
-        _check_state(config_dir, made.key)
-        write_new(config_dir, configuration(config_dir, made._replace(seeds=()), port, **own))
+        _check_state_directory(config_dir, made.key)
+        write_new(config_dir, build_config_files(config_dir, made._replace(seeds=()), port, **own))
         try:
             started = start(config_dir)
         # The operator code was neither printed nor stored, so the user will need a new one.
@@ -109,7 +116,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
             raise
         _warn_of_loopback(address)
         if own["advertise"] is None:
-            _warn_of_others(chosen, config_dir)
+            _warn_of_other_addresses(chosen, config_dir)
         if is_private(made.seeds[0]) and not (own["bind"] or own["advertise"]):
             note(f"{address} is a private address; to join a host from another site, use: {FOR_OTHER_SITES}")
         text = encode(made)
@@ -118,7 +125,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     if code:
         document["operator_code"] = code
         lines += code_lines(code)
-    invocation.emit(document, lambda: [*_lines(document, started, new=existing is None), *lines])
+    invocation.emit(document, lambda: [*_setup_result_lines(document, started, new=existing is None), *lines])
 
 
 @click.command()
@@ -152,25 +159,25 @@ def join(
     changed = False
     if existing is not None and (given.key in existing.keys or existing.same_cluster(given)):
         existing.check(**own)
-        changed = _use_later_token(invocation.client, existing, given, resolved)
+        changed = _apply_newer_token(invocation.client, existing, given, resolved)
     else:
         existing = None
         check_join(resolved.seeds, own["bind"], GOSSIP_PORT)
         _check_advertise(own["advertise"], *(str(address_and_port(each)[0]) for each in given.seeds))
-        _check_state(config_dir, given.key)
-        write_new(config_dir, configuration(config_dir, given, None, **own))
+        _check_state_directory(config_dir, given.key)
+        write_new(config_dir, build_config_files(config_dir, given, None, **own))
         if own["bind"] is not None:
             _warn_of_loopback(own["bind"])
     started = start(config_dir)
     with progress("waiting for another member"):
-        seen = _wait_for_others(invocation.client, resolved, started, existing, again=changed)
-    lines = [f"joined: this host sees {first_few(seen)}"] if seen else []
+        seen = _wait_for_live_members(invocation.client, resolved, started, existing, again=changed)
+    lines = [f"joined: this host sees {abbreviate_names(seen)}"] if seen else []
     document = {**_json_result(config_dir, started), "members": seen or []}
     running = started or (existing is not None and seen is not None)
-    invocation.emit(document, lambda: [*_lines(document, running, new=existing is None), *lines])
+    invocation.emit(document, lambda: [*_setup_result_lines(document, running, new=existing is None), *lines])
 
 
-def _use_later_token(client: Client, existing: ExistingConfig, given: Token, resolved: Token) -> bool:
+def _apply_newer_token(client: Client, existing: ExistingConfig, given: Token, resolved: Token) -> bool:
     """Give the daemon the token's key and addresses, if they are new, and return whether any was.
 
     Raises Failed. A key that this host already has is not written, since it may be a former one.
@@ -216,7 +223,7 @@ def _address_of(member: dict[str, Any]) -> str:
     return seed(member.get("address", ""), member.get("port"))
 
 
-def ula(entropy: bytes) -> str:
+def unique_local_prefix(entropy: bytes) -> str:
     """Return the unique local /48 (RFC 4193) whose 40 random bits are ``entropy``."""
     return str(ipaddress.IPv6Network(((b"\xfd" + entropy).ljust(16, b"\0"), 48)))
 
@@ -229,7 +236,10 @@ def _existing_token(client: Client, existing: ExistingConfig) -> Token:
         if answer.key in existing.keys:
             return answer
     bind = existing.gossip.get("bind")
-    address = existing.gossip.get("advertise") or of_first_host(None if bind is None else str(bind)).address
+    address = (
+        existing.gossip.get("advertise")
+        or choose_first_host_address(None if bind is None else str(bind)).address
+    )
     seeds = (seed(str(address), existing.gossip.get("port")),)
     return Token(seeds, existing.keys[0], existing.v6, existing.operator, existing.secret)
 
@@ -254,7 +264,7 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
         )
 
 
-def _check_state(directory: Path, key: str) -> None:
+def _check_state_directory(directory: Path, key: str) -> None:
     """Raise Failed if STATE_DIR is left from another cluster, because the daemon would use the keys in it.
 
     The check is skipped if meshd.toml exists, because ``write_new`` then reports a better error.
@@ -274,7 +284,7 @@ def _warn_of_loopback(bind: str) -> None:
         warn(f"other hosts cannot reach {bind}, so they cannot join through this host or discover it")
 
 
-def _warn_of_others(own: ChosenAddress, directory: Path) -> None:
+def _warn_of_other_addresses(own: ChosenAddress, directory: Path) -> None:
     """Warn if other hosts might also reach this host at addresses other than the chosen one.
 
     Overlay traffic uses the chosen address, and the operator may prefer one on a private network.
@@ -318,7 +328,7 @@ def _json_result(directory: Path, started: bool) -> dict[str, Any]:
     return {"config": config, "keyring": keyring, "started": started, "start": command}
 
 
-def _lines(described: dict[str, Any], running: bool, *, new: bool) -> list[str]:
+def _setup_result_lines(described: dict[str, Any], running: bool, *, new: bool) -> list[str]:
     """Return the text output about the files and the daemon. ``new`` is true if this run wrote the files."""
     lines = [f"wrote {described['config']} and keyring"] if new else []
     if running:
@@ -326,7 +336,7 @@ def _lines(described: dict[str, Any], running: bool, *, new: bool) -> list[str]:
     return [*lines, "start the daemon:", f"  {described['start']}"]
 
 
-def _check_invited(client: Client, given: Token) -> None:
+def _check_token_accepted(client: Client, given: Token) -> None:
     """Raise Failed if the cluster has refused the token.
 
     Also, if the daemon reports that it does not trust the operator key that signed the ring key, tell it to
@@ -361,14 +371,16 @@ def _heard_since(member: dict[str, Any], since: float) -> bool:
     return member.get("last_seen_s") is not None and member["last_seen_s"] < time.monotonic() - since
 
 
-def _silence_hint(given: Token, members: list[dict[str, Any]]) -> str:
+def _no_answer_hint(given: Token, members: list[dict[str, Any]]) -> str:
     """Say what to do if none of the token's addresses answers. The daemon's alarm gives the same advice."""
     check = (
         f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
         "the key was not rotated after the token was created"
     )
     own = next((_address_of(each) for each in members if each.get("self")), None)
-    if not all(map(is_private, given.seeds)) or (own and any(is_near(own, each) for each in given.seeds)):
+    if not all(map(is_private, given.seeds)) or (
+        own and any(shares_16_bit_prefix(own, each) for each in given.seeds)
+    ):
         return check
     here = f'add "{own}"' if own and not is_private(own) else "add it"
     return (
@@ -387,7 +399,7 @@ def _wait_for_path(client: Client) -> None:
         time.sleep(LOOK_EVERY_S)
 
 
-def _wait_for_others(
+def _wait_for_live_members(
     client: Client, given: Token, started: bool, existing: ExistingConfig | None, *, again: bool
 ) -> list[str] | None:
     """Wait until another member is alive, and return the names of the other live members.
@@ -403,7 +415,7 @@ def _wait_for_others(
         try:
             found = client.get("members")
             if given.secret:
-                _check_invited(client, given)
+                _check_token_accepted(client, given)
             if len(found) == 1 and not (existing and existing.first):
                 _check_nat(client)
         except Unreachable:
@@ -424,6 +436,6 @@ def _wait_for_others(
             raise Failed(
                 f"no other member was seen within {SEEN_WITHIN_S:.0f} s; "
                 "the files are written and meshd keeps trying",
-                _silence_hint(given, found),
+                _no_answer_hint(given, found),
             )
         time.sleep(LOOK_EVERY_S)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from urllib.parse import urlsplit
 
 from meshctl.errors import Failed, reason
-from meshctl.params import Value
+from meshctl.params import ParsedParamType
 from meshctl.setup import files, systemd
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ GET_SECRET = f"kubectl -n {NAMESPACE} get secret {NAME} -o json"
 APPLY = "meshctl kubernetes manifest | kubectl apply -f -"
 
 
-class Access(NamedTuple):
+class ApiServerCredentials(NamedTuple):
     """What the watcher needs to reach the API server."""
 
     server: str
@@ -38,7 +38,7 @@ class Access(NamedTuple):
     token: str
 
 
-def _server(text: str) -> str:
+def _parse_server_url(text: str) -> str:
     url = urlsplit(text)
     plain = text.isascii() and text.isprintable() and not set(text) & set(" @?#")
     if url.scheme != "https" or not url.hostname or url.port == 0 or not plain:
@@ -46,10 +46,10 @@ def _server(text: str) -> str:
     return text.rstrip("/")
 
 
-SERVER = Value("url", _server)
+SERVER = ParsedParamType("url", _parse_server_url)
 
 
-def manifest() -> list[dict[str, Any]]:
+def watcher_manifest() -> list[dict[str, Any]]:
     """Return the API objects that give the watcher its token."""
     namespaced = {"name": NAME, "namespace": NAMESPACE}
     verbs = ["list", "watch"]
@@ -80,22 +80,22 @@ def manifest() -> list[dict[str, Any]]:
     ]
 
 
-def yaml(document: Mapping[str, Any]) -> Iterator[str]:
+def yaml_lines(document: Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines of one of the manifest's objects, none of whose single strings needs quotes."""
     for key, value in document.items():
         if isinstance(value, str):
             yield f"{key}: {value}"
         elif isinstance(value, dict):
-            yield from (f"{key}:", *(f"  {line}" for line in yaml(value)))
+            yield from (f"{key}:", *(f"  {line}" for line in yaml_lines(value)))
         elif isinstance(value[0], str):
             yield f"{key}: {json.dumps(value)}"
         else:
             yield f"{key}:"
-            for first, *others in map(yaml, value):
+            for first, *others in map(yaml_lines, value):
                 yield from (f"- {first}", *(f"  {line}" for line in others))
 
 
-def read_secret(stream: BinaryIO, server: str) -> Access:
+def read_secret(stream: BinaryIO, server: str) -> ApiServerCredentials:
     """Read a ServiceAccount token Secret in JSON. Raises Failed, without quoting the input."""
     try:
         data = json.loads(stream.read(SECRET_MAX_BYTES))["data"]
@@ -104,16 +104,16 @@ def read_secret(stream: BinaryIO, server: str) -> Access:
         )
         if not (token := token.strip()) or not token.isprintable():
             raise ValueError
-        _trusting(ca)
+        _tls_context_for_ca(ca)
     except (ValueError, LookupError, TypeError, RecursionError, OSError):
         raise Failed(
             "the input is not a Secret in JSON with a token and a CA certificate; nothing was changed",
             f"pass the output of {GET_SECRET}; Kubernetes fills it in a moment after {APPLY}",
         ) from None
-    return Access(server, ca, token)
+    return ApiServerCredentials(server, ca, token)
 
 
-def _trusting(ca: str) -> "SSLContext":
+def _tls_context_for_ca(ca: str) -> "SSLContext":
     """Return a TLS context that trusts only this CA. Raises ValueError or OSError if it is invalid."""
     # __main__.py blocks ssl to save time, which is also why http.client has no HTTPSConnection here.
     if sys.modules.get("ssl") is None:
@@ -125,10 +125,10 @@ def _trusting(ca: str) -> "SSLContext":
     return context
 
 
-def check(access: Access) -> None:
+def check_list_permissions(access: ApiServerCredentials) -> None:
     """Make sure that the API server lets the token list all that the watcher needs. Raises Failed."""
     url = urlsplit(access.server)
-    context = _trusting(access.ca)
+    context = _tls_context_for_ca(access.ca)
     for path in COLLECTIONS:
         try:
             connection = http.client.HTTPConnection(url.hostname or "", url.port or 443, timeout=ANSWER_S)
@@ -154,7 +154,7 @@ def check(access: Access) -> None:
             raise Failed(what, hints.get(status, "check --server, or try again later"))
 
 
-def store(access: Access, folder: Path) -> None:
+def write_credentials(access: ApiServerCredentials, folder: Path) -> None:
     """Write the files that the watcher reads (meshd/runtimes/kubewatch/program.py). Raises Failed."""
     try:
         group = grp.getgrnam(GROUP).gr_gid
@@ -170,7 +170,7 @@ def store(access: Access, folder: Path) -> None:
         folder.chmod(0o2750)  # setgid: a token that another program writes here gets the group too
         # The URL comes last, because the watcher's socket unit starts only if that file exists.
         for name, text in (("ca.crt", access.ca), ("token", access.token), ("server", access.server)):
-            files.put(folder / name, f"{text.strip()}\n".encode(), 0o640)
+            files.replace_atomically(folder / name, f"{text.strip()}\n".encode(), 0o640)
     except OSError as error:
         raise Failed(
             f"{folder} cannot be written: {reason(error)}", "run the command again as root"

@@ -34,9 +34,11 @@ def manifest(invocation: Invocation) -> None:
     The account can list and watch NetworkPolicies, Pods and Namespaces. Its token is in the Secret
     kube-system/meshd.
     """
-    objects = kubeaccess.manifest()
+    objects = kubeaccess.watcher_manifest()
     document = {"apiVersion": "v1", "kind": "List", "items": objects}
-    invocation.emit(document, lambda: [line for each in objects for line in ("---", *kubeaccess.yaml(each))])
+    invocation.emit(
+        document, lambda: [line for each in objects for line in ("---", *kubeaccess.yaml_lines(each))]
+    )
 
 
 @kubernetes.command()
@@ -58,8 +60,8 @@ def setup(invocation: Invocation, server: str, secret: BinaryIO) -> None:
     client = invocation.client
     access = kubeaccess.read_secret(secret, server)
     client.get(*SWITCH)  # fails now if the daemon is down or too old
-    kubeaccess.check(access)
-    kubeaccess.store(access, FOLDER)
+    kubeaccess.check_list_permissions(access)
+    kubeaccess.write_credentials(access, FOLDER)
     _start_watcher(Path(invocation.socket).with_name("kubernetes.sock"))
     client.put(*SWITCH)
     state = _wait_for_rules(client)
@@ -79,7 +81,7 @@ def teardown(invocation: Invocation) -> None:
     state = invocation.client.delete(*SWITCH)
     hint = "enforcement is off; fix this error, then run the command again"
     if systemd.is_init_system():
-        systemd.call("systemctl", "stop", SOCKET_UNIT, SERVICE_UNIT, hint=hint)
+        systemd.run_command("systemctl", "stop", SOCKET_UNIT, SERVICE_UNIT, hint=hint)
     try:
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(FOLDER)
@@ -92,8 +94,8 @@ def _start_watcher(socket: Path) -> None:
     """Make the watcher available with the new files. The daemon's connection starts it. Raises Failed."""
     if systemd.is_init_system():
         hint = "the files are written; run meshctl install if the unit is missing, then this command again"
-        systemd.call("systemctl", "start", SOCKET_UNIT, hint=hint)
-        systemd.call("systemctl", "restart", SERVICE_UNIT, hint=hint)
+        systemd.run_command("systemctl", "start", SOCKET_UNIT, hint=hint)
+        systemd.run_command("systemctl", "restart", SERVICE_UNIT, hint=hint)
     elif not socket.is_socket():
         raise Failed(
             f"this host has no systemd, and nothing listens on {socket}; only the files were written",

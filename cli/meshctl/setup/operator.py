@@ -25,12 +25,12 @@ def new_code(entropy: bytes) -> str:
 
 def public_key(code: str) -> str:
     """Return the public key, in hex, that goes with a code. Raises WrongUsage."""
-    return bytes.hex(_key(code).public_key().public_bytes_raw())
+    return bytes.hex(_private_key_from_code(code).public_key().public_bytes_raw())
 
 
 def sign(code: str, text: str) -> str:
     """Sign the hex-encoded ``text`` from the daemon, and return the signature in hex. Raises WrongUsage."""
-    return bytes.hex(_key(code).sign(bytes.fromhex(text)))
+    return bytes.hex(_private_key_from_code(code).sign(bytes.fromhex(text)))
 
 
 def read_code(operator: str) -> str:
@@ -58,7 +58,7 @@ def code_lines(code: str) -> list[str]:
     return [f"{what}; no host stores it, so write it down:", f"  {code}"]
 
 
-def _key(code: str) -> Any:
+def _private_key_from_code(code: str) -> Any:
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # few commands need it
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from meshctl.errors import Failed
-from meshctl.params import INTERFACE, IP, Value
+from meshctl.params import INTERFACE, IP, ParsedParamType
 from meshctl.setup.interfaces import Address, HostNetwork, Interface, host_network
 from meshctl.setup.token import address_and_port
 
@@ -22,7 +22,9 @@ INWARD = ("dummy", "vxlan")
 PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7")
 """The prefixes for LANs and carrier-grade NAT. ``ipaddress.is_private`` differs between Python versions."""
 
-BIND = Value("address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text))
+BIND = ParsedParamType(
+    "address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text)
+)
 """An address of this host, or the name of the interface that has it."""
 
 
@@ -45,12 +47,12 @@ def is_private(seed: str) -> bool:
     return any(ip in ipaddress.ip_network(prefix) for prefix in PRIVATE)
 
 
-def is_near(one: str, other: str) -> bool:
+def shares_16_bit_prefix(one: str, other: str) -> bool:
     """Return whether two ADDRESS:PORT pairs share 16 bits, and so are probably in one network."""
     return address_and_port(one)[0].packed[:2] == address_and_port(other)[0].packed[:2]
 
 
-def of_first_host(bind: str | None) -> ChosenAddress:
+def choose_first_host_address(bind: str | None) -> ChosenAddress:
     """Choose the address of a cluster's first host.
 
     Raises Failed if there is no clear choice, or if ``bind`` does not belong to this host.
@@ -58,16 +60,18 @@ def of_first_host(bind: str | None) -> ChosenAddress:
     with host_network() as host:
         interfaces, addresses = host.interfaces(), host.addresses()
         if bind is not None and not is_interface(bind):
-            _check_own(bind, addresses)
+            _check_bind_reachable(bind, addresses)
             return ChosenAddress(bind, "", [])
         addresses = [each for each in addresses if not each.at.is_loopback]
         if bind is not None:
             here = _addresses_on(bind, interfaces, addresses)
-            return ChosenAddress(_source(here, host, here[0].ifindex) or _preferred_address(here), bind, [])
+            return ChosenAddress(
+                _default_route_source(here, host, here[0].ifindex) or _preferred_address(here), bind, []
+            )
         offered = [each for each in addresses if each.stable and _can_reach_peers(each.ifindex, interfaces)]
-        address = _source(addresses, host)
+        address = _default_route_source(addresses, host)
         if address is None and len({each.ifindex for each in offered}) == 1:
-            address = _source(offered, host, offered[0].ifindex) or _preferred_address(offered)
+            address = _default_route_source(offered, host, offered[0].ifindex) or _preferred_address(offered)
     shown = {each: f"{each.at.ip} ({interfaces[each.ifindex].name})" for each in addresses}
     if address is None:
         raise Failed(
@@ -116,14 +120,14 @@ def _check_family(bind: str, families: set[int], addresses: Sequence[Address], h
     if is_interface(bind):
         own = {each.at.version for each in _addresses_on(bind, host.interfaces(), addresses)}
     else:
-        _check_own(bind, addresses)
+        _check_bind_reachable(bind, addresses)
         own = {ipaddress.ip_address(bind).version}
     if not families & own:
         what = f"--bind {bind}: the token's hosts are reached over IPv{families.pop()}; nothing was changed"
         raise Failed(what, SHOW_ADDRESSES)
 
 
-def _check_own(bind: str, addresses: Sequence[Address]) -> None:
+def _check_bind_reachable(bind: str, addresses: Sequence[Address]) -> None:
     """Raise Failed if other hosts cannot reach this one at ``bind``."""
     ip = ipaddress.ip_address(bind)
     if ip.is_unspecified or ip.is_multicast or (ip.version == 6 and ip.is_link_local):
@@ -149,7 +153,7 @@ def _addresses_on(
     return here
 
 
-def _source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> str | None:
+def _default_route_source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> str | None:
     """Return the default route's source address. A non-zero ``index`` limits this to that ifindex.
 
     A temporary address is replaced by the stable address in the same subnet.

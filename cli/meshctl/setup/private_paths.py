@@ -28,7 +28,7 @@ mounts an empty tmpfs over it, because relative paths then still reach the origi
 
 def reachable(path: Path) -> bool:
     """Return whether an unprivileged user can traverse every parent of ``path`` and read it."""
-    return _open(path) and _outermost(path) is None
+    return _has_world_access(path) and _outermost_private_parent(path) is None
 
 
 def script_arguments(trees: Iterable[Path]) -> list[str]:
@@ -38,15 +38,15 @@ def script_arguments(trees: Iterable[Path]) -> list[str]:
     """
     needed: dict[Path, list[Path]] = {}
     for tree in dict.fromkeys(each.resolve() for each in trees):
-        if (closed := _outermost(tree)) is not None:
+        if (closed := _outermost_private_parent(tree)) is not None:
             needed.setdefault(closed, []).append(tree)
     return [str(word) for closed, inside in needed.items() for word in (closed, *inside, "/")]
 
 
-def _open(path: Path) -> bool:
+def _has_world_access(path: Path) -> bool:
     return bool(path.stat().st_mode & (stat.S_IROTH | stat.S_IXOTH))
 
 
-def _outermost(path: Path) -> Path | None:
+def _outermost_private_parent(path: Path) -> Path | None:
     """Return the outermost parent of ``path`` that other users cannot traverse, or None."""
     return next((p for p in reversed(path.resolve().parents) if not p.stat().st_mode & stat.S_IXOTH), None)

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Sequence
 
 from meshctl.errors import WrongUsage, reason
-from meshctl.params import IP, Value
+from meshctl.params import IP, ParsedParamType
 from meshctl.report import warn
 from meshctl.setup.files import seed
 from meshctl.setup.token import DNS_NAME, SEEDS_MAX, Token, address_and_port, split_port
@@ -18,7 +18,7 @@ FOR_OTHER_SITES = "meshctl token --address PUBLIC_ADDRESS"
 ADDRESSES_MAX = SEEDS_MAX - 6  # the daemon lists up to six seeds itself
 
 
-def _parse(text: str) -> tuple[str, int | None]:
+def _parse_address_and_port(text: str) -> tuple[str, int | None]:
     """Split ADDRESS[:PORT], where ADDRESS may be a DNS name. Raises ValueError."""
     host, port = split_port(text) if text.count(":") == 1 or "]:" in text else (text, None)
     if DNS_NAME.fullmatch(host):
@@ -29,7 +29,7 @@ def _parse(text: str) -> tuple[str, int | None]:
     return str(ip), port
 
 
-ADDRESS = Value("address[:port]", _parse)
+ADDRESS = ParsedParamType("address[:port]", _parse_address_and_port)
 
 
 def with_addresses(token: Token, addresses: Sequence[tuple[str, int | None]], own_port: int | None) -> Token:

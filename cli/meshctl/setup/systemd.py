@@ -30,22 +30,25 @@ def is_active(unit: str) -> bool:
         return False
 
 
-def has_left() -> bool:
+def has_left_cluster() -> bool:
     """Return whether the daemon is stopped because this host left its cluster."""
-    return is_init_system() and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _properties()
+    return (
+        is_init_system()
+        and {"ActiveState=inactive", f"ExecMainStatus={EXIT_LEFT}"} <= _unit_state_properties()
+    )
 
 
 def is_stopped() -> bool:
     """Return whether the daemon neither runs nor is about to be restarted."""
-    return bool({"ActiveState=inactive", "ActiveState=failed"} & _properties())
+    return bool({"ActiveState=inactive", "ActiveState=failed"} & _unit_state_properties())
 
 
-def _properties() -> set[str]:
+def _unit_state_properties() -> set[str]:
     command = ["systemctl", "show", "--property=ActiveState,ExecMainStatus", UNIT]
     return {*subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()}
 
 
-def wait_left() -> None:
+def wait_for_exit_after_leave() -> None:
     """Wait up to LEAVING_S for the daemon to exit after a leave. Returns at once if it is not running."""
     until = time.monotonic() + LEAVING_S
     while is_init_system() and time.monotonic() < until and not is_stopped():
@@ -56,7 +59,7 @@ def start() -> None:
     """Enable and start meshd.service. Raises Failed with systemctl's error message."""
     hint = f"the files are written; check the log: journalctl -u {UNIT} -n 20"
     try:
-        call("systemctl", "enable", "--quiet", "--now", UNIT, hint=hint)
+        run_command("systemctl", "enable", "--quiet", "--now", UNIT, hint=hint)
     except Failed as error:
         if f"{UNIT}.service does not exist" not in error.what:
             raise
@@ -64,7 +67,7 @@ def start() -> None:
         raise Failed(error.what, hint) from None
 
 
-def call(*command: str, hint: str) -> None:
+def run_command(*command: str, hint: str) -> None:
     """Run a command. Raises Failed with the command's error message."""
     try:
         with progress(" ".join(command)):

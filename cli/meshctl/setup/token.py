@@ -66,7 +66,7 @@ def from_daemon(fields: dict[str, Any]) -> Token:
 
 def encode(token: Token) -> str:
     """Encode a token as text. Raises ValueError if ``decode`` would reject it."""
-    _check(token)
+    _validate_fields(token)
     document: dict[str, Any] = {"seeds": token.seeds, "key": token.key}
     document |= {name: value for name in FURTHER if (value := getattr(token, name))}
     body = json.dumps(document, separators=(",", ":")).encode()
@@ -89,30 +89,30 @@ def read(stream: TextIO) -> Token:
         if line.rstrip().endswith(b"\\") or b"meshd" not in raw.lower():
             continue  # read on: the token has not begun, or a backslash continues the line
         with contextlib.suppress(WrongUsage):
-            _find(raw.decode(errors="replace"))
+            _extract_token_json(raw.decode(errors="replace"))
             break
     return decode(raw.decode(errors="replace"))
 
 
 def decode(text: str) -> Token:
     """Decode the token in ``text``, which may be a whole pasted join command. Raises WrongUsage."""
-    body, rest = _find(text)
+    body, rest = _extract_token_json(text)
     if rest.startswith("--"):
         raise WrongUsage(
             f"unexpected text after the token: {rest}", "pass flags as separate arguments of this command"
         )
     try:
         token = from_daemon(json.loads(body))
-        _check(token)
+        _validate_fields(token)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         what = str(error) if type(error) is ValueError else "its seeds or key are malformed"
         raise WrongUsage(f"the token's content is invalid: {what}", AGAIN) from None
     return token
 
 
-def _find(text: str) -> tuple[bytes, str]:
+def _extract_token_json(text: str) -> tuple[bytes, str]:
     """Return the JSON of the token in ``text``, and the words that follow it. Raises WrongUsage."""
-    words = _words(text)
+    words = _split_token_words(text)
     joined = "".join(words)
     # Find the token's start. Its JSON begins with "eyJ" in base64, and phones may capitalise "meshd".
     begins = (r"[Mm]eshd1\.(?=eyJ)", r"[Mm]eshd[0-9]+\.")
@@ -133,7 +133,7 @@ def _find(text: str) -> tuple[bytes, str]:
     raise WrongUsage("the token is damaged: its checksum does not match", AGAIN)
 
 
-def _words(text: str) -> list[str]:
+def _split_token_words(text: str) -> list[str]:
     """Split ``text`` into runs of characters that can occur in a token.
 
     Mail programs, chats and editors add quotes, brackets, line breaks and invisible characters around and
@@ -161,7 +161,7 @@ def _decode_checked(encoded: str) -> bytes | None:
     return body if whole else None
 
 
-def _check(token: Token) -> None:
+def _validate_fields(token: Token) -> None:
     """Raise ValueError if a field of the token would be invalid in the daemon's configuration."""
     if not 0 < len(token.seeds) <= SEEDS_MAX:
         raise ValueError(f"it must have 1 to {SEEDS_MAX} seeds")

@@ -12,7 +12,7 @@ from meshctl import cutoff
 from meshctl.client import Client
 from meshctl.errors import CommandError, Failed, Unreachable, reason
 from meshctl.lab.cluster import current_host as lab_host
-from meshctl.output import Invocation, forget_command
+from meshctl.output import Invocation, forget_host_command_line
 from meshctl.report import warn
 from meshctl.setup import dockernetworks, install, systemd
 
@@ -59,7 +59,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     with contextlib.suppress(OSError):  # it is missing, or has the operator's files too
         (root / install.SCRIPT_DIRECTORY).rmdir()
     if here and systemd.is_init_system():
-        systemd.call("systemctl", "daemon-reload", hint="the files are removed")
+        systemd.run_command("systemctl", "daemon-reload", hint="the files are removed")
         _run_script(dockernetworks.command(*(["purge"] if purge else ["warn", "meshctl uninstall --purge"])))
         if not purge:
             _run_script(["/bin/sh", str(install.shipped_file("forget")), "--only-nic-filters"])
@@ -71,7 +71,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
             "but meshd no longer repairs their networking"
         )
     if name:
-        warn(f"{name} had not left its cluster; on another host: {forget_command(name)}")
+        warn(f"{name} had not left its cluster; on another host: {forget_host_command_line(name)}")
     kept = "nothing is left" if purge else "/etc/meshd, /var/lib/meshd and the user meshd are kept"
     document = {"removed": [str(path) for path in removed]}
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
@@ -84,7 +84,7 @@ def _count_attached() -> int:
 
 def _confirm_purge(invocation: Invocation, yes: bool) -> None:
     with contextlib.suppress(Unreachable):
-        if cutoff.confirm(invocation, None, yes=yes):
+        if cutoff.confirm_disconnect(invocation, None, yes=yes):
             return
     if count := _count_attached():
         warn(
@@ -113,9 +113,11 @@ def _stop() -> None:
             unit for unit in (*systemd.UNITS, *install.ON_DEMAND) if Path("/", install.PLACES[unit]).exists()
         ]
         if units:
-            systemd.call("systemctl", "disable", "--now", *units, hint="nothing was removed; run as root")
+            systemd.run_command(
+                "systemctl", "disable", "--now", *units, hint="nothing was removed; run as root"
+            )
             # This unit stands in for a stopped daemon.
-            systemd.call("systemctl", "stop", "meshd-docker-names@*", hint="nothing was removed")
+            systemd.run_command("systemctl", "stop", "meshd-docker-names@*", hint="nothing was removed")
     elif (host := lab_host()) is not None:
         host.stop()
 

@@ -26,7 +26,7 @@ KEPT = "-all,+net_admin,+net_bind_service,+dac_override"
 NO_WIREGUARD = "use a kernel that has WireGuard (modprobe wireguard), or run: apt install wireguard-go"
 
 
-def call(*command: str, text: str = "") -> None:
+def run_command(*command: str, text: str = "") -> None:
     """Run a command in the calling thread's namespace, with ``text`` as its input. Raises Failed."""
     try:
         done = subprocess.run(
@@ -50,7 +50,7 @@ class Device:
         """Create the device in the namespace."""
         there = ("mtu", str(mtu), "netns", self._namespace.path)
         try:
-            call("ip", "link", "add", self.name, *there, "type", "wireguard")
+            run_command("ip", "link", "add", self.name, *there, "type", "wireguard")
         except Failed as error:
             if (program := shutil.which("wireguard-go")) is None:
                 raise Failed(f"this host has no WireGuard ({error.what})", NO_WIREGUARD) from None
@@ -61,30 +61,34 @@ class Device:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
             )
-            self._wait("create its device", self._socket.exists)
-            call("ip", "link", "set", self.name, *there)
+            self._wait_for_wireguard_go("create its device", self._socket.exists)
+            run_command("ip", "link", "set", self.name, *there)
 
     def start(self, private_key: str, port: int, peer: str, allowed: Sequence[str]) -> None:
         """Listen on a UDP port for the public key ``peer``, which may send from the prefixes ``allowed``."""
-        if _is_bound(port):
+        if _is_udp_port_bound(port):
             raise Failed(f"another program uses UDP port {port}", "stop that program (find it with ss -lnup)")
         if self._process is None:
             settings = {"public_key": peer, "allowed_ips": allowed}
-            self._in_kernel(lambda wg: wg.set(self.name, port, private_key=private_key, peer=settings))
+            self._call_kernel_wireguard(
+                lambda wg: wg.set(self.name, port, private_key=private_key, peer=settings)
+            )
         else:
             keys = [base64.b64decode(key).hex() for key in (private_key, peer)]
             settings_text = (f"private_key={keys[0]}", f"listen_port={port}", f"public_key={keys[1]}")
-            self._ask("set=1", *settings_text, *(f"allowed_ip={each}" for each in allowed))
-        self._namespace.run(lambda: call("ip", "link", "set", self.name, "up"))
+            self._call_wireguard_go("set=1", *settings_text, *(f"allowed_ip={each}" for each in allowed))
+        self._namespace.run(lambda: run_command("ip", "link", "set", self.name, "up"))
         # wireguard-go takes up to a second to notice that a device in another namespace is up.
-        self._wait(f"listen on UDP port {port}", lambda: self._process is None or _is_bound(port))
+        self._wait_for_wireguard_go(
+            f"listen on UDP port {port}", lambda: self._process is None or _is_udp_port_bound(port)
+        )
 
     def activity(self) -> tuple[int, int]:
         """Return the Unix time of the peer's latest handshake (or 0), and the bytes received from it."""
         if self._process is not None:
-            values = self._ask("get=1")
+            values = self._call_wireguard_go("get=1")
             return int(values["last_handshake_time_sec"]), int(values["rx_bytes"])
-        (answer,) = self._in_kernel(lambda wg: [*wg.info(self.name)])
+        (answer,) = self._call_kernel_wireguard(lambda wg: [*wg.info(self.name)])
         (peer,) = answer.get_attr("WGDEVICE_A_PEERS")
         return peer.get_attr("WGPEER_A_LAST_HANDSHAKE_TIME")["tv_sec"], peer.get_attr("WGPEER_A_RX_BYTES")
 
@@ -92,7 +96,7 @@ class Device:
         """Delete the device. That frees its UDP port at once, whereas a namespace ends in the background."""
         if self._process is None:
             with suppress(Failed):
-                self._namespace.run(lambda: call("ip", "link", "delete", self.name))
+                self._namespace.run(lambda: run_command("ip", "link", "delete", self.name))
         else:
             self._process.kill()
             self._process.wait()
@@ -102,7 +106,7 @@ class Device:
     def _socket(self) -> Path:
         return SOCKETS / f"{self.name}.sock"
 
-    def _in_kernel(self, request: Callable[[Any], Any]) -> Any:
+    def _call_kernel_wireguard(self, request: Callable[[Any], Any]) -> Any:
         if sys.modules.get("ssl") is None:
             sys.modules.pop("ssl", None)  # __main__.py blocks this module, which pyroute2 imports
         from pyroute2 import NetlinkError, WireGuard
@@ -116,7 +120,7 @@ class Device:
         except NetlinkError as error:
             raise Failed(f"the kernel's WireGuard refused a request: {error}") from None
 
-    def _ask(self, *lines: str) -> dict[str, str]:
+    def _call_wireguard_go(self, *lines: str) -> dict[str, str]:
         """Send a request to wireguard-go's control socket (wireguard.com/xplatform)."""
         answer = {}
         try:
@@ -133,7 +137,7 @@ class Device:
             raise Failed(f"wireguard-go refused a request, with error number {answer.get('errno')}")
         return answer
 
-    def _wait(self, task: str, done: Callable[[], bool]) -> None:
+    def _wait_for_wireguard_go(self, task: str, done: Callable[[], bool]) -> None:
         deadline = time.monotonic() + WAIT_S
         while not done():
             if time.monotonic() > deadline or (self._process and self._process.poll() is not None):
@@ -141,7 +145,7 @@ class Device:
             time.sleep(0.02)
 
 
-def _is_bound(port: int) -> bool:
+def _is_udp_port_bound(port: int) -> bool:
     """Return whether a socket in the host's namespace has this UDP port."""
     tables = [path for name in ("udp", "udp6") if (path := Path("/proc/self/net", name)).exists()]
     rows = [line.split() for table in tables for line in table.read_text().splitlines()[1:]]

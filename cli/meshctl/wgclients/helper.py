@@ -30,7 +30,7 @@ SYSTEMD_SOCKET = 3  # the descriptor that systemd passes: sd_listen_fds(3)
 CLIENT_ID = re.compile(r"[0-9a-f]{32}")
 
 
-class Helper:
+class ClientNamespaceHelper:
     """Serves the clients of one daemon."""
 
     def __init__(self, daemon: Client) -> None:
@@ -46,7 +46,7 @@ class Helper:
             if not line:  # the caller only checked that the helper runs
                 return
             request = json.loads(line)
-            wanted = _parse(request["clients"])
+            wanted = _parse_client_settings(request["clients"])
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
             warn(f"ignoring an invalid request ({type(error).__name__})")  # its text may contain a key
             return
@@ -61,14 +61,14 @@ class Helper:
     def serve(self, wanted: Mapping[str, Settings]) -> dict[str, dict[str, Any]]:
         """Serve exactly these clients, and report on each."""
         self.prune(wanted)
-        return {id_: self._connect(id_, settings) for id_, settings in wanted.items()}
+        return {id_: self._connect_client(id_, settings) for id_, settings in wanted.items()}
 
     def prune(self, wanted: Container[str]) -> None:
         """Delete the namespaces that are not wanted, and those that have lost a device."""
         for id_ in [id_ for id_, each in self.routers.items() if id_ not in wanted or not each.is_intact()]:
             self.routers.pop(id_).close()
 
-    def _connect(self, id_: str, settings: Settings) -> dict[str, Any]:
+    def _connect_client(self, id_: str, settings: Settings) -> dict[str, Any]:
         routers = self.routers
         try:
             if id_ not in routers:
@@ -83,7 +83,7 @@ class Helper:
             return {"problem": error.what.replace("; nothing was changed", ""), "hint": error.hint}
 
 
-def _parse(clients: Mapping[str, Any]) -> dict[str, Settings]:
+def _parse_client_settings(clients: Mapping[str, Any]) -> dict[str, Settings]:
     if not all(map(CLIENT_ID.fullmatch, clients)):
         raise ValueError("invalid client id")
     return {id_: Settings.parse(given) for id_, given in clients.items()}
@@ -97,13 +97,13 @@ def run(api_socket: str, *, on_demand: bool) -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     os.environ["PATH"] = os.pathsep.join([*os.get_exec_path(), "/usr/sbin", "/sbin"])
     activated = os.environ.get("LISTEN_PID") == str(os.getpid())
-    helper = Helper(Client(api_socket))
+    helper = ClientNamespaceHelper(Client(api_socket))
     path = socket_path(api_socket)
-    if not activated and (is_running(api_socket) or not _lock(path)):
+    if not activated and (is_running(api_socket) or not _lock_socket_path(path)):
         if on_demand:
             return
         raise Failed(f"another helper already serves {path}")
-    with socket.socket(fileno=SYSTEMD_SOCKET) if activated else _listening(path) as listener:
+    with socket.socket(fileno=SYSTEMD_SOCKET) if activated else _listening_socket(path) as listener:
         listener.set_inheritable(False)
         listener.settimeout(IDLE_S)
         try:
@@ -121,7 +121,7 @@ def run(api_socket: str, *, on_demand: bool) -> None:
             helper.serve({})
 
 
-def _lock(path: Path) -> bool:
+def _lock_socket_path(path: Path) -> bool:
     """Claim the socket ``path`` until this process ends. Return False if another helper has it."""
     lock = os.open(path.with_suffix(".lock"), os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     try:
@@ -132,7 +132,7 @@ def _lock(path: Path) -> bool:
 
 
 @contextmanager
-def _listening(path: Path) -> Iterator[socket.socket]:
+def _listening_socket(path: Path) -> Iterator[socket.socket]:
     """Listen on a socket that only root and the daemon's user, who owns its directory, can use."""
     os.umask(0o077)
     path.unlink(missing_ok=True)

@@ -17,7 +17,7 @@ from meshctl.client import Client
 from meshctl.namespaces import netns
 from meshctl.namespaces.interface import configure
 from meshctl.wgclients import wgquick
-from meshctl.wgclients.device import Device, call
+from meshctl.wgclients.device import Device, run_command
 
 IFNAME = "meshd-client"  # the endpoint's interface (meshd/core/state/attachments.py)
 NAME_SERVERS = {"ip": "169.254.53.53", "ip6": "fd53::53"}
@@ -53,9 +53,9 @@ class Settings(NamedTuple):
         return cls(
             wgquick.parse_key(given["private_key"]),
             wgquick.parse_key(given["public_key"]),
-            wgquick.number(given["port"], 1),
-            wgquick.number(given["mtu"], 1),
-            tuple(map(wgquick.prefix, given["subnets"])),
+            wgquick.require_uint16(given["port"], 1),
+            wgquick.require_uint16(given["mtu"], 1),
+            tuple(map(wgquick.normalize_prefix, given["subnets"])),
             tuple(map(wgquick.address, given["gateways"])),
         )
 
@@ -142,18 +142,18 @@ class Router:
         namespace = self._namespace
         device = self.device
         is_new = self._settings is None
-        namespace.run(lambda: call("nft", "-f", "-", text=rules(settings, device.name)))
+        namespace.run(lambda: run_command("nft", "-f", "-", text=rules(settings, device.name)))
         if is_new:
             device.create(settings.mtu)
         else:
-            namespace.run(lambda: call("ip", "link", "set", device.name, "mtu", str(settings.mtu)))
+            namespace.run(lambda: run_command("ip", "link", "set", device.name, "mtu", str(settings.mtu)))
         where = {"cookie": namespace.cookie, "path": namespace.path}
         _, endpoint = daemon.post("clients", "attach", self._id, body=where)
         configure(daemon, endpoint, namespace)
         if is_new:
-            ips = [wgquick.prefix(each.partition("/")[0]) for each in endpoint["ips"]]
+            ips = [wgquick.normalize_prefix(each.partition("/")[0]) for each in endpoint["ips"]]
             device.start(settings.private_key, settings.port, settings.public_key, ips)
-            namespace.run(lambda: _route(device.name, ips))
+            namespace.run(lambda: _start_forwarding(device.name, ips))
         self._settings = settings
 
     def close(self) -> None:
@@ -162,7 +162,7 @@ class Router:
         os.close(self._namespace.fd)
 
 
-def _route(device: str, ips: Sequence[str]) -> None:
+def _start_forwarding(device: str, ips: Sequence[str]) -> None:
     """Start forwarding between the client and its network. Call inside the namespace."""
     for family in map(_family, ips):
         commands = f"""
@@ -171,7 +171,7 @@ def _route(device: str, ips: Sequence[str]) -> None:
             rule add priority 2 lookup local
             rule delete priority 0
         """
-        call("ip", "-6" if family == "ip6" else "-4", "-batch", "-", text=commands)
+        run_command("ip", "-6" if family == "ip6" else "-4", "-batch", "-", text=commands)
         for name, value in SYSCTLS[family].items():
             Path("/proc/sys/net", name.replace("DEVICE", device)).write_text(str(value))
 

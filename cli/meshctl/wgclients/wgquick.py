@@ -37,7 +37,7 @@ def parse_server(text: str) -> Server:
     host = found["host"] or f"[{ipaddress.IPv6Address(found['ip'])}]"
     if re.fullmatch(r"[0-9.]+", host):  # no DNS name is all digits
         host = address(host)
-    return Server(host, number(int(found["port"]), 1) if found["port"] else None)
+    return Server(host, require_uint16(int(found["port"]), 1) if found["port"] else None)
 
 
 def parse_key(text: str) -> str:
@@ -64,7 +64,7 @@ def new_keys() -> tuple[str, str]:
 def endpoint(settings: Mapping[str, Any], server: Server | None) -> str:
     """Return the HOST:PORT to which the client connects. Raises ValueError."""
     host, port = server or parse_server(address(settings["server_address"]))
-    return f"{host}:{port or number(settings['client']['port'], 1)}"
+    return f"{host}:{port or require_uint16(settings['client']['port'], 1)}"
 
 
 def render(settings: Mapping[str, Any], private_key: str | None, server: Server | None) -> str:
@@ -73,14 +73,14 @@ def render(settings: Mapping[str, Any], private_key: str | None, server: Server 
         lines = [
             "[Interface]",
             f"PrivateKey = {parse_key(private_key)}" if private_key else NO_PRIVATE_KEY,
-            f"Address = {', '.join(prefix(address(ip)) for ip in settings['client']['ips'])}",
+            f"Address = {', '.join(normalize_prefix(address(ip)) for ip in settings['client']['ips'])}",
             f"DNS = {address(settings['dns'])}, {DOMAIN}",
-            f"MTU = {number(settings['mtu'], 576)}",
+            f"MTU = {require_uint16(settings['mtu'], 576)}",
             "",
             "[Peer]",
             f"PublicKey = {parse_key(settings['server_key'])}",
             f"Endpoint = {endpoint(settings, server)}",
-            f"AllowedIPs = {', '.join(map(prefix, settings['subnets']))}",
+            f"AllowedIPs = {', '.join(map(normalize_prefix, settings['subnets']))}",
             f"PersistentKeepalive = {KEEPALIVE_S}",
         ]
     except (ValueError, TypeError) as error:
@@ -90,22 +90,22 @@ def render(settings: Mapping[str, Any], private_key: str | None, server: Server 
 
 def address(text: str) -> str:
     """Return an IP address in its usual form. Raises ValueError."""
-    return str(ipaddress.ip_address(_without_zone(text)))
+    return str(ipaddress.ip_address(_reject_zone_id(text)))
 
 
-def prefix(text: str) -> str:
+def normalize_prefix(text: str) -> str:
     """Return a subnet, or a single address, in CIDR notation. Raises ValueError."""
-    return str(ipaddress.ip_network(_without_zone(text)))
+    return str(ipaddress.ip_network(_reject_zone_id(text)))
 
 
-def _without_zone(text: str) -> str:
+def _reject_zone_id(text: str) -> str:
     # ipaddress accepts any text, even several lines, as the zone of an IPv6 address.
     if "%" in text:
         raise ValueError(f"{text[:80]!r} is not an IP address")
     return text
 
 
-def number(value: object, least: int) -> int:
+def require_uint16(value: object, least: int) -> int:
     """Return ``value`` if it is a 16-bit number of at least ``least``. Raises ValueError."""
     if type(value) is not int or not least <= value <= 65535:
         raise ValueError(f"{value!r:.80} is not a number from {least} to 65535")

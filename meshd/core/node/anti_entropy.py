@@ -10,10 +10,10 @@ from collections.abc import Callable
 from meshd import messages as msg
 from meshd.config import SYNC_TIMEOUT_S
 from meshd.core.node.events import SyncWanted
-from meshd.core.node.freshness import Freshness
+from meshd.core.node.freshness import StaleStateGuard
 from meshd.core.node.sender import Sender
 from meshd.core.node.survey import ComparedPeers
-from meshd.core.node.sync import wants
+from meshd.core.node.sync import record_request_messages
 from meshd.core.node.sync_status import SyncStatus
 from meshd.core.spread import repair
 from meshd.core.state.store import Store
@@ -45,7 +45,7 @@ class AntiEntropy:
         sender: Sender,
         status: SyncStatus,
         survey: ComparedPeers,
-        freshness: Freshness,
+        freshness: StaleStateGuard,
         address_of: Callable[[HostId], Address | None],
         request: Callable[[SyncWanted], None],
         counters: Counter[str],
@@ -79,7 +79,7 @@ class AntiEntropy:
         """Compare a peer's digest with this host's. Start a repair after DIFFERING_CONTACTS mismatches."""
         if digest == self._store.digest:
             self._survey.matched(peer)
-            self._agreed(peer, now)
+            self._mark_synced_with_peer(peer, now)
             # Evaluate now, so that a true result is cached before a peer with a matching digest can fail.
             self._status.in_sync(now)
             return
@@ -93,12 +93,12 @@ class AntiEntropy:
         else:
             self.sync_with(peer, now)
 
-    def _agreed(self, peer: HostId, now: float) -> None:
+    def _mark_synced_with_peer(self, peer: HostId, now: float) -> None:
         """Note that this host has all of a peer's records."""
         self._freshness.compared(peer, now)
         # This peer may be new too, and lack the records that a sync with another one is still fetching.
         if self._syncing.keys() <= {peer}:
-            self._freshness.completed(now)
+            self._freshness.mark_initial_sync_done(now)
         self._status.matching.add(peer)
         self.agreed_at = now
         self._mismatches = 0
@@ -133,17 +133,17 @@ class AntiEntropy:
         else:
             self._sender.send_messages(peer, messages)
 
-    def compare_stamps(self, peer: HostId, theirs: msg.Stamps) -> None:
+    def compare_record_versions(self, peer: HostId, theirs: msg.Stamps) -> None:
         """Send a peer the records that are newer here, and ask for those that are newer there."""
-        if not self._is_plausible(theirs):
+        if not self._is_plausible_version_list(theirs):
             self._counters["refused bucket count"] += 1
             return
         send, want = repair.compare(self._store, theirs)
         for item in send:
             self._sender.send_record([peer], item)
-        self._sender.send_messages(peer, wants(want, STAMPS_PER_DATAGRAM))
+        self._sender.send_messages(peer, record_request_messages(want, STAMPS_PER_DATAGRAM))
 
-    def _is_plausible(self, theirs: msg.Stamps) -> bool:
+    def _is_plausible_version_list(self, theirs: msg.Stamps) -> bool:
         """Return whether a peer's list of record versions plausibly answers this host's bucket hashes.
 
         Its bucket count may be half of this host's, because the digest table may have doubled meanwhile. A
@@ -154,7 +154,7 @@ class AntiEntropy:
         few = len({*theirs.buckets}) <= DATAGRAM_REPAIR_BUCKETS
         return few and not count & (count - 1) and 2 * count >= own
 
-    def send_wanted(self, peer: HostId, want: msg.Want) -> None:
+    def send_requested_records(self, peer: HostId, want: msg.Want) -> None:
         """Send a peer the records that it has asked for."""
         for item in repair.requested_records(self._store, want):
             self._sender.send_record([peer], item)
@@ -189,6 +189,6 @@ class AntiEntropy:
         self._syncing.pop(peer, None)
         self._survey.sync_ended(peer, ok, now)
         if ok:
-            self._agreed(peer, now)
+            self._mark_synced_with_peer(peer, now)
         elif self._store.digests.count <= DATAGRAM_BUCKETS:
             self._repair_by_datagram(peer)  # TCP may be blocked where UDP is not

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from meshd.core.state.store import Store
 from meshd.core.wire import proofs, rolls
 from meshd.core.wire.hostkeys import expulsion_text, verify_signature
-from meshd.core.wire.rolls import Keys, RollIndex
+from meshd.core.wire.rolls import HostPublicKeys, RollIndex
 from meshd.model import (
     SIGNED,
     Admission,
@@ -37,7 +37,7 @@ the signature does not make the record valid.
 LATEST_MS = 2**62
 
 
-class Trust(NamedTuple):
+class TrustCredentials(NamedTuple):
     """This host's credentials, and the operator keys whose expulsions it accepts."""
 
     secret: bytes  # this host's private host key
@@ -50,33 +50,33 @@ class Trust(NamedTuple):
         return any(verify_signature(operator, signature, text) for operator in self.operators())
 
 
-class Authority:
+class MembershipAuthority:
     """Tracks which hosts and records are valid. Call ``note`` for each record that enters the store."""
 
-    def __init__(self, me: HostId, trust: Trust, store: Store) -> None:
+    def __init__(self, me: HostId, trust: TrustCredentials, store: Store) -> None:
         self._me = me
         self._trust = trust
         self._store = store
         self._signer = proofs.Signer(trust.secret)
         self._current_rolls: list[RollIndex] = []  # the rolls in force: those that no later roll replaces
-        self._admitted: dict[HostId, Keys] = {}  # hosts admitted since the latest roll
+        self._admitted: dict[HostId, HostPublicKeys] = {}  # hosts admitted since the latest roll
         self._signers = {self._signer.public}  # signing keys of the admitted hosts and of this host
         self.rolls: dict[bytes, Roll] = {}
-        self.stamp = _hash(())
+        self.stamp = _hash_ids(())
         """Hash of the known rolls."""
         self.expelled: dict[HostId, Forgotten] = {}
-        self.without = _hash(())
+        self.without = _hash_ids(())
         """Hash of the ids of the expelled hosts. A ring key's record holds the same hash, as the key's
         creator knew it (``RingKeyFacts.without``).
         """
 
     # --- records signed by the operator ---------------------------------------------------------------------
-    def is_genuine(self, item: Item) -> bool:
+    def passes_operator_signature_check(self, item: Item) -> bool:
         """Return False if a record is a roll or an expulsion and lacks a valid operator signature."""
         body = item.body
         cluster = self._trust.cluster
         if isinstance(body, Roll):
-            text = rolls.text(cluster, body.expelled, item.id)
+            text = rolls.text_to_sign(cluster, body.expelled, item.id)
             return item.id == rolls.roll_id(body) and self._trust.signed(body.signature, text)
         if isinstance(body, Forgotten) and item.version.incarnation:
             text = expulsion_text(cluster, item.id, body.number)
@@ -84,10 +84,10 @@ class Authority:
         return True
 
     def is_expulsion(self, item: Item) -> bool:
-        """Return whether a record expels a host. The record must be stored, or have passed ``is_genuine``.
+        """Return whether a record expels a host.
 
-        ``is_genuine`` checks the operator's signature. That check is not repeated here, so replacing the
-        operator's key does not undo an expulsion.
+        The record must be stored, or have passed ``passes_operator_signature_check``. That check is not
+        repeated here, so replacing the operator's key does not undo an expulsion.
         """
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
@@ -95,9 +95,11 @@ class Authority:
         text = expulsion_text(self._trust.cluster, item.id, body.number)
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
-    def is_notice(self, body: Forgotten) -> bool:
+    def is_own_expulsion_notice(self, body: Forgotten) -> bool:
         """Return whether ``body`` tells this host that it was expelled, with a valid operator signature."""
-        return self._trust.signed(body.signature, rolls.text(self._trust.cluster, self._me, body.roll))
+        return self._trust.signed(
+            body.signature, rolls.text_to_sign(self._trust.cluster, self._me, body.roll)
+        )
 
     @property
     def complete(self) -> bool:
@@ -111,11 +113,11 @@ class Authority:
         body = item.body
         if isinstance(body, Forgotten) and item.id != self._me and self.is_expulsion(item):
             self.expelled[item.id] = body
-            self.without = _hash(self.expelled)
+            self.without = _hash_ids(self.expelled)
         elif isinstance(body, Roll):
             self.rolls[item.id] = body
-        elif isinstance(body, Admission) and self._current_rolls and self._admits(item):
-            self._admitted[item.id] = Keys(body.key, body.signer)
+        elif isinstance(body, Admission) and self._current_rolls and self._is_valid_admission(item):
+            self._admitted[item.id] = HostPublicKeys(body.key, body.signer)
             self._signers.add(body.signer)
 
     def review(self) -> None:
@@ -123,15 +125,15 @@ class Authority:
         listed = {roll_id: RollIndex(roll) for roll_id, roll in self.rolls.items()}
         replaced = {roll_id for each in listed.values() for roll_id in each.replaces}
         self._current_rolls = [each for roll_id, each in listed.items() if roll_id not in replaced]
-        self.stamp = _hash(self.rolls)
+        self.stamp = _hash_ids(self.rolls)
         self._admitted, self._signers = {}, {self._signer.public}
         # A newly admitted host may have admitted others, so repeat until a pass finds no new member.
         waiting = [
             item
             for item in self._store.all(Kind.ADMISSION)
-            if self._current_rolls and self._is_after_rolls(item)
+            if self._current_rolls and self._postdates_expulsions(item)
         ]
-        while found := [item for item in waiting if self._admits(item)]:
+        while found := [item for item in waiting if self._is_valid_admission(item)]:
             for item in found:
                 self.note(item)
             waiting = [item for item in waiting if item.id not in self._admitted]
@@ -160,7 +162,9 @@ class Authority:
         """Return whether a host is a member, and the public keys in its ``facts`` are trusted."""
         return self.has_key(host, facts.key) and (not facts.signer or self._is_trusted_signer(facts.signer))
 
-    def admission(self, host: HostId, keys: Keys, by: HostId, at_ms: int, token: str = "") -> Item:
+    def build_admission_record(
+        self, host: HostId, keys: HostPublicKeys, by: HostId, at_ms: int, token: str = ""
+    ) -> Item:
         """Build the record that admits a host to the cluster.
 
         The record has a higher version than any admission from before the latest roll. Among later
@@ -172,17 +176,17 @@ class Authority:
     def _is_trusted_signer(self, signer: bytes) -> bool:
         return signer in self._signers or all(roll.has_signer(signer) for roll in self._current_rolls)
 
-    def _is_after_rolls(self, admission: Item) -> bool:
+    def _postdates_expulsions(self, admission: Item) -> bool:
         return admission.version.incarnation >= 2 * len(self.rolls)
 
-    def _admits(self, admission: Item) -> bool:
-        author = proofs.author(admission)
+    def _is_valid_admission(self, admission: Item) -> bool:
+        author = proofs.verify_record_signature(admission)
         return author is not None and author.stamp == self.stamp and self._is_trusted_signer(author.signer)
 
     # --- records --------------------------------------------------------------------------------------------
     def sign(self, item: Item) -> Item:
         """Sign a record that this host wrote, unless it needs no signature or already has a valid one."""
-        if not carries_authority(item) or proofs.author(item) is not None:
+        if not carries_authority(item) or proofs.verify_record_signature(item) is not None:
             return item
         return self._signer.sign(item)
 
@@ -198,15 +202,15 @@ class Authority:
             return True
         # An admission from before the latest roll has no effect, but is kept to show how the host joined.
         if isinstance(item.body, Admission):
-            return not self._is_after_rolls(item) or self._admits(item)
-        author = proofs.author(item)
+            return not self._postdates_expulsions(item) or self._is_valid_admission(item)
+        author = proofs.verify_record_signature(item)
         if author is None or author.stamp not in (b"", self.stamp):
-            return self.is_listed(item)
+            return self.is_operator_listed(item)
         return author.signer in self._signers or all(
             roll.has_signer(author.signer) or roll.has_record(item) for roll in self._current_rolls
         )
 
-    def is_listed(self, item: Item) -> bool:
+    def is_operator_listed(self, item: Item) -> bool:
         """Return whether all current rolls list this version of a record."""
         return all(roll.has_record(item) for roll in self._current_rolls)
 
@@ -216,7 +220,7 @@ class Authority:
             yield from self._store.all(kind)
         yield from filter(carries_authority, self._store.all(Kind.GRANT))
 
-    def build_roll(self, expelled: HostId, staying: dict[HostId, Keys], salt: bytes) -> Roll | None:
+    def build_roll(self, expelled: HostId, staying: dict[HostId, HostPublicKeys], salt: bytes) -> Roll | None:
         """Build the roll for an expulsion, for the operator to sign. Return None if it is too large."""
         signers = {keys.signer for keys in staying.values()}
 
@@ -226,12 +230,12 @@ class Authority:
             if item.kind == Kind.NETWORK and not item.dead and item.version.counter:
                 # List an updated network, so that hosts can tell which of its updates came after the roll.
                 return True
-            author = proofs.author(item)
+            author = proofs.verify_record_signature(item)
             return author is None or bool(author.stamp) or author.signer not in signers
 
         records = [item for item in self.signed_items() if needs_listing(item)]
         return rolls.build_roll(expelled, salt, self.rolls, staying, records)
 
 
-def _hash(ids: Iterable[bytes]) -> bytes:
+def _hash_ids(ids: Iterable[bytes]) -> bytes:
     return hashlib.blake2b(b"".join(sorted(ids)), digest_size=proofs.STAMP_BYTES).digest()

@@ -1,7 +1,7 @@
 """Forwards new records, and swim's claims about hosts, to this host's gossip neighbours."""
 
 from meshd.core.node.sender import Sender
-from meshd.core.spread.rings import Rings
+from meshd.core.spread.rings import GossipRings
 from meshd.core.wire.codec import encode_message
 from meshd.messages import Message
 from meshd.model import HostId, Item, Key, Rng
@@ -13,7 +13,7 @@ class Broadcaster:
     def __init__(self, me: HostId, sender: Sender, rng: Rng) -> None:
         self._sender = sender
         self._rng = rng
-        self.neighbours = Rings(me)
+        self.neighbours = GossipRings(me)
         # The records to forward, each with the peers that sent it to this host and so do not need it.
         self._queued: dict[Key, tuple[Item, set[HostId]]] = {}
 

@@ -32,30 +32,30 @@ from meshd.config import (
 )
 from meshd.core.node import key_exchange
 from meshd.core.node.anti_entropy import AntiEntropy
-from meshd.core.node.authority import Authority, Trust
+from meshd.core.node.authority import MembershipAuthority, TrustCredentials
 from meshd.core.node.broadcast import Broadcaster
-from meshd.core.node.dismissal import Dismissal
+from meshd.core.node.dismissal import RemovalConfirmation
 from meshd.core.node.events import (
     Changed,
+    FeatureMessageReceived,
     FetchWanted,
-    JoinAsked,
+    JoinRequested,
+    KeyringChanged,
     NodeEvent,
-    PathChanged,
-    Received,
-    Refused,
-    Renewed,
-    RingChanged,
+    PathMtuChanged,
+    RingKeyRefused,
     RouteChanged,
+    SessionRenewed,
     StreamProbeWanted,
     TopologyChanged,
 )
-from meshd.core.node.fetches import Fetches
-from meshd.core.node.freshness import Freshness
-from meshd.core.node.gate import Applicant, Gate
+from meshd.core.node.fetches import LargeRecordFetches
+from meshd.core.node.freshness import StaleStateGuard
+from meshd.core.node.gate import AdmissionGate, JoinApplicant
 from meshd.core.node.hello_schedule import HelloSchedule
 from meshd.core.node.key_exchange import KeyExchange
 from meshd.core.node.membership_guard import MembershipGuard
-from meshd.core.node.pathmtu import Path, PathMtu
+from meshd.core.node.pathmtu import MeasuredPath, PathMtu
 from meshd.core.node.ringkeys import FOUNDING, RingKeys
 from meshd.core.node.routes import Routes
 from meshd.core.node.sender import Sender
@@ -71,9 +71,9 @@ from meshd.core.swim.outbox import drain
 from meshd.core.wire.codec import decode_messages, encode_message, is_probe
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.items import is_ip
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.core.wire.keys import Keyring
-from meshd.core.wire.opened import Data, Greeted, Greeting, Who
+from meshd.core.wire.opened import DecryptedPayload, HandshakeCompleted, HandshakeRequest, UnknownSessionReply
 from meshd.core.wire.seal import Sealer
 from meshd.model import (
     FIRST_LOCAL_KIND,
@@ -120,7 +120,7 @@ class Node:
         incarnation: int,
         store: Store,
         keyring: Keyring,
-        trust: Trust,
+        trust: TrustCredentials,
         entropy: Callable[[int], bytes],
         rng: Rng,
         now: float,
@@ -168,23 +168,27 @@ class Node:
         )
         known = self._known_incarnation
         self.sealer = Sealer(me, facts.session, keyring, entropy, lambda: self.swim.incarnation, known)
-        self._sender = Sender(self.sealer, self.address_of, self.hello_schedule.greet, self.counters, now)
+        self._sender = Sender(
+            self.sealer, self.address_of, self.hello_schedule.start_handshake, self.counters, now
+        )
         self._broadcaster = Broadcaster(me, self._sender, rng)
-        self._fetches = Fetches(store)
+        self._fetches = LargeRecordFetches(store)
         self.sync_status = SyncStatus(self.swim, self.emit, now)
         self.ring = RingKeys(me, trust, keyring, entropy, now)
-        self.authority = authority = Authority(me, trust, store)
-        self.gate = gate = Gate(me, store, self.ring, authority)
+        self.authority = authority = MembershipAuthority(me, trust, store)
+        self.gate = gate = AdmissionGate(me, store, self.ring, authority)
         self.survey = ComparedPeers(self._sync_with_member)
-        self.freshness = Freshness(me, store, self.survey, self.others, self.merge)
+        self.freshness = StaleStateGuard(me, store, self.survey, self.others, self.merge)
         self.anti_entropy = AntiEntropy(
             store, self._sender, self.sync_status, self.survey, self.freshness, self.address_of, self.emit,
             self.counters,
         )  # fmt: skip
-        self.dismissal = Dismissal(self.swim, store, authority, self.survey, rng, self.emit, self._dismissed)
+        self.dismissal = RemovalConfirmation(
+            self.swim, store, authority, self.survey, rng, self.emit, self._store_own_removal
+        )
         self.key_exchange = KeyExchange(
             self.ring, gate, authority, facts.key, rng, self._sender.send_datagram,
-            self.routes.addresses, self._send_key_records, self.dismissal.confirms,
+            self.routes.addresses, self._send_key_records, self.dismissal.can_confirm_removal,
         )  # fmt: skip
         self._warden = MembershipGuard(
             self, store, authority, gate, self.ring, self.swim, self.sealer, self.dismissal, self._sender,
@@ -195,14 +199,14 @@ class Node:
     def _load(self, now: float) -> None:
         self._warden.load(now)
         for item in self.store.all(Kind.HOST):
-            self._note_underlay(item, now)
+            self._update_peer_underlay_mtu(item, now)
         for item in sorted(
             map(self._warden.effective_member_record, self.store.all(Kind.MEMBER)), key=lambda item: item.id
         ):
             self.swim.load(item, now)
             self.update_peer(item, now)
             self.follow_member(item.id, now)
-        self.routes.loaded(now)
+        self.routes.finish_loading(now)
         for item in self.store.all(Kind.RING_KEY):
             self.key_exchange.handle_key_record(item, None, now)
         self._flush(now)
@@ -220,7 +224,7 @@ class Node:
         for datagram, source in datagrams:
             if not self._open(datagram, source, now):
                 self._settled_until = _UNSETTLED
-            self._drain_swim(now)
+            self._process_swim_output(now)
         self._flush_messages(now)
 
     def _open(self, datagram: bytes, source: Address, now: float) -> bool:
@@ -230,9 +234,9 @@ class Node:
                 self._handle_key_exchange(datagram, source, now)
                 return False
             opened = self.sealer.open(datagram, source, now)
-            if not isinstance(opened, Who):
+            if not isinstance(opened, UnknownSessionReply):
                 self._check_sender(opened, int.from_bytes(datagram[2:4], "big"), now)
-            if isinstance(opened, Data):
+            if isinstance(opened, DecryptedPayload):
                 self.heard_from[opened.host] = source
                 messages = self._decoded(opened.plaintext)
                 if len(datagram) > DATAGRAM_MAX_BYTES and not is_probe(messages):
@@ -244,18 +248,20 @@ class Node:
             if error.answer is not None:
                 self._sender.send_datagram(error.answer, source)
             return False
-        if isinstance(opened, Data):
+        if isinstance(opened, DecryptedPayload):
             return self._read(opened.host, messages, source, now)
-        if not isinstance(opened, Who) and opened.incarnation <= self._highest_incarnation(now):
+        if not isinstance(
+            opened, UnknownSessionReply
+        ) and opened.incarnation <= self._max_plausible_incarnation(now):
             stated = opened.incarnation, opened.session
             self._greeted[opened.host] = max(stated, self._greeted.get(opened.host, stated))
         match opened:
-            case Greeting() if opened.host != self.me:
+            case HandshakeRequest() if opened.host != self.me:
                 self._sender.send_datagram(opened.reply, source)
-            case Greeted():
+            case HandshakeCompleted():
                 self._handshake_done(opened, source, now)
-            case Who():
-                self.hello_schedule.greet(source, now)
+            case UnknownSessionReply():
+                self.hello_schedule.start_handshake(source, now)
         return False
 
     def _read(self, peer: HostId, messages: Iterable[msg.Message], source: Address, now: float) -> bool:
@@ -276,7 +282,7 @@ class Node:
         if now >= self.swim.deadline():
             self.swim.tick(now)
         if now < self._settled_until:
-            self._drain_swim(now)
+            self._process_swim_output(now)
             self._flush_messages(now)
             return
         if now >= self._path_mtu.deadline():
@@ -313,7 +319,7 @@ class Node:
 
     def measure_path(self, peer: HostId, now: float) -> None:
         """Measure the path MTU to one peer at once. Poll ``measuring`` for completion."""
-        self._path_mtu.measure_first(peer, now)
+        self._path_mtu.measure_immediately(peer, now)
         self._flush(now)
 
     def measuring(self, peer: HostId) -> bool:
@@ -374,7 +380,7 @@ class Node:
         self._sender.drop_datagrams()
         self.anti_entropy.restart()
         self.sealer.renew(self._entropy(ID_BYTES))
-        self._events.append(Renewed(why))
+        self._events.append(SessionRenewed(why))
         self.freshness.require_comparison(now)
         self.hello_schedule.restart(now)
         self.hello_schedule.join(self.swim.members, now)  # first, so that peers can decrypt the update
@@ -442,7 +448,7 @@ class Node:
         return drain(self._sender.mtu_probes)
 
     @property
-    def paths(self) -> Mapping[HostId, Path]:
+    def paths(self) -> Mapping[HostId, MeasuredPath]:
         """The measured path MTU to each live peer."""
         return self._path_mtu.paths
 
@@ -452,10 +458,10 @@ class Node:
 
     def deadline(self) -> float:
         """Monotonic seconds when ``tick`` must be called next; may be inf."""
-        others = self._others_deadline() if self._settled_until == _UNSETTLED else self._settled_until
+        others = self._next_component_deadline() if self._settled_until == _UNSETTLED else self._settled_until
         return min(self.swim.deadline(), others)
 
-    def _others_deadline(self) -> float:
+    def _next_component_deadline(self) -> float:
         return min(
             self._sender.outbox.deadline(),
             self.hello_schedule.deadline(),
@@ -511,7 +517,7 @@ class Node:
         """The factor for timeouts on peers' answers; 1 unless the cluster is overloaded."""
         return min(self.slowdown, PATIENCE_MAX)
 
-    def disagreement_s(self, now: float) -> float:
+    def seconds_without_digest_match(self, now: float) -> float:
         """Return for how long this host has had a live peer without matching any peer's records."""
         return max(now - max(self.agreed_at, self.alone_until), 0.0)
 
@@ -520,20 +526,20 @@ class Node:
 
     # --- greetings ------------------------------------------------------------------------------------------
     def _hello_unanswered(self, address: Address, now: float) -> None:
-        self.key_exchange.ask_at(address, now)
+        self.key_exchange.request_key_from(address, now)
 
     def _send_hello(self, address: Address, now: float) -> None:
         self._settled_until = _UNSETTLED
         self._sender.send_datagram(self.sealer.hello(now), address)
 
-    def _handshake_done(self, greeted: Greeted, source: Address, now: float) -> None:
+    def _handshake_done(self, greeted: HandshakeCompleted, source: Address, now: float) -> None:
         """Handle a completed handshake. Sync with the peer if it is new, or if this host is still joining."""
         self.hello_schedule.answered(source)
         if greeted.host == self.me:
             return
         self.heard_from[greeted.host] = source
         self.routes.heard(greeted.host, source, now)
-        if self.swim.incarnation < greeted.my_incarnation_there <= self._highest_incarnation(now):
+        if self.swim.incarnation < greeted.my_incarnation_there <= self._max_plausible_incarnation(now):
             self.swim.raise_incarnation(greeted.my_incarnation_there, now)
         member = self.swim.members.get(greeted.host)
         if self.anti_entropy.needs_first_sync or member is None or member.state in _GONE:
@@ -543,7 +549,7 @@ class Node:
     def rotate(self, now: float, wall_ms: int) -> Item:
         """Create a new ring key and return its record.
 
-        The caller must save the keyring from the RingChanged event to disk before it commits the record.
+        The caller must save the keyring from the KeyringChanged event to disk before it commits the record.
         """
         item = self.ring.make(self.authority, now, wall_ms)
         self._flush(now)
@@ -555,10 +561,10 @@ class Node:
             self.me, self.swim.alive_ids(), now
         )
 
-    def admit(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
+    def admit(self, applicant: JoinApplicant, source: Address, now: float, wall_ms: int) -> None:
         """Send the ring key or a refusal to a host that wants to join with a token.
 
-        The caller must first commit the records that Gate.admission_records returns for that host.
+        The caller must first commit the records that AdmissionGate.admission_records returns for that host.
         """
         self.key_exchange.answer_applicant(applicant, source, now, wall_ms)
 
@@ -574,33 +580,35 @@ class Node:
             return ""
         return "former-key" if host not in self.swim.members or host in self.store.excluded_hosts else ""
 
-    def _check_sender(self, opened: Greeting | Greeted | Data, key_id: int, now: float) -> None:
+    def _check_sender(
+        self, opened: HandshakeRequest | HandshakeCompleted | DecryptedPayload, key_id: int, now: float
+    ) -> None:
         if reason := self.why_refused(opened.host, key_id):
             raise WireError(reason)
         if key_id == self.ring.key.id:
-            self._warden.used_newest_key(opened, now)
+            self._warden.begin_admission(opened, now)
 
     def _handle_key_exchange(self, datagram: bytes, source: Address, now: float) -> None:
         """Process a request for the ring key, or an answer to one. Raises WireError."""
         reply = self.key_exchange.receive(datagram, source, now)
         if reply is None:
             return
-        if isinstance(reply, JoinAsked):
+        if isinstance(reply, JoinRequested):
             self._events.append(reply)
-        elif reply.answer in (Answer.GIVEN, Answer.IN_USE):
+        elif reply.answer in (KeyRequestStatus.GIVEN, KeyRequestStatus.IN_USE):
             self.dismissal.cancel()
             # Switch to the new ring key first, so that it encrypts the HELLO that starts the handshake.
             self._flush(now)
             self._send_hello(source, now)
         else:
-            self._events.append(Refused())
+            self._events.append(RingKeyRefused())
             self.dismissal.refused(reply.answer, reply.host, now, self.wall_ms(now))
 
     def _send_key_records(self, host: HostId, had: Version) -> None:
         for item in self.gate.expulsion_records(had):
             self._sender.send_record([host], item)
 
-    def _dismissed(self, record: Item, now: float) -> None:
+    def _store_own_removal(self, record: Item, now: float) -> None:
         """Store the record that this host was forgotten, now that the other members have confirmed it."""
         # This host learnt of its removal by being refused the ring key, so it can never sync with a peer.
         if record.version == FOUNDING:
@@ -624,7 +632,7 @@ class Node:
         """Estimate the wall clock, in unix milliseconds."""
         return int(1000 * (now + self._wall_offset_s))
 
-    def _highest_incarnation(self, now: float) -> int:
+    def _max_plausible_incarnation(self, now: float) -> int:
         return self.wall_ms(now) + INCARNATION_AHEAD_MAX
 
     def _known_incarnation(self, host: HostId) -> int:
@@ -637,7 +645,7 @@ class Node:
             self._tcp_only_peers.clear()
         match message:
             case msg.Ping(you=claim) | msg.Ack(you=claim) | (msg.Suspect() as claim) if (
-                claim.incarnation > self._highest_incarnation(now)
+                claim.incarnation > self._max_plausible_incarnation(now)
             ):
                 self.counters["refused wild claim"] += 1
             case _ if isinstance(message, _SWIM_MESSAGES):
@@ -652,9 +660,9 @@ class Node:
             case msg.Buckets():
                 self.anti_entropy.compare_buckets(sender, message, now)
             case msg.Stamps():
-                self.anti_entropy.compare_stamps(sender, message)
+                self.anti_entropy.compare_record_versions(sender, message)
             case msg.Want():
-                self.anti_entropy.send_wanted(sender, message)
+                self.anti_entropy.send_requested_records(sender, message)
             case msg.MtuProbe():
                 self._sender.send_messages(sender, [msg.MtuAck(message.nonce)])
             case msg.MtuAck():
@@ -664,7 +672,7 @@ class Node:
             ):
                 self.counters["refused stream message in datagram"] += 1
             case _:
-                self._events.append(Received(sender, message))
+                self._events.append(FeatureMessageReceived(sender, message))
 
     # --- records --------------------------------------------------------------------------------------------
     def _accept_record(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
@@ -687,7 +695,7 @@ class Node:
         self.merge(item, source, now, flood=flood)
 
     def _is_refutable(self, item: Item, source: HostId | None, now: float) -> bool:
-        return source is None or item.version.incarnation <= self._highest_incarnation(now)
+        return source is None or item.version.incarnation <= self._max_plausible_incarnation(now)
 
     def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Merge a record that has passed validation. If it is newer than the stored one, act on it."""
@@ -709,9 +717,9 @@ class Node:
             self._warden.admit_if_ready(item.id, now)
         if flood and item.kind < FIRST_LOCAL_KIND:
             self._broadcaster.queue(item, source)
-        self._note_underlay(item, now)
+        self._update_peer_underlay_mtu(item, now)
         if self._warden.must_validate(item):
-            self._warden.apply_stored(item, now)
+            self._warden.apply_stored_record(item, now)
         if item.kind == Kind.RING_KEY:
             self.key_exchange.handle_key_record(item, source, now)
         if item.kind == Kind.MEMBER:
@@ -776,7 +784,7 @@ class Node:
     def _save_route(self, item: Item, now: float) -> None:
         self.merge(item, None, now)
 
-    def _note_underlay(self, item: Item, now: float) -> None:
+    def _update_peer_underlay_mtu(self, item: Item, now: float) -> None:
         """Pass the underlay MTU from another host's record to path MTU discovery."""
         if isinstance(item.body, HostFacts) and item.id != self.me:
             self._path_mtu.set_peer_underlay(item.id, item.body.underlay_mtu, now)
@@ -790,18 +798,18 @@ class Node:
             rotated = ring.primary != self.sealer.keyring.primary
             self.sealer.keyring = ring
             self._fetches.clear()  # peers may have refused fetches that used the former ring key
-            self._events.append(RingChanged(ring, rotated))
-        self._drain_swim(now)
-        self._drain_routes(now)
+            self._events.append(KeyringChanged(ring, rotated))
+        self._process_swim_output(now)
+        self._process_route_output(now)
         self._broadcaster.flush()
         for peer in self._path_mtu.take_changed():
-            self._events.append(PathChanged(peer))
+            self._events.append(PathMtuChanged(peer))
         for probe in self._path_mtu.take_probes():
             self._sender.send_mtu_probe(probe)
         self._sender.flush(now)
         # After an event, a later step above may have made work for an earlier one.
         is_busy = self._events or self._sender.outbox.deadline() < math.inf
-        self._settled_until = _UNSETTLED if is_busy else self._others_deadline()
+        self._settled_until = _UNSETTLED if is_busy else self._next_component_deadline()
 
     def _flush_messages(self, now: float) -> None:
         """Like ``_flush``, after an input that may have done no more than queue messages."""
@@ -810,21 +818,21 @@ class Node:
         else:
             self._flush(now)
 
-    def _drain_routes(self, now: float) -> None:
+    def _process_route_output(self, now: float) -> None:
         if self.routes.settle(now):
             self._events.append(TopologyChanged())
-        self._drain_swim(now)  # this host's own record may have changed
+        self._process_swim_output(now)  # this host's own record may have changed
         for peer, message, address in self.routes.take_sends():
-            self._sender.send_at(peer, message, address, now)
+            self._sender.send_to_address(peer, message, address, now)
         for peer in self.routes.take_changed():
             self._choose_measured_path(peer, now)
             self._events.append(RouteChanged(peer))
 
-    def _drain_swim(self, now: float) -> None:
+    def _process_swim_output(self, now: float) -> None:
         """Process the records, messages and events from the failure detector, until none remain."""
         while self.swim.has_output():
-            items = self.swim.take_items()
-            flood = self.swim.take_flood()
+            items = self.swim.take_member_records()
+            flood = self.swim.take_broadcast_messages()
             sends = self.swim.take_sends()
             events = self.swim.take_events()
             for item in items:
@@ -836,7 +844,7 @@ class Node:
                 if isinstance(message, msg.Ping) and member is not None and member.state == "failed":
                     # Start a handshake too. If both hosts have restarted, neither knows the other's session,
                     # so the ping cannot be encrypted.
-                    self.hello_schedule.greet(self.routes.address_of(member), now)
+                    self.hello_schedule.start_handshake(self.routes.address_of(member), now)
                 self._sender.outbox.urgent(host, encode_message(message))
             for event in events:
                 self._handle_swim_event(event, now)

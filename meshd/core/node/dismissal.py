@@ -13,13 +13,13 @@ from collections.abc import Callable
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.core.node.authority import Authority
+from meshd.core.node.authority import MembershipAuthority
 from meshd.core.node.ringkeys import FOUNDING
 from meshd.core.node.survey import ComparedPeers
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
 from meshd.core.swim.members import Member, State
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.model import Forgotten, HostId, Item, Kind, Rng, text_first
 
 FORGOTTEN = AlarmKind("forgotten", check="identity", fatal=True, stops_allocation=True, doubts_state=True)
@@ -30,7 +30,7 @@ ASKED_AT_ONCE = 128
 STALE_S = 15.0  # drop the report that this host was forgotten if no peer repeats it for this long
 
 
-class Dismissal:
+class RemovalConfirmation:
     """Holds a record that says this host was forgotten, outside the store, until the members confirm it.
 
     ``report`` raises an alarm. ``accept`` is called with the record once it is confirmed.
@@ -40,7 +40,7 @@ class Dismissal:
         self,
         swim: Swim,
         store: Store,
-        authority: Authority,
+        authority: MembershipAuthority,
         survey: ComparedPeers,
         rng: Rng,
         report: Callable[[Alarm], None],
@@ -61,7 +61,7 @@ class Dismissal:
         self._answers: dict[HostId, bool] = {}
         self._asked = False
 
-    def note_record(self, record: Item, now: float) -> None:
+    def hold_removal_record(self, record: Item, now: float) -> None:
         """Note a record that says that this host was forgotten."""
         self._heard_at = now
         if self.record is None:
@@ -69,7 +69,7 @@ class Dismissal:
         if self.record is None or record.version > self.record.version:
             self.record = record
 
-    def refused(self, answer: Answer | None, by: HostId, now: float, wall_ms: int) -> None:
+    def refused(self, answer: KeyRequestStatus | None, by: HostId, now: float, wall_ms: int) -> None:
         """Process a member's refusal of the ring key.
 
         If this host was forgotten and the key was then rotated, it cannot decrypt any gossip. It then learns
@@ -77,15 +77,15 @@ class Dismissal:
         """
         me = self._swim.me
         members = self._swim.members
-        forgotten = answer in (Answer.FORGOTTEN, Answer.FORGOTTEN_UNCONFIRMED)
+        forgotten = answer in (KeyRequestStatus.FORGOTTEN, KeyRequestStatus.FORGOTTEN_UNCONFIRMED)
         if forgotten and by in members:
             told = Forgotten(members[me].facts.name, members[by].facts.name, wall_ms)
-            self.note_record(Item(Kind.FORGOTTEN, me, FOUNDING, told), now)
-        if (forgotten or answer == Answer.EXPELLED) and self.record is not None:
-            self._answers[by] = answer != Answer.FORGOTTEN_UNCONFIRMED
+            self.hold_removal_record(Item(Kind.FORGOTTEN, me, FOUNDING, told), now)
+        if (forgotten or answer == KeyRequestStatus.EXPELLED) and self.record is not None:
+            self._answers[by] = answer != KeyRequestStatus.FORGOTTEN_UNCONFIRMED
             self._heard_at = now
 
-    def confirms(self, host: HostId, now: float) -> bool:
+    def can_confirm_removal(self, host: HostId, now: float) -> bool:
         """Return whether this host can confirm that ``host`` was forgotten.
 
         The removal is void if an expelled host wrote it. So this host confirms only after comparing its state
@@ -124,7 +124,7 @@ class Dismissal:
         self._asked, self.deadline = True, now + ASK_EVERY_S
         # Keep asking two members: unless some member repeats that this host was forgotten, the report is
         # dropped after STALE_S.
-        again = self._sample(witnesses, 2)
+        again = self._sample_members(witnesses, 2)
         silent = [member for member in missing if member.id not in self._answers]
         names = text_first(sorted(member.facts.name for member in silent or missing), PEERS_NAMED_MAX)
         text = (
@@ -136,9 +136,9 @@ class Dismissal:
             "start meshd, and run meshctl join TOKEN with a new token"
         )
         self._report(FORGOTTEN(text, hint))
-        return [*dict.fromkeys([*self._sample(missing, ASKED_AT_ONCE), *again])]
+        return [*dict.fromkeys([*self._sample_members(missing, ASKED_AT_ONCE), *again])]
 
-    def _sample(self, members: list[Member], most: int) -> list[Member]:
+    def _sample_members(self, members: list[Member], most: int) -> list[Member]:
         return self._rng.sample(members, min(len(members), most))
 
     def _clear(self) -> None:

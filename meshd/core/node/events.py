@@ -40,14 +40,14 @@ class StreamProbeWanted(msgspec.Struct, frozen=True):
     nonce: int
 
 
-class Received(msgspec.Struct, frozen=True):
+class FeatureMessageReceived(msgspec.Struct, frozen=True):
     """A peer has sent a message that is meant for a feature (Hooks.on_message). Answer with Node.send."""
 
     peer: HostId
     message: Message
 
 
-class PathChanged(msgspec.Struct, frozen=True):
+class PathMtuChanged(msgspec.Struct, frozen=True):
     """The path MTU to ``peer`` has changed or is no longer known. See Node.paths."""
 
     peer: HostId
@@ -63,25 +63,25 @@ class TopologyChanged(msgspec.Struct, frozen=True):
     """Routes.topology has changed, so the kernel must be updated."""
 
 
-class RingChanged(msgspec.Struct, frozen=True):
+class KeyringChanged(msgspec.Struct, frozen=True):
     """The keyring has changed and must be saved. ``rotated`` is true if the key used for sending changed."""
 
     ring: Keyring
     rotated: bool
 
 
-class JoinAsked(msgspec.Struct, frozen=True):
+class JoinRequested(msgspec.Struct, frozen=True):
     """A host asks to join with a token. Commit Gate.admission_records, then call Node.admit."""
 
     datagram: bytes
     source: Address
 
 
-class Refused(msgspec.Struct, frozen=True):
+class RingKeyRefused(msgspec.Struct, frozen=True):
     """A peer has refused to give this host the ring key. KeyExchange.refusal has the reason."""
 
 
-class Withdrawn(msgspec.Struct, frozen=True):
+class RecordWithdrawn(msgspec.Struct, frozen=True):
     """An expulsion has invalidated ``item``. The record has left the store, and must be deleted from disk."""
 
     item: Item
@@ -93,7 +93,7 @@ class AdmissionChanged(msgspec.Struct, frozen=True):
     host: HostId
 
 
-class Renewed(msgspec.Struct, frozen=True):
+class SessionRenewed(msgspec.Struct, frozen=True):
     """This host has switched to a new session. Open streams still use the previous one."""
 
     why: str
@@ -104,16 +104,16 @@ NodeEvent = (
     | SyncWanted
     | FetchWanted
     | StreamProbeWanted
-    | Received
-    | PathChanged
+    | FeatureMessageReceived
+    | PathMtuChanged
     | RouteChanged
     | TopologyChanged
-    | RingChanged
-    | JoinAsked
-    | Refused
-    | Withdrawn
+    | KeyringChanged
+    | JoinRequested
+    | RingKeyRefused
+    | RecordWithdrawn
     | AdmissionChanged
-    | Renewed
+    | SessionRenewed
     | Alarm
     | SwimEvent
 )

@@ -11,7 +11,7 @@ FETCH_AGAIN_S = 3.0  # an announced record that has not arrived is requested aga
 FETCHES_REMEMBERED = 1024
 
 
-class Fetches:
+class LargeRecordFetches:
     """Remembers the large records that were requested, so that each is fetched from only one peer."""
 
     def __init__(self, store: Store) -> None:

@@ -23,7 +23,7 @@ PEERS = 2
 CANDIDATES_MAX = 1000
 
 
-class Freshness:
+class StaleStateGuard:
     """Tracks whether this host must still compare its state with peers before it grants addresses.
 
     The peers to compare with are stored on disk, so that a restart of the daemon does not skip the
@@ -48,8 +48,10 @@ class Freshness:
     def require_comparison(self, now: float) -> None:
         """Stop granting addresses until this host has compared its state with the members that it knows."""
         self._compared.clear()
-        if not self._earlier_members() and (others := self._others()):
-            self._write((*self._choose_candidates(others), *self._own_entry()), now)
+        if not self._remaining_candidates() and (others := self._others()):
+            self._store_hosts_to_compare(
+                (*self._choose_candidates(others), *self._initial_sync_marker()), now
+            )
 
     def _choose_candidates(self, others: list[Member]) -> list[HostId]:
         """Choose the members to compare with. In a large cluster, hosts that were alive are preferred.
@@ -60,21 +62,23 @@ class Freshness:
         return [member.id for member in ranked[:CANDIDATES_MAX]]
 
     @property
-    def incomplete(self) -> bool:
+    def lacks_initial_sync(self) -> bool:
         """Whether this host has never had all of its cluster's records."""
         return self._me in self._hosts_to_compare()
 
     def start_empty(self, now: float) -> None:
         """Note that this host has started without records."""
-        if not self.incomplete:
-            self._write((*self._hosts_to_compare(), self._me), now)
+        if not self.lacks_initial_sync:
+            self._store_hosts_to_compare((*self._hosts_to_compare(), self._me), now)
 
-    def completed(self, now: float) -> None:
+    def mark_initial_sync_done(self, now: float) -> None:
         """Note that this host has had all of its cluster's records."""
-        if self.incomplete:
-            self._write(tuple(each for each in self._hosts_to_compare() if each != self._me), now)
+        if self.lacks_initial_sync:
+            self._store_hosts_to_compare(
+                tuple(each for each in self._hosts_to_compare() if each != self._me), now
+            )
 
-    def _own_entry(self) -> tuple[HostId, ...]:
+    def _initial_sync_marker(self) -> tuple[HostId, ...]:
         return (self._me,) if self._me in self._hosts_to_compare() else ()
 
     def compared(self, peer: HostId, now: float) -> None:
@@ -82,7 +86,7 @@ class Freshness:
         if self._hosts_to_compare() not in ((), (self._me,)):
             self._compared.add(peer)
             if not self._pending():
-                self._write(self._own_entry(), now)
+                self._store_hosts_to_compare(self._initial_sync_marker(), now)
 
     def waiting_for(self, now: float) -> list[Member]:
         """Return the peers to compare state with before granting addresses, and start syncing with some."""
@@ -91,13 +95,13 @@ class Freshness:
         return pending
 
     def _pending(self) -> list[Member]:
-        former = self._earlier_members()
+        former = self._remaining_candidates()
         missing = [member for member in former if member.id not in self._compared]
         done = len(former) - len(missing)
         enough = done >= PEERS or (done and all(member.state != State.ALIVE for member in missing))
         return [] if enough else missing
 
-    def _earlier_members(self) -> list[Member]:
+    def _remaining_candidates(self) -> list[Member]:
         """Return the candidates for the comparison that are still members, in the order of preference."""
         listed = self._hosts_to_compare()
         if not listed:
@@ -109,7 +113,7 @@ class Freshness:
         body = self._store.body(Kind.UNCHECKED, self._me)
         return body.hosts if isinstance(body, Unchecked) else ()
 
-    def _write(self, hosts: tuple[HostId, ...], now: float) -> None:
+    def _store_hosts_to_compare(self, hosts: tuple[HostId, ...], now: float) -> None:
         me = self._me
         before = self._store.get(Kind.UNCHECKED, self._me)
         version = Version(0, 0 if before is None else before.version.counter + 1, me)

@@ -1,29 +1,29 @@
-"""Decides who gets the ring key (``Gate.refusal``), and whom this host admits (docs/internals/keys.md)."""
+"""Decides who gets the ring key, and whom this host admits (docs/internals/keys.md)."""
 
 import hashlib
 from typing import NamedTuple
 
 import msgspec
 
-from meshd.core.node.authority import Authority
-from meshd.core.node.ringkeys import FOUNDING, RingKeys, check
+from meshd.core.node.authority import MembershipAuthority
+from meshd.core.node.ringkeys import FOUNDING, RingKeys, key_fingerprint
 from meshd.core.state.store import Store
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.header import PREFIX
-from meshd.core.wire.key_exchange import Answer, KeyRequest, open_request, requester_of
+from meshd.core.wire.key_exchange import KeyRequest, KeyRequestStatus, open_request, requester_of
 from meshd.core.wire.keys import RingKey
-from meshd.core.wire.rolls import Keys
+from meshd.core.wire.rolls import HostPublicKeys
 from meshd.model import ID_BYTES, Admission, HostId, Invitation, Item, Kind, RingKeyFacts, Version, text_id
 
 ADMITTED_MAX = 1024  # a token's record lists at most this many admitted hosts, the most recent ones
 TOKEN_ID_DIGITS = 8
 
 
-class NotCurrent(Exception):
+class RingKeyOutdated(Exception):
     """This host's ring key may be outdated, so this host cannot answer requests for the ring key yet."""
 
 
-class Applicant(NamedTuple):
+class JoinApplicant(NamedTuple):
     """A host that presents a join token to ask for the ring key."""
 
     host: HostId
@@ -32,10 +32,10 @@ class Applicant(NamedTuple):
     token: Item
 
 
-class Gate:
+class AdmissionGate:
     """Decides on requests for the ring key, and manages join tokens."""
 
-    def __init__(self, me: HostId, store: Store, keys: RingKeys, authority: Authority) -> None:
+    def __init__(self, me: HostId, store: Store, keys: RingKeys, authority: MembershipAuthority) -> None:
         self._me = me
         self._store = store
         self._keys = keys
@@ -43,26 +43,26 @@ class Gate:
 
     def refusal(
         self, host: HostId, key: bytes, token: Invitation | None = None, now_ms: int = 0
-    ) -> Answer | None:
+    ) -> KeyRequestStatus | None:
         """Return why ``host``, whose public key is ``key``, is refused the ring key, or None if it gets it.
 
-        No answer carries a ring key without passing this check. Raises NotCurrent if this host's ring key may
-        be outdated.
+        No answer carries a ring key without passing this check. Raises RingKeyOutdated if this host's ring
+        key may be outdated.
         """
         authority = self._authority
         if host in authority.expelled:
-            return Answer.EXPELLED
+            return KeyRequestStatus.EXPELLED
         if token is None and not authority.has_key(host, key):
-            return Answer.NOT_ADMITTED
+            return KeyRequestStatus.NOT_ADMITTED
         if token is not None and (ended := self.why_token_invalid(token, now_ms, host)) is not None:
             return ended
         if token is not None and (
             authority.has_other_key(host, key) or self._keys.public(host) not in (b"", key)
         ):
-            return Answer.NOT_ADMITTED
+            return KeyRequestStatus.NOT_ADMITTED
         if not self.current:
-            raise NotCurrent
-        return None if self._store.get(Kind.FORGOTTEN, host) is None else Answer.FORGOTTEN
+            raise RingKeyOutdated
+        return None if self._store.get(Kind.FORGOTTEN, host) is None else KeyRequestStatus.FORGOTTEN
 
     # --- this host's key ------------------------------------------------------------------------------------
     @property
@@ -71,7 +71,7 @@ class Gate:
         return self._store.get(Kind.RING_KEY, bytes(ID_BYTES))
 
     @property
-    def record_is_current(self) -> bool:
+    def key_covers_expulsions(self) -> bool:
         """Whether the ring key's creator knew of exactly the same expulsions and rolls as this host."""
         authority = self._authority
         record = self.record
@@ -84,9 +84,9 @@ class Gate:
         """Whether this host has the newest ring key, and no known expelled host can have that key."""
         record = self.record
         version = FOUNDING if record is None else record.version
-        if version != self._keys.version or not self.record_is_current:
+        if version != self._keys.version or not self.key_covers_expulsions:
             return False
-        recorded = record is None or getattr(record.body, "check", b"") == check(self._keys.key)
+        recorded = record is None or getattr(record.body, "check", b"") == key_fingerprint(self._keys.key)
         return recorded and self._authority.complete
 
     def expulsion_records(self, had: Version) -> list[Item]:
@@ -107,31 +107,37 @@ class Gate:
     # --- tokens ---------------------------------------------------------------------------------------------
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
         """Build the record of a join token whose secret is ``key``. A ring key rotation voids the token."""
-        body = Invitation(key.id, key.secret, once, expires_ms, (), check(self._keys.key), now_ms)
+        body = Invitation(key.id, key.secret, once, expires_ms, (), key_fingerprint(self._keys.key), now_ms)
         return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
 
     def shared_token(self, key: RingKey) -> Item:
         """Build a stand-in record for the shared join token, whose secret is the ring key ``key`` itself."""
-        body = Invitation(key.id, key.secret, ring=check(key))
+        body = Invitation(key.id, key.secret, ring=key_fingerprint(key))
         return Item(Kind.INVITATION, token_key(key), FOUNDING, body)
 
-    def why_token_invalid(self, token: Invitation, now_ms: int, host: HostId = b"") -> Answer | None:
+    def why_token_invalid(
+        self, token: Invitation, now_ms: int, host: HostId = b""
+    ) -> KeyRequestStatus | None:
         """Return why a token is no longer valid, or None.
 
         A ``host`` that the token has already admitted may ask again after the token has expired or is used
         up, since an answer can be lost.
         """
         if token.revoked:
-            return Answer.REVOKED
-        if token.ring != check(self._keys.key):
-            return Answer.OUTDATED
+            return KeyRequestStatus.REVOKED
+        if token.ring != key_fingerprint(self._keys.key):
+            return KeyRequestStatus.OUTDATED
         if host in token.admitted:
             return None
         if token.expires_ms and now_ms >= token.expires_ms:
-            return Answer.EXPIRED
-        return Answer.USED_UP if token.once and (token.admitted or self._was_used(token, host)) else None
+            return KeyRequestStatus.EXPIRED
+        return (
+            KeyRequestStatus.USED_UP
+            if token.once and (token.admitted or self._token_used_by_other(token, host))
+            else None
+        )
 
-    def _was_used(self, token: Invitation, host: HostId) -> bool:
+    def _token_used_by_other(self, token: Invitation, host: HostId) -> bool:
         """Return whether a token has admitted another host than ``host``, according to the admissions.
 
         The token's own record does not show that if it was restored from a backup.
@@ -140,7 +146,7 @@ class Gate:
         admissions = (item for item in self._store.all(Kind.ADMISSION) if item.id != host)
         return any(isinstance(item.body, Admission) and item.body.token == name for item in admissions)
 
-    def bind_earlier_tokens(self) -> list[Item]:
+    def bind_legacy_tokens(self) -> list[Item]:
         """Bind the join tokens of earlier meshd versions to the current ring key, and return the new records.
 
         A token that is older than that key becomes invalid.
@@ -149,35 +155,39 @@ class Gate:
         for item in self._store.live(Kind.INVITATION):
             if isinstance(item.body, Invitation) and not item.body.ring:
                 valid = item.version.counter >= self._keys.version.counter
-                bound.append(next_token_record(item, 0, ring=check(self._keys.key) if valid else b"ended"))
+                bound.append(
+                    next_token_record(item, 0, ring=key_fingerprint(self._keys.key) if valid else b"ended")
+                )
         return bound
 
-    def applicant(self, datagram: bytes, now: float) -> Applicant | None:
+    def identify_applicant(self, datagram: bytes, now: float) -> JoinApplicant | None:
         """Return the sender of a join request and the token that it used, or None if no known token fits."""
         key_id = PREFIX.unpack_from(datagram)[2]
         shared = map(self.shared_token, self._keys.ring(now).keys)
         for token in (*self._store.live(Kind.INVITATION), *shared):
             if isinstance(token.body, Invitation) and token.body.key_id == key_id:
                 try:
-                    return Applicant(requester_of(datagram), open_request(token.body.secret, datagram), token)
+                    return JoinApplicant(
+                        requester_of(datagram), open_request(token.body.secret, datagram), token
+                    )
                 except WireError:
                     continue
         return None
 
-    def applicant_refusal(self, applicant: Applicant, now_ms: int) -> Answer | None:
+    def applicant_refusal(self, applicant: JoinApplicant, now_ms: int) -> KeyRequestStatus | None:
         """Return why an applicant is refused the ring key, or None if it gets the key.
 
         Uses the token's latest record, as the token may have been used or revoked since the request arrived.
-        Raises NotCurrent if this host's own ring key may be outdated.
+        Raises RingKeyOutdated if this host's own ring key may be outdated.
         """
         token = self._store.lookup(applicant.token.key) or applicant.token
-        return self.refusal(applicant.host, applicant.question.public, invitation(token), now_ms)
+        return self.refusal(applicant.host, applicant.question.public, token_record_body(token), now_ms)
 
-    def admission_records(self, applicant: Applicant, now_ms: int) -> list[Item]:
+    def admission_records(self, applicant: JoinApplicant, now_ms: int) -> list[Item]:
         """Return the records to write to disk before answering a host that joins with a token.
 
         The records note the token's use and admit the host. Storing them first ensures that a single-use
-        token never admits two hosts. Raises NotCurrent if this host's ring key may be outdated.
+        token never admits two hosts. Raises RingKeyOutdated if this host's ring key may be outdated.
         """
         if self.applicant_refusal(applicant, now_ms) is not None:
             return []
@@ -185,11 +195,13 @@ class Gate:
         key = applicant.question.public
         records = []
         token = self._store.lookup(applicant.token.key)
-        if token is not None and host not in (admitted := invitation(token).admitted):
+        if token is not None and host not in (admitted := token_record_body(token).admitted):
             records.append(next_token_record(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
         if self._store.get(Kind.ADMISSION, host) is None or not self._authority.has_key(host, key):
             name = "" if token is None else token_id(token)
-            records.append(self._authority.admission(host, Keys(key, b""), self._me, now_ms, name))
+            records.append(
+                self._authority.build_admission_record(host, HostPublicKeys(key, b""), self._me, now_ms, name)
+            )
         return records
 
 
@@ -203,7 +215,7 @@ def token_id(token: Item) -> str:
     return text_id(token.id)[:TOKEN_ID_DIGITS]
 
 
-def invitation(token: Item) -> Invitation:
+def token_record_body(token: Item) -> Invitation:
     """Return the body of a token's record."""
     if not isinstance(token.body, Invitation):
         raise TypeError("not a token")
@@ -213,5 +225,5 @@ def invitation(token: Item) -> Invitation:
 def next_token_record(token: Item, now_ms: int, **changes: object) -> Item:
     """Return the next version of a token's record."""
     version = token.version._replace(counter=max(now_ms, token.version.counter + 1))
-    body = msgspec.structs.replace(invitation(token), **changes)
+    body = msgspec.structs.replace(token_record_body(token), **changes)
     return msgspec.structs.replace(token, version=version, body=body)

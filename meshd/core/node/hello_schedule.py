@@ -65,7 +65,7 @@ class HelloSchedule:
         """Bring the next round of handshake attempts forward, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 
-    def greet(self, address: Address, now: float) -> None:
+    def start_handshake(self, address: Address, now: float) -> None:
         """Start a handshake by sending a HELLO to ``address``, unless a HELLO was just sent there."""
         if address != self.own and now - self._greeted_at.get(address, -1e9) >= HELLO_RETRY_S:
             self._greeted_at[address] = now
@@ -105,15 +105,15 @@ class HelloSchedule:
             self._join_at = now + JOIN_RETRY_S
             known = [member.address for member in members.values() if member.state != State.LEFT]
             # The seeds come first, because they may be the only ones of many addresses that still answer.
-            targets = self._some(self.seeds, JOIN_TARGETS)
-            targets += self._some(
+            targets = self._sample_addresses(self.seeds, JOIN_TARGETS)
+            targets += self._sample_addresses(
                 (each for each in known if each not in targets), JOIN_TARGETS - len(targets)
             )
         self._first = False
         for address in targets:
-            self.greet(address, now)
+            self.start_handshake(address, now)
 
-    def _some(self, addresses: Iterable[Address], most: int) -> list[Address]:
+    def _sample_addresses(self, addresses: Iterable[Address], most: int) -> list[Address]:
         """Return the distinct addresses, or a random choice of them if there are more than ``most``."""
         distinct = list(dict.fromkeys(addresses))
         if len(distinct) > most:

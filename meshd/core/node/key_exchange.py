@@ -7,18 +7,18 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from meshd.core.node.authority import Authority
-from meshd.core.node.events import JoinAsked
-from meshd.core.node.gate import Applicant, Gate, NotCurrent, invitation
+from meshd.core.node.authority import MembershipAuthority
+from meshd.core.node.events import JoinRequested
+from meshd.core.node.gate import AdmissionGate, JoinApplicant, RingKeyOutdated, token_record_body
 from meshd.core.node.ringkeys import QUESTION_S, Reply, RingKeys
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import Type
-from meshd.core.wire.key_exchange import Answer, KeyRequest, requester_of
+from meshd.core.wire.header import PayloadType
+from meshd.core.wire.key_exchange import KeyRequest, KeyRequestStatus, requester_of
 from meshd.core.wire.keys import RingKey
 from meshd.core.wire.rate import TokenBucket
 from meshd.model import Address, HostId, Item, RingKeyFacts, Rng, Version
 
-TYPES = frozenset({Type.KEY_ASK, Type.JOIN_ASK, Type.KEY_GIVE})
+TYPES = frozenset({PayloadType.KEY_ASK, PayloadType.JOIN_ASK, PayloadType.KEY_GIVE})
 QUESTIONS_PER_S = 200.0  # rate limit for ring key requests from all sources; each costs 0.2 ms
 # A datagram encrypted with an unknown ring key triggers a request for that key, at most at this rate.
 UNREADABLE_PER_S = 20.0
@@ -38,7 +38,7 @@ OFFER_EVERY_S = 1.0
 OFFER_SLOWLY_AFTER = 60
 
 
-class Refusal(NamedTuple):
+class KeyRefusal(NamedTuple):
     """The latest answer to a ring key request that did not provide the key."""
 
     reply: Reply
@@ -59,14 +59,14 @@ class KeyExchange:
 
     ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
     each member that was given the key, and the key version that it had before. ``confirms`` returns whether
-    this host can confirm to a forgotten host that its removal is valid (Dismissal.confirms).
+    this host can confirm to a forgotten host that its removal is valid (Dismissal.can_confirm_removal).
     """
 
     def __init__(
         self,
         keys: RingKeys,
-        gate: Gate,
-        authority: Authority,
+        gate: AdmissionGate,
+        authority: MembershipAuthority,
         public: bytes,
         rng: Rng,
         send: Callable[[bytes, Address], None],
@@ -94,7 +94,7 @@ class KeyExchange:
         self._offer_at = math.inf
         self._offers = 0
         self._token: RingKey | None = None  # replaces the token that this host started with
-        self.refusal: Refusal | None = None
+        self.refusal: KeyRefusal | None = None
         self.last_unknown_key = Address("", 0), -math.inf
         """The source address and time of the latest datagram that was encrypted with an unknown ring key."""
 
@@ -102,20 +102,22 @@ class KeyExchange:
         """Monotonic seconds when ``tick`` is due."""
         return min(self._offer_at, self._keys.deadline())
 
-    def receive(self, datagram: bytes, source: Address, now: float) -> JoinAsked | Reply | None:
+    def receive(self, datagram: bytes, source: Address, now: float) -> JoinRequested | Reply | None:
         """Process a request for the ring key, or an answer to such a request. Raises WireError.
 
-        Returns JoinAsked for a request with a join token, Reply for an answer that matters, and otherwise
+        Returns JoinRequested for a request with a join token, Reply for an answer that matters, and otherwise
         None.
         """
-        if datagram[1] == Type.KEY_GIVE:
+        if datagram[1] == PayloadType.KEY_GIVE:
             return self._handle_answer(datagram, now)
         if not self._request_limit.take(now):
             raise WireError("rate-limited")
         host = requester_of(datagram)
-        if datagram[1] == Type.JOIN_ASK:
-            return JoinAsked(datagram, source)
-        self._answer(host, _PendingRequest(*self._keys.read_request(host, datagram), source, now), now)
+        if datagram[1] == PayloadType.JOIN_ASK:
+            return JoinRequested(datagram, source)
+        self._answer_key_request(
+            host, _PendingRequest(*self._keys.read_request(host, datagram), source, now), now
+        )
         return None
 
     def settle(self, now: float) -> None:
@@ -133,7 +135,7 @@ class KeyExchange:
         self._waiting = {}
         for host, asked in waiting.items():
             if now - asked.at < QUESTION_S:
-                self._answer(host, asked, now)
+                self._answer_key_request(host, asked, now)
 
     def _drop_unsafe_keys(self, basis: tuple[bytes, bytes], now: float) -> None:
         """Stop accepting the former keys that an expelled host may have."""
@@ -150,7 +152,7 @@ class KeyExchange:
         self._keys.keep_only(self._safe_keys)
 
     # --- answering ------------------------------------------------------------------------------------------
-    def _answer(self, host: HostId, asked: _PendingRequest, now: float) -> None:
+    def _answer_key_request(self, host: HostId, asked: _PendingRequest, now: float) -> None:
         """Answer a member's request with the ring key or a refusal, or ask the member for its newer key.
 
         If this host's ring key may be outdated, the request is queued instead of answered. A member in good
@@ -160,7 +162,7 @@ class KeyExchange:
         mine = self._keys.version
         try:
             refusal = self._gate.refusal(host, self._keys.public(host))
-        except NotCurrent:
+        except RingKeyOutdated:
             refusal = None
             if theirs < mine:
                 if len(self._waiting) < WAITING_MAX:
@@ -168,25 +170,25 @@ class KeyExchange:
                 return
         # The requester is marked as forgotten, but knows of an expulsion that this host missed. The expelled
         # host may have forged that mark. So do not refuse the requester, but ask it for its ring key.
-        knows_more = refusal == Answer.FORGOTTEN and theirs.incarnation > mine.incarnation
+        knows_more = refusal == KeyRequestStatus.FORGOTTEN and theirs.incarnation > mine.incarnation
         if knows_more or (refusal is None and theirs > mine):
             self.ask(host, now, asked.source)
         elif refusal is not None or theirs < mine:
-            if refusal == Answer.FORGOTTEN and not self._confirms(host, now):
-                refusal = Answer.FORGOTTEN_UNCONFIRMED
+            if refusal == KeyRequestStatus.FORGOTTEN and not self._confirms(host, now):
+                refusal = KeyRequestStatus.FORGOTTEN_UNCONFIRMED
             self._send(self._keys.answer(asked.key, asked.question, refusal, now), asked.source)
             if refusal is None:
                 self._send_records(host, theirs)
 
-    def answer_applicant(self, applicant: Applicant, source: Address, now: float, wall_ms: int) -> None:
+    def answer_applicant(self, applicant: JoinApplicant, source: Address, now: float, wall_ms: int) -> None:
         """Send the ring key or a refusal to a host that has presented a join token."""
         try:
             refusal = self._gate.applicant_refusal(applicant, wall_ms)
-        except NotCurrent:
+        except RingKeyOutdated:
             return  # this host's ring key may be outdated; the joining host will ask again
         if refusal is None:
             self._keys.remember_public_key(applicant.host, applicant.question.public)
-        secret = invitation(applicant.token).secret
+        secret = token_record_body(applicant.token).secret
         self._send(self._keys.answer(secret, applicant.question, refusal, now), source)
 
     # --- asking ---------------------------------------------------------------------------------------------
@@ -194,8 +196,8 @@ class KeyExchange:
         reply = self._keys.answered(datagram, now)
         if reply is None:
             return None
-        given = reply.answer in (Answer.GIVEN, Answer.IN_USE)
-        self.refusal = None if given else Refusal(reply, now)
+        given = reply.answer in (KeyRequestStatus.GIVEN, KeyRequestStatus.IN_USE)
+        self.refusal = None if given else KeyRefusal(reply, now)
         if not reply.host and reply.answer is not None:  # the join request was answered: stop repeating it
             self._offer, self._offer_at = None, math.inf
         if given:
@@ -223,7 +225,7 @@ class KeyExchange:
 
     def tick(self, alive: Iterable[HostId], now: float) -> None:
         """Ask some ``alive`` hosts again for a missing ring key, and repeat any unanswered join request."""
-        if self._keys.due_to_ask(now):
+        if self._keys.is_key_request_due(now):
             addresses = self._addresses()
             peers = [host for host in alive if host in addresses]
             for host in self._rng.sample(peers, min(ASKED_AT_ONCE, len(peers))):
@@ -240,9 +242,9 @@ class KeyExchange:
         """Note a datagram that was encrypted with an unknown ring key, and ask its sender for that key."""
         self.last_unknown_key = source, now
         if self._unknown_key_limit.take(now):
-            self.ask_at(source, now)
+            self.request_key_from(source, now)
 
-    def ask_at(self, address: Address, now: float) -> None:
+    def request_key_from(self, address: Address, now: float) -> None:
         """Request the ring key from ``address``.
 
         If this host knows no members yet, it sends a join request with its latest token.
@@ -272,12 +274,12 @@ class KeyExchange:
             return False
         self._due_since = min(self._due_since, now)
         waited_s = now - self._due_since
-        if not self._keys.can_make(self._authority):
+        if not self._keys.can_create_key(self._authority):
             # The version of this host's ring key may count an expulsion whose records never arrive, for
             # example because the expelled host made the key. Lower the version, so that another ring key can
             # replace this key.
             if waited_s >= LOST_AFTER_S:
                 self._keys.lower_version()
             return False
-        wait_s = LOST_AFTER_S if self._gate.record_is_current else DUE_AFTER_S
+        wait_s = LOST_AFTER_S if self._gate.key_covers_expulsions else DUE_AFTER_S
         return waited_s >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

@@ -9,19 +9,19 @@ from typing import Protocol
 
 import msgspec
 
-from meshd.core.node.authority import Authority
-from meshd.core.node.dismissal import Dismissal
-from meshd.core.node.events import AdmissionChanged, Changed, NodeEvent, Withdrawn
-from meshd.core.node.gate import Gate
+from meshd.core.node.authority import MembershipAuthority
+from meshd.core.node.dismissal import RemovalConfirmation
+from meshd.core.node.events import AdmissionChanged, Changed, NodeEvent, RecordWithdrawn
+from meshd.core.node.gate import AdmissionGate
 from meshd.core.node.ringkeys import RingKeys
 from meshd.core.node.sender import Sender
 from meshd.core.node.sync_status import SyncStatus
-from meshd.core.state.networks.revert import reverted
+from meshd.core.state.networks.revert import revert_invalid_updates
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
 from meshd.core.wire import proofs
-from meshd.core.wire.opened import Data, Greeted, Greeting
-from meshd.core.wire.rolls import Keys
+from meshd.core.wire.opened import DecryptedPayload, HandshakeCompleted, HandshakeRequest
+from meshd.core.wire.rolls import HostPublicKeys
 from meshd.core.wire.seal import Sealer
 from meshd.model import (
     ALWAYS_SIGNED,
@@ -62,12 +62,12 @@ class MembershipGuard:
         self,
         node: _Node,
         store: Store,
-        authority: Authority,
-        gate: Gate,
+        authority: MembershipAuthority,
+        gate: AdmissionGate,
         ring: RingKeys,
         swim: Swim,
         sealer: Sealer,
-        dismissal: Dismissal,
+        dismissal: RemovalConfirmation,
         sender: Sender,
         sync_status: SyncStatus,
     ) -> None:
@@ -88,17 +88,19 @@ class MembershipGuard:
     def load(self, now: float) -> None:
         """Apply the expulsions and rolls that are on disk. Call before swim loads the member records."""
         for item in [*self._store.all(Kind.ROLL)]:
-            if self._authority.is_genuine(item):
+            if self._authority.passes_operator_signature_check(item):
                 self._authority.note(item)
             else:  # the roll is not validly signed; earlier versions stored rolls without checking
-                self._withdraw(item, now)
+                self._withdraw_record(item, now)
         for item in self._store.all(Kind.FORGOTTEN):
             self._authority.note(item)
-            self._note_expelled(item, now)
-        self._review(now, at_start=True)
+            self._disconnect_expelled_host(item, now)
+        self._revalidate_records_and_hosts(now, at_start=True)
 
     # --- admission ------------------------------------------------------------------------------------------
-    def used_newest_key(self, opened: Greeting | Greeted | Data, now: float) -> None:
+    def begin_admission(
+        self, opened: HandshakeRequest | HandshakeCompleted | DecryptedPayload, now: float
+    ) -> None:
         """Start admitting a new host, because its datagram proves that it has this host's newest ring key."""
         host = opened.host
         member = self._swim.members.get(host)
@@ -108,10 +110,10 @@ class MembershipGuard:
             # Before the first roll, a new host needs no admission. An admission is still recorded, so that
             # `meshctl expel` can show how the host joined. While this host is still joining it admits nobody,
             # because all hosts are new to it.
-            new = member is None and isinstance(opened, Greeting) and self._node.established
+            new = member is None and isinstance(opened, HandshakeRequest) and self._node.established
         if not new or host == self._me or not self._gate.current:
             return
-        session = self._sealer.session_of(host) if isinstance(opened, Data) else opened.session
+        session = self._sealer.session_of(host) if isinstance(opened, DecryptedPayload) else opened.session
         self._newcomers[host] = session or b""
         if len(self._newcomers) > NEWCOMERS_MAX:
             del self._newcomers[next(iter(self._newcomers))]
@@ -135,7 +137,9 @@ class MembershipGuard:
             by = earlier.by
             at_ms = earlier.at_ms
             token = earlier.token
-        admission = self._authority.admission(host, Keys(facts.key, facts.signer), by, at_ms, token)
+        admission = self._authority.build_admission_record(
+            host, HostPublicKeys(facts.key, facts.signer), by, at_ms, token
+        )
         self._node.merge(admission, None, now)
 
     def effective_member_record(self, item: Item) -> Item:
@@ -147,7 +151,7 @@ class MembershipGuard:
             return item
         return msgspec.structs.replace(item, version=item.version._replace(counter=Rank.LEFT))
 
-    def _review_host(self, host: HostId, now: float) -> None:
+    def _recheck_host_admission(self, host: HostId, now: float) -> None:
         """Start ignoring ``host`` if it is no longer admitted, or stop ignoring it once it is admitted."""
         record = self._store.get(Kind.MEMBER, host)
         admitted = self._authority.is_member(host)
@@ -170,18 +174,18 @@ class MembershipGuard:
             self._node.update_peer(left, now)
             self._node.follow_member(host, now)
 
-    def _note_expelled(self, item: Item, now: float) -> None:
+    def _disconnect_expelled_host(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""
         body = self._authority.expelled.get(item.id)
         if body is None or item.id in self._sealer.expelled:
             return
         # Notify the expelled host, so that its daemon stops unless it has been tampered with.
-        self._sender.send_record_at_once(item.id, self._notice(item, body), now)
+        self._sender.send_record_at_once(item.id, self._expulsion_notice(item, body), now)
         self._sealer.expel(item.id)
         self._ring.cancel_requests()
         self._mark_left(item.id, now)
 
-    def _notice(self, item: Item, body: Forgotten) -> Item:
+    def _expulsion_notice(self, item: Item, body: Forgotten) -> Item:
         """Return the record that tells an expelled host of its expulsion.
 
         The record carries the operator's signature of the roll, not the signature of the expulsion. With the
@@ -197,7 +201,7 @@ class MembershipGuard:
     # --- records --------------------------------------------------------------------------------------------
     @staticmethod
     def must_validate(item: Item) -> bool:
-        """Return whether a record must go through ``validate`` and, once stored, through ``apply_stored``."""
+        """Return whether a record must pass ``validate`` and, once stored, ``apply_stored_record``."""
         return item.kind in (Kind.MEMBER, Kind.ROLL) or carries_authority(item)
 
     def validate(self, item: Item, source: HostId | None, now: float) -> Item | None:
@@ -205,44 +209,46 @@ class MembershipGuard:
         body = item.body
         authority = self._authority
         if isinstance(body, MemberFacts):
-            return self._refuse("host key") if authority.has_other_key(item.id, body.key) else item
+            return (
+                self._count_refused_record("host key") if authority.has_other_key(item.id, body.key) else item
+            )
         if isinstance(body, RingKeyFacts) and not self._ring.is_version_signed(
             item.version, body.expelled, body.signature
         ):
             # If a forged, very high version were accepted, no later ring key could replace that key.
-            return self._refuse("ring key")
-        if not authority.is_genuine(item):
-            return self._refuse("expulsion")
-        if carries_authority(item) and source is not None and proofs.author(item) is None:
+            return self._count_refused_record("ring key")
+        if not authority.passes_operator_signature_check(item):
+            return self._count_refused_record("expulsion")
+        if carries_authority(item) and source is not None and proofs.verify_record_signature(item) is None:
             if item.kind in ALWAYS_SIGNED:
-                return self._refuse("record")
+                return self._count_refused_record("record")
             item = authority.countersign(item, safe=self._gate.current)
         if not authority.is_valid(item):
-            return self._refuse("record")
+            return self._count_refused_record("record")
         if isinstance(body, Forgotten) and item.id == self._me and self._store.lookup(item.key) is None:
-            if authority.is_notice(body) or authority.is_expulsion(item):
+            if authority.is_own_expulsion_notice(body) or authority.is_expulsion(item):
                 return item
-            self._dismissal.note_record(item, now)
+            self._dismissal.hold_removal_record(item, now)
             return None
         return item
 
-    def _refuse(self, what: str) -> Item | None:
+    def _count_refused_record(self, what: str) -> Item | None:
         self._node.counters[f"refused {what}"] += 1
         return None
 
-    def apply_stored(self, item: Item, now: float) -> None:
+    def apply_stored_record(self, item: Item, now: float) -> None:
         """Apply a newly stored roll, expulsion, admission or member record to the set of admitted hosts."""
         known = len(self._authority.rolls)
         self._authority.note(item)
         match item.body:
             case Roll() if len(self._authority.rolls) > known:
-                self._review(now)
+                self._revalidate_records_and_hosts(now)
             case Forgotten() if item.id in self._authority.expelled:
-                self._note_expelled(item, now)
+                self._disconnect_expelled_host(item, now)
             case Admission() | MemberFacts():
-                self._review_host(item.id, now)
+                self._recheck_host_admission(item.id, now)
 
-    def _review(self, now: float, *, at_start: bool = False) -> None:
+    def _revalidate_records_and_hosts(self, now: float, *, at_start: bool = False) -> None:
         """Withdraw the records and ignore the hosts that the current rolls do not allow.
 
         With ``at_start``, unsigned records are kept. An earlier version of meshd, which does not sign, may
@@ -259,16 +265,16 @@ class MembershipGuard:
             if not authority.is_valid(item):
                 # An unsigned admission does no harm, because it admits nobody.
                 needs_proof = item.kind in ALWAYS_SIGNED and item.kind != Kind.ADMISSION
-                if not at_start or needs_proof or proofs.author(item) is not None:
-                    self._withdraw(item, now)
+                if not at_start or needs_proof or proofs.verify_record_signature(item) is not None:
+                    self._withdraw_record(item, now)
             elif item.kind == Kind.NETWORK and not at_start:
                 self._revert_updates(item, now)
         for item in [*self._store.all(Kind.MEMBER)]:
-            self._review_host(item.id, now)
+            self._recheck_host_admission(item.id, now)
 
-    def _withdraw(self, item: Item, now: float) -> None:
+    def _withdraw_record(self, item: Item, now: float) -> None:
         change = self._store.withdraw(item, self._authority.is_valid)
-        self._node.emit(Changed(change, None), Withdrawn(item))
+        self._node.emit(Changed(change, None), RecordWithdrawn(item))
         # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
         # objects until this host has synced with them.
         if item.kind != Kind.ADMISSION:
@@ -283,8 +289,8 @@ class MembershipGuard:
     def _revert_updates(self, item: Item, now: float) -> None:
         """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
         versions = [*self._store.history(item.key), item]
-        known = [at for at, each in enumerate(versions) if self._authority.is_listed(each)]
+        known = [at for at, each in enumerate(versions) if self._authority.is_operator_listed(each)]
         since = versions[known[-1] :] if known else versions
-        if (corrected := reverted(since, self._authority.is_valid, self._me)) is not None:
+        if (corrected := revert_invalid_updates(since, self._authority.is_valid, self._me)) is not None:
             self._node.merge(self._authority.sign(corrected), None, now)
             self._store.forget_history(item.key)

@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 
 from meshd.config import PLAINTEXT_MAX_BYTES
-from meshd.core.wire.codec import encode_news, join
+from meshd.core.wire.codec import encode_news, join_messages
 from meshd.messages import MAX_ITEMS_PER_MESSAGE
 from meshd.model import HostId
 
@@ -66,13 +66,13 @@ class Outbox:
         for kind in ("own", "relayed"):  # this host's updates go to all hosts before any forwarded updates do
             for host, queue in self._queues.items():
                 while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):
-                    sent.append((host, self._datagram(queue, getattr(queue, kind))))
+                    sent.append((host, self._fill_datagram(queue, getattr(queue, kind))))
         for host in [h for h, q in self._queues.items() if not (q.urgent or q.own or q.relayed)]:
             del self._queues[host]
         self._blocked = bool(self._queues)
         return sent
 
-    def _datagram(self, queue: _Queue, items: deque[bytes]) -> bytes:
+    def _fill_datagram(self, queue: _Queue, items: deque[bytes]) -> bytes:
         """Fill one datagram from ``queue``: urgent messages first, then records within the rate limit."""
         parts: list[bytes] = []
         room = PLAINTEXT_MAX_BYTES - _OVERHEAD
@@ -91,4 +91,4 @@ class Outbox:
             self._tokens -= len(news[-1])
         if news:
             parts.append(encode_news(news))
-        return join(parts)
+        return join_messages(parts)

@@ -49,7 +49,7 @@ class Probe(msgspec.Struct, frozen=True):
     fragmented: bool = False  # the kernel may split the probe
 
 
-class Path(msgspec.Struct, frozen=True):
+class MeasuredPath(msgspec.Struct, frozen=True):
     """The measured ``mtu`` of the path to ``peer``. ``tried`` is the largest size that was probed."""
 
     peer: HostId
@@ -58,7 +58,7 @@ class Path(msgspec.Struct, frozen=True):
     fragments: bool | None = None  # whether a narrow path carries IP fragments; None if that was not tested
 
 
-class _Round(msgspec.Struct):
+class _MeasurementRound(msgspec.Struct):
     """One measurement of a path's MTU, which starts at the smaller of both hosts' underlay MTUs."""
 
     target: int
@@ -143,11 +143,11 @@ class PathMtu:
         ] = {}  # peers to measure next, ahead of the periodic measurements
         self._periodic_queue: deque[HostId] = deque()
         self._next_at = float("inf")
-        self._rounds: dict[HostId, _Round] = {}
+        self._rounds: dict[HostId, _MeasurementRound] = {}
         self._recheck_at: dict[HostId, float] = {}  # when to measure each unconfirmed path again
         self._spot_checks: deque[Probe] = deque()  # in the order in which they are sent
         self._spot_check_at = float("inf")
-        self.paths: dict[HostId, Path] = {}
+        self.paths: dict[HostId, MeasuredPath] = {}
         self._probes: list[Probe] = []
         self._changed: list[HostId] = []
 
@@ -163,7 +163,7 @@ class PathMtu:
         for peer in self._peers:
             self._prioritise(peer, now)
 
-    def measure_first(self, peer: HostId, now: float) -> None:
+    def measure_immediately(self, peer: HostId, now: float) -> None:
         """Measure one path at once, if its host is alive."""
         if peer in self._peers:
             self._prioritise(peer, now)
@@ -186,7 +186,7 @@ class PathMtu:
         if self._peer_underlay_mtu.get(host, 0) != mtu:
             self._peer_underlay_mtu[host] = mtu
             if host in self._peers:
-                self._prioritise(host, now + self._stagger())
+                self._prioritise(host, now + self._first_probe_delay())
 
     def add(self, peer: HostId, address: Address, now: float) -> None:
         """Measure the path to a live peer soon, if it is new or has moved."""
@@ -194,7 +194,7 @@ class PathMtu:
             self._periodic_queue.append(peer)
         if self._peers.get(peer) != address:
             self._peers[peer] = address
-            self._prioritise(peer, now + self._stagger())
+            self._prioritise(peer, now + self._first_probe_delay())
 
     def remove(self, peer: HostId) -> None:
         """Forget the path to a peer that is not alive any more."""
@@ -228,7 +228,7 @@ class PathMtu:
         for peer in [peer for peer, at in self._recheck_at.items() if now >= at]:
             self._prioritise(peer, now)
         if now >= self._next_at:
-            self._begin(now)
+            self._start_next_measurement(now)
         if now >= self._spot_check_at:
             self._probes.append(self._spot_checks[0])
             self._spot_checks.rotate(-1)
@@ -249,7 +249,7 @@ class PathMtu:
         return drain(self._changed)
 
     # --- scheduling measurements ----------------------------------------------------------------------------
-    def _stagger(self) -> float:
+    def _first_probe_delay(self) -> float:
         """Return a delay that spreads all hosts' first probes of a peer to one per MTU_PROBE_GAP_S."""
         excess = len(self._peers) - PROBED_AT_ONCE
         return self._rng.random() * excess * MTU_PROBE_GAP_S if excess > 0 else 0.0
@@ -261,7 +261,7 @@ class PathMtu:
         if self._own_underlay_mtu:
             self._next_at = min(self._next_at, now + MTU_PROBE_GAP_S)
 
-    def _begin(self, now: float) -> None:
+    def _start_next_measurement(self, now: float) -> None:
         """Start the next measurement. Paths queued as urgent go first; the others take turns.
 
         Each path has a turn once per WIDE_AGAIN_S, or less often in a large cluster (TURN_MIN_S).
@@ -287,13 +287,13 @@ class PathMtu:
             floor = self._floor(peer)
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0
-                self._rounds[peer] = _Round(target, floor, hint, size=target, lost=target + 1)
+                self._rounds[peer] = _MeasurementRound(target, floor, hint, size=target, lost=target + 1)
                 self._probe(peer, self._rounds[peer], now)
 
     def _nonce(self) -> int:
         return self._rng.randrange(1, 1 << 62)
 
-    def _probe(self, peer: HostId, found: _Round, now: float) -> None:
+    def _probe(self, peer: HostId, found: _MeasurementRound, now: float) -> None:
         if found.left == MTU_PROBE_TRIES:  # the tries of one size share a nonce, so a late answer counts
             found.nonce = self._nonce()
         found.left -= 1
@@ -301,14 +301,14 @@ class PathMtu:
         self._probes.append(Probe(peer, found.nonce, found.size, found.fragmented))
 
     def _continue_round(
-        self, peer: HostId, found: _Round, result: int | None, now: float, *, lost: bool = False
+        self, peer: HostId, found: _MeasurementRound, result: int | None, now: float, *, lost: bool = False
     ) -> None:
         if result is None:
             self._probe(peer, found, now)
             return
         del self._rounds[peer]
         self._end_spot_checks(peer)
-        path = Path(peer, result, found.target, not lost if found.fragmented else None)
+        path = MeasuredPath(peer, result, found.target, not lost if found.fragmented else None)
         if found.fragmented:
             self._begin_spot_checks(path, now)
         elif result != found.target:
@@ -317,7 +317,7 @@ class PathMtu:
             self.paths[peer] = path
             self._changed.append(peer)
 
-    def _begin_spot_checks(self, path: Path, now: float) -> None:
+    def _begin_spot_checks(self, path: MeasuredPath, now: float) -> None:
         self._spot_checks.append(Probe(path.peer, self._nonce(), path.mtu + 1))
         if not path.fragments:
             self._spot_checks.append(Probe(path.peer, self._nonce(), path.tried, fragmented=True))

@@ -26,12 +26,12 @@ MOVE_S = 2 * TRIAL_S  # for how long it is tried
 HOLD_MIN_S, HOLD_MAX_S = 60.0, 3600.0
 
 
-def ranked(members: Iterable[Member]) -> list[HostId]:
+def rank_relays(members: Iterable[Member]) -> list[HostId]:
     """Order possible relays as all hosts do, so that few are needed. Those behind NAT come last."""
     return [m.id for m in sorted(members, key=lambda m: (m.facts.hidden, m.id))]
 
 
-def on_trial(candidates: Sequence[HostId], searched_s: float) -> list[HostId]:
+def candidates_to_try(candidates: Sequence[HostId], searched_s: float) -> list[HostId]:
     """Return the candidates to try after a search of ``searched_s`` seconds. The first is tried alone."""
     if searched_s < TRIAL_S or not candidates:
         return [*candidates[:1]]
@@ -51,7 +51,7 @@ def distance_ms(relay: Member, current: HostId) -> int:
     return round(1000 * rtts[0 if relay.id == current else len(rtts) // 2])
 
 
-def much_nearer(current: HostId, own: Mapping[HostId, int], peers: Mapping[HostId, int]) -> HostId:
+def find_much_nearer_relay(current: HostId, own: Mapping[HostId, int], peers: Mapping[HostId, int]) -> HostId:
     """Return a relay that is much nearer than ``current``, or b"".
 
     ``own`` and ``peers`` hold the round-trip times from this host and from the peer, in milliseconds.
@@ -66,7 +66,7 @@ def much_nearer(current: HostId, own: Mapping[HostId, int], peers: Mapping[HostI
     return min(relay for relay in total if total[relay] - least < SAVED_MS / 2)
 
 
-class Move:
+class RelaySwitchTrial:
     """Decides when the path to one peer tries a nearer relay."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class Move:
         self._hold_s = HOLD_MIN_S
 
     def suggest(self, relay: HostId, now: float) -> None:
-        """Note the latest result of ``much_nearer``."""
+        """Note the latest result of ``find_much_nearer_relay``."""
         self._relay = relay
         self._nearer_since = min(self._nearer_since, now) if relay else math.inf
         if now - self._nearer_since >= CONFIRM_S and now - self._began >= self._hold_s:
@@ -90,7 +90,7 @@ class Move:
         return self._relay if is_running else b""
 
 
-class Requests:
+class RequestedRelays:
     """The relays to list in this host's membership record."""
 
     def __init__(self, listed: Iterable[HostId], now: float) -> None:

@@ -20,14 +20,14 @@ from collections.abc import Callable, Container
 from typing import NamedTuple
 
 from meshd.config import INCARNATION_MAX
-from meshd.core.node.authority import Authority, Trust
+from meshd.core.node.authority import MembershipAuthority, TrustCredentials
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NONCE_BYTES, Type
+from meshd.core.wire.header import NONCE_BYTES, PayloadType
 from meshd.core.wire.hostkeys import expulsion_text, pair_key
 from meshd.core.wire.key_exchange import (
     QUESTION_BYTES,
-    Answer,
     KeyRequest,
+    KeyRequestStatus,
     VersionedKey,
     open_answer,
     open_request,
@@ -53,7 +53,7 @@ class Reply(NamedTuple):
     """The outcome of a key request."""
 
     # The answer code; None if the enclosed ring key's version lacks a valid operator signature.
-    answer: Answer | None
+    answer: KeyRequestStatus | None
     host: HostId  # the host that answered; b"" if the request was made with a join token
 
 
@@ -69,7 +69,7 @@ class RingKeys:
     """The ring keys of one host. Any call that takes ``now`` may change the result of ``ring``."""
 
     def __init__(
-        self, me: HostId, trust: Trust, ring: Keyring, entropy: Callable[[int], bytes], now: float
+        self, me: HostId, trust: TrustCredentials, ring: Keyring, entropy: Callable[[int], bytes], now: float
     ) -> None:
         self._me = me
         self._trust = trust
@@ -122,7 +122,7 @@ class RingKeys:
             version=FOUNDING._replace(incarnation=self.version.incarnation)
         )
 
-    def can_make(self, authority: Authority) -> bool:
+    def can_create_key(self, authority: MembershipAuthority) -> bool:
         """Return whether this host may create a ring key: it is on the roll and has all expulsion records.
 
         If a host that is not on the roll created a key, other hosts that are not on the roll would get that
@@ -131,7 +131,7 @@ class RingKeys:
         known = max((body.number for body in authority.expelled.values()), default=0)
         return authority.complete and authority.is_admitted(self._me) and known >= self._wanted.incarnation
 
-    def make(self, authority: Authority, now: float, wall_ms: int) -> Item:
+    def make(self, authority: MembershipAuthority, now: float, wall_ms: int) -> Item:
         """Make a new ring key and return its record. Save the keyring before committing the record."""
         latest = max(authority.expelled.items(), key=lambda each: (each[1].number, each[0]), default=None)
         expelled = bytes(ID_BYTES)
@@ -148,7 +148,9 @@ class RingKeys:
             continue
         key = RingKey(key_id, self._entropy(SECRET_BYTES))
         self._adopt(VersionedKey(version, key, expelled, signature), now, in_use=False)
-        facts = RingKeyFacts(key.id, check(key), authority.without, expelled, signature, authority.stamp)
+        facts = RingKeyFacts(
+            key.id, key_fingerprint(key), authority.without, expelled, signature, authority.stamp
+        )
         return Item(Kind.RING_KEY, bytes(ID_BYTES), version, facts)
 
     def _adopt(self, given: VersionedKey, now: float, *, in_use: bool, joining: bool = False) -> None:
@@ -178,7 +180,7 @@ class RingKeys:
             return False
         for key in (self._current.key, *self._former_keys):
             # This host may have the announced key already: the keyring on disk stores keys without versions.
-            if (key.id, check(key)) == (facts.key_id, facts.check):
+            if (key.id, key_fingerprint(key)) == (facts.key_id, facts.check):
                 self._adopt(VersionedKey(version, key, facts.expelled, facts.signature), now, in_use=True)
                 return False
         self._wanted, self._ask_at = max(version, self._wanted), now + ASK_AGAIN_S
@@ -204,7 +206,7 @@ class RingKeys:
             return None
 
     # --- asking ---------------------------------------------------------------------------------------------
-    def due_to_ask(self, now: float) -> bool:
+    def is_key_request_due(self, now: float) -> bool:
         """Return whether it is time to request the cluster's ring key again."""
         if now < self._ask_at:
             return False
@@ -215,14 +217,18 @@ class RingKeys:
         """Build a request to ``host`` for a newer ring key. None if that host's public key is unknown."""
         key = self._pair_key(host, (self._me, host))
         return (
-            None if key is None else self._build_request(Type.KEY_ASK, 0, _SentRequest(key, now, host), b"")
+            None
+            if key is None
+            else self._build_request(PayloadType.KEY_ASK, 0, _SentRequest(key, now, host), b"")
         )
 
     def ask_to_join(self, token: RingKey, public: bytes, now: float) -> bytes:
         """Build a request for the ring key that is authenticated by a token."""
-        return self._build_request(Type.JOIN_ASK, token.id, _SentRequest(token.secret, now, b""), public)
+        return self._build_request(
+            PayloadType.JOIN_ASK, token.id, _SentRequest(token.secret, now, b""), public
+        )
 
-    def _build_request(self, kind: Type, key_id: int, asked: _SentRequest, public: bytes) -> bytes:
+    def _build_request(self, kind: PayloadType, key_id: int, asked: _SentRequest, public: bytes) -> bytes:
         text = self._entropy(QUESTION_BYTES)
         self._requests[text] = asked
         if len(self._requests) > QUESTIONS_OPEN:
@@ -240,18 +246,18 @@ class RingKeys:
             raise WireError("not-asked")
         answer, given = open_answer(asked.key, datagram)
         del self._requests[request_id_of(datagram)]
-        if answer > max(Answer):  # an answer code from a later version of meshd
+        if answer > max(KeyRequestStatus):  # an answer code from a later version of meshd
             return None
-        if answer not in (Answer.GIVEN, Answer.IN_USE):
-            return Reply(Answer(answer), asked.host)
+        if answer not in (KeyRequestStatus.GIVEN, KeyRequestStatus.IN_USE):
+            return Reply(KeyRequestStatus(answer), asked.host)
         joining = not asked.host and self._current.version == FOUNDING
         if not (joining or given.version > self._current.version):
             # The key is not newer than this host's, but a join request still counts as accepted.
-            return None if asked.host else Reply(Answer(answer), b"")
+            return None if asked.host else Reply(KeyRequestStatus(answer), b"")
         if not self.is_version_signed(given.version, given.expelled, given.signature):
             return Reply(None, asked.host)
-        self._adopt(given, now, in_use=answer == Answer.IN_USE, joining=joining)
-        return Reply(Answer(answer), asked.host)
+        self._adopt(given, now, in_use=answer == KeyRequestStatus.IN_USE, joining=joining)
+        return Reply(KeyRequestStatus(answer), asked.host)
 
     def cancel_requests(self) -> None:
         """Drop all pending ring key requests, so that late answers to them are ignored."""
@@ -267,7 +273,7 @@ class RingKeys:
             raise WireError("no-host-key")
         return key, open_request(key, datagram)
 
-    def answer(self, key: bytes, question: KeyRequest, refusal: Answer | None, now: float) -> bytes:
+    def answer(self, key: bytes, question: KeyRequest, refusal: KeyRequestStatus | None, now: float) -> bytes:
         """Build the answer to a ring key request, encrypted with ``key``.
 
         The answer carries the ring key if ``refusal`` is None, and otherwise the reason for refusing.
@@ -276,10 +282,10 @@ class RingKeys:
         answer = refusal
         if answer is None:
             given = self._current
-            answer = Answer.GIVEN if now < self._use_at < math.inf else Answer.IN_USE
+            answer = KeyRequestStatus.GIVEN if now < self._use_at < math.inf else KeyRequestStatus.IN_USE
         return seal_answer(key, question.question, answer, given, self._entropy(NONCE_BYTES))
 
 
-def check(key: RingKey) -> bytes:
+def key_fingerprint(key: RingKey) -> bytes:
     """Return an 8-byte hash that identifies a ring key without revealing it."""
     return hashlib.sha256(b"meshd/1 ring key" + key.secret).digest()[:8]

@@ -47,7 +47,7 @@ _RANK = {UNTESTED: 0, RECORDED: 0, LEARNED: 1, RELAYED: 2}  # the lower, the bet
 _UNKNOWN = Route()
 
 
-class Reach(NamedTuple):
+class PeerReachability(NamedTuple):
     """How this host reaches a peer.
 
     ``kind`` is "nat" if the address of either host is translated on the way, and "lan" if it is not although
@@ -60,7 +60,7 @@ class Reach(NamedTuple):
     lost: bool = False  # the path has stopped answering
 
 
-class _Link(msgspec.Struct):
+class _PeerPathState(msgspec.Struct):
     """The path to one peer, and the state of its checks."""
 
     route: Route = _UNKNOWN
@@ -73,7 +73,7 @@ class _Link(msgspec.Struct):
     fallback: Route | None = None  # the best other path that has answered in the latest check
     lost_at: float | None = None  # since when the current path has not answered
     search_at: float = math.inf  # from when hosts are asked to relay
-    move: relaychoice.Move = msgspec.field(default_factory=relaychoice.Move)
+    move: relaychoice.RelaySwitchTrial = msgspec.field(default_factory=relaychoice.RelaySwitchTrial)
     nearer: HostId = b""  # a relay that is being tried although the current one works
 
 
@@ -96,14 +96,16 @@ class Routes:
         self._rng = rng
         self._save = save
         self._links = {
-            item.id: _Link(item.body, due=now)
+            item.id: _PeerPathState(item.body, due=now)
             for item in store.all(Kind.ROUTE)
             if isinstance(item.body, Route) and item.body != _UNKNOWN and item.body.kind in _RANK
         }
         before = store.body(Kind.MEMBER, self._me)
-        self._has_moved = isinstance(before, MemberFacts) and before.address != self._own.address
+        self._has_moved = isinstance(before, MemberFacts) and before.address != self._own_member_facts.address
         self._was_hidden = isinstance(before, MemberFacts) and before.hidden
-        self._requests = relaychoice.Requests(before.relays if isinstance(before, MemberFacts) else (), now)
+        self._requests = relaychoice.RequestedRelays(
+            before.relays if isinstance(before, MemberFacts) else (), now
+        )
         self._heard: dict[HostId, Address] = {}  # the address in use for a peer, once it has sent from there
         self._notable: set[HostId] = set()  # the peers that are hidden, list relays or use another IP version
         self._early: dict[HostId, Address] = {}  # the sources of hosts whose records have not arrived yet
@@ -140,23 +142,23 @@ class Routes:
             return Address.unpack(tunnel.address(self._mark, peer), member.facts.port)
         return reach.address
 
-    def reach(self, peer: HostId) -> Reach:
+    def reach(self, peer: HostId) -> PeerReachability:
         """Return how this host reaches a member."""
         member = self._members[peer]
         link = self._links.get(peer)
         address = self.address_of(member)
         if link is None:
-            return Reach("direct", address)
+            return PeerReachability("direct", address)
         route = link.route
         lost = link.lost_at is not None
         if route.kind == RELAYED:
-            return Reach("relay", address, route.relay, lost)
+            return PeerReachability("relay", address, route.relay, lost)
         if route.seen or self._is_translated(member):
-            return Reach("nat", address, lost=lost)
-        if not route.kind and (member.facts.hidden or self._other_family(member)):
-            return Reach("none", address, lost=lost)
-        on_lan = route.kind == RECORDED and (member.facts.hidden or self._own.hidden)
-        return Reach("lan" if on_lan else "direct", address, lost=lost)
+            return PeerReachability("nat", address, lost=lost)
+        if not route.kind and (member.facts.hidden or self._has_other_ip_family(member)):
+            return PeerReachability("none", address, lost=lost)
+        on_lan = route.kind == RECORDED and (member.facts.hidden or self._own_member_facts.hidden)
+        return PeerReachability("lan" if on_lan else "direct", address, lost=lost)
 
     def public_addresses(self) -> list[str]:
         """Return the addresses at which peers see this host, if NAT changes its address."""
@@ -172,11 +174,11 @@ class Routes:
 
     def takes_part(self, member: Member) -> bool:
         """Return whether a member is a peer whose path this host chooses."""
-        able = CAPABILITY in member.facts.features and CAPABILITY in self._own.features
+        able = CAPABILITY in member.facts.features and CAPABILITY in self._own_member_facts.features
         return able and member.id != self._me and member.state is not State.LEFT
 
     @property
-    def _own(self) -> MemberFacts:
+    def _own_member_facts(self) -> MemberFacts:
         return self._members[self._me].facts
 
     def _route(self, peer: HostId) -> Route:
@@ -186,8 +188,8 @@ class Routes:
         """Return whether a peer was forgotten. It may still be running, but no tunnel accepts it."""
         return self._store.body(Kind.FORGOTTEN, peer) is not None
 
-    def _other_family(self, member: Member) -> bool:
-        return len(member.facts.address) != len(self._own.address)
+    def _has_other_ip_family(self, member: Member) -> bool:
+        return len(member.facts.address) != len(self._own_member_facts.address)
 
     def _is_translated(self, member: Member) -> bool:
         route = self._route(member.id)
@@ -202,7 +204,7 @@ class Routes:
             self._heard[peer] = source
             return True
         elif self.takes_part(member) and not _only_port_differs(source, member.address):
-            link = self._links.setdefault(peer, _Link())
+            link = self._links.setdefault(peer, _PeerPathState())
             if source not in link.sources:
                 link.sources = [*link.sources, source][-SOURCES_MAX:]
                 if not link.tries:  # a running check keeps its pace, so the current path has time to answer
@@ -217,20 +219,22 @@ class Routes:
         if member is None or not self.takes_part(member):
             return
         if isinstance(message, Challenge):
-            if (path := self._path(member, source)) is None:
+            if (path := self._route_for_address(member, source)) is None:
                 return
             direct = RECORDED in (path.kind, self._route(peer).kind)
-            distances = (*self._distances(path.relay).items(),)[:DISTANCES_MAX] if path.relay else ()
+            distances = (
+                (*self._relay_round_trip_times(path.relay).items(),)[:DISTANCES_MAX] if path.relay else ()
+            )
             self._sends.append((peer, Response(message.nonce, self._seen(member), direct, distances), source))
             if is_ip(message.seen):
-                self._note_seen(member, message.seen, now)
+                self._record_observed_address(member, message.seen, now)
         elif (link := self._links.get(peer)) is not None and message.nonce in link.challenges:
             asked = link.challenges[message.nonce]
-            self._proved(member, link, asked, source, now)
+            self._handle_challenge_answer(member, link, asked, source, now)
             if asked == self.address_of(member):
                 self._compare_relays(link, dict(message.distances), now)
             if is_ip(message.seen) or (message.direct and not message.seen):
-                self._note_seen(member, message.seen, now)
+                self._record_observed_address(member, message.seen, now)
 
     def seen_before_joining(self, peer: HostId, seen: bytes) -> None:
         """Note the translated address at which a host whose record has not arrived yet sees this one."""
@@ -248,40 +252,44 @@ class Routes:
                 self._stale = True
             self._notable.discard(peer)
             if peer in self._links:
-                self._set(member, _UNKNOWN, now)
+                self._set_peer_route(member, _UNKNOWN, now)
                 del self._links[peer]
             return
         self._departed.discard(peer)
         if seen:
-            self._note_seen(member, seen, now)
+            self._record_observed_address(member, seen, now)
         if (source := self._early.pop(peer, None)) is not None:
             self.heard(peer, source, now)
         facts = member.facts
         route = self._route(peer)
-        if facts.hidden or facts.relays or self._other_family(member):
+        if facts.hidden or facts.relays or self._has_other_ip_family(member):
             self._notable.add(peer)
             self._stale = True
         else:
             self._notable.discard(peer)
         is_recorded = (route.address, route.port) == (facts.address, facts.port)
         if (route.kind == RECORDED and not is_recorded) or (route.kind == LEARNED and is_recorded):
-            self._set(member, Route(seen=route.seen), now)
+            self._set_peer_route(member, Route(seen=route.seen), now)
         self.check(peer, now)
 
     def check(self, peer: HostId, now: float) -> None:
         """Check the path to a peer soon, if NAT or a relay is involved or a relay could help."""
         member = self._members.get(peer)
-        if member is None or not self._is_watched(member):
+        if member is None or not self._needs_regular_checks(member):
             return
-        link = self._links.setdefault(peer, _Link())
+        link = self._links.setdefault(peer, _PeerPathState())
         if not link.tries:
             link.due = min(link.due, max(now, link.began + SEARCH_S))
-        if not link.route.kind and self._heard.get(peer) == member.address and self._either_hidden(member):
-            self._set(
+        if (
+            not link.route.kind
+            and self._heard.get(peer) == member.address
+            and self._is_either_behind_nat(member)
+        ):
+            self._set_peer_route(
                 member, Route(RECORDED, member.facts.address, member.facts.port, seen=link.route.seen), now
             )
 
-    def loaded(self, now: float) -> None:
+    def finish_loading(self, now: float) -> None:
         """Finish the start, once all stored membership records have been applied."""
         self._links = {peer: link for peer, link in self._links.items() if peer in self._members}
         if self._has_moved:
@@ -296,7 +304,7 @@ class Routes:
         for peer, link in self._links.items():
             member = self._members[peer]
             seen = link.route.seen if member.state in PARTICIPATES else b""
-            self._set(
+            self._set_peer_route(
                 member,
                 replace(_UNKNOWN if link.route.kind == RECORDED else link.route, seen=seen, worked=b""),
                 now,
@@ -312,16 +320,21 @@ class Routes:
             for peer in self._members:
                 self.check(peer, now)
 
-    def _either_hidden(self, member: Member) -> bool:
-        return member.facts.hidden or self._own.hidden
+    def _is_either_behind_nat(self, member: Member) -> bool:
+        return member.facts.hidden or self._own_member_facts.hidden
 
-    def _is_watched(self, member: Member) -> bool:
+    def _needs_regular_checks(self, member: Member) -> bool:
         """Return whether the path to a member is checked regularly."""
         if not self.takes_part(member):
             return False
         route = self._route(member.id)
         cut = member.cut_off and self._tunnel_up
-        return route.kind in _MOVED or cut or self._either_hidden(member) or self._other_family(member)
+        return (
+            route.kind in _MOVED
+            or cut
+            or self._is_either_behind_nat(member)
+            or self._has_other_ip_family(member)
+        )
 
     # --- checks ---------------------------------------------------------------------------------------------
     def deadline(self) -> float:
@@ -341,27 +354,31 @@ class Routes:
                 link.answered = False
                 link.fallback = None
             if link.tries == TRIES:
-                self._end_check(member, link, now)
+                self._end_unanswered_check(member, link, now)
                 continue
             asked = {address: nonce for nonce, address in link.challenges.items()}
-            for address in self._targets(member, link):
+            for address in self._addresses_to_challenge(member, link):
                 nonce = asked.get(address) or self._rng.randrange(1, 2**63)
                 link.challenges[nonce] = address
                 self._sends.append((peer, Challenge(nonce, self._seen(member)), address))
             link.tries += 1
             link.due = now + max(TRY_S, member.answer_s)
 
-    def _targets(self, member: Member, link: _Link) -> Iterable[Address]:
+    def _addresses_to_challenge(self, member: Member, link: _PeerPathState) -> Iterable[Address]:
         """Return the addresses to challenge: the current path, better ones, and relays if they are needed."""
         # A server does not call private addresses, which its provider may take for a scan. If it does have a
         # direct path to a hidden host, that host's own checks reveal it.
-        recorded = [member.address] if self._own.hidden or not member.facts.hidden else []
+        recorded = [member.address] if self._own_member_facts.hidden or not member.facts.hidden else []
         found = [*recorded, self.address_of(member), *link.sources]
         relays = sorted(self.topology.relays if link.lost_at is not None else {link.nearer} - {b""})
         found += [Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays]
-        return [address for address in dict.fromkeys(found) if self._path(member, address) is not None]
+        return [
+            address
+            for address in dict.fromkeys(found)
+            if self._route_for_address(member, address) is not None
+        ]
 
-    def _path(self, member: Member, address: Address) -> Route | None:
+    def _route_for_address(self, member: Member, address: Address) -> Route | None:
         """Return the path that an address of a member stands for, or None if it must not be used."""
         packed = address.packed
         if address == member.address:
@@ -374,9 +391,11 @@ class Routes:
                 return Route(RELAYED, packed, address.port, relay)
         return None
 
-    def _proved(self, member: Member, link: _Link, asked: Address, source: Address, now: float) -> None:
+    def _handle_challenge_answer(
+        self, member: Member, link: _PeerPathState, asked: Address, source: Address, now: float
+    ) -> None:
         """Process the answer to a challenge that was sent to ``asked``."""
-        if (path := self._path(member, asked)) is None:
+        if (path := self._route_for_address(member, asked)) is None:
             return
         # A faster copy of the answer may come from anywhere, and must not keep a host from its recorded
         # address. But a hidden host's address may be a stranger's, who has only passed the challenge on.
@@ -384,27 +403,27 @@ class Routes:
             path.kind == RECORDED and (source.host == asked.host or not member.facts.hidden)
         )
         if asked == self.address_of(member):
-            self._use(member, link, path if is_genuine else link.route, now)
+            self._adopt_working_path(member, link, path if is_genuine else link.route, now)
         elif is_genuine:
             is_nearer = path.kind == RELAYED and path.relay == link.nearer
             is_better = is_nearer or _RANK[path.kind] < _RANK[link.route.kind]
             if is_better or (link.lost_at is not None and not link.answered):
-                self._use(member, link, path, now)
+                self._adopt_working_path(member, link, path, now)
             elif link.fallback is None or _RANK[path.kind] < _RANK[link.fallback.kind]:
                 link.fallback = path
 
-    def _compare_relays(self, link: _Link, peers: Mapping[HostId, int], now: float) -> None:
+    def _compare_relays(self, link: _PeerPathState, peers: Mapping[HostId, int], now: float) -> None:
         """Start or end the trial of a nearer relay. ``peers`` has the distances from the peer."""
         current = link.route.relay
-        own = self._distances(current) if peers else {}
-        link.move.suggest(relaychoice.much_nearer(current, own, peers), now)
+        own = self._relay_round_trip_times(current) if peers else {}
+        link.move.suggest(relaychoice.find_much_nearer_relay(current, own, peers), now)
         before = link.nearer
         link.nearer = link.move.on_trial(now)
         self._stale |= link.nearer != before
         if link.nearer:
             link.due = now + SEARCH_S
 
-    def _distances(self, current: HostId) -> dict[HostId, int]:
+    def _relay_round_trip_times(self, current: HostId) -> dict[HostId, int]:
         """Return the round-trip time to each possible relay in milliseconds, the most useful relays first."""
         found = sorted(
             (
@@ -416,23 +435,25 @@ class Routes:
             for member in filter(self._could_relay, self._members.values())
             if member.distance_s is not None
             # Servers do not move their traffic to a home's line, however near it is.
-            and (member.id == current or self._own.hidden or not member.facts.hidden)
+            and (member.id == current or self._own_member_facts.hidden or not member.facts.hidden)
         )
         return {relay: ms for *_, ms, relay in found}
 
-    def _use(self, member: Member, link: _Link, path: Route, now: float) -> None:
+    def _adopt_working_path(self, member: Member, link: _PeerPathState, path: Route, now: float) -> None:
         """End a check, because ``path`` works."""
         was = self.address_of(member)
         was_lost = link.lost_at is not None
         seen = self._seen(member)
-        if path.kind == RECORDED and not (self._either_hidden(member) or self._other_family(member)):
+        if path.kind == RECORDED and not (
+            self._is_either_behind_nat(member) or self._has_other_ip_family(member)
+        ):
             path = _UNKNOWN  # the usual case needs no record
         if path.kind == RELAYED:
             worked = self._heard.get(member.id) == member.address
             path = replace(path, worked=member.facts.address if worked else link.route.worked)
         link.answered, link.lost_at, link.search_at, link.tries = True, None, math.inf, 0
-        self._set(member, replace(path, seen=link.route.seen), now)
-        link.due = now + CHECK_S if self._is_watched(member) else math.inf
+        self._set_peer_route(member, replace(path, seen=link.route.seen), now)
+        link.due = now + CHECK_S if self._needs_regular_checks(member) else math.inf
         address = self.address_of(member)
         if address != was or was_lost:
             link.sources = []
@@ -442,14 +463,14 @@ class Routes:
         if self._seen(member) not in (seen, b""):  # tell the peer at once how this host sees it
             self._sends.append((member.id, Challenge(0, self._seen(member)), address))
 
-    def _end_check(self, member: Member, link: _Link, now: float) -> None:
+    def _end_unanswered_check(self, member: Member, link: _PeerPathState, now: float) -> None:
         """End a check that the current path has not answered."""
         link.nearer = b""
         if link.fallback is not None:
-            self._use(member, link, link.fallback, now)
+            self._adopt_working_path(member, link, link.fallback, now)
             return
         link.tries, link.sources, link.due, self._stale = 0, [], math.inf, True
-        if not self._is_watched(member):
+        if not self._needs_regular_checks(member):
             link.lost_at, link.search_at = None, math.inf
             return
         if link.lost_at is None:
@@ -469,15 +490,15 @@ class Routes:
     def _seen(self, member: Member) -> bytes:
         return self._route(member.id).address if self._is_translated(member) else b""
 
-    def _note_seen(self, member: Member, seen: bytes, now: float) -> None:
+    def _record_observed_address(self, member: Member, seen: bytes, now: float) -> None:
         """Note at which address a peer sees this host; b"" means the recorded one."""
         route = self._route(member.id)
         if seen != route.seen:
-            self._links.setdefault(member.id, _Link())
-            self._set(member, replace(route, seen=seen), now)
+            self._links.setdefault(member.id, _PeerPathState())
+            self._set_peer_route(member, replace(route, seen=seen), now)
             self._swim.excuse(member.id)  # the peer's answers have gone to the wrong address until now
 
-    def _set(self, member: Member, route: Route, now: float) -> None:
+    def _set_peer_route(self, member: Member, route: Route, now: float) -> None:
         link = self._links[member.id]
         if route == link.route:
             return
@@ -495,13 +516,13 @@ class Routes:
             return False
         routes = [link.route for link in self._links.values()]
         hidden = bool(self._early_seen) or any(route.seen for route in routes)
-        was_hidden = self._own.hidden
+        was_hidden = self._own_member_facts.hidden
         hidden = self._was_hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
         used = {route.relay for route in routes if route.relay}
         nearer = {link.nearer for link in self._links.values() if link.nearer}
         relays = self._requests.update(used, self._relays_on_trial(now) | nearer, now)
-        if (hidden, relays) != (was_hidden, self._own.relays):
-            self._swim.describe(replace(self._own, hidden=hidden, relays=relays), now)
+        if (hidden, relays) != (was_hidden, self._own_member_facts.relays):
+            self._swim.describe(replace(self._own_member_facts, hidden=hidden, relays=relays), now)
         for peer in self._members if hidden != was_hidden else ():
             self.check(peer, now)
         before = self.topology
@@ -532,9 +553,11 @@ class Routes:
         }
         able = filter(self._could_relay, self._members.values()) if lost and self._tunnel_up else ()
         # A host on the same LAN rarely reaches a peer that this host does not.
-        candidates = sorted(relaychoice.ranked(able), key=lambda relay: self.reach(relay).kind == "lan")
+        candidates = sorted(relaychoice.rank_relays(able), key=lambda relay: self.reach(relay).kind == "lan")
         return {
-            relay for searched_s in lost.values() for relay in relaychoice.on_trial(candidates, searched_s)
+            relay
+            for searched_s in lost.values()
+            for relay in relaychoice.candidates_to_try(candidates, searched_s)
         }
 
     def _could_relay(self, member: Member) -> bool:
@@ -546,7 +569,7 @@ class Routes:
 
     def _topology(self) -> Topology:
         members = self._members
-        own = self._own
+        own = self._own_member_facts
         asking = (members[peer].facts for peer in self._notable if not self._is_forgotten(peer))
         named = {*own.relays}.union(*(facts.relays for facts in asking))
         present = (members[relay] for relay in named if relay in members)
@@ -570,7 +593,9 @@ class Routes:
         if members[self._me].state is State.LEFT:
             return Topology(indirect=frozenset(indirect))
         # A cut link concerns only its ends and the relay.
-        far = any(members[peer].facts.hidden or self._other_family(members[peer]) for peer in self._notable)
+        far = any(
+            members[peer].facts.hidden or self._has_other_ip_family(members[peer]) for peer in self._notable
+        )
         needed = own.hidden or far or self._me in relays or bool(own.relays or via or seen_at)
         return Topology(needed, frozenset(indirect), seen_at, via, frozenset(keepalive), relays)
 
@@ -580,7 +605,7 @@ class Routes:
             return True
         if route.kind == RECORDED:
             return False
-        if self._either_hidden(member) or self._other_family(member):
+        if self._is_either_behind_nat(member) or self._has_other_ip_family(member):
             return True
         # A link that is merely cut keeps its plain overlays, which then resume without the daemons.
         address = member.facts.address

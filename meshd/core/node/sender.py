@@ -7,7 +7,7 @@ from meshd import messages as msg
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.node.outbox import Outbox
 from meshd.core.node.pathmtu import Probe
-from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join
+from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join_messages
 from meshd.core.wire.seal import Sealer
 from meshd.model import Address, HostId, Item
 
@@ -60,11 +60,11 @@ class Sender:
     def send_record_at_once(self, host: HostId, item: Item, now: float) -> None:
         """Send one record to a host without pacing, if that host's session is known."""
         if self._sealer.session_of(host) is not None:
-            self._seal(host, join([encode_message(msg.News((item,)))]), now)
+            self._seal(host, join_messages([encode_message(msg.News((item,)))]), now)
 
-    def send_at(self, host: HostId, message: msg.Message, address: Address, now: float) -> None:
+    def send_to_address(self, host: HostId, message: msg.Message, address: Address, now: float) -> None:
         """Send one message to a host at ``address``, instead of the address that is in use for it."""
-        self._seal(host, join([encode_message(message)]), now, address)
+        self._seal(host, join_messages([encode_message(message)]), now, address)
 
     def send_mtu_probe(self, probe: Probe) -> None:
         """Queue an MTU probe, padded so that its IP packet has the probe's size.

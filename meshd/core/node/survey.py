@@ -51,16 +51,16 @@ class ComparedPeers:
         if ok and peer in self._begun:
             self._compared.add(peer)
         self._begun.discard(peer)
-        self._continue(now)
+        self._start_queued_syncs(now)
 
     def sync_missing(self, members: Iterable[Member], now: float) -> list[Member]:
         """Return the ``members`` that this host has not compared state with, and sync with the live ones."""
         missing = [member for member in members if member.id not in self._compared]
         self._queue = [*dict.fromkeys([*self._queue, *missing])]
-        self._continue(now)
+        self._start_queued_syncs(now)
         return missing
 
-    def _continue(self, now: float) -> None:
+    def _start_queued_syncs(self, now: float) -> None:
         while self._queue:
             member = self._queue[-1]
             if (

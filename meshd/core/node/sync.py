@@ -52,9 +52,9 @@ class SyncSession:
     def open(self) -> list[Message]:
         """Return the first messages to send. Only the host that opened the connection calls this."""
         self._opener = True
-        return [self._greeting()]
+        return [self._opening_message()]
 
-    def _greeting(self) -> SyncOpen:
+    def _opening_message(self) -> SyncOpen:
         return SyncOpen(buckets=self._own_count, digest=self._store.digest)
 
     def receive(self, message: Message) -> Iterator[Message]:
@@ -70,12 +70,14 @@ class SyncSession:
                     yield Done()
                 else:
                     self._phase = "buckets"
-                    yield self._greeting()
+                    yield self._opening_message()
             case "buckets", Buckets() if message.count == self._count:
                 self._differing |= dict.fromkeys(repair.differing_buckets(self._store, message))
             case "buckets", Done():
                 self._phase = "items"
-                yield from repair.stamp_messages(self._store, self._differing, self._count, _STAMPS_PER_PAGE)
+                yield from repair.record_version_messages(
+                    self._store, self._differing, self._count, _STAMPS_PER_PAGE
+                )
                 yield Done()
             case "stamps", Stamps() if message.count == self._count:
                 send, want = repair.compare(self._store, message)
@@ -83,8 +85,8 @@ class SyncSession:
                 self._want |= dict.fromkeys(want)
             case "stamps", Done():
                 self._phase = "items"
-                yield from pages(self._send.values())
-                yield from wants(tuple(self._want))
+                yield from paginate_records(self._send.values())
+                yield from record_request_messages(tuple(self._want))
                 yield Done()
             case "items", News():
                 self.received += len(message.items)
@@ -94,13 +96,13 @@ class SyncSession:
             case "items", Done():
                 self.finished = True
                 if not self._opener:
-                    yield from pages(self._send.values())
+                    yield from paginate_records(self._send.values())
                     yield Done()
             case _:
                 raise WireError("out-of-turn")
 
 
-def pages(items: Iterable[Item]) -> Iterator[News]:
+def paginate_records(items: Iterable[Item]) -> Iterator[News]:
     """Split records into News messages of about _PAGE_BYTES each.
 
     Rolls, admissions and removals of hosts go first, because they determine which other records are valid.
@@ -119,7 +121,7 @@ def pages(items: Iterable[Item]) -> Iterator[News]:
         yield News(items=tuple(page))
 
 
-def wants(keys: Sequence[Key], most: int = _KEYS_PER_WANT) -> Iterator[Want]:
+def record_request_messages(keys: Sequence[Key], most: int = _KEYS_PER_WANT) -> Iterator[Want]:
     """Ask for the records with these keys, at most ``most`` in each message."""
     for start in range(0, len(keys), most):
         yield Want(keys=tuple(keys[start : start + most]))

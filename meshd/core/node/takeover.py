@@ -9,11 +9,11 @@ from collections.abc import Collection, Sequence
 
 from meshd.core.node.core import Node
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.successors import successor_of_forgotten, transfers
+from meshd.core.state.addresses.successors import successor_of_forgotten, transfer_grants
 from meshd.model import HostId, Item, Key, Kind, NetworkId, Takeover
 
 
-def inherited(
+def inheritance_grants(
     book: GrantBook, networks: Sequence[NetworkId], giver: HostId, heir: HostId, forgotten: Collection[HostId]
 ) -> list[Item]:
     """Return the grants by which ``heir`` would take over its share of a forgotten host's blocks."""
@@ -21,10 +21,10 @@ def inherited(
     def recipient(key: bytes) -> HostId | None:
         return heir if successor_of_forgotten(book, key, forgotten) == heir else None
 
-    return transfers(book, networks, giver, recipient)
+    return transfer_grants(book, networks, giver, recipient)
 
 
-def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item]:
+def pending_takeover_records(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item]:
     """Return the records by which this host takes over the blocks that it inherits from forgotten hosts.
 
     Commit them only if ``Node.uncompared_members`` is empty. If `meshctl forget` ran on another host, that
@@ -33,14 +33,16 @@ def due(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> list[Item
     forgotten = {item.id: item for item in node.store.all(Kind.FORGOTTEN)}
     records: list[Item] = []
     for host, forget in sorted(forgotten.items()):
-        grants = inherited(book, networks, host, node.me, forgotten)
+        grants = inheritance_grants(book, networks, host, node.me, forgotten)
         records += grants
         if host not in node.authority.expelled and forget.version.writer != node.me:
             records += [Item(Kind.TAKEOVER, grant.id, grant.version, Takeover(host)) for grant in grants]
     return records
 
 
-def withdrawn(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> tuple[list[Item], list[Key]]:
+def undo_invalid_takeovers(
+    node: Node, book: GrantBook, networks: Sequence[NetworkId]
+) -> tuple[list[Item], list[Key]]:
     """Undo the takeovers from hosts that are members again because their removal was invalid.
 
     Return the grants that give the blocks back, and the keys of the TAKEOVER records to delete.
@@ -54,4 +56,6 @@ def withdrawn(node: Node, book: GrantBook, networks: Sequence[NetworkId]) -> tup
     owners = {grant: host for grant, host in marks.items() if host in members}
     if not owners:
         return [], []
-    return transfers(book, networks, node.me, owners.get), [Key(Kind.TAKEOVER, grant) for grant in owners]
+    return transfer_grants(book, networks, node.me, owners.get), [
+        Key(Kind.TAKEOVER, grant) for grant in owners
+    ]

@@ -36,7 +36,7 @@ RECEIVER, SENDERS, OWN_MAC = 1, 2, 3  # the tc handles of the three kinds of fil
 _FOR_PODS = 3  # added to the handles of NetworkPolicy's filters
 
 
-class Slot(NamedTuple):
+class FilterAttachPoint(NamedTuple):
     """Where a filter is attached."""
 
     device: str
@@ -53,14 +53,16 @@ class GuardedDirection(NamedTuple):
     pod: bool = False  # a NetworkPolicy isolates the endpoint, and not meshd's own policy
 
 
-def guarded_by_element(element: Element) -> GuardedDirection:
+def decode_guarded_direction(element: Element) -> GuardedDirection:
     """Decode an element of one of ALL_SETS."""
     port, *rest = key_fields(element, ALL_SETS)
     bridge, mac = (device_name(rest[0]), rest[1]) if rest else ("", b"")
     return GuardedDirection(device_name(port), bridge, mac, element.set in POD_SETS)
 
 
-def guarded_in_filters(filters: Mapping[Slot, bytes], links: Mapping[str, Link]) -> set[GuardedDirection]:
+def guarded_directions_in_filters(
+    filters: Mapping[FilterAttachPoint, bytes], links: Mapping[str, Link]
+) -> set[GuardedDirection]:
     """Return the endpoints that the filters of an earlier run of the daemon protect."""
     found = set()
     for slot, program in filters.items():
@@ -68,32 +70,40 @@ def guarded_in_filters(filters: Mapping[Slot, bytes], links: Mapping[str, Link])
         kind = slot.handle - pod * _FOR_PODS
         if kind == RECEIVER:
             found.add(GuardedDirection(slot.device, pod=pod))
-        elif kind == OWN_MAC and (mac := _mac_in(program)) and (bridge := links[slot.device].master):
+        elif (
+            kind == OWN_MAC
+            and (mac := _source_mac_of_program(program))
+            and (bridge := links[slot.device].master)
+        ):
             found.add(GuardedDirection(slot.device, bridge, mac, pod))
     return found
 
 
-def wanted(barred: Iterable[GuardedDirection], links: Mapping[str, Link]) -> dict[Slot, bytes]:
+def desired_filters(
+    barred: Iterable[GuardedDirection], links: Mapping[str, Link]
+) -> dict[FilterAttachPoint, bytes]:
     """Return the filters for those of meshd's devices that exist."""
-    filters: dict[Slot, bytes] = {}
+    filters: dict[FilterAttachPoint, bytes] = {}
     macs: dict[tuple[str, bool], set[bytes]] = {}
     for each in barred:
         if each.mac:
             macs.setdefault((each.bridge, each.pod), set()).add(each.mac)
-            filters[Slot(each.port, "ingress", OWN_MAC + each.pod * _FOR_PODS)] = _source_mac_program(
-                each.mac
+            filters[FilterAttachPoint(each.port, "ingress", OWN_MAC + each.pod * _FOR_PODS)] = (
+                _source_mac_program(each.mac)
             )
         else:
-            filters[Slot(each.port, "egress", RECEIVER + each.pod * _FOR_PODS)] = _RECEIVERS[each.pod]
+            filters[FilterAttachPoint(each.port, "egress", RECEIVER + each.pod * _FOR_PODS)] = _RECEIVERS[
+                each.pod
+            ]
     programs = {
         key: _drop_senders_program(some, POD_OUT if key[1] else JUDGED_OUT) for key, some in macs.items()
     }
     for name, link in links.items() if programs else ():
         for pod in (False, True):
             if program := programs.get((name, pod)):
-                filters[Slot(name, "ingress", SENDERS + pod * _FOR_PODS)] = program
+                filters[FilterAttachPoint(name, "ingress", SENDERS + pod * _FOR_PODS)] = program
             elif link.master and (program := programs.get((link.master, pod))):
-                filters[Slot(name, "egress", SENDERS + pod * _FOR_PODS)] = program
+                filters[FilterAttachPoint(name, "egress", SENDERS + pod * _FOR_PODS)] = program
     return {slot: program for slot, program in filters.items() if slot.device in links}
 
 
@@ -109,37 +119,41 @@ _LEAF_MACS = 16
 _JUMP_MAX = 254
 
 
-def _op(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
+def _bpf_instruction(code: int, operand: int = 0, true: int = 0, false: int = 0) -> bytes:
     return INSTRUCTION.pack(code, true, false, operand)
 
 
-PASS = _op(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
-_DROP = _op(_RETURN, 2)  # TC_ACT_SHOT
+PASS = _bpf_instruction(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filter runs
+_DROP = _bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
 
 
 def match_mark(value: int, mask: int) -> bytes:
     """Build the program of a filter whose actions run only if the packet's masked mark equals ``value``."""
-    test = _op(_LOAD32, _MARK) + _op(_AND, mask) + _op(_IF_EQUAL, value, 0, 1)
-    return test + _op(_RETURN, 0xFFFFFFFF) + _op(_RETURN, 0)  # a match, or none
+    test = (
+        _bpf_instruction(_LOAD32, _MARK)
+        + _bpf_instruction(_AND, mask)
+        + _bpf_instruction(_IF_EQUAL, value, 0, 1)
+    )
+    return test + _bpf_instruction(_RETURN, 0xFFFFFFFF) + _bpf_instruction(_RETURN, 0)  # a match, or none
 
 
 def _pass_if_marked(bit: int) -> list[bytes]:
-    return [_op(_LOAD32, _MARK), _op(_IF_BITS, bit, 0, 1), PASS]
+    return [_bpf_instruction(_LOAD32, _MARK), _bpf_instruction(_IF_BITS, bit, 0, 1), PASS]
 
 
 # ARP and neighbour discovery are always allowed, and the bridge's own answers bypass nftables. A load beyond
 # the end of a frame would accept it, hence the test of the length.
 _ONLY_DISCOVERY = [
-    _op(_LOAD16, _ETHERTYPE),
-    _op(_IF_EQUAL, _ARP, 9, 0),
-    _op(_IF_EQUAL, _IPV6, 0, 7),
-    _op(_LOAD_LENGTH),
-    _op(_IF_GREATER, _ICMPV6_TYPE, 0, 5),
-    _op(_LOAD8, _NEXT_HEADER),
-    _op(_IF_EQUAL, _ICMPV6, 0, 3),
-    _op(_LOAD8, _ICMPV6_TYPE),
-    _op(_IF_EQUAL, _SOLICITATION, 2, 0),
-    _op(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
+    _bpf_instruction(_LOAD16, _ETHERTYPE),
+    _bpf_instruction(_IF_EQUAL, _ARP, 9, 0),
+    _bpf_instruction(_IF_EQUAL, _IPV6, 0, 7),
+    _bpf_instruction(_LOAD_LENGTH),
+    _bpf_instruction(_IF_GREATER, _ICMPV6_TYPE, 0, 5),
+    _bpf_instruction(_LOAD8, _NEXT_HEADER),
+    _bpf_instruction(_IF_EQUAL, _ICMPV6, 0, 3),
+    _bpf_instruction(_LOAD8, _ICMPV6_TYPE),
+    _bpf_instruction(_IF_EQUAL, _SOLICITATION, 2, 0),
+    _bpf_instruction(_IF_EQUAL, _ADVERTISEMENT, 1, 0),
     _DROP,
     PASS,
 ]
@@ -154,14 +168,14 @@ def _mac_halves(mac: bytes) -> tuple[int, int]:
 def _source_mac_program(mac: bytes) -> bytes:
     low, high = _mac_halves(mac)
     return b"".join([
-        _op(_LOAD32, _SOURCE + 2), _op(_IF_EQUAL, low, 0, 4),
-        _op(_LOAD16, _SOURCE), _op(_IF_EQUAL, high, 0, 2),
-        _op(_LOAD32, _DESTINATION), _op(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
+        _bpf_instruction(_LOAD32, _SOURCE + 2), _bpf_instruction(_IF_EQUAL, low, 0, 4),
+        _bpf_instruction(_LOAD16, _SOURCE), _bpf_instruction(_IF_EQUAL, high, 0, 2),
+        _bpf_instruction(_LOAD32, _DESTINATION), _bpf_instruction(_IF_EQUAL, _BRIDGE_GROUP, 0, 1),
         _DROP, PASS,
     ])  # fmt: skip
 
 
-def _mac_in(program: bytes) -> bytes:
+def _source_mac_of_program(program: bytes) -> bytes:
     """Return the MAC for which ``_source_mac_program`` made a program, or b"" for any other."""
     operands = [operand for *_, operand in INSTRUCTION.iter_unpack(program)] + [0] * 4
     mac = operands[3].to_bytes(4, "big")[2:] + operands[1].to_bytes(4, "big")
@@ -173,11 +187,17 @@ def _drop_senders_program(macs: Iterable[bytes], bit: int) -> bytes:
     highs: dict[int, list[int]] = {}
     for low, high in sorted(map(_mac_halves, macs)):
         highs.setdefault(low, []).append(high)
-    load = [_op(_LOAD16, _SOURCE), _op(_TO_X), _op(_LOAD32, _SOURCE + 2)]
-    return b"".join(_pass_if_marked(bit) + load + _search([*highs.items()], 0) + _ONLY_DISCOVERY)
+    load = [
+        _bpf_instruction(_LOAD16, _SOURCE),
+        _bpf_instruction(_TO_X),
+        _bpf_instruction(_LOAD32, _SOURCE + 2),
+    ]
+    return b"".join(
+        _pass_if_marked(bit) + load + _mac_search_instructions([*highs.items()], 0) + _ONLY_DISCOVERY
+    )
 
 
-def _search(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:
+def _mac_search_instructions(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:
     """Return a binary search among sorted MACs, which passes a frame unless its source is one of them.
 
     On a match, it skips the ``after`` instructions that follow it. A program may have 4,096 instructions, and
@@ -185,16 +205,24 @@ def _search(macs: Sequence[tuple[int, list[int]]], after: int) -> list[bytes]:
     """
     if len(macs) > _LEAF_MACS or (len(macs) > 1 and sum(len(highs) for _, highs in macs) > 4 * _LEAF_MACS):
         half = len(macs) // 2
-        upper = _search(macs[half:], after)
-        lower = _search(macs[:half], after + len(upper))
-        return [_op(_IF_GREATER, macs[half - 1][0], 0, 1), _op(_SKIP, len(lower)), *lower, *upper]
-    code = [PASS, _op(_SKIP, after)]  # built from the end, so that the distances to these two are known
+        upper = _mac_search_instructions(macs[half:], after)
+        lower = _mac_search_instructions(macs[:half], after + len(upper))
+        return [
+            _bpf_instruction(_IF_GREATER, macs[half - 1][0], 0, 1),
+            _bpf_instruction(_SKIP, len(lower)),
+            *lower,
+            *upper,
+        ]
+    code = [
+        PASS,
+        _bpf_instruction(_SKIP, after),
+    ]  # built from the end, so that the distances to these two are known
     for low, highs in macs:
         rest = len(code)
         if len(highs) > _JUMP_MAX:  # too many MACs end alike to tell them apart, so all of that kind match
-            code.insert(0, _op(_IF_EQUAL, low, rest - 1, 0))
+            code.insert(0, _bpf_instruction(_IF_EQUAL, low, rest - 1, 0))
             continue
         for position, high in enumerate(highs):
-            code.insert(0, _op(_IF_EQUAL, high, len(code) - 1, 0 if position else len(code) - 2))
-        code[:0] = [_op(_IF_EQUAL, low, 0, len(code) - rest + 1), _op(_LOAD_X)]
+            code.insert(0, _bpf_instruction(_IF_EQUAL, high, len(code) - 1, 0 if position else len(code) - 2))
+        code[:0] = [_bpf_instruction(_IF_EQUAL, low, 0, len(code) - rest + 1), _bpf_instruction(_LOAD_X)]
     return code

@@ -27,9 +27,9 @@ one. The VXLAN device's error does not help a process that sends UDP to a publis
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
 from meshd.core.plan.elements import MSS, Elements, SetSpec
-from meshd.core.plan.marks import SECOND_PASS, STAYS_BRIDGED, clearing, setting
+from meshd.core.plan.marks import SECOND_PASS, STAYS_BRIDGED, clear_bits_statement, nft_set_bits
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.pathcheck import Limit
+from meshd.core.state.pathcheck import PathMtuLimit
 
 HEADER_BYTES = {4: 40, 6: 60}  # the IP and TCP headers without options, by IP version
 
@@ -42,7 +42,7 @@ OVERSIZED = "oversized"  # the NFLOG prefix of the packets that need an ICMP err
 _CHAINS = f"""\
 	chain m_received {{
 		type filter hook prerouting priority filter; policy accept;
-		ip frag-off & 0x3fff != 0 ip protocol udp ether daddr @m_limited {setting(STAYS_BRIDGED)}
+		ip frag-off & 0x3fff != 0 ip protocol udp ether daddr @m_limited {nft_set_bits(STAYS_BRIDGED)}
 		iifname != "{names.VXLAN}*" accept
 		tcp flags syn / syn,rst goto m_from_peer
 		meta pkttype host meta l4proto {{ icmp, ipv6-icmp }} meta pkttype set other
@@ -50,7 +50,7 @@ _CHAINS = f"""\
 
 	chain m_after_services {{
 		type filter hook prerouting priority filter + 11; policy accept;
-		ip frag-off & 0x3fff != 0 ether daddr @m_limited {clearing(STAYS_BRIDGED)}
+		ip frag-off & 0x3fff != 0 ether daddr @m_limited {clear_bits_statement(STAYS_BRIDGED)}
 	}}
 
 	chain m_from_peer {{
@@ -67,7 +67,7 @@ _CHAINS = f"""\
 		meta protocol ip meta skuid >= 0 goto m_second_pass
 		meta protocol arp accept
 		icmpv6 type nd-neighbor-solicit accept
-		ether daddr @m_limited {setting(SECOND_PASS)}
+		ether daddr @m_limited {nft_set_bits(SECOND_PASS)}
 	}}
 
 	chain m_to_peer {{
@@ -76,7 +76,7 @@ _CHAINS = f"""\
 	}}
 
 	chain m_second_pass {{
-		{clearing(SECOND_PASS)}
+		{clear_bits_statement(SECOND_PASS)}
 		ip frag-off & 0x5fff == 0 goto m_unanswered4
 		ip frag-off 0x6000 goto m_unanswered4
 		ip6 nexthdr ipv6-frag frag frag-off 0 goto m_unanswered6
@@ -123,10 +123,10 @@ def mss_elements(rules: Ruleset, mac: bytes, room: int) -> Elements:
     }
 
 
-def elements(rules: Ruleset, mac: bytes, device: str, limit: Limit) -> Elements:
+def size_limit_elements(rules: Ruleset, mac: bytes, device: str, limit: PathMtuLimit) -> Elements:
     """Return the nftables set elements that apply ``limit`` to a MAC behind the VXLAN device ``device``."""
     found = mss_elements(rules, mac, limit.room)
-    if limit.needs_errors:
+    if limit.refuses_oversized_packets:
         found[rules.key("limited", mac)] = b""
     if limit.encrypted:
         found[rules.key("encrypted", device)] = b""

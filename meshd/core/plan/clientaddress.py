@@ -67,7 +67,7 @@ RULES = f"""\
 	chain m_unvouch {{
 		ct direction reply return
 		ct state untracked iifname @m_pod_bridges return
-		{marks.clearing(VOUCHING_BITS)}
+		{marks.clear_bits_statement(VOUCHING_BITS)}
 	}}
 
 	chain m_no_own_call {{

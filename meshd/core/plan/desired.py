@@ -21,8 +21,14 @@ from meshd import config
 from meshd.core.plan import firewall, lanroutes, names, objects, tunnel
 from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
-from meshd.core.plan.host.bridges import lan_link
-from meshd.core.plan.network_state import Part, add_local, add_remotes, add_service, add_service_macs
+from meshd.core.plan.host.bridges import desired_bridge_link
+from meshd.core.plan.network_state import (
+    DesiredNetworkState,
+    add_local,
+    add_remotes,
+    add_service,
+    add_service_macs,
+)
 from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.core.plan.source_routing import has_default_route
@@ -41,7 +47,7 @@ Members = dict[EndpointId, Endpoint]
 BRIDGED_DRIVERS = ("overlay", "bridge")
 """The drivers for which meshd creates a bridge. The others have only their endpoints' devices."""
 
-VXLAN_PORT = objects.Port(
+VXLAN_PORT = objects.BridgePortFlags(
     learning=False, flood=False, mcast_flood=False, bcast_flood=False, neigh_suppress=True, locked=True
 )
 """The flags of the VXLAN device's bridge port.
@@ -51,20 +57,20 @@ The port is locked: it drops frames from a MAC that no record places on another 
 locked ports and accepts such frames.
 """
 
-VXLAN_PORT_FOR_ALL = objects.Port(learning=False, flood=False, neigh_suppress=True, locked=True)
+VXLAN_PORT_FOR_ALL = objects.BridgePortFlags(learning=False, flood=False, neigh_suppress=True, locked=True)
 """The flags of the VXLAN device's bridge port on a network with ``--broadcast``.
 
 Broadcast and multicast frames are forwarded. Unknown unicast, and ARP that the bridge can answer, are not.
 """
 
-VXLAN_PORT_WITH_VIPS = objects.Port(learning=False, flood=False, neigh_suppress=False, locked=True)
+VXLAN_PORT_WITH_VIPS = objects.BridgePortFlags(learning=False, flood=False, neigh_suppress=False, locked=True)
 """The flags of the VXLAN device's bridge port if the network has virtual (floating) IP addresses.
 
 Every container must see gratuitous ARP, which the kernel does not forward to a port with neigh_suppress
 (br_do_proxy_suppress_arp).
 """
 
-SERVICES_PORT = objects.Port(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
+SERVICES_PORT = objects.BridgePortFlags(mcast_flood=False, bcast_flood=False, neigh_suppress=True)
 """The flags of the dummy bridge port that lets a ``bridge`` network answer ARP for services."""
 
 LINK_LOCAL_PREFIX = 64
@@ -81,12 +87,12 @@ WHY_NETWORK_UNKNOWN = (
 WHY_ME_UNKNOWN = "this host's own VXLAN address is not known yet; the kernel state is left unchanged"
 
 
-def desired(view: View) -> objects.Kernel:
+def desired_kernel_state(view: View) -> objects.Kernel:
     """Return all the objects that meshd should have in this host's kernel."""
-    return merged(view, desired_parts(view))
+    return merge_network_states(view, desired_state_by_network(view))
 
 
-def desired_parts(view: View) -> dict[NetworkId, Part]:
+def desired_state_by_network(view: View) -> dict[NetworkId, DesiredNetworkState]:
     """Return each network's desired state, also for networks whose own record is missing."""
     members: dict[NetworkId, Members] = {
         network: {} for network in (*view.networks, *view.unrecorded_networks)
@@ -94,10 +100,10 @@ def desired_parts(view: View) -> dict[NetworkId, Part]:
     for id_, endpoint in view.endpoints.items():
         members.setdefault(endpoint.network, {})[id_] = endpoint
     members.update((bridge, {}) for bridge in view.bridges)
-    return {network: network_part(view, network, of) for network, of in members.items()}
+    return {network: desired_network_state(view, network, of) for network, of in members.items()}
 
 
-def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId, Members]:
+def endpoints_by_network(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId, Members]:
     """Group the endpoints of all hosts by the given networks, in a single pass."""
     members: dict[NetworkId, Members] = {network: {} for network in networks}
     for id_, endpoint in view.endpoints.items():
@@ -107,24 +113,24 @@ def members_of_each(view: View, networks: Iterable[NetworkId]) -> dict[NetworkId
     return members
 
 
-def merged(view: View, parts: Mapping[NetworkId, Part]) -> objects.Kernel:
+def merge_network_states(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> objects.Kernel:
     """Merge the desired objects of all networks into one Kernel, and add the nftables rules."""
     text = firewall_text(view, parts)
     whole = objects.Kernel(firewall=text)
     if text:
-        whole.elements.update(member_elements(view))
+        whole.elements.update(member_vtep_elements(view))
     by_size = sorted((part.kernel for part in parts.values()), key=lambda kernel: -len(kernel.fdb))
     # Start from a copy of the largest network's dicts, to block other threads only briefly: copying 200,000
     # entries takes 5 ms, and adding them with update() takes 40 ms.
     for kernel in by_size[:1]:
         whole.fdb, whole.neigh = kernel.fdb.copy(), kernel.neigh.copy()
-        set_operations.join(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
+        set_operations.merge_into(whole, msgspec.structs.replace(kernel, fdb={}, neigh={}))
     for kernel in by_size[1:]:
-        set_operations.join(whole, kernel)
+        set_operations.merge_into(whole, kernel)
     return whole
 
 
-def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
+def firewall_text(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> str:
     """Render the nftables rules, or return "" if no network has a bridge on this host."""
     links = (link for part in parts.values() for link in part.kernel.links.values())
     if all(link.kind in objects.CONTAINER_DEVICE_KINDS for link in links):
@@ -132,13 +138,15 @@ def firewall_text(view: View, parts: Mapping[NetworkId, Part]) -> str:
     return firewall.render(gossip_port=view.gossip_port, vxlan_port=view.vxlan_port)
 
 
-def member_elements(view: View) -> Elements:
+def member_vtep_elements(view: View) -> Elements:
     """Return the nftables set elements that accept VXLAN packets from all known hosts, even failed ones.
 
     Hosts beyond NAT or a relay are left out, because any machine on this host's LAN may have their address.
     """
     indirect = view.topology.indirect
-    return firewall.member_elements(facts.vtep for host, facts in view.hosts.items() if host not in indirect)
+    return firewall.member_vtep_elements(
+        facts.vtep for host, facts in view.hosts.items() if host not in indirect
+    )
 
 
 def networks_with_egress(here: Iterable[Network], version: int) -> Iterator[str]:
@@ -160,18 +168,18 @@ def network_mtu(view: View, network: Network) -> int:
     return me.underlay_mtu - overlay_overhead(me.underlay_mtu, me.vtep, encrypted=False)
 
 
-def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
+def desired_network_state(view: View, network_id: NetworkId, members: Members) -> DesiredNetworkState:
     """Compute the desired kernel objects of one network or LAN bridge."""
-    part = Part(network_id)
+    part = DesiredNetworkState(network_id)
     if network_id in view.bridges:
-        link = lan_link(view.cluster, network_id, view.bridges[network_id])
+        link = desired_bridge_link(view.cluster, network_id, view.bridges[network_id])
         part.kernel.links[link.name] = link
         return part
     network = view.networks.get(network_id)
     local = sorted(id_ for id_, of in members.items() if of.host == view.me)
     if network is None:
         used = local or network_id in view.unrecorded_networks
-        return _part_without_record(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
+        return _state_without_record(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
     overlay = network.driver == "overlay"
     if network.driver in objects.CONTAINER_DEVICE_KINDS:
         _container_devices(part, view, local, network)
@@ -181,14 +189,14 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     if network.driver not in BRIDGED_DRIVERS or (overlay and not local and not view.served.get(network_id)):
         return part
     if overlay and view.me not in view.hosts:
-        return _part_without_record(view, network_id, local, WHY_ME_UNKNOWN)
+        return _state_without_record(view, network_id, local, WHY_ME_UNKNOWN)
     part.broadcast, part.has_services = overlay and network.broadcast, network_id in view.served
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
-        add_end(part, view, id_, view.endpoints[id_], network)
+        add_local_endpoint_objects(part, view, id_, view.endpoints[id_], network)
     part.devices = devices(view, part, network)
     for share in (part.devices, *part.local_objects.values()):
-        set_operations.join(part.kernel, share)
+        set_operations.merge_into(part.kernel, share)
     links = part.kernel.links
     host = names.host(network_id)
     if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
@@ -196,11 +204,11 @@ def network_part(view: View, network_id: NetworkId, members: Members) -> Part:
     if overlay:
         add_remotes(part, view, members)
     if part.has_services:
-        _services(part, view, network)
+        _add_service_entries(part, view, network)
     return part
 
 
-def _services(part: Part, view: View, network: Network) -> None:
+def _add_service_entries(part: DesiredNetworkState, view: View, network: Network) -> None:
     """Add the FDB and neighbour entries from which the bridge answers ARP for services."""
     for id_, service in view.services.items():
         if service.network == part.id:
@@ -217,21 +225,25 @@ def _services(part: Part, view: View, network: Network) -> None:
     )
 
 
-def _part_without_record(view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str) -> Part:
+def _state_without_record(
+    view: View, network_id: NetworkId, local: Iterable[EndpointId], why: str
+) -> DesiredNetworkState:
     """Return the desired state of a network if the network's record or this host's record is missing.
 
     The network is reported, and its existing kernel objects are kept (changes/kernelcache.py).
     """
     finding = objects.Finding("network", f"network {network_id.hex()}", why)
-    part = Part(network_id, omitted={network_id: finding}, unknown=True)
+    part = DesiredNetworkState(network_id, omitted={network_id: finding}, unknown=True)
     for id_ in local:
         attachment = view.attachments.get(id_)
         if attachment is not None and attachment.netns_cookie != HOST_NETNS:
-            part.kernel.elements |= firewall.port_elements(attachment.host_if, view.endpoints[id_])
+            part.kernel.elements |= firewall.allowed_source_elements(attachment.host_if, view.endpoints[id_])
     return part
 
 
-def _container_devices(part: Part, view: View, local: Iterable[EndpointId], network: Network) -> None:
+def _container_devices(
+    part: DesiredNetworkState, view: View, local: Iterable[EndpointId], network: Network
+) -> None:
     """Add the devices of a macvlan or ipvlan network: one per local endpoint, including --host-access."""
     for id_ in local:
         add_local(part, id_, view.endpoints[id_])
@@ -246,7 +258,12 @@ def _container_devices(part: Part, view: View, local: Iterable[EndpointId], netw
 
 
 def _add_host_access_device(
-    part: Part, view: View, network: Network, id_: EndpointId, parent: str, others: Iterable[Endpoint]
+    part: DesiredNetworkState,
+    view: View,
+    network: Network,
+    id_: EndpointId,
+    parent: str,
+    others: Iterable[Endpoint],
 ) -> None:
     """Add the macvlan or ipvlan device that connects the host itself to a network (--host-access).
 
@@ -289,7 +306,7 @@ def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objec
     return found
 
 
-def devices(view: View, part: Part, network: Network) -> objects.Kernel:
+def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.Kernel:
     """Return a network's bridge, its gateway addresses and, for an overlay, its VXLAN device.
 
     With --host-access, the routes to the subnets use the host's veth on the network instead of the bridge. A
@@ -318,22 +335,24 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
         netfilter=netfilter,
     )
     if is_kubernetes(network):
-        kernel.elements.update(firewall.node_elements(names.host(network_id), bridge_netfilter=netfilter))
+        kernel.elements.update(
+            firewall.kubernetes_node_elements(names.host(network_id), bridge_netfilter=netfilter)
+        )
     also = (names.host(network_id),) if host else ()
     kernel.elements.update(firewall.network_elements(bridge, network, also))
-    kernel.elements.update(firewall.vip_elements(vips.packed(network)))
+    kernel.elements.update(firewall.vip_elements(vips.packed_vips(network)))
     for subnet in network.subnets:
         prefix = ipaddress.ip_network(subnet.cidr)
         if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
             kernel.addrs |= _addresses(bridge, mac, {server: 8 * len(server)})
-            kernel.routes[_route(bridge, prefix, server, NAME_TABLE)] = None
+            kernel.routes[_subnet_route(bridge, prefix, server, NAME_TABLE)] = None
         if subnet.gateway and not network.internal:
             bits = prefix.max_prefixlen if host else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed
             kernel.addrs |= _addresses(bridge, mac, {gateway: bits})
             if is_encrypted(network) and not host:
-                kernel.routes[_route(bridge, prefix, gateway, tunnel.LOCAL_TABLE)] = None
+                kernel.routes[_subnet_route(bridge, prefix, gateway, tunnel.LOCAL_TABLE)] = None
     if network.driver == "overlay":
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep
         vxlan = objects.Vxlan(network.vni, here, view.vxlan_port)
@@ -344,15 +363,17 @@ def devices(view: View, part: Part, network: Network) -> objects.Kernel:
     return kernel
 
 
-def _tunnel_port(network: Network) -> objects.Port:
-    if vips.packed(network):
+def _tunnel_port(network: Network) -> objects.BridgePortFlags:
+    if vips.packed_vips(network):
         return VXLAN_PORT_WITH_VIPS
     return VXLAN_PORT_FOR_ALL if network.broadcast else VXLAN_PORT
 
 
-def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
+def add_local_endpoint_objects(
+    part: DesiredNetworkState, view: View, id_: EndpointId, endpoint: Endpoint, network: Network
+) -> objects.Kernel:
     """Compute a local endpoint's kernel objects, store them in ``part.ends``, and return them."""
-    part.local_objects[id_] = end = host_end(view, id_, endpoint, network)
+    part.local_objects[id_] = end = host_veth_objects(view, id_, endpoint, network)
     attachment = view.attachments.get(id_)
     if attachment is not None and attachment.netns_cookie == HOST_NETNS:
         part.host_access.add(id_)
@@ -361,7 +382,7 @@ def add_end(part: Part, view: View, id_: EndpointId, endpoint: Endpoint, network
     return end
 
 
-def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
+def host_veth_objects(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
     """Return the host end of an endpoint's veth pair, its nftables set elements and its static FDB entry.
 
     Without the FDB entry, other containers would see the frames sent to this endpoint.
@@ -386,25 +407,27 @@ def host_end(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) 
         names.alias(view.cluster, endpoint.network, id_),
         mtu,
         master=names.bridge(endpoint.network),
-        port=objects.Port(isolated=firewall.isolates_ports(network), hairpin=hairpin),
+        port=objects.BridgePortFlags(isolated=firewall.isolates_ports(network), hairpin=hairpin),
         peer=far if is_host else None,
     )
     if is_host:
         kernel.links[far] = objects.Link(far, "veth", alias, mtu, mac=endpoint.mac, peer=port, narrow=True)
-        _address_host(kernel, far, endpoint, network)
-        kernel.elements |= firewall.own_port_elements(port, endpoint)
+        _add_host_access_addresses(kernel, far, endpoint, network)
+        kernel.elements |= firewall.host_access_port_elements(port, endpoint)
     else:
         permissions = allowed(network.options, attachment.allow)
-        kernel.elements |= firewall.port_elements(port, endpoint, vips.packed(network), permissions)
+        kernel.elements |= firewall.allowed_source_elements(
+            port, endpoint, vips.packed_vips(network), permissions
+        )
     kernel.fdb[objects.FdbKey(port, endpoint.mac, "master")] = objects.FdbTarget(local=True)
-    kernel.elements.update(firewall.routed_elements(endpoint, routed.families(network.options)))
+    kernel.elements.update(firewall.no_masquerade_elements(endpoint, routed.families(network.options)))
     kernel.elements.update(firewall.published_elements(endpoint))
     if hairpin:
-        kernel.elements.update(firewall.loop_elements(port, endpoint))
+        kernel.elements.update(firewall.hairpin_elements(port, endpoint))
     return kernel
 
 
-def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
+def _add_host_access_addresses(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
     """Add the addresses of the --host-access device, and routes to the subnets in which it has no address.
 
     The routes use no gateway, because each host is its own gateway: packets would come back to this host. An
@@ -420,12 +443,12 @@ def _address_host(kernel: objects.Kernel, device: str, mine: Endpoint, network: 
     for prefix in prefixes:
         ip = source.get(len(prefix.network_address.packed))
         if ip is not None and ipaddress.ip_address(ip) not in prefix:
-            kernel.routes[_route(device, prefix, ip, 0)] = None
+            kernel.routes[_subnet_route(device, prefix, ip, 0)] = None
         if ip is not None and is_encrypted(network):
-            kernel.routes[_route(device, prefix, ip, tunnel.LOCAL_TABLE)] = None
+            kernel.routes[_subnet_route(device, prefix, ip, tunnel.LOCAL_TABLE)] = None
 
 
-def _route(device: str, subnet: Prefix, source: bytes, table: int) -> objects.Route:
+def _subnet_route(device: str, subnet: Prefix, source: bytes, table: int) -> objects.Route:
     """Return the route to a subnet.
 
     For an encrypted network, callers add this route to the routing table ``local`` too. If the route were

@@ -49,7 +49,7 @@ Value = bytes | int | str
 """A field of an nftables set element: packed bytes, a number, or a device's name."""
 
 
-class Usage(NamedTuple):
+class DynamicElementStats(NamedTuple):
     """The counter and timeout of a set element that was added by an nftables rule, not by the daemon."""
 
     packets: int  # how many packets have updated the element; 0 unless the set has counters
@@ -116,7 +116,7 @@ class SetSpec(NamedTuple):
     optional: bool = False  # the kernel has the set and its rules only while they are in use (pruning.py)
 
     @property
-    def has_boundaries(self) -> bool:
+    def stores_range_boundaries(self) -> bool:
         """Whether the kernel stores each range as two elements: its first key, and the key after its last."""
         return self.interval and len(self.key) == 1
 
@@ -172,7 +172,7 @@ No rule uses ``vips4`` or ``vips6``: they only record the virtual addresses (``-
 """
 
 
-def _padded(size: int) -> int:
+def _padded_size(size: int) -> int:
     return -(-size // FIELD_BYTES) * FIELD_BYTES
 
 
@@ -180,18 +180,18 @@ def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
     sizes = [FIELDS[kind].size for kind in kinds]
     if len(kinds) == 1:
         return values[0].ljust(sizes[0], b"\0")
-    return b"".join(value.ljust(_padded(size), b"\0") for value, size in zip(values, sizes, strict=True))
+    return b"".join(value.ljust(_padded_size(size), b"\0") for value, size in zip(values, sizes, strict=True))
 
 
 def encode(kinds: tuple[str, ...], values: Sequence[Value]) -> bytes:
     """Pack the key or data of an nftables set element. ``kinds`` names each field's type in FIELDS."""
-    return _pack(kinds, tuple(_encoded(kind, value) for kind, value in zip(kinds, values, strict=True)))
+    return _pack(kinds, tuple(_encode_field(kind, value) for kind, value in zip(kinds, values, strict=True)))
 
 
 _HOST_ORDER = ("mark", "classid", "ct zone")
 
 
-def _encoded(kind: str, value: Value) -> bytes:
+def _encode_field(kind: str, value: Value) -> bytes:
     if isinstance(value, int):
         return value.to_bytes(FIELDS[kind].size, sys.byteorder if kind in _HOST_ORDER else "big")
     packed = value.encode() if isinstance(value, str) else value
@@ -211,14 +211,14 @@ def element(name: str, *key: bytes) -> Element:
     return Element(name, _pack(SETS[name].key, key))
 
 
-def for_ip(name: str, ip: bytes) -> str:
+def set_name_for_ip(name: str, ip: bytes) -> str:
     """Return ``name`` with "4" or "6" appended, according to the family of the packed address ``ip``."""
     return name + ("4" if len(ip) == 4 else "6")
 
 
-def virtual(ip: bytes) -> Element:
+def virtual_ip_element(ip: bytes) -> Element:
     """Build the set element that records a packed address as a virtual address (``--opt vip=``)."""
-    return element(for_ip("vips", ip), ip)
+    return element(set_name_for_ip("vips", ip), ip)
 
 
 def data(name: str, *values: bytes) -> bytes:
@@ -242,7 +242,7 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
     for kind in kinds:
         size = FIELDS[kind].size
         found.append(packed[offset : offset + size])
-        offset += _padded(size)
+        offset += _padded_size(size)
     return found
 
 
@@ -254,16 +254,16 @@ def device(of: Element) -> str:
 def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
     """Format an nftables set element as nft prints it between braces."""
     spec = sets[of.set]
-    said = _ranges(spec.key, of.key) if spec.interval else _text(spec.key, of.key)
-    return f"{said} : {_text(spec.data, value)}" if spec.data and value else said
+    said = _format_ranges(spec.key, of.key) if spec.interval else _format_fields(spec.key, of.key)
+    return f"{said} : {_format_fields(spec.data, value)}" if spec.data and value else said
 
 
-def _text(kinds: tuple[str, ...], packed: bytes) -> str:
+def _format_fields(kinds: tuple[str, ...], packed: bytes) -> str:
     fields = zip(kinds, _unpack(kinds, packed), strict=True)
     return " . ".join(FIELDS[kind].text(value) for kind, value in fields)
 
 
-def _ranges(kinds: tuple[str, ...], packed: bytes) -> str:
+def _format_ranges(kinds: tuple[str, ...], packed: bytes) -> str:
     fields = zip(kinds, _unpack(kinds, packed), _unpack(kinds, packed[len(packed) // 2 :]), strict=True)
     return " . ".join("-".join(map(FIELDS[kind].text, dict.fromkeys(ends))) for kind, *ends in fields)
 
@@ -290,13 +290,13 @@ scans all of it for expired elements. So a multiple of 65,536 costs nothing unti
 """
 
 
-def expiry(timeout_s: int, *, is_map: bool) -> list[str]:
+def timeout_options(timeout_s: int, *, is_map: bool) -> list[str]:
     """Return the nft options of a set whose elements expire. Long timeouts need no scan every second."""
     interval_s = 0 if is_map else min(timeout_s // 30, 60)  # nft 1.0.6 has no gc-interval for maps
     return [f"timeout {timeout_s}s", *([f"gc-interval {interval_s}s"] if interval_s > 1 else ())]
 
 
-def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[str]:
+def set_declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[str]:
     """Yield the nft declarations of the sets and maps in one family's table, without elements."""
     for name, spec in sets.items():
         if spec.family != family:
@@ -305,11 +305,13 @@ def declarations(family: str, sets: Mapping[str, SetSpec] = SETS) -> Iterable[st
         unnamed = any(kind in _UNNAMED or kind[0] == "@" for kind in (*spec.key, *spec.data))
         keyword, like = ("typeof", _LIKE) if unnamed else ("type", {})
         sides = [" . ".join(like.get(kind, kind) for kind in side) for side in (spec.key, spec.data) if side]
-        lines = "".join(f"\t\t{line}\n" for line in (f"{keyword} {' : '.join(sides)}", *_options(spec)))
+        lines = "".join(
+            f"\t\t{line}\n" for line in (f"{keyword} {' : '.join(sides)}", *_declaration_options(spec))
+        )
         yield f"\t{sort} {PREFIX}{name} {{\n{lines}\t}}\n"
 
 
-def portable(script: str) -> str:
+def rewrite_for_older_nft(script: str) -> str:
     """Rewrite a script's ``type`` declarations with ``typeof`` where they would crash an older nft.
 
     If such a key or value has a single field, nft 1.1.2 and later store a description of it on which earlier
@@ -327,7 +329,7 @@ def portable(script: str) -> str:
     return _TYPE.sub(rewritten, script)
 
 
-def _options(spec: SetSpec) -> Iterable[str]:
+def _declaration_options(spec: SetSpec) -> Iterable[str]:
     if spec.size or spec.learned:
         yield f"size {spec.size or LEARNED_SIZE}"
     flags = {"interval": spec.interval, "dynamic": spec.learned, "timeout": spec.timeout_s}
@@ -336,12 +338,14 @@ def _options(spec: SetSpec) -> Iterable[str]:
     if spec.counted:
         yield "counter"
     if spec.timeout_s:
-        yield from expiry(spec.timeout_s, is_map=bool(spec.data))
+        yield from timeout_options(spec.timeout_s, is_map=bool(spec.data))
     if spec.initial:
         yield f"elements = {{ {', '.join(spec.initial)} }}"
 
 
-def commands(elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS) -> str:
+def add_element_commands(
+    elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS
+) -> str:
     """Return the nft commands that add ``elements`` to ``table``: one line per set, sorted."""
     by_set: dict[str, list[str]] = {}
     for of in sorted(elements):

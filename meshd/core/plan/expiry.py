@@ -9,7 +9,9 @@ from collections.abc import Iterable, Mapping
 from meshd.model import HostId
 
 
-def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: float) -> dict[HostId, float]:
+def host_failure_times(
+    before: Mapping[HostId, float], failed: Iterable[HostId], now: float
+) -> dict[HostId, float]:
     """Return the time at which each host in ``failed`` was first seen failed, in monotonic seconds.
 
     ``before`` is the previous result. The times are lost when the daemon restarts, which only delays the
@@ -18,7 +20,7 @@ def failed_since(before: Mapping[HostId, float], failed: Iterable[HostId], now: 
     return {host: before.get(host, now) for host in failed}
 
 
-def long_failed(
+def long_failed_hosts(
     since: Mapping[HostId, float], now: float, age_s: float, *, others_alive: bool
 ) -> frozenset[HostId]:
     """Return the hosts that have been failed for at least ``age_s`` seconds, or none if ``age_s`` is 0.

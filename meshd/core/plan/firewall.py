@@ -108,12 +108,12 @@ from meshd.core.plan.elements import (
     Element,
     Elements,
     SetSpec,
-    commands,
+    add_element_commands,
     data,
-    declarations,
     element,
-    for_ip,
-    virtual,
+    set_declarations,
+    set_name_for_ip,
+    virtual_ip_element,
 )
 from meshd.core.plan.objects import Link
 from meshd.core.plan.publish import Publication, parse_known
@@ -454,8 +454,8 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     usual = vxlan_port == config.VXLAN_PORT
     says = {
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
-        "CLOSED_UDP": _ports({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
-        "CLOSED_TCP": _ports({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
+        "CLOSED_UDP": _format_port_set({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
+        "CLOSED_TCP": _format_port_set({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
         "VXLAN_PORT": str(vxlan_port),
         "POLICY": "inet _policy, inet _podpolicy, inet _kubeproxy",
         "UPLINKS": "inet _uplinks, @m_selves4, @m_selves6",
@@ -463,9 +463,9 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "BRIDGES": names.BRIDGE,
         "UPLINK_LABEL": str(UPLINK_LABEL),
         "VOUCHING_BITS": f"{clientaddress.VOUCHING_BITS:#010x}",
-        "UNVOUCH": marks.clearing(clientaddress.VOUCHING_BITS),
+        "UNVOUCH": marks.clear_bits_statement(clientaddress.VOUCHING_BITS),
         "SENDER_BITS": f"{_SENDER_BITS:#010x}",
-        "UNMARK": marks.clearing(_SENDER_BITS),
+        "UNMARK": marks.clear_bits_statement(_SENDER_BITS),
         "FEED_PORT": str(names.FEED_PORT),
         "FEED_LABEL": str(FEED_LABEL),
         "TUNNEL": names.TUNNEL,
@@ -485,19 +485,19 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
     )
     table = names.table(vxlan_port)
     return "\n".join(
-        f"table {family} {table} {{\n" + "\n".join(declarations(family)) + "\n" + text + "}"
+        f"table {family} {table} {{\n" + "\n".join(set_declarations(family)) + "\n" + text + "}"
         for family, text in (("inet", inet), ("bridge", bridge), ("ip6", ip6))
     ) + "\n"  # fmt: skip
 
 
-def _ports(numbers: Set[int]) -> str:
+def _format_port_set(numbers: Set[int]) -> str:
     listed = sorted(numbers)
     return "{ " + ", ".join(map(str, listed)) + " }" if listed[1:] else str(listed[0])
 
 
 def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS) -> str:
     """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
-    return text + commands(elements, table, sets) if text else ""
+    return text + add_element_commands(elements, table, sets) if text else ""
 
 
 def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
@@ -516,20 +516,20 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
         vni = network.vni.to_bytes(VNI_BYTES, "big")
         found[element("vnis", vni)] = b""
         if has_ipv6(network):
-            found |= linklocal.scope_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
+            found |= linklocal.address_claim_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
         if is_encrypted(network):
             found[element("encrypted", vni)] = b""
     return found
 
 
-def node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
+def kubernetes_node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
     """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
     sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
     bridge = element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
     return dict.fromkeys([bridge, *(element(name, host_device.encode()) for name in sets)], b"")
 
 
-def closed_elements(links: Iterable[Link]) -> Elements:
+def unknown_network_isolation_elements(links: Iterable[Link]) -> Elements:
     """Return nftables set elements that isolate a network with unknown settings, like an internal one."""
     found: Elements = {}
     for link in links:
@@ -553,7 +553,7 @@ def isolates_ports(network: Network) -> bool:
     return network.driver == "bridge" and network.options.get("isolate-ports") == "yes"
 
 
-def port_elements(
+def allowed_source_elements(
     host_if: str, endpoint: Endpoint, also: Sequence[bytes] = (), allowed: Set[str] = frozenset()
 ) -> Elements:
     """Return the nftables set elements that let a local endpoint send from its MAC and IP addresses.
@@ -568,11 +568,11 @@ def port_elements(
     found = {element("ports", name): b"", element("macs", name, mac): b""}
     ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
     if any(len(ip) == 16 for ip in endpoint.ips):
-        found |= linklocal.scope_elements(host_if, names.bridge(endpoint.network))
+        found |= linklocal.address_claim_elements(host_if, names.bridge(endpoint.network))
         ips += [ip for ip in (*endpoint.ips, *also, link_local(mac)) if len(ip) == 16]
     for ip in ips:
-        found[element(for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
-        found[element(for_ip("targets", ip), name, ip)] = b""
+        found[element(set_name_for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
+        found[element(set_name_for_ip("targets", ip), name, ip)] = b""
     if FORWARDING in allowed:
         found[element("forwarding", name, mac)] = b""
     for word, which in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
@@ -581,7 +581,7 @@ def port_elements(
     return found
 
 
-def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
+def hairpin_elements(host_if: str, endpoint: Endpoint) -> Elements:
     """Return the nftables set elements that let an endpoint reach its own published ports under br_netfilter.
 
     The bridge translates such packets and sends them back out of the same bridge port (Port.hairpin). The
@@ -590,11 +590,11 @@ def loop_elements(host_if: str, endpoint: Endpoint) -> Elements:
     duplicate address detection would receive its own probes.
     """
     name = host_if.encode()
-    selves = {element(for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
+    selves = {element(set_name_for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
     return {element("loops", name, name): b"", **selves}
 
 
-def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
+def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     """Return the nftables set elements for the bridge port of this host's --host-access endpoint.
 
     The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
@@ -602,13 +602,13 @@ def own_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     elements with the host's addresses serve only to tell stale_flows.py that the addresses are in use.
     """
     name = host_if.encode()
-    own = {element(for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
+    own = {element(set_name_for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
     return {element("own", name): b"", **own}
 
 
 def vip_elements(vips: Iterable[bytes]) -> Elements:
     """Return the nftables set elements that mark packed addresses as virtual: no endpoint owns them."""
-    return {virtual(ip): b"" for ip in vips}
+    return {virtual_ip_element(ip): b"" for ip in vips}
 
 
 def link_local(mac: bytes) -> bytes:
@@ -619,10 +619,10 @@ def link_local(mac: bytes) -> bytes:
 def published_elements(endpoint: Endpoint) -> Elements:
     """Return the DNAT map elements for an endpoint's published ports."""
     publications = parse_known(endpoint.published)
-    return dict(each for one in publications for ip in endpoint.ips for each in _published(one, ip))
+    return dict(each for one in publications for ip in endpoint.ips for each in _dnat_elements(one, ip))
 
 
-def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
+def _dnat_elements(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
     family = 4 if len(ip) == 4 else 6
     if publication.family not in (0, family):
         return
@@ -638,18 +638,18 @@ def _published(publication: Publication, ip: bytes) -> Iterator[tuple[Element, b
         yield Element(of.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
 
 
-def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
+def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     """Return the nftables set elements that exempt an endpoint from masquerading (``--opt routed``).
 
     ``families`` holds the lengths, in bytes, of the addresses that are routed. The endpoint's published ports
     are also opened on those addresses, except for ports published on one specific host address.
     """
     ips = [ip for ip in endpoint.ips if len(ip) in families]
-    found: Elements = {element(for_ip("routed", ip), ip): b"" for ip in ips}
+    found: Elements = {element(set_name_for_ip("routed", ip), ip): b"" for ip in ips}
     for publication in parse_known(endpoint.published) if ips else ():
         for ip in ips:
             if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
-                name = for_ip("open", ip)
+                name = set_name_for_ip("open", ip)
                 protocol = bytes((publication.protocol,))
                 key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
                 for _, port in publication.ports():
@@ -657,6 +657,6 @@ def routed_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     return found
 
 
-def member_elements(vteps: Iterable[bytes]) -> Elements:
+def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:
     """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
-    return {element(for_ip("members", vtep), vtep): b"" for vtep in vteps}
+    return {element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -16,7 +16,7 @@ from meshd import config
 from meshd.core.plan import marks, names, reserved_numbers, tunnel
 
 
-class Space(enum.Enum):
+class ResourceKind(enum.Enum):
     """A kind of resource. Two claims can collide only within one space."""
 
     MARK_BITS = "Packet mark bits"
@@ -41,11 +41,11 @@ Value = int | range | str
 """A number or a range of numbers; a mask for mark bits; a CIDR for addresses; a shell pattern for names."""
 
 
-class Claim(NamedTuple):
+class ResourceClaim(NamedTuple):
     """Resources that one program uses for one purpose."""
 
     owner: str
-    space: Space
+    space: ResourceKind
     value: Value
     purpose: str
 
@@ -53,11 +53,11 @@ class Claim(NamedTuple):
         """Return whether this claim shares a resource with a value of the same space."""
         own = self.value
         if isinstance(own, str) or isinstance(other, str):
-            if self.space is Space.ADDRESS:
+            if self.space is ResourceKind.ADDRESS:
                 return ipaddress.ip_network(str(own)).overlaps(ipaddress.ip_network(str(other)))
             return fnmatchcase(str(other), str(own)) or fnmatchcase(str(own), str(other))
         if isinstance(own, int) and isinstance(other, int):
-            return bool(own & other) if self.space is Space.MARK_BITS else own == other
+            return bool(own & other) if self.space is ResourceKind.MARK_BITS else own == other
         few, many = sorted((range(n, n + 1) if isinstance(n, int) else n for n in (own, other)), key=len)
         return few.start < many.stop and many.start < few.stop and any(number in many for number in few)
 
@@ -68,21 +68,25 @@ def priority(text: str) -> int:
     return int(major, 16) << 16 | int(minor, 16)
 
 
-def _own(space: Space, *rows: tuple[Value, str]) -> Iterator[Claim]:
-    return (Claim(names.MARK, space, *row) for row in rows)
+def _meshd_claims(space: ResourceKind, *rows: tuple[Value, str]) -> Iterator[ResourceClaim]:
+    return (ResourceClaim(names.MARK, space, *row) for row in rows)
 
 
-def _span(first: int, count: int) -> range:
+def _range_from_count(first: int, count: int) -> range:
     return range(first, first + count)
 
 
 _ID = "?" * names.NAME_HEX
 
 ON_HOST = (
-    *_own(Space.MARK_BITS, *((each.mask, each.purpose.removesuffix(".")) for each in marks.FIELDS)),
-    *_own(Space.MARK_BITS, (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet")),
-    *_own(
-        Space.NFT_TABLE,
+    *_meshd_claims(
+        ResourceKind.MARK_BITS, *((each.mask, each.purpose.removesuffix(".")) for each in marks.FIELDS)
+    ),
+    *_meshd_claims(
+        ResourceKind.MARK_BITS, (marks.POD_VERDICT, "Only inside a bridge: the verdict on a pod's packet")
+    ),
+    *_meshd_claims(
+        ResourceKind.NFT_TABLE,
         ("meshd", "Isolation of networks, source checks, NAT and endpoints' published ports"),
         ("meshd_acceleration", "Keeps the samples of accelerated flows out of conntrack"),
         ("meshd_access", "Lets --host-access networks pass strict reverse-path rules"),
@@ -107,12 +111,12 @@ ON_HOST = (
         ("meshd_uplinks", "Published ports on a second uplink"),
         ("meshd_watch_*", "Follows the probes of a running `meshctl trace`"),
     ),
-    *_own(
-        Space.ROUTING_TABLE,
+    *_meshd_claims(
+        ResourceKind.ROUTING_TABLE,
         (reserved_numbers.NAME_TABLE, "Routes into internal networks, for DNS replies and services"),
         (reserved_numbers.RECEIVED_TABLE, "MTUs for received IPv4 packets"),
         (
-            _span(reserved_numbers.FIRST_TUNNEL_TABLE, 1 << 16),
+            _range_from_count(reserved_numbers.FIRST_TUNNEL_TABLE, 1 << 16),
             "MTUs of paths to hosts: the first plus the VXLAN port",
         ),
         (reserved_numbers.RETURN_TABLES, "The way back to forwarded clients, one table per network"),
@@ -122,8 +126,8 @@ ON_HOST = (
             "A few are left by an earlier version, and deleted when the daemon starts",
         ),
     ),
-    *_own(
-        Space.RULE_PRIORITY,
+    *_meshd_claims(
+        ResourceKind.RULE_PRIORITY,
         (
             reserved_numbers.EARLY_RULE_PRIORITIES,
             "Copies of meshd's rules, ahead of a VPN that started later",
@@ -137,13 +141,13 @@ ON_HOST = (
             "A rule that exists for a moment, to invalidate cached routes",
         ),
     ),
-    *_own(
-        Space.PROTOCOL,
+    *_meshd_claims(
+        ResourceKind.PROTOCOL,
         (reserved_numbers.ROUTE_PROTOCOL, "Networks' routes and addresses"),
         (reserved_numbers.LAN_ADDRESS_PROTOCOL, "Services' LAN addresses"),
     ),
-    *_own(
-        Space.METRIC,
+    *_meshd_claims(
+        ResourceKind.METRIC,
         (reserved_numbers.LIMIT_METRIC, "Routes to endpoints behind a path with a small MTU"),
         (reserved_numbers.ROUTE_METRIC, "Routes into networks"),
         (
@@ -151,8 +155,8 @@ ON_HOST = (
             "Routes that discard encrypted networks' packets while the tunnel is down",
         ),
     ),
-    *_own(
-        Space.TC_PREFERENCE,
+    *_meshd_claims(
+        ResourceKind.TC_PREFERENCE,
         (reserved_numbers.BARRIER_PREFERENCE, "Keeps isolated endpoints closed if nftables is flushed"),
         (
             reserved_numbers.SECOND_PASS_PREFERENCE,
@@ -160,25 +164,25 @@ ON_HOST = (
         ),
         (reserved_numbers.ACCELERATION_PREFERENCE, "Acceleration, also on the host's own interface"),
     ),
-    *_own(
-        Space.ZONE,
+    *_meshd_claims(
+        ResourceKind.ZONE,
         (reserved_numbers.ENTRY_ZONES, "Clients that other hosts forward, one zone per host"),
         (reserved_numbers.DNS_ZONE, "Redirected DNS queries"),
         (reserved_numbers.REFUSAL_ZONE, "Denied packets that get an error as their answer"),
     ),
-    *_own(
-        Space.LABEL,
+    *_meshd_claims(
+        ResourceKind.LABEL,
         (reserved_numbers.CLIENT_LABEL, "Connections into a network that the host has not opened itself"),
         (reserved_numbers.FEED_LABEL, "Connections to the feeds"),
         (reserved_numbers.UPLINK_LABEL, "Connections through a second uplink"),
     ),
-    *_own(
-        Space.LOG_GROUP,
+    *_meshd_claims(
+        ResourceKind.LOG_GROUP,
         (config.VXLAN_PORT, "Reports oversized packets. The number follows `[vxlan] port`"),
         (reserved_numbers.CONNECTION_LOG_GROUP, "Reports the connections that the policy tracks"),
     ),
-    *_own(
-        Space.PACKET_PRIORITY,
+    *_meshd_claims(
+        ResourceKind.PACKET_PRIORITY,
         (range(1, 9), "Intermediate results and counters of the policy"),
         (priority(reserved_numbers.FORWARDED_QUERY), "A DNS query that a container forwards"),
         (reserved_numbers.HEALTH_CHECK_PRIORITY, "A health check"),
@@ -193,18 +197,18 @@ ON_HOST = (
         (reserved_numbers.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
         (reserved_numbers.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
         (
-            _span(reserved_numbers.FIRST_QUERY_LABEL, 1 << 24),
+            _range_from_count(reserved_numbers.FIRST_QUERY_LABEL, 1 << 24),
             "A DNS query from a port of Docker's own bridges",
         ),
     ),
-    *_own(
-        Space.TTL,
+    *_meshd_claims(
+        ResourceKind.TTL,
         (reserved_numbers.OWN_CALL_TTL, "A pod's call to itself through a Kubernetes Service"),
         (reserved_numbers.MASQUERADED_TTL, "A client that another program has masqueraded"),
         (reserved_numbers.MASQUERADED_TTL + 1, "Replaces these two on a node's own packets to pods"),
     ),
-    *_own(
-        Space.DEVICE,
+    *_meshd_claims(
+        ResourceKind.DEVICE,
         (names.BRIDGE + _ID, "A network's bridge"),
         (names.HOST + _ID, "The host's interface on an overlay with --host-access"),
         (names.SHIM + _ID, "The host's interface on a macvlan or ipvlan network with --host-access"),
@@ -216,12 +220,12 @@ ON_HOST = (
         (names.SINK + _ID, "Discards the tunnel's packets while it is down"),
         ("wgc" + _ID, "A WireGuard client's device, until it moves into its namespace"),
     ),
-    *_own(
-        Space.DEVICE_GROUP,
+    *_meshd_claims(
+        ResourceKind.DEVICE_GROUP,
         (reserved_numbers.DELETION_GROUPS, "Devices that are being deleted join a random one"),
     ),
-    *_own(
-        Space.PORT,
+    *_meshd_claims(
+        ResourceKind.PORT,
         (config.VXLAN_PORT, "VXLAN (UDP)"),
         (config.GOSSIP_PORT, "Gossip (UDP and TCP)"),
         (names.NAME_PORT, "The name server (UDP and TCP), on its own addresses"),
@@ -234,8 +238,8 @@ ON_HOST = (
             "The source ports of VXLAN packets (UDP); nothing listens on them",
         ),
     ),
-    *_own(
-        Space.ADDRESS,
+    *_meshd_claims(
+        ResourceKind.ADDRESS,
         *((address, "The name server") for address in names.NAME_SERVERS),
         *((pool, "The default pool for networks' subnets") for pool in config.PoolSettings().v4),
         (f"{ipaddress.IPv6Address(tunnel.SITE + bytes(10))}/48", "Hosts' addresses inside the tunnel"),
@@ -243,25 +247,26 @@ ON_HOST = (
 )
 
 IN_CONTAINERS = (
-    *_own(
-        Space.NFT_TABLE,
+    *_meshd_claims(
+        ResourceKind.NFT_TABLE,
         ("meshd_names_*", "Redirects a Docker container's DNS queries. Its number is also a conntrack zone"),
         ("meshctl_watch_*", "Follows the probes of a running `meshctl trace`"),
     ),
-    *_own(
-        Space.ROUTING_TABLE,
-        (_span(reserved_numbers.FIRST_CONTAINER_TABLE, 1 << 24), "One table per interface"),
+    *_meshd_claims(
+        ResourceKind.ROUTING_TABLE,
+        (_range_from_count(reserved_numbers.FIRST_CONTAINER_TABLE, 1 << 24), "One table per interface"),
     ),
-    *_own(
-        Space.RULE_PRIORITY,
+    *_meshd_claims(
+        ResourceKind.RULE_PRIORITY,
         (reserved_numbers.CONTAINER_RULE_PRIORITIES, "Source routing with several interfaces"),
     ),
-    *_own(
-        Space.PACKET_PRIORITY, (reserved_numbers.DOCKER_QUERY_PRIORITY, "A DNS query that goes on to Docker")
+    *_meshd_claims(
+        ResourceKind.PACKET_PRIORITY,
+        (reserved_numbers.DOCKER_QUERY_PRIORITY, "A DNS query that goes on to Docker"),
     ),
 )
 
 
-def is_claimed(space: Space, value: Value) -> bool:
+def is_claimed(space: ResourceKind, value: Value) -> bool:
     """Return whether meshd claims a resource on the host."""
     return any(each.space is space and each.overlaps(value) for each in ON_HOST)

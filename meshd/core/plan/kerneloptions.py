@@ -14,7 +14,7 @@ from meshd.errors import KernelError
 MISSING = AlarmKind("kernel-option", check="kernel options")
 
 
-class Usage(NamedTuple):
+class NftOptionUsage(NamedTuple):
     """How nftables rules use a kernel option."""
 
     pattern: str  # a regular expression that finds the uses in an nft script
@@ -32,7 +32,7 @@ class Option(NamedTuple):
     name: str  # without the prefix CONFIG_
     module: str  # "" if the option is not a module of its own
     needed_for: str
-    nft: Usage | None = None
+    nft: NftOptionUsage | None = None
     link_kind: str = ""  # the kind of device that the option provides
 
     @property
@@ -52,14 +52,14 @@ REQUIRED = (
     Option("IP_MULTIPLE_TABLES", "", _ALL),
     Option("IPV6_MULTIPLE_TABLES", "", _ALL),
     Option("NF_CT_NETLINK", "nf_conntrack_netlink", _ALL),
-    Option("NF_TABLES_INET", "nf_tables", _ALL, Usage(r"table inet ", "accept")),
-    Option("NF_TABLES_BRIDGE", "", _ALL, Usage(r"table bridge ", "accept", "bridge")),
-    Option("NFT_CT", "nft_ct", _ALL, Usage(r"\bct ", "ct state new")),
-    Option("NF_CONNTRACK_LABELS", "", _ALL, Usage(r"\bct label\b", "ct label set 1")),
-    Option("NFT_NAT", "nft_nat", _ALL, Usage(r"\b[sd]nat (ip6? )?to\b", "dnat ip to 192.0.2.1")),
-    Option("NFT_MASQ", "nft_masq", _ALL, Usage(r"\bmasquerade\b", "masquerade")),
-    Option("NFT_FIB_INET", "nft_fib_inet", _ALL, Usage(r"\bfib ", "fib daddr type local")),
-    Option("NFT_LIMIT", "nft_limit", _ALL, Usage(r"\blimit rate\b", "limit rate 1/second")),
+    Option("NF_TABLES_INET", "nf_tables", _ALL, NftOptionUsage(r"table inet ", "accept")),
+    Option("NF_TABLES_BRIDGE", "", _ALL, NftOptionUsage(r"table bridge ", "accept", "bridge")),
+    Option("NFT_CT", "nft_ct", _ALL, NftOptionUsage(r"\bct ", "ct state new")),
+    Option("NF_CONNTRACK_LABELS", "", _ALL, NftOptionUsage(r"\bct label\b", "ct label set 1")),
+    Option("NFT_NAT", "nft_nat", _ALL, NftOptionUsage(r"\b[sd]nat (ip6? )?to\b", "dnat ip to 192.0.2.1")),
+    Option("NFT_MASQ", "nft_masq", _ALL, NftOptionUsage(r"\bmasquerade\b", "masquerade")),
+    Option("NFT_FIB_INET", "nft_fib_inet", _ALL, NftOptionUsage(r"\bfib ", "fib daddr type local")),
+    Option("NFT_LIMIT", "nft_limit", _ALL, NftOptionUsage(r"\blimit rate\b", "limit rate 1/second")),
 )
 
 CLSACT = Option("NET_SCH_INGRESS", "sch_ingress", _BARRIER)
@@ -68,7 +68,7 @@ MIRRED = Option("NET_ACT_MIRRED", "act_mirred", "large UDP packets on narrow pat
 TIMEOUTS = Option(
     "NF_CONNTRACK_TIMEOUT", "",
     "keeping idle half-closed connections longer than nf_conntrack_tcp_timeout_close_wait",
-    Usage(
+    NftOptionUsage(
         r'ct timeout \w+ \{[^}]*\}[^}]*\}|ct timeout set "\w+"', 'ct timeout set "m_trial"', fallback="",
         objects="ct timeout m_trial { protocol tcp; l3proto ip; policy = { close_wait: 1 }; }",
     ),
@@ -84,23 +84,25 @@ OPTIONAL = (
     Option("WIREGUARD", "wireguard", "encrypted networks with in-kernel WireGuard", link_kind="wireguard"),
     Option(
         "NFT_HASH", "nft_hash", "services and network policy",
-        Usage(r"\bjhash ", "meta priority set jhash ip saddr mod 2 seed 0x1"),
+        NftOptionUsage(r"\bjhash ", "meta priority set jhash ip saddr mod 2 seed 0x1"),
     ),
     Option(
         "NF_CONNTRACK_ZONES", "", f"DNS names, network policy, and {_REMOTE_CLIENTS}",
-        Usage(r"\bct (original )?zone\b", "ct original zone set 1"),
+        NftOptionUsage(r"\bct (original )?zone\b", "ct original zone set 1"),
     ),
-    Option("NFT_DUP_IPV4", "nft_dup_ipv4", _REMOTE_CLIENTS, Usage(r"\bdup to ip ", "dup to ip saddr", "ip")),
+    Option("NFT_DUP_IPV4", "nft_dup_ipv4", _REMOTE_CLIENTS,
+           NftOptionUsage(r"\bdup to ip ", "dup to ip saddr", "ip")),
     Option(
-        "NFT_DUP_IPV6", "nft_dup_ipv6", _REMOTE_CLIENTS, Usage(r"\bdup to ip6 ", "dup to ip6 saddr", "ip6")
+        "NFT_DUP_IPV6", "nft_dup_ipv6", _REMOTE_CLIENTS,
+        NftOptionUsage(r"\bdup to ip6 ", "dup to ip6 saddr", "ip6")
     ),
-    Option("NF_TABLES_ARP", "", "services' LAN addresses", Usage(r"table arp ", "accept", "arp")),
-    Option("NF_CONNTRACK_MARK", "", "WireGuard clients", Usage(r"\bct mark\b", "ct mark set 1")),
+    Option("NF_TABLES_ARP", "", "services' LAN addresses", NftOptionUsage(r"table arp ", "accept", "arp")),
+    Option("NF_CONNTRACK_MARK", "", "WireGuard clients", NftOptionUsage(r"\bct mark\b", "ct mark set 1")),
     Option(
         "NFT_REJECT", "nft_reject_inet", "refusing calls to a service without backends at once",
-        Usage(r"(?m)(?<=\s)reject( with [\w -]+)?$", "reject with tcp reset", fallback="drop"),
+        NftOptionUsage(r"(?m)(?<=\s)reject( with [\w -]+)?$", "reject with tcp reset", fallback="drop"),
     ),
-    Option("NFT_LOG", "nft_log", _LOGGED, Usage(_LOG, "log group 1", fallback="")),
+    Option("NFT_LOG", "nft_log", _LOGGED, NftOptionUsage(_LOG, "log group 1", fallback="")),
     Option("NETFILTER_NETLINK_LOG", "nfnetlink_log", _LOGGED),
     TIMEOUTS,
     CLSACT,
@@ -132,18 +134,18 @@ class MissingOptionError(KernelError):
         return MISSING(self.what, self.hint)
 
 
-def check(script: str, missing: Iterable[Option]) -> None:
+def check_script_supported(script: str, missing: Iterable[Option]) -> None:
     """Raise MissingOptionError if an nft script uses one of the missing options."""
-    if used := used_by(script, missing):
+    if used := options_used_by_script(script, missing):
         raise MissingOptionError(used)
 
 
-def used_by(script: str, options: Iterable[Option] = OPTIONS) -> list[Option]:
+def options_used_by_script(script: str, options: Iterable[Option] = OPTIONS) -> list[Option]:
     """Return those of the options that an nft script uses."""
     return [option for option in options if option.nft and re.search(option.nft.pattern, script)]
 
 
-def without(script: str, missing: Iterable[Option]) -> str:
+def apply_option_fallbacks(script: str, missing: Iterable[Option]) -> str:
     """Replace an nft script's uses of the missing options, as far as these have a fallback."""
     for option in missing:
         if option.nft and option.nft.fallback is not None:
@@ -151,7 +153,7 @@ def without(script: str, missing: Iterable[Option]) -> str:
     return script
 
 
-def trial(options: Iterable[Option]) -> str:
+def option_probe_script(options: Iterable[Option]) -> str:
     """Return a script for `nft --check` that fails if the kernel lacks one of the options."""
     # Only a base chain needs the family's support, and only a regular chain accepts every statement.
     return "".join(

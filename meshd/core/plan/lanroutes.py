@@ -34,10 +34,12 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
     return found.values()
 
 
-def advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Iterator[str]:
+def lan_routing_advice(parent: str, next_hops: Sequence[str], ips: Iterable[bytes]) -> Iterator[str]:
     """Yield messages that tell the operator how other machines can route to a new endpoint."""
     for ip in map(ip_address, ips):
-        hop = next((each.ip for each in _parsed(next_hops) if each.version == ip.version), None)
+        hop = next(
+            (each.ip for each in _parse_interface_addresses(next_hops) if each.version == ip.version), None
+        )
         if hop is None:
             yield f"no other host can route to {ip}: give {parent} an IPv{ip.version} address on its LAN"
         else:
@@ -51,16 +53,16 @@ def _gateways(own_hops: tuple[str, ...], their_hops: tuple[str, ...]) -> dict[in
     The arguments are the addresses of the parent interface on another host and on this one. The result maps
     address lengths to packed addresses.
     """
-    own = _parsed(own_hops)
+    own = _parse_interface_addresses(own_hops)
     on_link = [
         hop.ip.packed
-        for hop in _parsed(their_hops)
+        for hop in _parse_interface_addresses(their_hops)
         if any(hop.ip in each.network for each in own) and all(hop.ip != each.ip for each in own)
     ]
     return {len(ip): ip for ip in reversed(on_link)}
 
 
-def _parsed(texts: Iterable[str]) -> list[IPv4Interface | IPv6Interface]:
+def _parse_interface_addresses(texts: Iterable[str]) -> list[IPv4Interface | IPv6Interface]:
     found = []
     for text in texts:
         with contextlib.suppress(ValueError):  # one peer's bad record must not stop the reconciler

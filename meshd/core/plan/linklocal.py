@@ -61,16 +61,16 @@ filling the sets of claimed addresses.
 """
 
 
-def scope_elements(port: str, bridge: str) -> Elements:
+def address_claim_elements(port: str, bridge: str) -> Elements:
     """Return the nftables map element that lets senders behind a bridge port claim link-local addresses."""
-    return {element("scopes", port.encode()): data("scopes", _scope(bridge))}
+    return {element("scopes", port.encode()): data("scopes", _network_scope_id(bridge))}
 
 
-def _scope(network_device: str) -> bytes:
+def _network_scope_id(network_device: str) -> bytes:
     return bytes.fromhex(network_device[-names.NAME_HEX :])
 
 
-def reserved_for_removed(
+def stale_address_reservations(
     claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
 ) -> Iterator[Element]:
     """Yield the nftables set elements that reserve link-local addresses for removed endpoints and networks.
@@ -79,7 +79,7 @@ def reserved_for_removed(
     """
     gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}
     ports = (device(each) for each in deleted if each.set == "scopes")
-    networks = {_scope(port) for port in ports if port.startswith(names.VXLAN)}
+    networks = {_network_scope_id(port) for port in ports if port.startswith(names.VXLAN)}
     for claimant in claimants:
         scope, mac, address = key_fields(claimant)
         if mac in gone or scope in networks:

@@ -19,7 +19,7 @@ ACCESS = 0x8000_0000
 OWN = 0x0000_1000
 
 
-class Field(NamedTuple):
+class MarkBitField(NamedTuple):
     """Bits of the mark that have one purpose."""
 
     name: str
@@ -28,19 +28,23 @@ class Field(NamedTuple):
 
 
 FIELDS = (
-    Field(
+    MarkBitField(
         "host access",
         ACCESS,
         "Lets a container's packet on a --host-access network pass a strict reverse-path rule. "
         "Inside the bridge, it labels frames for a narrow path.",
     ),
-    Field(
+    MarkBitField(
         "policy", JUDGED_IN | JUDGED_OUT, "The policy has judged a packet to or from an isolated endpoint."
     ),
-    Field("return path", RETURN, "Lets a client that another host forwards pass reverse-path filters."),
-    Field("NetworkPolicy", POD_IN | POD_OUT, "NetworkPolicy has judged a packet to or from an isolated pod."),
-    Field("pod reply", POD_REPLY, "Lets a reply through a Kubernetes Service reach an isolated pod."),
-    Field(
+    MarkBitField(
+        "return path", RETURN, "Lets a client that another host forwards pass reverse-path filters."
+    ),
+    MarkBitField(
+        "NetworkPolicy", POD_IN | POD_OUT, "NetworkPolicy has judged a packet to or from an isolated pod."
+    ),
+    MarkBitField("pod reply", POD_REPLY, "Lets a reply through a Kubernetes Service reach an isolated pod."),
+    MarkBitField(
         "own packet",
         OWN,
         "Lets health checks and replies to forwarded clients pass a firewall that denies outgoing traffic. "
@@ -62,11 +66,11 @@ Changing the bit would make an upgrade replace that table, which forgets the flo
 """
 
 
-def setting(bits: int) -> str:
+def nft_set_bits(bits: int) -> str:
     """Return the nft statement that sets these bits and keeps the others."""
     return f"meta mark set meta mark | {bits:#010x}"
 
 
-def clearing(bits: int) -> str:
+def clear_bits_statement(bits: int) -> str:
     """Return the nft statement that clears these bits and keeps the others."""
     return f"meta mark set meta mark & {0xFFFF_FFFF ^ bits:#010x}"

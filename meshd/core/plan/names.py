@@ -62,43 +62,45 @@ def is_our_table(name: str) -> bool:
     return name.partition("_")[0].partition("-")[0] == MARK
 
 
-def vxlan_port(table_name: str) -> int:
+def vxlan_port_of_table(table_name: str) -> int:
     """Return the VXLAN port that belongs to a table name. This reverses ``table``."""
     return int(table_name.partition("-")[2] or VXLAN_PORT)
 
 
-def _by_id(prefix: str) -> Callable[[bytes], str]:
+def _device_namer(prefix: str) -> Callable[[bytes], str]:
     """Return a function that names a device with ``prefix`` and the first digits of an id."""
     return lambda id_: prefix + id_.hex()[:NAME_HEX]
 
 
-vxlan = _by_id(VXLAN)  # the VXLAN device of an overlay network
-bridge = _by_id(BRIDGE)  # the bridge of an overlay or ``bridge`` network
-veth = _by_id(VETH)  # the end of an endpoint's veth pair that stays in the host's namespace
-peer = _by_id(PEER)  # the container end of an endpoint's veth pair, until the caller moves and renames it
-host = _by_id(HOST)  # the device that connects the host itself to an overlay network (--host-access)
-shim = _by_id(SHIM)
+vxlan = _device_namer(VXLAN)  # the VXLAN device of an overlay network
+bridge = _device_namer(BRIDGE)  # the bridge of an overlay or ``bridge`` network
+veth = _device_namer(VETH)  # the end of an endpoint's veth pair that stays in the host's namespace
+peer = _device_namer(
+    PEER
+)  # the container end of an endpoint's veth pair, until the caller moves and renames it
+host = _device_namer(HOST)  # the device that connects the host itself to an overlay network (--host-access)
+shim = _device_namer(SHIM)
 """Names the device that connects the host itself to a macvlan or ipvlan network (--host-access).
 
 It lacks the bridges' prefix because it leads to the LAN, so other firewalls need no accept rule for it.
 """
-container_device = _by_id(CONTAINER_DEVICE)
+container_device = _device_namer(CONTAINER_DEVICE)
 """Names an endpoint's macvlan or ipvlan device.
 
 meshd refers to the device by this name even if the container renames it.
 """
 
-tunnel = _by_id(TUNNEL)
+tunnel = _device_namer(TUNNEL)
 """Names the WireGuard device of encrypted networks, from the host's id.
 
 wireguard-go names its socket after the device, so the name must be unique across a machine's network
 namespaces.
 """
 # The device that drops encrypted networks' packets while WireGuard is down, named from the host's id.
-sink = _by_id(SINK)
+sink = _device_namer(SINK)
 
 
-def sink_peer(host_id: bytes) -> str:
+def blackhole_veth_peer(host_id: bytes) -> str:
     """Name the veth peer of the device that drops the tunnel's packets while WireGuard is down."""
     return sink(bytes(byte ^ 0xFF for byte in host_id))
 
@@ -109,7 +111,7 @@ def is_ours(name: str) -> bool:
     return len(hex_part) == NAME_HEX and not hex_part.strip("0123456789abcdef")
 
 
-def lookalikes(devices: Iterable[str]) -> list[str]:
+def similar_foreign_names(devices: Iterable[str]) -> list[str]:
     """Return the names that start like those of meshd's bridges, but belong to other programs' devices."""
     return sorted(
         name for name in devices if name.startswith(BRIDGE) and not is_ours(name) and name != RESOLVED

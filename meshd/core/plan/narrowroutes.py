@@ -33,17 +33,17 @@ _RECEIVED_RULE = RoutingRule(4, RECEIVED_TABLE, iif="lo", inverted=True)  # all 
 _LIMIT_TABLES = (LOCAL_TABLE, NAME_TABLE, RECEIVED_TABLE)
 
 
-class NarrowRoutes:
+class PathMtuRoutes:
     """One cluster's tunnel routes and limits. After a restart, each kind stays until it is first put."""
 
     def __init__(self, vxlan_port: int) -> None:
         self._port = vxlan_port
         self._table = FIRST_TUNNEL_TABLE + vxlan_port
         self.tunnels = RouteSet(lambda each: each.table == self._table, exclusive=True, from_records=False)
-        self.limits = RouteSet(_is_limit, tables=_LIMIT_TABLES, from_records=False)
+        self.limits = RouteSet(_is_mtu_limit_entry, tables=_LIMIT_TABLES, from_records=False)
         self.sets = (self.tunnels, self.limits)
 
-    def put_tunnels(self, routes: Collection[TableRoute], source_ports: Iterable[int] = ()) -> None:
+    def set_tunnel_routes(self, routes: Collection[TableRoute], source_ports: Iterable[int] = ()) -> None:
         """Make VXLAN packets, and datagrams from ``source_ports``, use these tunnel routes."""
         flows = [(_ANY_PORT, (self._port, self._port)), *(((n, n), _ANY_PORT) for n in source_ports if n)]
         # Without "iif lo", the kernel would extract the ports of every packet that it receives.
@@ -54,22 +54,22 @@ class NarrowRoutes:
         )
         self.tunnels.put(None, [*routes, *rules])
 
-    def put_limits(self, mtus: Mapping[Route, int]) -> None:
+    def set_route_mtus(self, mtus: Mapping[Route, int]) -> None:
         """Give these routes to single addresses these MTUs."""
-        entries: list[Entry] = [_limit(route, mtu) for route, mtu in mtus.items()]
+        entries: list[Entry] = [_mtu_limit_route(route, mtu) for route, mtu in mtus.items()]
         if any(route.table == RECEIVED_TABLE for route in mtus):
             entries.append(_RECEIVED_RULE)
         self.limits.put(None, entries)
 
 
-def _limit(route: Route, mtu: int) -> TableRoute:
+def _mtu_limit_route(route: Route, mtu: int) -> TableRoute:
     # Release 0.2.1559 also recognises these routes by their metric and the kernel's protocol.
     to = Prefix.host(route.ip)
     hops = (Hop(route.dev),)
     return TableRoute(route.table, to, hops, LIMIT_METRIC, mtu=mtu, protocol=KERNEL_PROTOCOL)
 
 
-def _is_limit(entry: Entry) -> bool:
+def _is_mtu_limit_entry(entry: Entry) -> bool:
     if isinstance(entry, RoutingRule):
         return entry.table == RECEIVED_TABLE
     return entry.table in _LIMIT_TABLES and (entry.metric, entry.protocol) == (LIMIT_METRIC, KERNEL_PROTOCOL)

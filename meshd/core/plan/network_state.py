@@ -14,7 +14,7 @@ import msgspec
 
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
-from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.core.plan.view import View
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId, Service, text_ip
@@ -33,7 +33,7 @@ WHY_TAKEN = (
 _ON_BRIDGE = FdbTarget()
 
 
-class Part(msgspec.Struct):
+class DesiredNetworkState(msgspec.Struct):
     """The desired kernel objects of one network, and the bookkeeping to update them incrementally."""
 
     id: NetworkId
@@ -69,7 +69,7 @@ class Part(msgspec.Struct):
         self.device, self.bridge = names.vxlan(self.id), names.bridge(self.id)
 
 
-def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
+def add_local(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint) -> None:
     """Add a local endpoint and claim its MAC and addresses.
 
     A local endpoint wins any conflict with a remote one, because the local container's interface stays up and
@@ -81,7 +81,7 @@ def add_local(part: Part, id_: EndpointId, endpoint: Endpoint) -> None:
             part.disputed.add(id_)
 
 
-def remove_local(part: Part, id_: EndpointId) -> None:
+def remove_local(part: DesiredNetworkState, id_: EndpointId) -> None:
     """Remove a local endpoint, and stop reserving its MAC and addresses."""
     endpoint = part.local.pop(id_)
     part.disputed.discard(id_)
@@ -92,42 +92,46 @@ def remove_local(part: Part, id_: EndpointId) -> None:
             del part.claims[claim]
 
 
-def add_remote(part: Part, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
+def add_remote(part: DesiredNetworkState, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
     """Add a new remote endpoint's FDB and neighbour entries, or note in ``part.omitted`` why it gets none.
 
     Local endpoints are ignored.
     """
-    target = _target(part, view, endpoint.host)
+    target = _fdb_target_for_host(part, view, endpoint.host)
     if target is None:
         return
     if isinstance(target, str):
-        _omit(part, id_, endpoint, target)
-    elif _is_taken(part, id_, endpoint):
-        _omit(part, id_, endpoint, WHY_TAKEN)
+        _record_omitted_endpoint(part, id_, endpoint, target)
+    elif _is_address_taken(part, id_, endpoint):
+        _record_omitted_endpoint(part, id_, endpoint, WHY_TAKEN)
         part.disputed.add(id_)
     else:
-        _add_rows(part, {id_: endpoint}, {endpoint.host: target})
+        _add_fdb_and_neighbours(part, {id_: endpoint}, {endpoint.host: target})
 
 
-def add_remotes(part: Part, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
+def add_remotes(part: DesiredNetworkState, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
     """Add the FDB and neighbour entries of all remote endpoints, for a network that has none yet.
 
     If two endpoints have the same MAC or address, the lower id wins. The result must not depend on the order
     in which their records arrived.
     """
     hosts = {of.host for of in endpoints.values()}
-    targets = {host: to for host in hosts if isinstance(to := _target(part, view, host), FdbTarget)}
+    targets = {
+        host: to for host in hosts if isinstance(to := _fdb_target_for_host(part, view, host), FdbTarget)
+    }
     together = {id_: of for id_, of in endpoints.items() if of.host in targets}
     without = [id_ for id_, of in endpoints.items() if of.host not in targets]
     rivals = sorted(_conflicting_endpoints(part, together))
     for id_ in rivals:
         del together[id_]
-    _add_rows(part, together, targets)
+    _add_fdb_and_neighbours(part, together, targets)
     for id_ in (*without, *rivals):
         add_remote(part, view, id_, endpoints[id_])
 
 
-def _conflicting_endpoints(part: Part, endpoints: Mapping[EndpointId, Endpoint]) -> list[EndpointId]:
+def _conflicting_endpoints(
+    part: DesiredNetworkState, endpoints: Mapping[EndpointId, Endpoint]
+) -> list[EndpointId]:
     """Return the endpoints that share a MAC or address with each other or with a local endpoint."""
     seen = set(part.claims)
     twice = set[bytes]()
@@ -139,8 +143,8 @@ def _conflicting_endpoints(part: Part, endpoints: Mapping[EndpointId, Endpoint])
     return [id_ for id_, of in endpoints.items() if not twice.isdisjoint((of.mac, *of.ips))]
 
 
-def _add_rows(
-    part: Part, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
+def _add_fdb_and_neighbours(
+    part: DesiredNetworkState, endpoints: Mapping[EndpointId, Endpoint], targets: Mapping[HostId, FdbTarget]
 ) -> None:
     """Add the endpoints' FDB entries and then their neighbour entries, which is faster than alternating."""
     fdb = part.kernel.fdb
@@ -161,7 +165,7 @@ def _add_rows(
             fdb[_flood_key(part, target.dst)] = target
 
 
-def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
+def _fdb_target_for_host(part: DesiredNetworkState, view: View, host: HostId) -> FdbTarget | str | None:
     """Return the FDB destination for a host's endpoints, or a string that explains why there is none.
 
     Returns None if they need no entries, because the host is this machine, has been failed for a long time,
@@ -185,7 +189,7 @@ def _target(part: Part, view: View, host: HostId) -> FdbTarget | str | None:
     return FdbTarget(dst=facts.vtep)
 
 
-def add_service(part: Part, network: Network, id_: bytes, service: Service) -> Kernel:
+def add_service(part: DesiredNetworkState, network: Network, id_: bytes, service: Service) -> Kernel:
     """Add and return the neighbour entries and the route of a service, except for an endpoint's address."""
     keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
     own = Kernel(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
@@ -212,7 +216,7 @@ def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
             yield Route(service.dev, service.ip, gateway, table=tunnel.LOCAL_TABLE, locked=True)
 
 
-def remove_service(part: Part, id_: bytes) -> Kernel:
+def remove_service(part: DesiredNetworkState, id_: bytes) -> Kernel:
     """Remove a service's neighbour entries and route, and return them."""
     own = part.services.pop(id_, Kernel())
     for key in own.neigh:
@@ -222,20 +226,21 @@ def remove_service(part: Part, id_: bytes) -> Kernel:
     return own
 
 
-def add_service_macs(part: Part, view: View) -> None:
+def add_service_macs(part: DesiredNetworkState, view: View) -> None:
     """Add FDB entries for the MAC that all services share, and for each remote host's forwarding MAC.
 
-    A host sends from its forwarding MAC (``entry_mac``) only when it forwards a published service's traffic.
+    A host sends from its forwarding MAC (``forwarding_source_mac``) only when it forwards a published
+    service's traffic.
     """
     fdb = part.kernel.fdb
     fdb[FdbKey(part.device, SERVICES_MAC, "master")] = _ON_BRIDGE
     for host in view.hosts if view.served[part.id] else ():
-        if isinstance(target := _target(part, view, host), FdbTarget):
-            fdb[FdbKey(part.device, entry_mac(host), "self")] = target
-            fdb[FdbKey(part.device, entry_mac(host), "master")] = _ON_BRIDGE
+        if isinstance(target := _fdb_target_for_host(part, view, host), FdbTarget):
+            fdb[FdbKey(part.device, forwarding_source_mac(host), "self")] = target
+            fdb[FdbKey(part.device, forwarding_source_mac(host), "master")] = _ON_BRIDGE
 
 
-def remove_remote(part: Part, id_: EndpointId) -> Kernel:
+def remove_remote(part: DesiredNetworkState, id_: EndpointId) -> Kernel:
     """Remove a remote endpoint's FDB and neighbour entries, and return them."""
     part.omitted.pop(id_, None)
     part.disputed.discard(id_)
@@ -257,7 +262,7 @@ def remove_remote(part: Part, id_: EndpointId) -> Kernel:
     return went
 
 
-def remote_rows(part: Part, id_: EndpointId) -> Kernel:
+def remote_endpoint_entries(part: DesiredNetworkState, id_: EndpointId) -> Kernel:
     """Return a remote endpoint's FDB and neighbour entries, if it has any."""
     rows = Kernel()
     endpoint = part.remote.get(id_)
@@ -270,42 +275,44 @@ def remote_rows(part: Part, id_: EndpointId) -> Kernel:
     return rows
 
 
-def has_conflict(part: Part, id_: EndpointId, endpoint: Endpoint | None) -> bool:
+def has_conflict(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint | None) -> bool:
     """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
 
     If so, the caller must recompute the whole network to decide which endpoint keeps the MAC or address.
     """
-    return bool(part.disputed) or (endpoint is not None and _is_taken(part, id_, endpoint))
+    return bool(part.disputed) or (endpoint is not None and _is_address_taken(part, id_, endpoint))
 
 
-def _is_taken(part: Part, id_: EndpointId, endpoint: Endpoint) -> bool:
+def _is_address_taken(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint) -> bool:
     """Return whether another endpoint, local or remote, has this endpoint's MAC or one of its addresses."""
     was = part.remote.get(id_)
     own = () if was is None else (was.mac, *was.ips)
     return any(
-        part.claims.get(claim, id_) != id_ or (claim not in own and _has_row(part, claim))
+        part.claims.get(claim, id_) != id_ or (claim not in own and _has_fdb_or_neighbour(part, claim))
         for claim in (endpoint.mac, *endpoint.ips)
     )
 
 
-def _has_row(part: Part, claim: bytes) -> bool:
+def _has_fdb_or_neighbour(part: DesiredNetworkState, claim: bytes) -> bool:
     rows = part.kernel
     return FdbKey(part.device, claim, "self") in rows.fdb or NeighKey(part.bridge, claim) in rows.neigh
 
 
-def _fdb_keys(part: Part, endpoint: Endpoint) -> tuple[FdbKey, FdbKey]:
+def _fdb_keys(part: DesiredNetworkState, endpoint: Endpoint) -> tuple[FdbKey, FdbKey]:
     return FdbKey(part.device, endpoint.mac, "self"), FdbKey(part.device, endpoint.mac, "master")
 
 
-def _flood_key(part: Part, vtep: bytes) -> FdbKey:
+def _flood_key(part: DesiredNetworkState, vtep: bytes) -> FdbKey:
     return FdbKey(part.device, BROADCAST, "self", vtep)
 
 
-def _neigh_keys(part: Part, endpoint: Endpoint) -> list[NeighKey]:
+def _neigh_keys(part: DesiredNetworkState, endpoint: Endpoint) -> list[NeighKey]:
     return [NeighKey(part.bridge, ip) for ip in endpoint.ips]
 
 
-def _omit(part: Part, id_: EndpointId, endpoint: Endpoint, why: str) -> None:
+def _record_omitted_endpoint(
+    part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint, why: str
+) -> None:
     ips = ",".join(text_ip(ip) for ip in endpoint.ips)
     what = f"endpoint {endpoint.name} ({id_.hex()}) {ips} on host {endpoint.host.hex()}"
     part.omitted[id_] = Finding("endpoint", what, why)

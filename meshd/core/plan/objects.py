@@ -19,7 +19,7 @@ Where = Literal["self", "master"]
 """Which FDB has an entry: a VXLAN device's (``self``, MAC -> VTEP) or a bridge's (``master``)."""
 
 
-class Port(msgspec.Struct, frozen=True):
+class BridgePortFlags(msgspec.Struct, frozen=True):
     """Bridge port flags (IFLA_BRPORT_*). The defaults are those of a container's port."""
 
     learning: bool = False
@@ -67,7 +67,7 @@ class Link(msgspec.Struct, frozen=True):
     mtu: int  # 0 means any MTU is accepted, as for a LAN bridge, which takes its MTU from its ports
     mac: bytes | None = None  # 6 bytes
     master: str | None = None
-    port: Port | None = None
+    port: BridgePortFlags | None = None
     vxlan: Vxlan | None = None
     up: bool = True
     peer: str | None = None  # the other end of a veth pair, if both ends are in the host's namespace
@@ -96,7 +96,7 @@ def made_by_attach(link: Link) -> bool:
     return link.kind in ATTACHED_KINDS and not link.peer and not link.parent
 
 
-class PeerDevice(msgspec.Struct, frozen=True):
+class ContainerInterface(msgspec.Struct, frozen=True):
     """An endpoint's interface inside its container."""
 
     name: str  # the interface's name in the container
@@ -198,7 +198,7 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     remedy: str = ""
 
 
-class ClosedChain(Finding, frozen=True):
+class BlockingChainFinding(Finding, frozen=True):
     """A finding that another firewall's forward chain drops meshd's traffic."""
 
     family: str = ""  # the chain's nftables family, or the name of an iptables-legacy program

@@ -12,7 +12,7 @@ _TARGET = re.compile(rf"\b(?:target|targetport|containerport)[=:] ?({_PORTS})")
 _FILLING = " ,:/\"'"
 
 
-def rewritten(text: str) -> str:
+def to_meshd_port_syntax(text: str) -> str:
     """Return PORT[:PORT][/PROTOCOL] for a text such as "udp:53" or "published=80,target=8000", or else ""."""
     text = text[:255].lower().replace("mode=ingress", "")
     suffix = f"/{found[1]}" if (found := _PROTOCOL.search(text)) else ""
@@ -24,9 +24,9 @@ def rewritten(text: str) -> str:
     return rest + suffix if re.fullmatch(_MAPPING, rest) else ""
 
 
-def advice(text: str, *, mapping: bool = True) -> str:
+def port_syntax_hint(text: str, *, mapping: bool = True) -> str:
     """Say how to write a refused port, or return "". ``mapping`` says whether PORT:PORT is allowed."""
     if re.fullmatch(rf"{_LISTED}([,; ]+{_LISTED})+", text[:255], re.IGNORECASE):
         return f"give each port separately: {' and '.join(re.split('[,; ]+', text[:255]))}"
-    meant = rewritten(text)
+    meant = to_meshd_port_syntax(text)
     return f"write {meant}" if meant not in ("", text.lower()) and (mapping or ":" not in meant) else ""

@@ -52,7 +52,7 @@ class PortRange(NamedTuple):
         return range(self.port, self.port + self.size)
 
     @property
-    def is_plain(self) -> bool:
+    def is_plain_single_port(self) -> bool:
         """Whether this is a single port without an address, which every version of meshd understands."""
         return self.size == 1 and self.where is None
 
@@ -90,14 +90,14 @@ class PortRange(NamedTuple):
         shared = self.shared(other)
         if not shared or self.target_of(shared[0]) != other.target_of(shared[0]):
             return None
-        where = other.where if self.has_addresses_of(other) else self.where
+        where = other.where if self.covers_addresses_of(other) else self.where
         return PortRange(shared[0], self.target_of(shared[0]), self.protocol, len(shared), where)
 
     def covers(self, other: "PortRange") -> bool:
         """Return whether this range has all ports and addresses of ``other``."""
-        return len(self.shared(other)) == other.size and self.has_addresses_of(other)
+        return len(self.shared(other)) == other.size and self.covers_addresses_of(other)
 
-    def has_addresses_of(self, other: "PortRange") -> bool:
+    def covers_addresses_of(self, other: "PortRange") -> bool:
         """Return whether this range is open on every address on which ``other`` is."""
         if other.where is None:
             return self.where is None
@@ -137,18 +137,18 @@ def parse(option: str, text: str) -> PortRange:
     """Parse a value of the option "port" or "publish". Raises BadRequest."""
     match = _SYNTAX.fullmatch(text)
     if match is None or (match[1] and option != "publish"):
-        hint = portadvice.advice(text) or f"write it as {FORMS[option]}"
+        hint = portadvice.port_syntax_hint(text) or f"write it as {FORMS[option]}"
         raise BadRequest(f"{option}: {text[:80]!r} is not a valid port", hint)
     what = f"{option}: {text[:80]!r}"
     protocol = (match[6] or "tcp").lower()
     if protocol not in PROTOCOLS:
         raise BadRequest(f"{what}: the protocol must be tcp or udp")
-    ports = _ports(what, match[2], match[3])
-    targets = _ports(what, match[4], match[5]) if match[4] else ports
+    ports = _parse_port_range(what, match[2], match[3])
+    targets = _parse_port_range(what, match[4], match[5]) if match[4] else ports
     if len(ports) != len(targets):
         raise BadRequest(f"{what}: the two ranges differ in length", "map each port to a port of its own")
     return PortRange(
-        ports[0], targets[0], protocol, len(ports), _subnet(what, match[1]) if match[1] else None
+        ports[0], targets[0], protocol, len(ports), _parse_subnet(what, match[1]) if match[1] else None
     )
 
 
@@ -162,7 +162,7 @@ def parse_known(texts: tuple[str, ...]) -> tuple[PortRange, ...]:
     return tuple(found)
 
 
-def to_backends(published: PortRange, ports: Iterable[PortRange]) -> list[PortRange]:
+def map_to_backend_ports(published: PortRange, ports: Iterable[PortRange]) -> list[PortRange]:
     """Map a published range's host ports to the backends' ports, given the service's own ``ports``.
 
     The result has one range for each of ``ports`` that the published range leads to.
@@ -176,7 +176,7 @@ def to_backends(published: PortRange, ports: Iterable[PortRange]) -> list[PortRa
     return found
 
 
-def _ports(what: str, first: str, last: str | None) -> range:
+def _parse_port_range(what: str, first: str, last: str | None) -> range:
     low = int(first)
     high = int(last or first)
     if not (0 < low <= PORT_HIGHEST and 0 < high <= PORT_HIGHEST):
@@ -186,7 +186,7 @@ def _ports(what: str, first: str, last: str | None) -> range:
     return range(low, high + 1)
 
 
-def _subnet(what: str, text: str) -> Subnet:
+def _parse_subnet(what: str, text: str) -> Subnet:
     bare = text.replace("[", "").replace("]", "")
     try:
         given = ip_interface(bare)

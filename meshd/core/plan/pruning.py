@@ -28,7 +28,7 @@ _NO_MATCH = re.compile(rf"(?<!\. )\b[io]ifname != ({_SET.pattern}) ")
 _TARGET = re.compile(r"\b(?:jump|goto) (\w+)")
 
 
-def filled(name: str) -> str:
+def nonempty_set_condition(name: str) -> str:
     """Return the condition that the set ``name`` has elements."""
     return f"@{PREFIX}{name}"
 
@@ -37,7 +37,7 @@ class Pruner:
     """Prunes the scripts that declare ``sets``."""
 
     def __init__(self, sets: Mapping[str, SetSpec]) -> None:
-        optional = {filled(name): spec for name, spec in sets.items() if spec.optional}
+        optional = {nonempty_set_condition(name): spec for name, spec in sets.items() if spec.optional}
         self._optional = frozenset(optional)
         # Only the kernel knows whether a learned set is empty.
         self._managed = frozenset(name for name, spec in optional.items() if not spec.learned)
@@ -50,11 +50,13 @@ class Pruner:
         """Return the parts of a script that are needed while just these conditions hold."""
         if not self.conditions(script):
             return script
-        return _TABLE.sub(lambda table: self._table(table[0], holding), script)
+        return _TABLE.sub(lambda table: self._prune_table(table[0], holding), script)
 
-    def _table(self, table: str, holding: Set[str]) -> str:
+    def _prune_table(self, table: str, holding: Set[str]) -> str:
         blocks = _BLOCK.findall(table)
-        chains = {name: "".join(self._rules(body, holding)) for kind, name, body in blocks if kind == "chain"}
+        chains = {
+            name: "".join(self._needed_rules(body, holding)) for kind, name, body in blocks if kind == "chain"
+        }
         reached = [name for name, body in chains.items() if " hook " in body and body.count("\n") > 1]
         for name in reached:  # the list grows meanwhile
             reached += {*_TARGET.findall(chains[name])} - {*reached}
@@ -68,7 +70,7 @@ class Pruner:
 
         return _BLOCK.sub(remains, table)
 
-    def _rules(self, chain: str, holding: Set[str]) -> Iterator[str]:
+    def _needed_rules(self, chain: str, holding: Set[str]) -> Iterator[str]:
         empty = self._managed - holding
         for line in chain.splitlines():
             rule, _, conditions = line.partition(_WITH)

@@ -46,14 +46,14 @@ class Publication(msgspec.Struct, frozen=True):
         address, first, last, inner, inner_last, named = match.groups()
         protocol = (named or "tcp").lower()  # case-insensitive, as in Docker
         if protocol not in PROTOCOLS:
-            raise _invalid(text, f"protocol {named} is not one of tcp, udp, sctp")
-        count = _count(text, int(first), int(last or first))
-        if count != _count(text, int(inner), int(inner_last or inner)):
-            raise _invalid(text, "the two ranges differ in length")
+            raise _invalid_port_error(text, f"protocol {named} is not one of tcp, udp, sctp")
+        count = _port_range_size(text, int(first), int(last or first))
+        if count != _port_range_size(text, int(inner), int(inner_last or inner)):
+            raise _invalid_port_error(text, "the two ranges differ in length")
         if count > PUBLISHED_PORTS_MAX:
             hint = "to expose all ports, give the endpoint an address on the underlay"
-            raise _invalid(text, f"{count} ports exceed the limit of {PUBLISHED_PORTS_MAX}", hint)
-        family, packed = _address(text, address)
+            raise _invalid_port_error(text, f"{count} ports exceed the limit of {PUBLISHED_PORTS_MAX}", hint)
+        family, packed = _parse_host_address(text, address)
         return cls(family, packed, int(first), int(inner), count, PROTOCOLS[protocol])
 
     def __str__(self) -> str:
@@ -87,7 +87,7 @@ class Publication(msgspec.Struct, frozen=True):
             return None
         return low
 
-    def follows(self, other: "Publication") -> bool:
+    def continues_range(self, other: "Publication") -> bool:
         """Return whether this range continues ``other``, so that the two can be merged."""
         return (self.first, self.inner, self.protocol, self.family, self.address) == (
             other.first + other.count, other.inner + other.count, other.protocol, other.family, other.address
@@ -145,7 +145,7 @@ class PortIndex(Generic[Owner]):
                 yield one
 
 
-class Published(PortIndex[EndpointId]):
+class LocalPublishedPorts(PortIndex[EndpointId]):
     """The ports that this host's endpoints publish."""
 
     def __init__(self) -> None:
@@ -176,7 +176,7 @@ def display_ports(texts: Iterable[str]) -> list[str]:
     last: Publication | None = None
     for text in texts:
         one = next(parse_known((text,)), None)
-        if last and one and last.count % PUBLISHED_RANGE_MAX == 0 and one.follows(last):
+        if last and one and last.count % PUBLISHED_RANGE_MAX == 0 and one.continues_range(last):
             last = last.extended_by(one.count)
             found[-1] = str(last)
         else:
@@ -190,29 +190,31 @@ def _index_buckets(one: Publication) -> Iterator[tuple[int, int]]:
     return ((one.protocol, stretch) for stretch in range(one.first // _STRETCH, last // _STRETCH + 1))
 
 
-def _invalid(text: str, why: str, hint: str = "") -> BadRequest:
+def _invalid_port_error(text: str, why: str, hint: str = "") -> BadRequest:
     return BadRequest(f"published: {text[:80]!r}: {why}", hint)
 
 
-def _count(text: str, first: int, last: int) -> int:
+def _port_range_size(text: str, first: int, last: int) -> int:
     if not 1 <= first <= last <= 65535:
-        raise _invalid(text, "ports must be from 1 to 65535, with the lower port of a range first")
+        raise _invalid_port_error(text, "ports must be from 1 to 65535, with the lower port of a range first")
     return last - first + 1
 
 
-def _address(text: str, said: str | None) -> tuple[int, bytes | None]:
+def _parse_host_address(text: str, said: str | None) -> tuple[int, bytes | None]:
     if said is None:
         return 0, None
     try:
         ip = ipaddress.ip_address(said.strip("[]"))
     except ValueError:
-        raise _invalid(text, f"{said} is not an address") from None
+        raise _invalid_port_error(text, f"{said} is not an address") from None
     if (ip.version == 6) is not said.startswith("["):
-        raise _invalid(text, "write an IPv6 address in [ ], and an IPv4 address without brackets")
+        raise _invalid_port_error(text, "write an IPv6 address in [ ], and an IPv4 address without brackets")
     if ip.is_multicast:
-        raise _invalid(text, f"{ip} is not a host's address")
+        raise _invalid_port_error(text, f"{ip} is not a host's address")
     if ip.version == 6 and ip.is_loopback:
-        raise _invalid(text, "the kernel does not route ::1 to a container", "publish on 127.0.0.1 instead")
+        raise _invalid_port_error(
+            text, "the kernel does not route ::1 to a container", "publish on 127.0.0.1 instead"
+        )
     return ip.version, None if ip.is_unspecified else ip.packed
 
 
@@ -222,7 +224,7 @@ def merge_adjacent(publications: Iterable[Publication]) -> tuple[Publication, ..
     for one in sorted(
         set(publications), key=lambda one: (one.protocol, one.family, one.address or b"", one.first)
     ):
-        if found and one.follows(found[-1]):
+        if found and one.continues_range(found[-1]):
             found[-1] = found[-1].extended_by(one.count)
         else:
             found.append(one)

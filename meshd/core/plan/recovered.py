@@ -16,13 +16,13 @@ import msgspec
 from msgspec.structs import replace
 
 from meshd.core.plan import elements, names, publish, tunnel
-from meshd.core.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, after_element_changes
+from meshd.core.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, flow_changes_for_elements
 from meshd.core.plan.elements import element, key_fields
-from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, Kernel, Link, PeerDevice
+from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, ContainerInterface, Kernel, Link
 from meshd.core.state.addresses.layout import Layout, Prefix
 from meshd.core.state.addresses.singles import index_or_hash
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, vips
-from meshd.core.state.networks.subnets import lay_out
+from meshd.core.state.networks.subnets import with_address_plan
 from meshd.errors import BadRequest
 from meshd.model import (
     HOST_NETNS,
@@ -74,7 +74,7 @@ def is_recovered(attachment: Attachment) -> bool:
 
 # --- endpoints ----------------------------------------------------------------------------------------------
 def running_endpoints(
-    kernel: Kernel, mark: str, far_ends: Mapping[str, PeerDevice | None], devices: Mapping[int, str]
+    kernel: Kernel, mark: str, far_ends: Mapping[str, ContainerInterface | None], devices: Mapping[int, str]
 ) -> list[RunningEndpoint]:
     """Return the endpoints that containers are using.
 
@@ -86,8 +86,8 @@ def running_endpoints(
     """
     macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
     guarded = _allowed_sources(kernel)
-    allow = _allowed(kernel)
-    published = _published(kernel)
+    allow = _permissions_by_port(kernel)
+    published = _published_ports_by_address(kernel)
     found = []
     for device, far in sorted(far_ends.items()):
         link = kernel.links[device]
@@ -120,12 +120,15 @@ def _allowed_sources(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
     found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
     for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
         ip = key_fields(of)[-1]
-        if elements.virtual(ip) not in kernel.elements and not ipaddress.ip_address(ip).is_link_local:
+        if (
+            elements.virtual_ip_element(ip) not in kernel.elements
+            and not ipaddress.ip_address(ip).is_link_local
+        ):
             found[elements.device(of)] += (ip,)
     return found
 
 
-def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
+def _permissions_by_port(kernel: Kernel) -> dict[str, tuple[str, ...]]:
     found: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
     for which, word in ALLOWS.items():
         for of in (of for of in kernel.elements if of.set == which):
@@ -133,14 +136,14 @@ def _allowed(kernel: Kernel) -> dict[str, tuple[str, ...]]:
     return found
 
 
-def _published(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
+def _published_ports_by_address(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
     """Return the individual published ports by the packed address of their endpoint.
 
     Ports that are published on all host addresses get family 0, which means both IP families.
     ``_published_texts`` later corrects that for ports that are published in only one family.
     """
     found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
-    for one in after_element_changes(kernel.elements, ()).published:
+    for one in flow_changes_for_elements(kernel.elements, ()).published:
         family = 0 if one.address is None else _family(len(one.ip))
         found[one.ip].add(publish.Publication(family, one.address, one.dport, one.port, 1, one.protocol))
     return found
@@ -194,7 +197,7 @@ def _is_allocatable(layout: Layout, ip: bytes) -> bool:
         return False
 
 
-def attachment(found: RunningEndpoint, id_: EndpointId, boot_id: str) -> Attachment:
+def rebuild_attachment(found: RunningEndpoint, id_: EndpointId, boot_id: str) -> Attachment:
     """Return an endpoint's attachment. The container's namespace cannot be recovered."""
     if found.own:
         return Attachment(boot_id, HOST_NETNS, "", found.ifname, names.veth(id_), found.ifname)
@@ -208,7 +211,7 @@ def attachment(found: RunningEndpoint, id_: EndpointId, boot_id: str) -> Attachm
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
+def rebuild_networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
     """Return records for the networks that have a bridge here and whose subnets can be recovered."""
     found = {}
     for link in kernel.links.values():
@@ -216,19 +219,19 @@ def networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[Network
         if id_ is not None and link.name == names.bridge(id_) and link.kind == "bridge":
             bare = Network(name(id_), "bridge", (), mtu=link.mtu, creator=me, created_ms=now_ms)
             with suppress(BadRequest):
-                found[id_] = _network(kernel, id_, bare)
+                found[id_] = _recover_network_settings(kernel, id_, bare)
     return found
 
 
-def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
+def _recover_network_settings(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     """Return the network ``bare`` with its settings read from the kernel. Raises BadRequest if invalid."""
     bridge = names.bridge(id_)
     host = names.host(id_)
     vxlan = kernel.links.get(names.vxlan(id_))
     prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
     held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
-    gateways = tuple(map(str, _within(held, prefixes)))
-    options = dict(_options(kernel, bridge, prefixes, vxlan))
+    gateways = tuple(map(str, _addresses_in_prefixes(held, prefixes)))
+    options = dict(_recover_network_options(kernel, bridge, prefixes, vxlan))
     if gateways and any(ipaddress.ip_address(server).packed in held for server in names.NAME_SERVERS):
         options["default-route"] = "no"
     if element("nodes", host.encode()) in kernel.elements:
@@ -239,7 +242,7 @@ def _network(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
         network = replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
-    return lay_out(id_, network, prefixes, gateways or _unused_gateways(kernel, prefixes))
+    return with_address_plan(id_, network, prefixes, gateways or _unused_gateways(kernel, prefixes))
 
 
 def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
@@ -250,12 +253,12 @@ def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
             yield prefix
 
 
-def _within(ips: Iterable[bytes], prefixes: list[Prefix]) -> list[vips.Ip]:
+def _addresses_in_prefixes(ips: Iterable[bytes], prefixes: list[Prefix]) -> list[vips.Ip]:
     addresses = map(ipaddress.ip_address, ips)
     return [address for address in addresses if any(address in prefix for prefix in prefixes)]
 
 
-def _keys(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
+def _addresses_in_sets(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
     return sorted(key_fields(of)[-1] for of in kernel.elements if of.set in sets)
 
 
@@ -264,30 +267,32 @@ def _unused_gateways(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
 
     The original gateways are lost, because no device has them.
     """
-    used = {*_keys(kernel, PORT_ADDRESSES)}
+    used = {*_addresses_in_sets(kernel, PORT_ADDRESSES)}
     free = ((ip for ip in prefix.hosts() if ip.packed not in used) for prefix in prefixes)
     return tuple(str(ip) for ips in free if (ip := next(ips, None)) is not None)
 
 
-def _options(
+def _recover_network_options(
     kernel: Kernel, bridge: str, prefixes: list[Prefix], vxlan: Link | None
 ) -> Iterator[tuple[str, str]]:
     isolated = (link.port.isolated for link in kernel.links.values() if link.master == bridge and link.port)
     if element("apart", bridge.encode(), bridge.encode()) in kernel.elements or any(isolated):
         yield "isolate-ports", "yes"
-    if vxlan is not None and is_tunnelled(vxlan):
+    if vxlan is not None and is_encrypted_vxlan(vxlan):
         yield encrypted.OPTION, "yes"
-    lengths = {len(ip.packed) for ip in _within(_keys(kernel, ROUTED), prefixes)}
+    lengths = {len(ip.packed) for ip in _addresses_in_prefixes(_addresses_in_sets(kernel, ROUTED), prefixes)}
     if lengths:
         yield routed.OPTION, ",".join(word for word, length in routed.BYTES.items() if length in lengths)
-    four = map(ipaddress.IPv4Network, _within(_keys(kernel, ("vips4",)), prefixes))
-    six = map(ipaddress.IPv6Network, _within(_keys(kernel, ("vips6",)), prefixes))
+    four = map(
+        ipaddress.IPv4Network, _addresses_in_prefixes(_addresses_in_sets(kernel, ("vips4",)), prefixes)
+    )
+    six = map(ipaddress.IPv6Network, _addresses_in_prefixes(_addresses_in_sets(kernel, ("vips6",)), prefixes))
     virtual: list[Prefix] = [*ipaddress.collapse_addresses(four), *ipaddress.collapse_addresses(six)]
     if virtual:
         yield vips.OPTION, ",".join(str(one if one.num_addresses > 1 else one[0]) for one in virtual)
 
 
-def is_tunnelled(link: Link) -> bool:
+def is_encrypted_vxlan(link: Link) -> bool:
     """Return whether a device is the VXLAN device of an encrypted network."""
     return link.vxlan is not None and link.vxlan.local.startswith(tunnel.SITE)
 
@@ -298,5 +303,5 @@ def had_peers(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
     The signs are an FDB entry for a remote endpoint, or a firewall that accepts VXLAN packets from an address
     that is not in ``vteps``.
     """
-    strangers = {*_keys(kernel, ("members4", "members6"))} - {*vteps}
+    strangers = {*_addresses_in_sets(kernel, ("members4", "members6"))} - {*vteps}
     return bool(strangers) or any(key.where == "self" for key in kernel.fdb)

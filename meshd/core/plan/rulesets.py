@@ -24,14 +24,14 @@ Changes = dict[Element, bytes | None]
 OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
 
 
-class Expiring(NamedTuple):
+class ExpiringElement(NamedTuple):
     """An element of a dynamic nftables map that has a timeout."""
 
     data: bytes
     left_s: float
 
 
-class Reduced(NamedTuple):
+class ReducedTables(NamedTuple):
     """A smaller form of a feature's tables. Sets that two forms share stay in place when the form changes.
 
     They also stay when an upgrade changes only the rules. So rename a set if its declaration changes.
@@ -43,7 +43,7 @@ class Reduced(NamedTuple):
 
     def text(self, table: str) -> str:
         """Return the nft script that creates the tables in this form."""
-        return _text(table, self.sets, self.chains)
+        return _render_tables(table, self.sets, self.chains)
 
 
 class Ruleset:
@@ -85,7 +85,7 @@ class Ruleset:
         # Returns more such rules, but no sets. A release with the same extension keeps the tables that have
         # them. Set it together with the first elements that need the rules.
         self.addition: Callable[[str], str] | None = None
-        self.reduced: Sequence[Reduced] = ()  # smallest first; they get no extension
+        self.reduced: Sequence[ReducedTables] = ()  # smallest first; they get no extension
         self.on_attach = on_attach
         self.from_records = from_records
         self.active = from_records  # until this is true, the reconciler leaves the nftables tables alone
@@ -156,10 +156,10 @@ class Ruleset:
 
     def guards(self, id_: EndpointId) -> bool:
         """Return whether the attach of an endpoint must fail if the kernel refuses the tables."""
-        return not self.given_up
+        return not self.is_skipped_as_unsupported
 
     @property
-    def given_up(self) -> bool:
+    def is_skipped_as_unsupported(self) -> bool:
         """Whether the host does without the tables, because the kernel lacks an option. Never for policy."""
         return isinstance(self.error, MissingOptionError) and barrier.ALL_SETS.keys().isdisjoint(self.sets)
 
@@ -195,11 +195,11 @@ class Ruleset:
 
     def text(self, table: str) -> str:
         """Return the nft script that creates the tables under the name ``table``, with empty sets."""
-        return _text(table, self.sets, self.chains)
+        return _render_tables(table, self.sets, self.chains)
 
 
-def _text(table: str, sets: Mapping[str, SetSpec], chains: Mapping[str, str]) -> str:
+def _render_tables(table: str, sets: Mapping[str, SetSpec], chains: Mapping[str, str]) -> str:
     return "".join(
-        f"table {family} {table} {{\n{''.join(elements.declarations(family, sets))}{text}\n}}\n"
+        f"table {family} {table} {{\n{''.join(elements.set_declarations(family, sets))}{text}\n}}\n"
         for family, text in chains.items()
     )

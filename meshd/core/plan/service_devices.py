@@ -19,36 +19,36 @@ SERVICES_MAC = b"\x06meshd"
 """The MAC of every service. Endpoints' own MACs start with 02, so none has it by chance."""
 
 
-def entry_mac(host: HostId) -> bytes:
+def forwarding_source_mac(host: HostId) -> bytes:
     """Return the source MAC that a host uses when it forwards a published service's traffic to a peer."""
     return b"\x06" + hashlib.blake2b(b"entry" + host, digest_size=5).digest()
 
 
-class Claim(NamedTuple):
+class PublishedPortClaim(NamedTuple):
     """One ``--publish`` of a service."""
 
     service: bytes  # the service's id
     ports: PortRange
 
 
-def claims_of(id_: bytes, service: Service | None) -> list[Claim]:
+def published_port_claims(id_: bytes, service: Service | None) -> list[PublishedPortClaim]:
     """Return a service's published ports and port ranges."""
     return [
-        Claim(id_, each)
+        PublishedPortClaim(id_, each)
         for each in dict.fromkeys(portranges.parse_known(service.published) if service else ())
     ]
 
 
-class Served:
+class ServiceIndex:
     """A lookup table of services, for planning the kernel state and finding published port conflicts."""
 
     def __init__(self) -> None:
         self.services: dict[bytes, Service] = {}
         self.networks: dict[NetworkId, bool] = {}
         """The networks that have services. The value is true if one of those services is published."""
-        self.absent: set[Claim] = set()
+        self.absent: set[PublishedPortClaim] = set()
         """The claims on LAN addresses, and on addresses that this host did not have when it last looked."""
-        self._claims: PortIndex[Claim] = PortIndex()
+        self._claims: PortIndex[PublishedPortClaim] = PortIndex()
         self._counts: Counter[tuple[NetworkId, bool]] = Counter()
 
     def put(self, id_: bytes, service: Service | None) -> None:
@@ -56,22 +56,22 @@ class Served:
         before = self.services.pop(id_, None)
         if service is not None:
             self.services[id_] = service
-        for claim in claims_of(id_, before):
+        for claim in published_port_claims(id_, before):
             self._claims.remove(claim, claim.ports.on_all_addresses())
-        for claim in claims_of(id_, service):
+        for claim in published_port_claims(id_, service):
             self._claims.add(claim, claim.ports.on_all_addresses())
         for each, change in ((before, -1), (service, 1)):
             if each is not None:
                 self._counts[each.network, bool(each.published)] += change
-                self._recount(each.network)
+                self._refresh_network_entry(each.network)
 
-    def conflicting_claims(self, claim: Claim) -> Iterator[Claim]:
+    def conflicting_claims(self, claim: PublishedPortClaim) -> Iterator[PublishedPortClaim]:
         """Yield the claims of other services that need one of the same ports on the same address."""
         for other, _ in self._claims.clashing(claim.ports.on_all_addresses()):
             if other.service != claim.service and claim.ports.shared(other.ports):
                 yield other
 
-    def clashing(self, wanted: Publication) -> Iterator[Claim]:
+    def clashing(self, wanted: Publication) -> Iterator[PublishedPortClaim]:
         """Yield the claims that keep an endpoint of this host from publishing ``wanted``."""
         for claim, _ in self._claims.clashing(wanted):
             if claim.ports.clash(wanted) is not None and (wanted.address or claim not in self.absent):
@@ -81,7 +81,7 @@ class Served:
         """Return the networks that every host must program, because they have a published service."""
         return {network for network, publishes in self.networks.items() if publishes}
 
-    def _recount(self, network: NetworkId) -> None:
+    def _refresh_network_entry(self, network: NetworkId) -> None:
         if self._counts[network, True] or self._counts[network, False]:
             self.networks[network] = bool(self._counts[network, True])
         else:

@@ -20,7 +20,7 @@ from meshd.core.plan.objects import Finding
 from meshd.core.plan.reserved_numbers import FALLBACK_METRIC, ROUTE_METRIC
 from meshd.core.plan.routing import MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
 from meshd.core.plan.topology import Topology
-from meshd.core.state.networks.encrypted import tunnel_room
+from meshd.core.state.networks.encrypted import max_tunnel_packet_size
 from meshd.model import HostFacts, HostId, text_ip
 
 SITE = bytes.fromhex("fd6d65736864")  # a unique local prefix (RFC 4193) whose random part is "meshd"
@@ -124,7 +124,7 @@ WITHOUT_DEVICE = frozenset({UNREACHABLE, SINK, RULE})
 """The tunnel's routes and routing rule that can exist without the WireGuard device."""
 
 
-class Steps(msgspec.Struct, frozen=True):
+class TunnelChanges(msgspec.Struct, frozen=True):
     """The changes that bring the actual state to the desired state."""
 
     device: bool = False  # create or adjust the device
@@ -136,7 +136,7 @@ class Steps(msgspec.Struct, frozen=True):
     old_addresses: frozenset[bytes] = frozenset()
 
     def __bool__(self) -> bool:
-        return self != Steps()
+        return self != TunnelChanges()
 
 
 def barrier_rule(tunnel_prefix: bytes) -> RoutingRule:
@@ -182,7 +182,7 @@ def relay_prefix(relay: HostId) -> bytes:
     return prefix(relayed(relay, relay))
 
 
-def wanted(
+def desired_tunnel(
     me: HostId,
     key: bytes,
     port: int,
@@ -210,15 +210,17 @@ def wanted(
         if host != me and facts.tunnel not in (b"", key):
             keepalive = KEEPALIVE_S if host in called or host in topology.keepalive else 0
             peer = Peer(address(cluster, host), facts.vtep, facts.tunnel_port, keepalive, mine.vtep)
-            peers[facts.tunnel] = _rerouted(peer, me, host, topology) if topology.uses_tunnel else peer
-    mtu = max(MTU_MIN, tunnel_room(mine.underlay_mtu or MTU_DEFAULT, mine.vtep))
+            peers[facts.tunnel] = (
+                _adapt_peer_to_topology(peer, me, host, topology) if topology.uses_tunnel else peer
+            )
+    mtu = max(MTU_MIN, max_tunnel_packet_size(mine.underlay_mtu or MTU_DEFAULT, mine.vtep))
     device = Device(names.alias(cluster, me), mtu, key, port)
-    sink = names.sink(me), names.sink_peer(me)
+    sink = names.sink(me), names.blackhole_veth_peer(me)
     own = frozenset(relayed(relay, me) for relay in topology.relays)
     return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port, relayed=own)
 
 
-def _rerouted(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
+def _adapt_peer_to_topology(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
     """Adapt a peer's settings to NAT and relays."""
     allowed = {(relay_prefix(host), PREFIX_BITS)} if host in topology.relays else set()
     if me in topology.relays:
@@ -232,7 +234,7 @@ def _rerouted(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
     return msgspec.structs.replace(peer, endpoint=endpoint, roams=roams, relayed=frozenset(allowed))
 
 
-def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> Steps:
+def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> TunnelChanges:
     """Compute the changes needed to turn ``seen`` into ``want``.
 
     ``told`` is this daemon's previous desired state. A peer that is in neither ``want`` nor ``told`` is
@@ -241,9 +243,10 @@ def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bo
     known = told.peers if told is not None else {}
     relays = {*map(prefix, want.relayed)}
     updates = (
-        (key, _update(peer, known.get(key), seen.peers.get(key), relays)) for key, peer in want.peers.items()
+        (key, _peer_settings_to_write(peer, known.get(key), seen.peers.get(key), relays))
+        for key, peer in want.peers.items()
     )
-    return Steps(
+    return TunnelChanges(
         device=seen.device != want.device,
         routes=tuple(route for route in ROUTES if route not in seen.routes),
         peers={key: update for key, update in updates if update is not None},
@@ -253,7 +256,9 @@ def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bo
     )
 
 
-def _update(peer: Peer, told: Peer | None, seen: PeerState | None, relays: Container[bytes]) -> Peer | None:
+def _peer_settings_to_write(
+    peer: Peer, told: Peer | None, seen: PeerState | None, relays: Container[bytes]
+) -> Peer | None:
     """Return the settings to write for a peer, if any. An endpoint that WireGuard has learned is kept.
 
     ``relays`` holds the prefixes of the hosts that relay.
@@ -296,7 +301,7 @@ def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
     return frozenset(key for key in silent if key in want.peers and want.peers[key].keepalive)
 
 
-def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
+def diff_findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
     """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
     todo = steps(want, seen, None, deletions=False)
     device = f"dev {want.name}"
@@ -315,7 +320,7 @@ def findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
         if (
             peer.roams
             and key in seen.peers
-            and _update(_without_endpoint(peer), None, seen.peers[key], ()) is None
+            and _peer_settings_to_write(_without_endpoint(peer), None, seen.peers[key], ()) is None
         ):
             continue
         yield Finding(

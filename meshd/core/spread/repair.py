@@ -38,13 +38,13 @@ def _stored_records(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
     return filter(None, map(store.lookup, keys))
 
 
-def stamps(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
+def record_versions_in_buckets(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
     """Return the stamp (key and version) of every record in ``buckets``."""
     items = _stored_records(store, store.digests.keys_in(buckets, count))
     return [Stamp(item.kind, item.id, item.version) for item in items]
 
 
-def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
+def record_version_messages(store: Store, buckets: Iterable[int], count: int, limit: int) -> Iterator[Stamps]:
     """Anti-entropy step 2: yield messages with the keys and versions of the records in ``buckets``.
 
     A message lists at most ``limit`` records, unless a single bucket has more.
@@ -52,7 +52,7 @@ def stamp_messages(store: Store, buckets: Iterable[int], count: int, limit: int)
     held: list[int] = []
     page: list[Stamp] = []
     for bucket in buckets:
-        more = stamps(store, [bucket], count)
+        more = record_versions_in_buckets(store, [bucket], count)
         if held and (len(page) + len(more) > limit or len(held) >= limit):
             yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
             held = []
@@ -75,7 +75,7 @@ def stamp_messages_if_few(
     for bucket in buckets:
         if sum(1 for _ in islice(store.digests.keys_in([bucket], count), limit + 1)) > limit:
             return None
-    return list(stamp_messages(store, buckets, count, limit))
+    return list(record_version_messages(store, buckets, count, limit))
 
 
 def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:

@@ -20,7 +20,7 @@ RINGS = 3
 RANDOM_NEIGHBOURS = 1  # extra random recipients, in case hosts disagree about the membership and the rings
 
 
-class Rings:
+class GossipRings:
     """Several circular orderings (rings) of all live hosts, which determine this host's gossip neighbours."""
 
     def __init__(self, me: HostId) -> None:

@@ -46,9 +46,9 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
 
     def in_same_namespace(self, attachment: Attachment) -> Set[EndpointId]:
         """Return all endpoints in the network namespace of ``attachment``."""
-        return self._keys_for((attachment.boot_id, _namespace(attachment)))
+        return self._keys_for((attachment.boot_id, _namespace_key(attachment)))
 
-    def of_owner(self, owner: str) -> Set[EndpointId]:
+    def by_runtime_owner(self, owner: str) -> Set[EndpointId]:
         """Return the endpoints that a container runtime knows as ``owner`` (Attachment.owner; not empty)."""
         return self._keys_for(("owner", owner))
 
@@ -80,11 +80,11 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
             labels.append(("parent", value.parent))
         if value.netns_cookie == HOST_NETNS:
             labels.append(HOST_NETNS)
-        elif (namespace := _namespace(value)) is not None:
+        elif (namespace := _namespace_key(value)) is not None:
             labels.append((value.boot_id, namespace))
         return labels
 
 
-def _namespace(value: Attachment) -> int | str | None:
+def _namespace_key(value: Attachment) -> int | str | None:
     """Return the key that identifies a container's namespace within one boot, or None if it is unknown."""
     return value.netns_path or None if value.netns_cookie == UNKNOWN_NETNS else value.netns_cookie

@@ -43,7 +43,11 @@ def failed(endpoint: Endpoint) -> Sequence[str]:
     """Return the services whose check fails or times out at the endpoint's first address."""
     if not endpoint.check_details:
         return endpoint.failing
-    slow = (name for name in map(_name, endpoint.check_details) if result(endpoint, name) is Result.SLOW)
+    slow = (
+        name
+        for name in map(_service_name_of_entry, endpoint.check_details)
+        if result(endpoint, name) is Result.SLOW
+    )
     return sorted((*endpoint.failing, *slow))
 
 
@@ -51,7 +55,7 @@ def with_results(endpoint: Endpoint, services: Collection[str], results: Sequenc
     """Return the record with the results of these services' check: one for each IP version, IPv4 first."""
     first = results[0]
     last = results[-1]
-    rest = _without(endpoint, services)
+    rest = _without_results_for(endpoint, services)
     is_plain = first is last and first is not Result.SLOW
     details = () if is_plain else (f"{name} {first} {last}" for name in services)
     return msgspec.structs.replace(
@@ -64,22 +68,24 @@ def with_results(endpoint: Endpoint, services: Collection[str], results: Sequenc
 
 def services_of(endpoint: Endpoint) -> set[str]:
     """Return the names of the services for which the record has a result."""
-    return {*endpoint.passing, *endpoint.failing, *map(_name, endpoint.check_details)}
+    return {*endpoint.passing, *endpoint.failing, *map(_service_name_of_entry, endpoint.check_details)}
 
 
-def keep_only(services: Collection[str], endpoint: Endpoint) -> Endpoint:
+def keep_results_for(services: Collection[str], endpoint: Endpoint) -> Endpoint:
     """Return the record without the results of all other services."""
-    return _without(endpoint, services_of(endpoint).difference(services))
+    return _without_results_for(endpoint, services_of(endpoint).difference(services))
 
 
-def _without(endpoint: Endpoint, services: Collection[str]) -> Endpoint:
+def _without_results_for(endpoint: Endpoint, services: Collection[str]) -> Endpoint:
     return msgspec.structs.replace(
         endpoint,
         passing=tuple(name for name in endpoint.passing if name not in services),
         failing=tuple(name for name in endpoint.failing if name not in services),
-        check_details=tuple(entry for entry in endpoint.check_details if _name(entry) not in services),
+        check_details=tuple(
+            entry for entry in endpoint.check_details if _service_name_of_entry(entry) not in services
+        ),
     )
 
 
-def _name(entry: str) -> str:
+def _service_name_of_entry(entry: str) -> str:
     return entry.partition(" ")[0]

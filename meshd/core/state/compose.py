@@ -19,7 +19,7 @@ S = TypeVar("S")
 C = TypeVar("C")
 
 
-class Origin(NamedTuple):
+class ComposeIdentity(NamedTuple):
     """A container's place in a Compose application. The names are "" if Compose did not create it."""
 
     project: str
@@ -28,10 +28,10 @@ class Origin(NamedTuple):
 
 
 @functools.lru_cache(1024)  # replicas have equal labels
-def origin(labels: Labels) -> Origin:
+def identity_from_labels(labels: Labels) -> ComposeIdentity:
     """Return the Compose project and service that an endpoint's labels name."""
     found = to_mapping(labels)
-    return Origin(found.get(PROJECT, ""), found.get(SERVICE, ""), found.get(ONE_OFF) == "True")
+    return ComposeIdentity(found.get(PROJECT, ""), found.get(SERVICE, ""), found.get(ONE_OFF) == "True")
 
 
 def is_reserved(name: str, networks: Iterable[NetworkId], reserved: Set[Reserved]) -> bool:
@@ -39,20 +39,20 @@ def is_reserved(name: str, networks: Iterable[NetworkId], reserved: Set[Reserved
     return any((network, name) in reserved for network in (None, *networks))
 
 
-class Meaning(NamedTuple, Generic[S, C]):
+class ShortNameMatches(NamedTuple, Generic[S, C]):
     """The services or containers that a short name stands for. At most one of the lists has entries."""
 
     services: list[S]
     containers: list[C]
 
 
-def meaning(
+def resolve_short_name(
     project: str,
     services: Mapping[S, bool],
     containers: Iterable[tuple[C, Labels]],
     *,
     reserved: bool = False,
-) -> Meaning[S, C]:
+) -> ShortNameMatches[S, C]:
     """Choose among the services and containers that have one short name, for a caller in ``project``.
 
     ``services`` says for each service whether it belongs to other projects. The order of preference is a
@@ -61,9 +61,13 @@ def meaning(
     the project never leads to the last two.
     """
     if usable := [service for service, foreign in services.items() if not foreign]:
-        return Meaning(usable, [])
+        return ShortNameMatches(usable, [])
     named = [*containers]
-    own = [container for container, labels in named if project and origin(labels).project == project]
+    own = [
+        container
+        for container, labels in named
+        if project and identity_from_labels(labels).project == project
+    ]
     if own or reserved:
-        return Meaning([], own)
-    return Meaning([*services], [] if services else [container for container, _ in named])
+        return ShortNameMatches([], own)
+    return ShortNameMatches([*services], [] if services else [container for container, _ in named])

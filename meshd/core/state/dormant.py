@@ -16,7 +16,7 @@ NETWORKS = (Kind.NETWORK, Kind.LOCAL_NETWORK)
 CONTENTS = (*edits.CONTENTS, Kind.LOCAL_SERVICE, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
 
 
-class DormantFilter:
+class RemovedNetworkFilter:
     """Passes changes on to ``index``, except those to the contents of dormant networks."""
 
     def __init__(self, store: Store, index: Callable[[Change], None]) -> None:
@@ -28,7 +28,7 @@ class DormantFilter:
     def index(self, change: Change) -> None:
         """Follow a change to any record."""
         if change.key.kind in NETWORKS:
-            self._follow_network(change)
+            self._handle_network_change(change)
         elif change.key.kind in CONTENTS:
             change = Change(change.key, self.visible(change.item), self.visible(change.before))
             if change.item is None and change.before is None:
@@ -41,7 +41,7 @@ class DormantFilter:
             return None
         return item
 
-    def retire(self, in_use: Callable[[NetworkId], bool]) -> set[NetworkId]:
+    def mark_removed_networks_dormant(self, in_use: Callable[[NetworkId], bool]) -> set[NetworkId]:
         """Make the removed networks dormant, except those that are still in use. Return their ids."""
         unused = {network for network in self._removed if not in_use(network)}
         self._removed -= unused
@@ -51,10 +51,10 @@ class DormantFilter:
     def unindex(self, networks: Set[NetworkId]) -> None:
         """Report the contents of networks that have just become dormant as gone."""
         if networks:
-            for item in self._contents(networks):
+            for item in self._records_in_networks(networks):
                 self._index(Change(item.key, None, item))
 
-    def _follow_network(self, change: Change) -> None:
+    def _handle_network_change(self, change: Change) -> None:
         network = change.key.id
         if change.item is not None and change.item.dead:
             if network not in self._dormant:
@@ -63,10 +63,10 @@ class DormantFilter:
         self._removed.discard(network)
         if network in self._dormant:
             self._dormant.remove(network)
-            for item in self._contents({network}):
+            for item in self._records_in_networks({network}):
                 self._index(Change(item.key, item, None))
 
-    def _contents(self, networks: Set[NetworkId]) -> Iterator[Item]:
+    def _records_in_networks(self, networks: Set[NetworkId]) -> Iterator[Item]:
         return (item for kind in CONTENTS for item in self._store.all(kind) if _network_of(item) in networks)
 
 

@@ -44,7 +44,7 @@ def _next_time(previous: int, now: int) -> int:
     return max(previous + 1, min(now, TIME_MAX_MS))
 
 
-def update(before: Item | None, writer: bytes, now_ms: int) -> Version:
+def edit_version(before: Item | None, writer: bytes, now_ms: int) -> Version:
     """Return the version of an edit that replaces ``before``, which is None for a new record."""
     if before is None:
         return Version(0, _next_time(-1, now_ms), writer)
@@ -56,18 +56,18 @@ def update(before: Item | None, writer: bytes, now_ms: int) -> Version:
     return Version(incarnation, _next_time(counter, now_ms), writer)
 
 
-def service_creation(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
+def service_creation_version(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
     """Return the first version of a service. ``before`` is the tombstone of an earlier one of that name."""
     created = _next_time(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
     return Version(created << TIE_BITS | random % (1 << TIE_BITS), 0, writer)
 
 
-def service_removal(before: Item, writer: bytes) -> Version:
+def service_removal_version(before: Item, writer: bytes) -> Version:
     """Return the version of a service's tombstone."""
     return Version(before.version.incarnation, REMOVAL, writer)
 
 
-def network_removal(before: Item, writer: bytes) -> Version:
+def network_removal_version(before: Item, writer: bytes) -> Version:
     """Return the version of a network's tombstone."""
     return Version(0, (before.version.counter // ROUND + 1) * ROUND, writer)
 
@@ -79,15 +79,15 @@ def with_ancestry(before: Item | None, edit: Item) -> Item:
         return without_metadata(edit)
     versions = [edit.version]
     if before is not None:
-        versions += seen_by(before)
+        versions += ancestor_versions(before)
         if not has_ancestry(before):
             versions.append(before.version._replace(writer=ANYONE))
-    return with_seen(edit, _latest(versions, HOSTS_LISTED))
+    return with_ancestor_versions(edit, _latest_version_per_writer(versions, HOSTS_LISTED))
 
 
 def without_metadata(edit: Item) -> Item:
     """Return an edit without its signature and its list of versions."""
-    return with_seen(edit, ())
+    return with_ancestor_versions(edit, ())
 
 
 def is_live_rule(item: Item) -> bool:
@@ -97,31 +97,39 @@ def is_live_rule(item: Item) -> bool:
 
 def has_ancestry(item: Item) -> bool:
     """Return whether a record lists the versions that it builds on. Earlier versions of meshd do not."""
-    return item.version in seen_by(item)
+    return item.version in ancestor_versions(item)
 
 
-def overrules(winner: Item, loser: Item) -> bool:
+def overwrites_concurrent_edit(winner: Item, loser: Item) -> bool:
     """Return whether ``winner`` is known to have replaced ``loser`` without building on it."""
-    seen = seen_by(winner)
+    seen = ancestor_versions(winner)
     # An earlier version of meshd copies the list unchanged, which still shows whether it knew a listing edit.
     can_tell = has_ancestry(winner) or (bool(seen) and has_ancestry(loser))
-    return can_tell and winner.version > loser.version and not _covers(seen, loser.version)
+    return can_tell and winner.version > loser.version and not _ancestry_includes(seen, loser.version)
 
 
 def tombstone_with_ancestry(contents: Iterable[Item], tombstone: Item) -> Item:
     """Return a network's tombstone that lists each host's latest edit of the network or its ``contents``."""
-    times = (_time(item.kind, version) for item in contents for version in (item.version, *seen_by(item)))
-    return with_seen(tombstone, _latest([Version(0, 0, ANYONE), *times], SEEN_MAX - 1))
+    times = (
+        _timestamp_version(item.kind, version)
+        for item in contents
+        for version in (item.version, *ancestor_versions(item))
+    )
+    return with_ancestor_versions(
+        tombstone, _latest_version_per_writer([Version(0, 0, ANYONE), *times], SEEN_MAX - 1)
+    )
 
 
 def removal_overrides(tombstone: Item, edit: Item) -> bool:
     """Return whether a network was removed without knowledge of an edit of the network or its contents."""
-    seen = seen_by(tombstone)
+    seen = ancestor_versions(tombstone)
     is_timed = has_ancestry(edit) or is_live_rule(edit)
-    return bool(seen) and is_timed and not _covers(seen, _time(edit.kind, edit.version))
+    return (
+        bool(seen) and is_timed and not _ancestry_includes(seen, _timestamp_version(edit.kind, edit.version))
+    )
 
 
-def _time(kind: int, version: Version) -> Version:
+def _timestamp_version(kind: int, version: Version) -> Version:
     """Convert a version to (0, Unix time in ms, writer), so that the edits of different records compare."""
     incarnation, counter, writer = version
     if kind == Kind.NETWORK:
@@ -131,7 +139,7 @@ def _time(kind: int, version: Version) -> Version:
     return Version(0, counter, writer)
 
 
-def _latest(versions: Iterable[Version], hosts: int) -> tuple[Version, ...]:
+def _latest_version_per_writer(versions: Iterable[Version], hosts: int) -> tuple[Version, ...]:
     """Return the latest version of each of the last ``hosts`` writers, and one that covers all others."""
     latest = {version.writer: version for version in sorted(versions)}
     others = [latest.pop(ANYONE)] if ANYONE in latest else []
@@ -140,16 +148,16 @@ def _latest(versions: Iterable[Version], hosts: int) -> tuple[Version, ...]:
     return (*listed[:hosts], *([max(others)._replace(writer=ANYONE)] if others else ()))
 
 
-def _covers(seen: Iterable[Version], version: Version) -> bool:
+def _ancestry_includes(seen: Iterable[Version], version: Version) -> bool:
     return any(each.writer in (version.writer, ANYONE) and each[:2] >= version[:2] for each in seen)
 
 
-def seen_by(item: Item) -> list[Version]:
+def ancestor_versions(item: Item) -> list[Version]:
     """Return the versions that a record lists."""
     return [Version(*each) for each in getattr(item.body, "seen", ())]
 
 
-def with_seen(item: Item, seen: Iterable[Version]) -> Item:
+def with_ancestor_versions(item: Item, seen: Iterable[Version]) -> Item:
     """Return an unsigned copy of a record that lists these versions."""
     body: Any = item.body
     listed = tuple(map(tuple, seen))

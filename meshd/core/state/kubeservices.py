@@ -12,7 +12,7 @@ CHAIN = re.compile(
 )
 
 
-class Forward(msgspec.Struct, frozen=True, order=True):
+class ServicePortBackend(msgspec.Struct, frozen=True, order=True):
     """One backend of one port of a Service."""
 
     service: str  # NAMESPACE/NAME, or "" if the rules do not tell
@@ -24,11 +24,11 @@ class Forward(msgspec.Struct, frozen=True, order=True):
     by_kube_proxy: bool = True  # false if the rules lack kube-proxy's names
 
 
-class Forwarding(msgspec.Struct, frozen=True):
+class KubeProxyForwarding(msgspec.Struct, frozen=True):
     """What a node does with calls to one address."""
 
     forwards: list[
-        Forward
+        ServicePortBackend
     ] = []  # for the port that was asked for or, if it has none, for a ClusterIP's others
     local: bool = False  # the address is the node's own
     leaves_from: str = ""  # the node's source address on its route to the address

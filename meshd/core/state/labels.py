@@ -71,7 +71,7 @@ def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]
     return valid, problems
 
 
-def with_prefix(options: Mapping[str, str], prefix: str) -> dict[str, str]:
+def extract_prefixed_options(options: Mapping[str, str], prefix: str) -> dict[str, str]:
     """Return the options whose key starts with ``prefix``, with that prefix removed."""
     return {key.removeprefix(prefix): value for key, value in options.items() if key.startswith(prefix)}
 

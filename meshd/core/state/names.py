@@ -25,20 +25,20 @@ class Names:
         """Update the name and address lookup tables for an endpoint that was added, changed or removed."""
         if before is not None:
             for name in names_of(before):
-                _discard(self._by_name, before.network, name, id_)
-                self._count_parents(before.network, name, -1)
+                _remove_from_index(self._by_name, before.network, name, id_)
+                self._count_parent_domains(before.network, name, -1)
             for ip in before.ips:
-                _discard(self._by_address, before.network, ip, id_)
+                _remove_from_index(self._by_address, before.network, ip, id_)
         if after is not None:
             for name in names_of(after):
-                _add(self._by_name, after.network, name, id_)
-                self._count_parents(after.network, name, 1)
+                _add_to_index(self._by_name, after.network, name, id_)
+                self._count_parent_domains(after.network, name, 1)
             for ip in after.ips:
-                _add(self._by_address, after.network, ip, id_)
+                _add_to_index(self._by_address, after.network, ip, id_)
 
     def named(self, network: NetworkId, name: str) -> tuple[EndpointId, ...]:
         """Return the endpoints on a network that have this name, which must be in lower case."""
-        return _ids(self._by_name.get(network, {}).get(name))
+        return _as_id_tuple(self._by_name.get(network, {}).get(name))
 
     def on(self, network: NetworkId) -> list[str]:
         """Return all names on a network."""
@@ -46,20 +46,20 @@ class Names:
 
     def at(self, network: NetworkId, ip: bytes) -> tuple[EndpointId, ...]:
         """Return a network's endpoints with this address. There are several only after a partition."""
-        return _ids(self._by_address.get(network, {}).get(ip))
+        return _as_id_tuple(self._by_address.get(network, {}).get(ip))
 
-    def is_parent(self, network: NetworkId, name: str) -> bool:
+    def has_subdomains(self, network: NetworkId, name: str) -> bool:
         """Return whether any endpoint name on the network is a subdomain of ``name``, as a.b is of b."""
         return (network, name) in self._parents
 
-    def _count_parents(self, network: NetworkId, name: str, change: int) -> None:
-        for parent in parents_of(name) if "." in name else ():
+    def _count_parent_domains(self, network: NetworkId, name: str, change: int) -> None:
+        for parent in parent_domains(name) if "." in name else ():
             self._parents[network, parent] += change
             if not self._parents[network, parent]:
                 del self._parents[network, parent]
 
 
-def parents_of(name: str) -> Iterator[str]:
+def parent_domains(name: str) -> Iterator[str]:
     """Yield the domains above a name: b.c and c for a.b.c."""
     while name := name.partition(".")[2]:
         yield name
@@ -72,20 +72,20 @@ def names_of(endpoint: Endpoint) -> Iterable[str]:
     return dict.fromkeys(name.lower() for name in (endpoint.name, *endpoint.aliases))
 
 
-def _ids(found: Ids | None) -> tuple[EndpointId, ...]:
+def _as_id_tuple(found: Ids | None) -> tuple[EndpointId, ...]:
     return () if found is None else (found,) if isinstance(found, bytes) else found
 
 
-def _add(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
+def _add_to_index(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
     of_network = index.setdefault(network, {})
     found = of_network.setdefault(key, id_)
     if found is not id_:
-        of_network[key] = (*_ids(found), id_)
+        of_network[key] = (*_as_id_tuple(found), id_)
 
 
-def _discard(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
+def _remove_from_index(index: _Index, network: NetworkId, key: str | bytes, id_: EndpointId) -> None:
     of_network = index[network]
-    left = tuple(each for each in _ids(of_network[key]) if each != id_)
+    left = tuple(each for each in _as_id_tuple(of_network[key]) if each != id_)
     if left:
         of_network[key] = left[0] if len(left) == 1 else left
         return

@@ -10,11 +10,16 @@ import msgspec
 
 from meshd.config import MTU_DEFAULT, MTU_HOSTS_NAMED, MTU_MIN_V6
 from meshd.core.state.families import has_ipv6
-from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, overlay_overhead, tunnel_room
+from meshd.core.state.networks.encrypted import (
+    is_encrypted,
+    max_tunnel_packet_size,
+    overlay_overhead,
+    required_underlay_mtu,
+)
 from meshd.model import HostFacts, HostId, Network, NetworkId
 
 
-class Mismatch(msgspec.Struct, frozen=True):
+class MtuMismatch(msgspec.Struct, frozen=True):
     """An MTU problem. Sizes are those of underlay IP packets, in bytes."""
 
     kind: str  # "narrow": a path's MTU is too small. "differ": the hosts' underlay MTUs differ
@@ -25,7 +30,7 @@ class Mismatch(msgspec.Struct, frozen=True):
     text: str
 
 
-class Limit(NamedTuple):
+class PathMtuLimit(NamedTuple):
     """What a narrow path means for the packets of one network."""
 
     room: int  # the size of the largest container packet that fits
@@ -33,31 +38,33 @@ class Limit(NamedTuple):
     fragments: bool  # a larger packet can cross the path in fragments of the tunnel's packet
 
     @property
-    def needs_errors(self) -> bool:
+    def refuses_oversized_packets(self) -> bool:
         """Whether the VXLAN device refuses larger packets. WireGuard fragments them instead, if it can."""
         return not (self.encrypted and self.fragments)
 
 
-def limit_of(network: Network, vtep: bytes, path_mtu: int, *, fragments: bool = True) -> Limit:
+def direct_path_limit(
+    network: Network, vtep: bytes, path_mtu: int, *, fragments: bool = True
+) -> PathMtuLimit:
     """Return a network's limit on a path from the address ``vtep``, which may carry IP ``fragments``."""
     encrypted = is_encrypted(network)
     room = path_mtu - overlay_overhead(path_mtu, vtep, encrypted=encrypted)
     # The kernel fragments WireGuard's packets, but VXLAN's only over IPv4.
-    return Limit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
+    return PathMtuLimit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
 
 
-def relayed_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> Limit:
+def relayed_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> PathMtuLimit:
     """Return the limit of encrypted networks on a path through a relay.
 
     ``hosts`` are this host, the relay and the peer. ``first_leg_mtu`` is the path MTU to the relay, if it is
     narrow. The packet to the peer is itself an IPv6 packet inside the tunnel.
     """
     mtu = min(filter(None, (first_leg_mtu, *(facts.underlay_mtu or MTU_DEFAULT for facts in hosts))))
-    in_tunnel = max(MTU_MIN_V6, min(tunnel_room(mtu, facts.vtep) for facts in hosts))
-    return Limit(in_tunnel - overlay_overhead(in_tunnel, bytes(16), encrypted=True), True, True)
+    in_tunnel = max(MTU_MIN_V6, min(max_tunnel_packet_size(mtu, facts.vtep) for facts in hosts))
+    return PathMtuLimit(in_tunnel - overlay_overhead(in_tunnel, bytes(16), encrypted=True), True, True)
 
 
-def mismatches(
+def find_mtu_mismatches(
     me: HostId,
     alive: Collection[HostId],
     hosts: Mapping[HostId, HostFacts],
@@ -67,7 +74,7 @@ def mismatches(
     elsewhere: int = 0,
     drop_fragments: Collection[HostId] = (),
     indirect: Collection[HostId] = (),
-) -> list[Mismatch]:
+) -> list[MtuMismatch]:
     """List the MTU problems between this host and other live hosts, in a stable order.
 
     ``paths`` holds the path MTU to each host for which it has been measured. ``elsewhere`` is the smallest
@@ -86,7 +93,7 @@ def mismatches(
         return found
 
     def needs(network: Network) -> int:
-        return overlay_needs(network.mtu, mine.vtep, encrypted=is_encrypted(network))
+        return required_underlay_mtu(network.mtu, mine.vtep, encrypted=is_encrypted(network))
 
     here = name_of(me)
     measured = sorted((name_of(host), host) for host in alive if host in paths)
@@ -95,18 +102,18 @@ def mismatches(
     for there, host in measured:
         carried = paths[host]
         limits = [
-            (limit_of(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
+            (direct_path_limit(each, mine.vtep, carried, fragments=host not in drop_fragments), each)
             for each in overlays
             if needs(each) > carried
         ]
         if host in indirect:
-            limits = [each for each in limits if each[0].encrypted and each[0].needs_errors]
+            limits = [each for each in limits if each[0].encrypted and each[0].refuses_oversized_packets]
         if not limits:
             continue
         limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
         needed = needs(worst)
         takers = "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
-        room = limit_of(worst, mine.vtep, least).room
+        room = direct_path_limit(worst, mine.vtep, least).room
         fitting = f"--mtu {room}" + (" and without IPv6" if has_ipv6(worst) and room < MTU_MIN_V6 else "")
         effect = "a large UDP datagram may be lost until its sender has adapted"
         if _loses_ipv6(limit, worst):
@@ -116,11 +123,11 @@ def mismatches(
             f"{needed} (mtu {worst.mtu} and {needed - worst.mtu} for {takers}): TCP is clamped to fit, but "
             f"{effect}; raise the path's MTU, or recreate the network with {fitting}"
         )
-        found.append(Mismatch("narrow", (here, there), carried, needed, text))
+        found.append(MtuMismatch("narrow", (here, there), carried, needed, text))
     return found
 
 
-def _loses_ipv6(limit: Limit, network: Network) -> bool:
+def _loses_ipv6(limit: PathMtuLimit, network: Network) -> bool:
     """Return whether IPv6 packets can neither shrink enough nor cross the path in fragments."""
     return has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
 
@@ -131,8 +138,8 @@ def _underlay_mismatch(
     others: Collection[HostId],
     hosts: Mapping[HostId, HostFacts],
     name_of: Callable[[HostId], str],
-) -> list[Mismatch]:
-    """Compare this host's underlay MTU with the other hosts'. All differences go into one Mismatch."""
+) -> list[MtuMismatch]:
+    """Compare this host's underlay MTU with the other hosts'. All differences go into one MtuMismatch."""
     differing = sorted(
         (name_of(host), facts.underlay_mtu)
         for host in others
@@ -147,4 +154,6 @@ def _underlay_mismatch(
     text += f" and {more} more hosts also differ" if more else ""
     all_mtus = [mine.underlay_mtu, *(mtu for _, mtu in differing)]
     names = (here, *(name for name, _ in differing[:MTU_HOSTS_NAMED]))
-    return [Mismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same MTU on all hosts")]
+    return [
+        MtuMismatch("differ", names, min(all_mtus), max(all_mtus), f"{text}; set the same MTU on all hosts")
+    ]

@@ -28,7 +28,7 @@ def full_name(pod: str, namespace: str) -> str:
 
 def namespace_of(name: str) -> str:
     """Return the namespace in an endpoint's name, or "" if it is not the name of a pod."""
-    return _split(name)[1]
+    return _split_pod_name(name)[1]
 
 
 def is_pod(endpoint: Endpoint) -> bool:
@@ -41,13 +41,13 @@ def is_primary(endpoint: Endpoint) -> bool:
     return endpoint.ifname == PRIMARY_IFNAME and is_pod(endpoint)
 
 
-def candidates(name: str, namespace: str) -> tuple[str, ...]:
+def candidate_endpoint_names(name: str, namespace: str) -> tuple[str, ...]:
     """Return the endpoint names that a queried name can mean, best first.
 
     `name` is in lower case. `namespace` is that of the pod that asks, or "" for any other client. A name with
     a dot is never taken for a bare pod name, because it may be a name in the site's own DNS.
     """
-    pod, its_namespace = _split(name)
+    pod, its_namespace = _split_pod_name(name)
     if its_namespace:
         return (full_name(pod, its_namespace),)
     if namespace and namespace != CLUSTER_DNS_NAMESPACE and "." not in name:
@@ -55,7 +55,7 @@ def candidates(name: str, namespace: str) -> tuple[str, ...]:
     return (name,)
 
 
-def _split(name: str) -> tuple[str, str]:
+def _split_pod_name(name: str) -> tuple[str, str]:
     pod, _, namespace = name.removesuffix(SUFFIX).rpartition(".")
     return (pod, namespace) if pod and name.endswith(SUFFIX) else ("", "")
 

@@ -1,7 +1,7 @@
 """Decides which endpoints get new connections, and what happens to their existing ones. No I/O.
 
 There are two kinds of evidence. An endpoint's record has what its own host knows: checks, the container's
-health and its interface. ``Reach`` has what the caller's host knows about the way there.
+health and its interface. ``RemoteReachability`` has what the caller's host knows about the way there.
 """
 
 import enum
@@ -28,7 +28,7 @@ class Health(enum.StrEnum):
     STOPPING = "stopping"  # the container was sent its stop signal
 
 
-class Link(enum.StrEnum):
+class InterfaceState(enum.StrEnum):
     """The values of ``Endpoint.link``: the condition of the container's interface."""
 
     FINE = ""  # the interface is up, or the container runtime is still setting it up
@@ -36,7 +36,7 @@ class Link(enum.StrEnum):
     GONE = "gone"  # the interface was deleted, normally with the container's namespace
 
 
-class Silence(enum.Enum):
+class ProbeSilenceLevel(enum.Enum):
     """For how long a backend has left this host's ARP and neighbour discovery probes unanswered."""
 
     BRIEF = enum.auto()
@@ -58,12 +58,14 @@ class Readiness(NamedTuple):
     reason: str = ""
 
 
-class Reach(NamedTuple):
+class RemoteReachability(NamedTuple):
     """What this host knows about reaching other hosts' endpoints."""
 
     failed: Set[HostId] = frozenset()  # the hosts whose daemon does not answer
     broken: Set[tuple[HostId, bool]] = frozenset()  # the broken data paths, as (host, whether encrypted)
-    silent: Mapping[EndpointId, Silence] = {}  # covers only the backends that the other fields put in doubt
+    silent: Mapping[
+        EndpointId, ProbeSilenceLevel
+    ] = {}  # covers only the backends that the other fields put in doubt
     stopped: Set[HostId] = frozenset()  # the hosts whose daemon has announced a restart, and is not back
 
     def is_broken(self, host: HostId, network: Network) -> bool:
@@ -94,7 +96,7 @@ class Backend(NamedTuple):
                 return ip
         return None
 
-    def flows_at(self, ip: bytes) -> Flows:
+    def existing_flow_action(self, ip: bytes) -> Flows:
         """Return what happens to the existing connections of one of the backend's addresses."""
         return Flows.KEEP if self.active and ip not in self.unused else self.flows
 
@@ -114,8 +116,8 @@ _BY_RESULT = {
     Result.FAILING: _FAILING,
 }
 _BY_LINK: dict[str, Readiness] = {
-    Link.DOWN: Readiness("unhealthy", "its interface is down"),
-    Link.GONE: Readiness("unhealthy", "its container has ended, or its interface was deleted"),
+    InterfaceState.DOWN: Readiness("unhealthy", "its interface is down"),
+    InterfaceState.GONE: Readiness("unhealthy", "its container has ended, or its interface was deleted"),
 }
 _BY_HEALTH: dict[str, Readiness] = {
     Health.STOPPING: Readiness("draining", "its container is stopping"),
@@ -132,7 +134,7 @@ _Rank = tuple[int, int]
 _BEST: _Rank = (0, 0)
 
 
-def overall(endpoint: Endpoint) -> Readiness:
+def overall_readiness(endpoint: Endpoint) -> Readiness:
     """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
     found = _own_readiness(endpoint)
     if found is READY and (failed := checkresults.failed(endpoint)):
@@ -147,8 +149,11 @@ def fails_checks(endpoint: Endpoint) -> bool:
     return bool(checkresults.failed(endpoint)) and _own_readiness(endpoint) is READY
 
 
-def backends(
-    service: Service, network: Network, endpoints: Iterable[tuple[EndpointId, Endpoint]], reach: Reach
+def evaluate_backends(
+    service: Service,
+    network: Network,
+    endpoints: Iterable[tuple[EndpointId, Endpoint]],
+    reach: RemoteReachability,
 ) -> list[Backend]:
     """Decide which of a service's endpoints get new connections, for each IP version separately.
 
@@ -168,8 +173,8 @@ def backends(
     return [_rank_against_best(backend, ranks, best) for backend, ranks in judged]
 
 
-def replicas(
-    endpoints: Iterable[Endpoint], networks: Mapping[bytes, Network], reach: Reach
+def select_dns_replicas(
+    endpoints: Iterable[Endpoint], networks: Mapping[bytes, Network], reach: RemoteReachability
 ) -> list[Endpoint]:
     """Choose the endpoints that DNS returns for a name that they share: the best of those that still run."""
 
@@ -179,9 +184,9 @@ def replicas(
         is_broken = endpoint.network in networks and reach.is_broken(
             endpoint.host, networks[endpoint.network]
         )
-        return False, overall(endpoint) is not READY, is_broken
+        return False, overall_readiness(endpoint) is not READY, is_broken
 
-    ranked = [(rank(each), each) for each in endpoints if each.link != Link.GONE]
+    ranked = [(rank(each), each) for each in endpoints if each.link != InterfaceState.GONE]
     best = min((rank for rank, _ in ranked), default=None)
     return [each for rank, each in ranked if rank == best]
 
@@ -194,7 +199,12 @@ def _own_readiness(endpoint: Endpoint) -> Readiness:
 
 
 def _evaluate_backend(
-    service: Service, offered: Set[int], network: Network, id_: EndpointId, endpoint: Endpoint, reach: Reach
+    service: Service,
+    offered: Set[int],
+    network: Network,
+    id_: EndpointId,
+    endpoint: Endpoint,
+    reach: RemoteReachability,
 ) -> tuple[Backend, dict[bytes, _Rank]]:
     """Judge one backend by itself. Return it, with the rank of each address that may get connections.
 
@@ -218,7 +228,7 @@ def _evaluate_backend(
     elif silence and endpoint.host in reach.stopped:
         shown = _SILENT
         doubt = 2
-    if endpoint.link in _BY_LINK or (doubt and silence is Silence.LASTING):
+    if endpoint.link in _BY_LINK or (doubt and silence is ProbeSilenceLevel.LASTING):
         flows = Flows.RESET
     elif doubt < 2 and (own.state == "draining" or (doubt and own.state == "ready")):
         flows = Flows.KEEP  # a dead daemon is not a dead host
@@ -234,7 +244,11 @@ def _rank_against_best(backend: Backend, ranks: Mapping[bytes, _Rank], best: Map
     if len(used) < len(backend.endpoint.ips):
         unused = frozenset(backend.endpoint.ips).difference(used)
         backend = backend._replace(unused=unused) if used else backend._replace(active=False)
-    if backend.flows is Flows.RESET and backend.endpoint.link != Link.GONE and _BEST not in best.values():
+    if (
+        backend.flows is Flows.RESET
+        and backend.endpoint.link != InterfaceState.GONE
+        and _BEST not in best.values()
+    ):
         # The client has no ready backend to reconnect to, and its connection may outlast the outage.
         return backend._replace(flows=Flows.MOVE)
     is_kept = backend.flows is Flows.KEEP and _own_readiness(backend.endpoint).state == "draining"

@@ -17,7 +17,7 @@ class Flow(NamedTuple):
     udp: bool = False
 
 
-class Ruling(NamedTuple):
+class PolicyVerdict(NamedTuple):
     """A policy's verdict on a flow."""
 
     allowed: bool
@@ -26,5 +26,5 @@ class Ruling(NamedTuple):
     remedy: str = ""
 
 
-Judge = Callable[[Flow], Awaitable[Ruling | None]]
+Judge = Callable[[Flow], Awaitable[PolicyVerdict | None]]
 """Returns None if the policy does not apply to the flow, or if its verdict is not known on this host."""

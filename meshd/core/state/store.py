@@ -231,17 +231,17 @@ class Store:
         highest = self.own_sequence(me)
         floor = min((item.seq for item in stay), default=highest + 1) - 1
         if sum(seq <= floor for seq in dead) > enough:
-            return self._with_floor(me, floor)
+            return self._host_record_with_floor(me, floor)
         if len(dead) <= enough:
             return []
         last = max(dead)
         low = [item for item in stay if item.seq < last]
         return [
-            msgspec.structs.replace(item, version=_next(item.version), seq=highest + number)
+            msgspec.structs.replace(item, version=_next_version(item.version), seq=highest + number)
             for number, item in enumerate(low, start=1)
         ]
 
-    def _with_floor(self, me: HostId, floor: int) -> list[Item]:
+    def _host_record_with_floor(self, me: HostId, floor: int) -> list[Item]:
         host = self._kinds[Kind.HOST].get(me)
         if host is None or not isinstance(host.body, HostFacts):
             return []
@@ -251,5 +251,5 @@ class Store:
         ]
 
 
-def _next(version: Version) -> Version:
+def _next_version(version: Version) -> Version:
     return version._replace(counter=version.counter + 1)

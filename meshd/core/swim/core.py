@@ -1,8 +1,8 @@
 """Failure detection: SWIM with Lifeguard, as a state machine without I/O.
 
-After every input, the caller drains take_sends, take_flood, take_items and take_events, and sets a timer for
-``deadline``. It stores and broadcasts the records from take_items, and passes every MEMBER record that the
-store accepts to ``observe``. Times are monotonic seconds.
+After every input, the caller drains take_sends, take_broadcast_messages, take_member_records and take_events,
+and sets a timer for ``deadline``. It stores and broadcasts the records from take_member_records, and passes
+every MEMBER record that the store accepts to ``observe``. Times are monotonic seconds.
 
 A *claim* is a statement about a host's state at some incarnation. This module connects members.py (which
 claim wins), probe.py (which hosts do not answer), peer_claims.py (suspicions and events about other hosts)
@@ -16,13 +16,13 @@ import msgspec
 
 from meshd.config import RESTART_MAX_S
 from meshd.core.swim import events, health
-from meshd.core.swim.local_member import ClaimResult, OwnClaim
-from meshd.core.swim.members import VIEW_ACCUSES, Roster, State, is_valid_claim
+from meshd.core.swim.local_member import ClaimResult, OwnMemberRecord
+from meshd.core.swim.members import VIEW_ACCUSES, MemberTable, State, is_valid_claim
 from meshd.core.swim.outbox import Flood, Outbox, drain
-from meshd.core.swim.overload import LATE_S, Overload
+from meshd.core.swim.overload import LATE_S, OverloadDetector
 from meshd.core.swim.peer_claims import PeerStates
 from meshd.core.swim.probe import Prober
-from meshd.core.swim.relay import Relays
+from meshd.core.swim.relay import IndirectProbeTable
 from meshd.core.swim.ring import PeriodClock
 from meshd.messages import Ack, IndirectAck, Message, Nack, Ping, PingReq, Restarting, Suspect, View
 from meshd.model import Address, Body, HostId, Item, MemberFacts, Rng, SessionId
@@ -53,12 +53,12 @@ class Swim:
         self.me = me
         self._digest = digest
         self._outbox = Outbox()
-        self._own_claim = OwnClaim(me, facts, incarnation)
-        self._roster = Roster(me)
+        self._own_claim = OwnMemberRecord(me, facts, incarnation)
+        self._roster = MemberTable(me)
         self._roster.apply(self._own_claim.item)
-        self.overload = Overload(self._roster.addresses)
+        self.overload = OverloadDetector(self._roster.addresses)
         self.health = health.Health(self.overload)
-        self._relays = Relays()
+        self._relays = IndirectProbeTable()
         self._prober = Prober(self._roster, self.health, PeriodClock(me, wall_offset_s), self._outbox, rng)
         self._others = PeerStates(self._roster, self._prober, self.health, self._outbox)
         self.members = self._roster.members
@@ -97,7 +97,7 @@ class Swim:
     def hold_if_doubtful(self, item: Item, now: float) -> bool:
         """Return whether a valid MEMBER record from a peer must not be stored yet (verdicts.py).
 
-        If such a record turns out to be true, take_items returns it later.
+        If such a record turns out to be true, take_member_records returns it later.
         """
         self._handle_pause(now)
         return self._others.hold_if_doubtful(item, now)
@@ -123,7 +123,7 @@ class Swim:
     def raise_incarnation(self, at_least: int, now: float) -> None:
         """Raise this host's incarnation above ``at_least``, which a peer has on record, if that is higher."""
         self._handle_pause(now)
-        self._handle_own_claim_result(self._own_claim.known_at(at_least, now), at_least)
+        self._handle_own_claim_result(self._own_claim.evaluate_alive_claim(at_least, now), at_least)
 
     def note_datagram(self, sender: HostId, now: float) -> None:
         """Note that an authenticated datagram arrived. This does not affect failure detection."""
@@ -152,7 +152,7 @@ class Swim:
             case Nack():
                 self._prober.nack(sender, message.nonce)
             case Suspect() if message.accused == self.me:
-                judged = self._own_claim.accused_at(message.incarnation, now)
+                judged = self._own_claim.evaluate_accusation(message.incarnation, now)
                 self._handle_own_claim_result(judged, message.incarnation, message.accuser)
             case Suspect():
                 self._others.handle_suspicion(sender, message, now)
@@ -200,7 +200,7 @@ class Swim:
         self._roster.apply(self._own_claim.item)
 
     def leave(self, now: float) -> None:
-        """Leave permanently. take_items returns the LEFT record, and all probing and answering stops."""
+        """Leave permanently. Queue the LEFT record, and stop all probing and answering."""
         self._handle_pause(now)
         self._own_claim.leave()
         self._roster.apply(self._own_claim.item)
@@ -221,11 +221,11 @@ class Swim:
         """Drain the unicast messages, each with its recipient."""
         return drain(self._outbox.sends)
 
-    def take_flood(self) -> list[Flood]:
+    def take_broadcast_messages(self) -> list[Flood]:
         """Drain the messages to gossip to all neighbours, each with the host that it came from, or None."""
         return drain(self._outbox.flood)
 
-    def take_items(self) -> list[Item]:
+    def take_member_records(self) -> list[Item]:
         """Drain the new MEMBER records: this host's changed record, and records about other hosts."""
         own = [self._own_claim.item] if self._own_claim.pending else []
         self._own_claim.pending = False
@@ -284,11 +284,11 @@ class Swim:
         self._outbox.events.append(events.DigestSeen(peer, digest))
         if you.state >= VIEW_ACCUSES:
             self._handle_own_claim_result(
-                self._own_claim.accused_at(you.incarnation, now), you.incarnation, peer
+                self._own_claim.evaluate_accusation(you.incarnation, now), you.incarnation, peer
             )
         elif you.state and you.incarnation > self._own_claim.incarnation:
             self._handle_own_claim_result(
-                self._own_claim.known_at(you.incarnation, now), you.incarnation, peer
+                self._own_claim.evaluate_alive_claim(you.incarnation, now), you.incarnation, peer
             )
 
     # --- pings --------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import itertools
 import msgspec
 
 from meshd.core.swim.events import LinkCut
-from meshd.core.swim.members import Member, Roster
+from meshd.core.swim.members import Member, MemberTable
 from meshd.core.swim.outbox import Outbox
 from meshd.model import HostId
 
@@ -27,7 +27,7 @@ class _SuspectedCut(msgspec.Struct):
 class CutLinks:
     """Sets and clears ``Member.cut_off``."""
 
-    def __init__(self, roster: Roster, out: Outbox) -> None:
+    def __init__(self, roster: MemberTable, out: Outbox) -> None:
         self._roster = roster
         self._outbox = out
         self._suspected: dict[HostId, _SuspectedCut] = {}  # least recently pinged first

@@ -4,7 +4,7 @@ A score of 0 is healthy. Probe periods, timeouts and the duration of new suspici
 score plus 1, or by the slowdown under overload if that is more.
 """
 
-from meshd.core.swim.overload import Overload
+from meshd.core.swim.overload import OverloadDetector
 
 HEALTH_MAX = 8  # the worst health score (S in the Lifeguard paper)
 
@@ -20,7 +20,7 @@ OVERLOADED = 1  # penalty for a probe during which this host's own timers ran la
 class Health:
     """This host's health score, from 0 (healthy) to HEALTH_MAX."""
 
-    def __init__(self, overload: Overload) -> None:
+    def __init__(self, overload: OverloadDetector) -> None:
         self.score = 0
         self.overload = overload
 
@@ -34,7 +34,7 @@ class Health:
         self.score = max(0, min(HEALTH_MAX, self.score + delta))
 
 
-def failed_probe(helpers: int, nacks: int) -> int:
+def failed_probe_penalty(helpers: int, nacks: int) -> int:
     """Return the health penalty for a probe that got no ack.
 
     A helper is a host that was asked to ping the target. Each helper that did not reply at all costs one

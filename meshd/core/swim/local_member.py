@@ -56,7 +56,7 @@ class ClaimResult(enum.Enum):
     YIELDED = enum.auto()  # the claim is from a running process that had this host's identity first
 
 
-class OwnClaim:
+class OwnMemberRecord:
     """This host's membership record, whose incarnation rises to refute other reports about this host."""
 
     def __init__(self, me: HostId, facts: MemberFacts, incarnation: int) -> None:
@@ -72,7 +72,7 @@ class OwnClaim:
         self._leapt = False
         self.clone_heard_at = -math.inf
         """When another process last claimed this identity."""
-        self._claim(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
+        self._set_member_record(min(incarnation, INCARNATION_MAX), Rank.ALIVE)
 
     def restore_incarnation(self, item: Item, now: float) -> None:
         """Raise this host's incarnation above that of ``item``, the MEMBER record from its previous run.
@@ -81,9 +81,9 @@ class OwnClaim:
         """
         self._past_sessions.add(item.version.writer)
         if isinstance(item.body, MemberFacts):
-            self._came_from(item.body, now)
+            self._detect_address_change(item.body, now)
         if self.incarnation <= item.version.incarnation < INCARNATION_MAX:
-            self._raise_above(item.version.incarnation)
+            self._raise_incarnation_above(item.version.incarnation)
 
     def evaluate_record(self, item: Item, now: float) -> ClaimResult:
         """Evaluate a MEMBER record about this host."""
@@ -99,7 +99,7 @@ class OwnClaim:
                 return ClaimResult.YIELDED
             self._leapt = True
             above = item.version.incarnation
-            self._raise_above(above + LEAP if above + LEAP < INCARNATION_MAX else above)
+            self._raise_incarnation_above(above + LEAP if above + LEAP < INCARNATION_MAX else above)
             return ClaimResult.OUTBID
         if rank == Rank.ALIVE:
             if session in self._past_sessions:
@@ -116,7 +116,7 @@ class OwnClaim:
             return ClaimResult.REFUTED
         return ClaimResult.CLONED if first else ClaimResult.OUTBID
 
-    def accused_at(self, incarnation: int, now: float) -> ClaimResult:
+    def evaluate_accusation(self, incarnation: int, now: float) -> ClaimResult:
         """Evaluate a report that this host is suspect, failed or left, and refute the report if necessary."""
         if self.left or incarnation < self.incarnation:
             return ClaimResult.STALE
@@ -124,7 +124,7 @@ class OwnClaim:
             return ClaimResult.WILD
         return ClaimResult.REFUTED if self._refute(incarnation, now) else ClaimResult.STALE
 
-    def known_at(self, incarnation: int, now: float) -> ClaimResult:
+    def evaluate_alive_claim(self, incarnation: int, now: float) -> ClaimResult:
         """Evaluate a peer's view that this host is alive at ``incarnation``."""
         if self.left or incarnation <= self.incarnation:
             return ClaimResult.STALE
@@ -134,17 +134,17 @@ class OwnClaim:
 
     def leave(self) -> None:
         """Leave permanently. No claims are refuted afterwards."""
-        self._claim(self.incarnation, Rank.LEFT)
+        self._set_member_record(self.incarnation, Rank.LEFT)
 
     def move(self, facts: MemberFacts, now: float) -> None:
         """Publish new details of this host, such as a new address, at a higher incarnation."""
         before = self._facts
         self._facts = facts
-        self._came_from(before, now)
+        self._detect_address_change(before, now)
         if not self.left:
-            self._raise_above(self.incarnation)
+            self._raise_incarnation_above(self.incarnation)
 
-    def _came_from(self, before: MemberFacts, now: float) -> None:
+    def _detect_address_change(self, before: MemberFacts, now: float) -> None:
         if (before.address, before.port) != (self._facts.address, self._facts.port):
             self._newcomer_until = now + NEWCOMER_S
 
@@ -166,13 +166,13 @@ class OwnClaim:
             if now < self._may_refute_at and not at_once:
                 return False
             self._may_refute_at = now + CLONE_REFUTE_S
-        self._raise_above(incarnation)
+        self._raise_incarnation_above(incarnation)
         return True
 
-    def _raise_above(self, incarnation: int) -> None:
-        self._claim(max(self.incarnation, incarnation) + 1, Rank.ALIVE)
+    def _raise_incarnation_above(self, incarnation: int) -> None:
+        self._set_member_record(max(self.incarnation, incarnation) + 1, Rank.ALIVE)
 
-    def _claim(self, incarnation: int, rank: Rank) -> None:
+    def _set_member_record(self, incarnation: int, rank: Rank) -> None:
         version = Version(incarnation, rank, self._facts.session)
         self.item = Item(kind=Kind.MEMBER, id=self._me, version=version, body=self._facts)
         self.incarnation: int = incarnation

@@ -131,7 +131,7 @@ def is_valid_claim(item: Item) -> bool:
     )
 
 
-class Roster:
+class MemberTable:
     """All known members, including this host, and the sets derived from them."""
 
     def __init__(self, me: HostId) -> None:

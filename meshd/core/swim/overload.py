@@ -22,7 +22,7 @@ STEPS_MAX = 8
 REFUTED_STEPS = 3  # the steps that a false suspicion adds; a delay adds one
 
 
-class Overload:
+class OverloadDetector:
     """Turns signs of overload into ``slowdown``, the least factor for this host's periods and timeouts."""
 
     def __init__(self, peers: Sized) -> None:
@@ -45,7 +45,7 @@ class Overload:
         if self._slow_peer is not None and before not in (None, peer):
             self.delayed(now)
 
-    def refuted(self, now: float) -> None:
+    def record_false_suspicion(self, now: float) -> None:
         """Note a false suspicion. Unless this host has seen delays too, the cause may be packet loss."""
         if now - self._delayed_at < REFUTED_STEPS * STEP_S:
             self._add(REFUTED_STEPS, now)

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from meshd.config import INCARNATION_MAX, RESTART_MAX_S
 from meshd.core.swim import events
 from meshd.core.swim.health import Health
-from meshd.core.swim.members import PARTICIPATES, Member, Roster, State, is_valid_claim
+from meshd.core.swim.members import PARTICIPATES, Member, MemberTable, State, is_valid_claim
 from meshd.core.swim.outbox import Outbox
 from meshd.core.swim.probe import Prober
 from meshd.core.swim.suspicion import Suspicion, Suspicions, wanted_confirmations
-from meshd.core.swim.verdicts import HeldVerdicts, is_credible
+from meshd.core.swim.verdicts import PendingFailureVerdicts, is_credible
 from meshd.messages import Restarting, Suspect
 from meshd.model import HostId, Item, Kind, Rank, Version
 
@@ -28,13 +28,13 @@ _NEWS: Mapping[State, type[events.MemberAlive | events.MemberFailed | events.Mem
 class PeerStates:
     """Updates the state of the other members, and tracks the suspicions about them."""
 
-    def __init__(self, roster: Roster, prober: Prober, health: Health, out: Outbox) -> None:
+    def __init__(self, roster: MemberTable, prober: Prober, health: Health, out: Outbox) -> None:
         self._roster = roster
         self._prober = prober
         self._health = health
         self._outbox = out
         self._suspicions = Suspicions()
-        self._verdicts = HeldVerdicts(roster, health.overload, out)
+        self._verdicts = PendingFailureVerdicts(roster, health.overload, out)
         self._remind_at = math.inf
 
     def deadline(self) -> float:
@@ -55,7 +55,7 @@ class PeerStates:
             for verdict in believed:
                 self._declare_failed(verdict, now)
         if self._suspicions:
-            self._suspicions.stretch(self._health.overload.slowdown)
+            self._suspicions.raise_timeout_scale(self._health.overload.slowdown)
         while self._suspicions and (due := self._suspicions.due(now, self._confirmations_needed())):
             for host in due:
                 self._declare_failed(self._roster.members[host].item(Rank.FAILED), now)
@@ -94,14 +94,14 @@ class PeerStates:
             self._suspicions.stop(member.id)
         if member.state not in PARTICIPATES:
             self._prober.forget(member)
-        self._prober.wake(now)
+        self._prober.start_or_stop_probing(now)
         if quiet:
             return
         was = before or ""
         facts = member.facts
         incarnation = member.incarnation
         if before is State.SUSPECT and member.state is State.ALIVE and facts == old:
-            self._health.overload.refuted(now)
+            self._health.overload.record_false_suspicion(now)
         if member.state is not before and member.state is not State.SUSPECT:
             self._outbox.events.append(_NEWS[member.state](member.id, facts, incarnation, was))
         elif old is not None and member.state in PARTICIPATES and facts != old:

@@ -16,8 +16,8 @@ import msgspec
 from meshd.config import PROBE_PERIOD_S
 from meshd.core.swim.cutlinks import CutLinks
 from meshd.core.swim.events import MemberDegraded, StreamProbe
-from meshd.core.swim.health import OVERLOADED, PROBE_OK, Health, failed_probe
-from meshd.core.swim.members import PARTICIPATES, Member, Roster, State
+from meshd.core.swim.health import OVERLOADED, PROBE_OK, Health, failed_probe_penalty
+from meshd.core.swim.members import PARTICIPATES, Member, MemberTable, State
 from meshd.core.swim.outbox import Outbox, drain
 from meshd.core.swim.overload import LATE_S
 from meshd.core.swim.ring import PeriodClock
@@ -35,7 +35,7 @@ DEGRADED_PING_S = 0.1  # interval between the extra pings, so that one full buff
 RETRY_FAILED_PER_S = 1.0
 
 
-class Round(msgspec.Struct):
+class ProbeRound(msgspec.Struct):
     """One probe of one member. ``scale`` (the timeout factor) and ``incarnation`` are fixed at its start."""
 
     target: HostId
@@ -58,13 +58,15 @@ class Round(msgspec.Struct):
 class Prober:
     """Probes one member per period, and occasionally pings failed members to notice their return."""
 
-    def __init__(self, roster: Roster, health: Health, clock: PeriodClock, out: Outbox, rng: Rng) -> None:
+    def __init__(
+        self, roster: MemberTable, health: Health, clock: PeriodClock, out: Outbox, rng: Rng
+    ) -> None:
         self._roster = roster
         self._health = health
         self._clock = clock
         self._outbox = out
         self._rng = rng
-        self._round: Round | None = None
+        self._round: ProbeRound | None = None
         self._retry: tuple[HostId, int, float] | None = None
         self._unanswered: tuple[HostId, int] | None = (
             None  # the last ping that no host had an ack for in time
@@ -89,7 +91,7 @@ class Prober:
         # Once the target has answered over TCP, several UDP pings share one nonce, so skip the RTT sample.
         self.direct_ack(self._roster.members[sender], None if probe.tried_tcp else probe.sent, now)
         probe.direct, probe.again_at = True, math.inf
-        self._succeed(probe)
+        self._mark_acked(probe)
         return True
 
     def direct_ack(self, member: Member, sent: float | None, now: float) -> None:
@@ -108,7 +110,7 @@ class Prober:
         """Process the report of a host that pinged the target on this host's behalf, and got an answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
-            self._succeed(probe)
+            self._mark_acked(probe)
 
     def nack(self, sender: HostId, nonce: int) -> None:
         """Process the report of a host that pinged the target on this host's behalf, and got no answer."""
@@ -141,15 +143,15 @@ class Prober:
             return self._clock.starts
         return min(self._clock.starts, probe.again_at, math.inf if probe.acked else probe.escalate_at)
 
-    def tick(self, now: float) -> Round | None:
+    def tick(self, now: float) -> ProbeRound | None:
         """Run the timers that are due. If a probe has just ended without any answer, return that probe."""
-        failed: Round | None = None
+        failed: ProbeRound | None = None
         probe = self._round
         if probe is not None and not probe.late and now - self.deadline() > LATE_S:
             probe.late = True
             self._health.adjust(OVERLOADED)
         if probe is not None and not probe.acked and now >= probe.escalate_at:
-            self._escalate(probe, now)
+            self._escalate_to_indirect(probe, now)
         if probe is not None and now >= probe.again_at:
             probe.pings_left -= 1
             probe.again_at = now + DEGRADED_PING_S if probe.pings_left else math.inf
@@ -167,7 +169,7 @@ class Prober:
         """Drain the (target, nonce) pairs of the pings to send. swim/core.py builds the messages."""
         return drain(self._pings)
 
-    def wake(self, now: float) -> None:
+    def start_or_stop_probing(self, now: float) -> None:
         """Start probing if the membership now has a host to probe, or stop if it has none."""
         if not self._roster.has_peers():
             self._round = self._retry = None
@@ -203,13 +205,13 @@ class Prober:
         if target is not None:
             member = self._roster.members[target]
             escalate_at = max(now + PROBE_TIMEOUT_S * scale, min(now + member.answer_s, self._clock.starts))
-            self._round = Round(target, member.incarnation, self.nonce(), now, scale, escalate_at)
+            self._round = ProbeRound(target, member.incarnation, self.nonce(), now, scale, escalate_at)
             self._pings.append((target, self._round.nonce))
         self._retry_failed(now)
         if scale == 1:  # a slow host cannot tell a cut link from its own delays, and needs no extra load
             self._pings += self._cuts.pings(now)
 
-    def _escalate(self, probe: Round, now: float) -> None:
+    def _escalate_to_indirect(self, probe: ProbeRound, now: float) -> None:
         probe.escalate_at = math.inf
         target = self._roster.members[probe.target]
         if target.restarting(now):
@@ -231,13 +233,13 @@ class Prober:
         self._outbox.sends += [(helper, PingReq(probe.nonce, probe.target)) for helper in probe.helpers]
         self._outbox.events.append(StreamProbe(probe.target, probe.nonce))
 
-    def _succeed(self, probe: Round) -> None:
+    def _mark_acked(self, probe: ProbeRound) -> None:
         if not probe.acked:
             probe.acked = True
             if not probe.late:
                 self._health.adjust(PROBE_OK)
 
-    def _end_round(self, probe: Round, now: float) -> Round | None:
+    def _end_round(self, probe: ProbeRound, now: float) -> ProbeRound | None:
         target = self._roster.members[probe.target]
         if probe.direct or probe.excused or target.restarting(now):
             return None
@@ -254,7 +256,7 @@ class Prober:
             if self._health.scale == 1:
                 self._cuts.suspect_cut(target.id, probe.nonce)
             return None
-        self._health.adjust(failed_probe(len(probe.helpers), len(probe.nacks)))
+        self._health.adjust(failed_probe_penalty(len(probe.helpers), len(probe.nacks)))
         return probe
 
     def _retry_failed(self, now: float) -> None:

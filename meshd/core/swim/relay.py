@@ -14,7 +14,7 @@ NACK_AFTER_S = 0.2
 RELAYS_MAX = 1024  # limit on concurrent indirect probes; enough for 3 per period from each of 300 hosts
 
 
-class Relay(msgspec.Struct):
+class IndirectProbe(msgspec.Struct):
     """One indirect probe that this host is running at another host's request (PingReq)."""
 
     accuser: HostId
@@ -25,21 +25,21 @@ class Relay(msgspec.Struct):
     nacked: bool = False
 
 
-class Relays:
+class IndirectProbeTable:
     """The indirect probes that this host runs for other hosts, keyed by the nonce of its ping."""
 
     def __init__(self) -> None:
-        self._by_nonce: dict[int, Relay] = {}
+        self._by_nonce: dict[int, IndirectProbe] = {}
         self._next_due = math.inf
 
     def add(self, nonce: int, accuser: HostId, asked_nonce: int, target: HostId, now: float) -> None:
         """Track a new indirect probe. If RELAYS_MAX probes are already tracked, the oldest is forgotten."""
         if len(self._by_nonce) >= RELAYS_MAX:
             del self._by_nonce[next(iter(self._by_nonce))]
-        self._by_nonce[nonce] = Relay(accuser, asked_nonce, target, now, now + NACK_AFTER_S)
+        self._by_nonce[nonce] = IndirectProbe(accuser, asked_nonce, target, now, now + NACK_AFTER_S)
         self._update_deadline()
 
-    def ack(self, sender: HostId, nonce: int) -> Relay | None:
+    def ack(self, sender: HostId, nonce: int) -> IndirectProbe | None:
         """Return the indirect probe that an ack completes, or None if the ack matches no such probe."""
         relay = self._by_nonce.get(nonce)
         if relay is None or relay.target != sender:

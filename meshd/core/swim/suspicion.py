@@ -98,7 +98,7 @@ class Suspicions:
             suspicion.since += by_s
         self._next_expiry = None
 
-    def stretch(self, scale: int) -> None:
+    def raise_timeout_scale(self, scale: int) -> None:
         """Raise the factor for each suspicion's timeout to at least ``scale``."""
         for suspicion in self._by_host.values():
             if suspicion.scale < scale:

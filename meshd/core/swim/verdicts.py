@@ -16,9 +16,9 @@ import math
 
 import msgspec
 
-from meshd.core.swim.members import PARTICIPATES, Member, Roster
+from meshd.core.swim.members import PARTICIPATES, Member, MemberTable
 from meshd.core.swim.outbox import Outbox
-from meshd.core.swim.overload import Overload
+from meshd.core.swim.overload import OverloadDetector
 from meshd.messages import News
 from meshd.model import HostId, Item
 
@@ -31,7 +31,7 @@ ASKS_MAX = 5  # the accused becomes suspect after this many unanswered attempts
 HELD_MAX = 256
 
 
-class _Held(msgspec.Struct):
+class _PendingFailureVerdict(msgspec.Struct):
     verdict: Item
     asks: int = 0  # how often the verdict has been sent to the accused
 
@@ -43,14 +43,14 @@ def is_credible(accused: Member, now: float) -> bool:
     return accused.suspicion is not None and now - accused.suspicion.since >= BELIEVE_AFTER_S
 
 
-class HeldVerdicts:
+class PendingFailureVerdicts:
     """The verdicts that wait for an answer from the accused."""
 
-    def __init__(self, roster: Roster, overload: Overload, out: Outbox) -> None:
+    def __init__(self, roster: MemberTable, overload: OverloadDetector, out: Outbox) -> None:
         self._roster = roster
         self._overload = overload
         self._outbox = out
-        self._held: dict[HostId, _Held] = {}
+        self._held: dict[HostId, _PendingFailureVerdict] = {}
         self.deadline = math.inf
         """When ``tick`` is due, in monotonic seconds."""
 
@@ -59,8 +59,8 @@ class HeldVerdicts:
         if held := self._held.get(verdict.id):
             held.verdict = max(held.verdict, verdict, key=lambda item: item.version)
         elif len(self._held) < HELD_MAX:
-            held = self._held[verdict.id] = _Held(verdict)
-            self._ask(held)
+            held = self._held[verdict.id] = _PendingFailureVerdict(verdict)
+            self._send_verdict_to_accused(held)
             self.deadline = min(self.deadline, self._next_round(now))
 
     def tick(self, now: float) -> tuple[list[Member], list[Item]]:
@@ -78,11 +78,11 @@ class HeldVerdicts:
             else:
                 if held.asks >= ASKS_MAX and accused.suspicion is None:
                     silent.append(accused)
-                self._ask(held)
+                self._send_verdict_to_accused(held)
         self.deadline = self._next_round(now) if self._held else math.inf
         return silent, believed
 
-    def _ask(self, held: _Held) -> None:
+    def _send_verdict_to_accused(self, held: _PendingFailureVerdict) -> None:
         held.asks += 1
         self._outbox.sends.append((held.verdict.id, News((held.verdict,))))
 

@@ -18,7 +18,7 @@ from meshd.core.wire.items import (
     collect_extra_fields,
     is_ip,
     item_fields,
-    item_from,
+    item_from_msgpack,
 )
 from meshd.core.wire.items import decode_item as decode_item
 from meshd.core.wire.items import encode_item as encode_item
@@ -49,7 +49,7 @@ _VERSION_END = 1 << 63
 _ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4
 
 
-class _Answer(msgspec.Struct, frozen=True, array_like=True):
+class _BlockAnswerHeader(msgspec.Struct, frozen=True, array_like=True):
     """A BlockAnswer (the reply to a request for addresses) without the grants that it carries."""
 
     request: U64
@@ -65,7 +65,7 @@ _SHAPES: dict[int, type] = {tag: shape for shape, tag in _TAGS.items()}
 
 # --- encoding -----------------------------------------------------------------------------------------------
 def encode_message(message: Message) -> bytes:
-    """Encode one message. ``join`` combines encoded messages."""
+    """Encode one message. ``join_messages`` combines encoded messages."""
     if isinstance(message, _PROBES):  # all that an idle host sends
         return pack_struct(message)
     if isinstance(message, News):
@@ -86,7 +86,7 @@ def encode_news(items: Sequence[bytes]) -> bytes:
     return pack_array([pack(_TAGS[News]), pack_array(items)])
 
 
-def join(parts: Sequence[bytes]) -> bytes:
+def join_messages(parts: Sequence[bytes]) -> bytes:
     """Combine at most ARRAY_MAX encoded messages into one plaintext, for a datagram or a stream."""
     return pack_array(parts)
 
@@ -96,10 +96,10 @@ def encode_probe(nonce: int, size: int) -> bytes:
 
     Raises ValueError if the padding would be less than PROBE_PADDING_MIN_BYTES.
     """
-    padding = size - len(join([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))]))
+    padding = size - len(join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))]))
     if padding < 0:
         raise ValueError(f"no padded probe has {size} bytes")
-    return join([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES + padding)))])
+    return join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES + padding)))])
 
 
 PROBE_PADDING_MIN_BYTES = 256
@@ -165,17 +165,17 @@ def _decode_suspect(raw: tuple[Any, ...], shape: type) -> Message:
 def _decode_block_answer(raw: tuple[Any, ...], shape: type) -> Message:
     if len(raw) < 3:
         raise WireError("bad-message")
-    answer: _Answer = convert((raw[1], *raw[3:]), _Answer, "bad-message")
+    answer: _BlockAnswerHeader = convert((raw[1], *raw[3:]), _BlockAnswerHeader, "bad-message")
     return BlockAnswer(answer.request, _decode_items(raw[2], MAX_GRANTS_PER_MESSAGE), answer.refusal)
 
 
 def _decode_items(raw: Any, most: int) -> tuple[Item, ...]:
     if type(raw) is not tuple or len(raw) > most:
         raise WireError("bad-message", "items")
-    return tuple([item_from(each, local=False) for each in raw])
+    return tuple([item_from_msgpack(each, local=False) for each in raw])
 
 
-def _versions_fit(stamps: tuple[Stamp, ...]) -> bool:
+def _are_versions_in_range(stamps: tuple[Stamp, ...]) -> bool:
     return all(
         0 <= incarnation < _VERSION_END and 0 <= counter < _VERSION_END and len(writer) <= WRITER_MAX_BYTES
         for incarnation, counter, writer in (stamp.version for stamp in stamps)
@@ -191,7 +191,7 @@ _DECODE: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
 
 _RULES: dict[type, Callable[[Any], bool]] = {
     Suspect: lambda suspect: is_ip(suspect.facts.address),
-    Announce: lambda announce: _versions_fit(announce.stamps),
-    Stamps: lambda stamps: _versions_fit(stamps.stamps),
+    Announce: lambda announce: _are_versions_in_range(announce.stamps),
+    Stamps: lambda stamps: _are_versions_in_range(stamps.stamps),
 }
 """Extra validation, by message type, that the type annotations cannot express."""

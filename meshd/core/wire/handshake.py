@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NOBODY, NONCE_BYTES, TAG_SIZE, VERSION, Type, source_tags
+from meshd.core.wire.header import NOBODY, NONCE_BYTES, TAG_SIZE, VERSION, PayloadType, source_tags
 from meshd.core.wire.hello import CHALLENGE_BYTES, open_greeting, seal_greeting
 from meshd.core.wire.keys import Keyring, RingKey, stream_keys
 from meshd.model import ID_BYTES, HostId, SessionId
@@ -61,7 +61,7 @@ class Handshake:
 
     def greeting(self) -> bytes:
         """Build the first handshake message, which the connecting end sends."""
-        return self._seal(self._keyring.primary, Type.STREAM_HELLO, self._expect or ANYBODY, b"")
+        return self._seal(self._keyring.primary, PayloadType.STREAM_HELLO, self._expect or ANYBODY, b"")
 
     def read(self, greeting: bytes) -> HandshakeResult:
         """Verify the other end's handshake message, which has GREETING_BYTES bytes. Raises WireError.
@@ -71,7 +71,7 @@ class Handshake:
         """
         if greeting[0] != VERSION:
             raise WireError("version")
-        if greeting[1] != (Type.STREAM_ANSWER if self._initiates else Type.STREAM_HELLO):
+        if greeting[1] != (PayloadType.STREAM_ANSWER if self._initiates else PayloadType.STREAM_HELLO):
             raise WireError("type")
         key = self._keyring.key_of(greeting)
         body = open_greeting(key, greeting, self._host + self._session if self._initiates else b"")
@@ -95,10 +95,10 @@ class Handshake:
         receive, send = stream_keys(key, ids, sessions, (challenge, self._challenge))
         # Encrypt the answer with the ring key that the connecting host used, even if this host normally sends
         # with another key.
-        reply = self._seal(key, Type.STREAM_ANSWER, challenge, host + session)
+        reply = self._seal(key, PayloadType.STREAM_ANSWER, challenge, host + session)
         return HandshakeResult(host, send, receive, reply)
 
-    def _seal(self, key: RingKey, kind: Type, more: bytes, binding: bytes) -> bytes:
+    def _seal(self, key: RingKey, kind: PayloadType, more: bytes, binding: bytes) -> bytes:
         tag = source_tags(self._session)[:TAG_SIZE]
         body = self._host + self._session + self._challenge + more
         return seal_greeting(key, kind, NOBODY, tag, self._entropy(NONCE_BYTES), body, binding)

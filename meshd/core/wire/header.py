@@ -31,7 +31,7 @@ COUNTER = slice(16, HEADER_BYTES)
 COUNTER_BYTES = 8
 
 
-class Type(enum.IntEnum):
+class PayloadType(enum.IntEnum):
     """The type of the payload. Datagrams and streams use distinct types, so they cannot be confused."""
 
     DATA = 1

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshd.config import HEADER_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NONCE, NONCE_BYTES, PREFIX, VERSION, Type
+from meshd.core.wire.header import NONCE, NONCE_BYTES, PREFIX, VERSION, PayloadType
 from meshd.core.wire.keys import RingKey, hello_key
 from meshd.model import HostId, SessionId
 
@@ -74,7 +74,13 @@ def unpack_ack(body: bytes) -> HelloAck:
 
 
 def seal_greeting(
-    key: RingKey, kind: Type, destination: bytes, tag: bytes, nonce: bytes, body: bytes, binding: bytes = b""
+    key: RingKey,
+    kind: PayloadType,
+    destination: bytes,
+    tag: bytes,
+    nonce: bytes,
+    body: bytes,
+    binding: bytes = b"",
 ) -> bytes:
     """Encrypt a handshake datagram. ``tag`` identifies the sender's session in the header.
 
@@ -94,7 +100,7 @@ def open_greeting(key: RingKey, sealed: bytes, binding: bytes = b"") -> bytes:
         raise WireError("bad-tag") from None
 
 
-def unpack_who(body: bytes) -> bytes:
+def unpack_unknown_session_reply(body: bytes) -> bytes:
     """Return the nonce that an "unknown session" reply (WHO) quotes. Raises WireError if it is too short."""
     if len(body) < NONCE_BYTES:
         raise WireError("malformed", "WHO")

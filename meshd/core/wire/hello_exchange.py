@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NOBODY, NONCE, NONCE_BYTES, SOURCE, TAG_SIZE, Type, source_tags
+from meshd.core.wire.header import NOBODY, NONCE, NONCE_BYTES, SOURCE, TAG_SIZE, PayloadType, source_tags
 from meshd.core.wire.hello import (
     CHALLENGE_BYTES,
     Hello,
@@ -22,10 +22,10 @@ from meshd.core.wire.hello import (
     seal_greeting,
     unpack_ack,
     unpack_hello,
-    unpack_who,
+    unpack_unknown_session_reply,
 )
 from meshd.core.wire.keys import Keyring, RingKey
-from meshd.core.wire.opened import Greeted, Greeting, Opened, Who
+from meshd.core.wire.opened import HandshakeCompleted, HandshakeRequest, Opened, UnknownSessionReply
 from meshd.core.wire.rate import TokenBucket
 from meshd.core.wire.replay import ReplayWindow
 from meshd.core.wire.sessions import Sessions
@@ -79,7 +79,7 @@ class HelloExchange:
         if len(self._open_challenges) > CHALLENGES_OPEN:
             self._open_challenges.popitem(last=False)
         body = pack_hello(Hello(self._host, self._session, self._incarnation(), challenge))
-        return self._seal(Type.HELLO, key, NOBODY, body)
+        return self._seal(PayloadType.HELLO, key, NOBODY, body)
 
     def who(self, key: RingKey, unread: bytes, now: float) -> bytes | None:
         """Build the reply (WHO) to a datagram from an unknown session, which asks for a handshake.
@@ -88,9 +88,11 @@ class HelloExchange:
         """
         if len(unread) < HEADER_BYTES + NONCE_BYTES + TAG_BYTES or not self._who_limit.take(now):
             return None
-        return self._seal(Type.WHO, key, unread[SOURCE][:TAG_SIZE], unread[NONCE])
+        return self._seal(PayloadType.WHO, key, unread[SOURCE][:TAG_SIZE], unread[NONCE])
 
-    def _seal(self, kind: Type, key: RingKey, destination: bytes, body: bytes, binding: bytes = b"") -> bytes:
+    def _seal(
+        self, kind: PayloadType, key: RingKey, destination: bytes, body: bytes, binding: bytes = b""
+    ) -> bytes:
         return seal_greeting(key, kind, destination, self._tag, self._entropy(NONCE_BYTES), body, binding)
 
     # --- receiving --------------------------------------------------------------------------------------
@@ -100,18 +102,18 @@ class HelloExchange:
         ``sealed`` is the number of DATA datagrams that this session has sent.
         """
         match datagram[1]:
-            case Type.HELLO:
+            case PayloadType.HELLO:
                 key, body = self._decrypt(ring, datagram, NOBODY, self._hello_limit, now)
                 return self._handle_hello(key, unpack_hello(body))
-            case Type.HELLO_ACK:
+            case PayloadType.HELLO_ACK:
                 _, body = self._decrypt(ring, datagram, self._tag, self._answers, now, self._binding)
                 return self._handle_ack(unpack_ack(body), now)
-            case Type.WHO:
+            case PayloadType.WHO:
                 _, body = self._decrypt(ring, datagram, self._tag, self._answers, now)
-                return self._handle_who(unpack_who(body), source, sealed)
+                return self._handle_unknown_session_reply(unpack_unknown_session_reply(body), source, sealed)
         raise WireError("type")
 
-    def _handle_hello(self, key: RingKey, hello: Hello) -> Greeting:
+    def _handle_hello(self, key: RingKey, hello: Hello) -> HandshakeRequest:
         if hello.session == self._session:
             raise WireError("own-session")
         # A handshake request with this host's id comes from a daemon on a clone of this disk. That daemon
@@ -128,16 +130,18 @@ class HelloExchange:
         # delayed datagram, would replace the sender's current session.
         if hello.incarnation >= known:
             self._sessions.add_candidate(hello.host, hello.session)
-        return Greeting(hello.host, hello.session, hello.incarnation, self._build_ack(key, hello, known))
+        return HandshakeRequest(
+            hello.host, hello.session, hello.incarnation, self._build_ack(key, hello, known)
+        )
 
     def _build_ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
         """Build the answer to a handshake request. ``known`` is the requester's recorded incarnation."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
         to = source_tags(hello.session)[:TAG_SIZE]
         binding = hello.host + hello.session
-        return self._seal(Type.HELLO_ACK, key, to, pack_ack(ack), binding)
+        return self._seal(PayloadType.HELLO_ACK, key, to, pack_ack(ack), binding)
 
-    def _handle_ack(self, ack: HelloAck, now: float) -> Greeted:
+    def _handle_ack(self, ack: HelloAck, now: float) -> HandshakeCompleted:
         asked_at = self._open_challenges.pop(ack.challenge, None)
         if asked_at is None or now - asked_at > CHALLENGE_S:
             raise WireError("not-asked")
@@ -146,16 +150,18 @@ class HelloExchange:
                 raise WireError("stale")
             if not self._sessions.set_current(ack.host, ack.session):
                 raise WireError("retired-session")
-        return Greeted(ack.host, ack.session, ack.incarnation, ack.known)
+        return HandshakeCompleted(ack.host, ack.session, ack.incarnation, ack.known)
 
-    def _handle_who(self, nonce: bytes, source: Address, sealed: int) -> Who:
+    def _handle_unknown_session_reply(
+        self, nonce: bytes, source: Address, sealed: int
+    ) -> UnknownSessionReply:
         counter = int.from_bytes(nonce[TAG_SIZE:], "big")
         if nonce[:TAG_SIZE] != self._session_tag or counter >= sealed:
             raise WireError("not-asked")
         if not self._unread.is_fresh(counter):
             raise WireError("replayed")
         self._unread.mark(counter)
-        return Who(source)
+        return UnknownSessionReply(source)
 
     def _decrypt(
         self,

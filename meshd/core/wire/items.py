@@ -51,7 +51,7 @@ SAME_KEPT = 16_384  # size of the cache that interns repeated ids, interface nam
 KIND_MAX = 255  # the journal stores a record's kind in one byte
 
 
-class _Record(msgspec.Struct, frozen=True, array_like=True):
+class _RecordHeader(msgspec.Struct, frozen=True, array_like=True):
     """The encoded fields of a record, except its body."""
 
     kind: Annotated[int, msgspec.Meta(ge=1, le=KIND_MAX)]
@@ -68,7 +68,7 @@ _FIELDS: dict[type, int] = {
     shape: len(shape.__struct_fields__) - 1  # the number of known fields, not counting ``rest``
     for shape in (*LIVE_BODY.values(), *DEAD_BODY.values())
 }
-_RECORD_FIELDS: Final = len(_Record.__struct_fields__)
+_RECORD_FIELDS: Final = len(_RecordHeader.__struct_fields__)
 
 
 def is_ip(packed: bytes) -> bool:
@@ -141,7 +141,7 @@ def encode_item(item: Item) -> bytes:
 
 def decode_item(data: bytes, *, local: bool = False) -> Item:
     """Decode one record. Raises WireError if it is invalid, or is host-local while ``local`` is False."""
-    return item_from(unpack(data), local=local)
+    return item_from_msgpack(unpack(data), local=local)
 
 
 def decode_stored_item(data: bytes) -> Item:
@@ -150,32 +150,32 @@ def decode_stored_item(data: bytes) -> Item:
     Earlier versions list all members in an UNCHECKED record, even more than ARRAY_MAX. Such a list is
     shortened, so that every version can read the next snapshot. This host's own entry is last, and stays.
     """
-    item = item_from(unpack(data, array_max=ITEM_MAX_BYTES // ID_BYTES), local=True)
+    item = item_from_msgpack(unpack(data, array_max=ITEM_MAX_BYTES // ID_BYTES), local=True)
     if isinstance(item.body, Unchecked):
         body = msgspec.structs.replace(item.body, hosts=item.body.hosts[-ARRAY_MAX:])
         return msgspec.structs.replace(item, body=body)
     return item
 
 
-def item_from(raw: Any, *, local: bool) -> Item:
+def item_from_msgpack(raw: Any, *, local: bool) -> Item:
     """Validate a record's decoded msgpack value, and convert it to an Item. Raises WireError."""
     if type(raw) is not tuple or len(raw) <= _RECORD_FIELDS:
         raise WireError("bad-item")
-    record: _Record = convert(raw[:_RECORD_FIELDS], _Record, "bad-item")
+    record: _RecordHeader = convert(raw[:_RECORD_FIELDS], _RecordHeader, "bad-item")
     if record.kind >= FIRST_LOCAL_KIND and not local:
         raise WireError("local-kind")
     return Item(
         record.kind,
         record.id,
         Version(record.incarnation, record.counter, _intern(record.writer)),
-        _body(record.kind, record.dead, raw[_RECORD_FIELDS]),
+        _decode_body(record.kind, record.dead, raw[_RECORD_FIELDS]),
         record.dead,
         _intern(record.origin),
         record.seq,
     )
 
 
-def _body(kind: int, dead: bool, raw: Any) -> Body:
+def _decode_body(kind: int, dead: bool, raw: Any) -> Body:
     if kind not in LIVE_BODY:
         return Opaque(pack(raw))
     shape = (DEAD_BODY if dead else LIVE_BODY).get(kind)

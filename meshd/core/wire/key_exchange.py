@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from meshd.config import HEADER_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NOBODY, NONCE, NONCE_BYTES, PREFIX, VERSION, Type
+from meshd.core.wire.header import NOBODY, NONCE, NONCE_BYTES, PREFIX, VERSION, PayloadType
 from meshd.core.wire.keys import RingKey
 from meshd.model import ID_BYTES, HostId, Version
 
@@ -31,7 +31,7 @@ _SEALED = slice(HEADER_BYTES + ID_BYTES, None)
 _NO_TAG = bytes(4)
 
 
-class Answer(enum.IntEnum):
+class KeyRequestStatus(enum.IntEnum):
     """The outcome of a request for the ring key."""
 
     GIVEN = 0  # the ring key is enclosed, and the cluster will start sending with it shortly
@@ -69,12 +69,12 @@ class VersionedKey(NamedTuple):
 
 
 def seal_request(
-    kind: Type, key_id: int, key: bytes, asker: HostId, question: KeyRequest, nonce: bytes
+    kind: PayloadType, key_id: int, key: bytes, asker: HostId, question: KeyRequest, nonce: bytes
 ) -> bytes:
     """Build a request for the ring key. ``key_id`` identifies the join token, or is 0 if none is used."""
     text, version, public = question
     body = _QUESTION.pack(text, *version, public).ljust(_ANSWER.size, b"\0")
-    return _seal(kind, key_id, key, asker, body, nonce)
+    return _encrypt_datagram(kind, key_id, key, asker, body, nonce)
 
 
 def requester_of(datagram: bytes) -> HostId:
@@ -86,15 +86,17 @@ def requester_of(datagram: bytes) -> HostId:
 
 def open_request(key: bytes, datagram: bytes) -> KeyRequest:
     """Verify and decrypt a request. Call ``requester_of`` first, to check the length. Raises WireError."""
-    text, *version, public = _QUESTION.unpack_from(_open(key, datagram))
+    text, *version, public = _QUESTION.unpack_from(_decrypt_datagram(key, datagram))
     return KeyRequest(text, Version(*version), public)
 
 
-def seal_answer(key: bytes, question: bytes, answer: Answer, given: VersionedKey, nonce: bytes) -> bytes:
+def seal_answer(
+    key: bytes, question: bytes, answer: KeyRequestStatus, given: VersionedKey, nonce: bytes
+) -> bytes:
     """Build the answer to a key request."""
     version, ring_key, expelled, signature = given
     body = _ANSWER.pack(answer, *version, ring_key.id, ring_key.secret, expelled, signature)
-    return _seal(Type.KEY_GIVE, 0, key, question, body, nonce)
+    return _encrypt_datagram(PayloadType.KEY_GIVE, 0, key, question, body, nonce)
 
 
 def request_id_of(datagram: bytes) -> bytes:
@@ -104,7 +106,7 @@ def request_id_of(datagram: bytes) -> bytes:
 
 def open_answer(key: bytes, datagram: bytes) -> tuple[int, VersionedKey]:
     """Decrypt the answer to a ring key request. Returns (answer code, enclosed key). Raises WireError."""
-    body = _open(key, datagram)
+    body = _decrypt_datagram(key, datagram)
     if len(body) < _ANSWER.size:
         raise WireError("malformed", "KEY_GIVE")
     answer, incarnation, counter, writer, key_id, secret, expelled, signature = _ANSWER.unpack_from(body)
@@ -112,12 +114,14 @@ def open_answer(key: bytes, datagram: bytes) -> tuple[int, VersionedKey]:
     return answer, given
 
 
-def _seal(kind: Type, key_id: int, key: bytes, clear: bytes, body: bytes, nonce: bytes) -> bytes:
+def _encrypt_datagram(
+    kind: PayloadType, key_id: int, key: bytes, clear: bytes, body: bytes, nonce: bytes
+) -> bytes:
     header = PREFIX.pack(VERSION, kind, key_id) + NOBODY + _NO_TAG + nonce[:NONCE_BYTES]
     return header + clear + AESGCM(key).encrypt(header[NONCE], body, header + clear)
 
 
-def _open(key: bytes, datagram: bytes) -> bytes:
+def _decrypt_datagram(key: bytes, datagram: bytes) -> bytes:
     try:
         return AESGCM(key).decrypt(datagram[NONCE], datagram[_SEALED], datagram[: _CLEAR.stop])
     except (InvalidTag, ValueError):

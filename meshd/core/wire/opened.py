@@ -5,7 +5,7 @@ import msgspec
 from meshd.model import Address, HostId, SessionId
 
 
-class Data(msgspec.Struct, frozen=True, gc=False):
+class DecryptedPayload(msgspec.Struct, frozen=True, gc=False):
     """A decrypted payload from ``host``. ``first`` is true if it newly proves that host's session."""
 
     host: HostId
@@ -13,7 +13,7 @@ class Data(msgspec.Struct, frozen=True, gc=False):
     first: bool = False
 
 
-class Greeting(msgspec.Struct, frozen=True):
+class HandshakeRequest(msgspec.Struct, frozen=True):
     """A received handshake request. It may be a replay, so it proves only that the session once existed."""
 
     host: HostId
@@ -22,7 +22,7 @@ class Greeting(msgspec.Struct, frozen=True):
     reply: bytes  # the handshake answer to send back; no longer than the request
 
 
-class Greeted(msgspec.Struct, frozen=True):
+class HandshakeCompleted(msgspec.Struct, frozen=True):
     """A completed handshake: ``host`` answered this host's challenge, which proves that its session is live.
 
     The caller must check that neither incarnation field exceeds the highest allowed value.
@@ -36,10 +36,10 @@ class Greeted(msgspec.Struct, frozen=True):
     my_incarnation_there: int
 
 
-class Who(msgspec.Struct, frozen=True):
+class UnknownSessionReply(msgspec.Struct, frozen=True):
     """The host at ``source`` does not know this host's session, and asks for a new handshake."""
 
     source: Address
 
 
-Opened = Data | Greeting | Greeted | Who
+Opened = DecryptedPayload | HandshakeRequest | HandshakeCompleted | UnknownSessionReply

@@ -23,7 +23,7 @@ STAMP_BYTES = 8
 SIGNATURE_BYTES = 64
 
 
-class Author(NamedTuple):
+class VerifiedSigner(NamedTuple):
     """Who made a record's valid signature, and which rolls that signer knew."""
 
     signer: bytes
@@ -40,10 +40,10 @@ class Signer:
 
     def sign(self, item: Item, stamp: bytes = b"") -> Item:
         """Return ``item`` signed by this host. Any earlier signature is replaced."""
-        return _with_proof(item, self.public + stamp + self._key.sign(_text(item, stamp)))
+        return _with_signature(item, self.public + stamp + self._key.sign(_bytes_to_sign(item, stamp)))
 
 
-def author(item: Item) -> Author | None:
+def verify_record_signature(item: Item) -> VerifiedSigner | None:
     """Verify a record's signature and return the signer, or None if it is missing or does not match.
 
     A mismatch is normal: an earlier version of meshd keeps the old signature when it updates a record.
@@ -52,10 +52,10 @@ def author(item: Item) -> Author | None:
     signer = proof[:KEY_BYTES]
     stamp = proof[KEY_BYTES:-SIGNATURE_BYTES]
     if len(stamp) not in (0, STAMP_BYTES) or not verify_signature(
-        signer, proof[-SIGNATURE_BYTES:], _text(item, stamp)
+        signer, proof[-SIGNATURE_BYTES:], _bytes_to_sign(item, stamp)
     ):
         return None
-    return Author(signer, stamp)
+    return VerifiedSigner(signer, stamp)
 
 
 def unsigned_content(item: Item) -> bytes:
@@ -64,17 +64,17 @@ def unsigned_content(item: Item) -> bytes:
     Empty fields at the end of the body are omitted. Otherwise a later version, which fills in its new fields
     when it reads the record, would encode it differently. New fields must therefore have empty defaults.
     """
-    fields = item_fields(_with_proof(item, b""))
+    fields = item_fields(_with_signature(item, b""))
     body = fields[-1]
     while body and not body[-1]:
         body.pop()
     return pack(fields)
 
 
-def _text(item: Item, stamp: bytes) -> bytes:
+def _bytes_to_sign(item: Item, stamp: bytes) -> bytes:
     return b"meshd/1 record" + bytes([len(stamp)]) + stamp + unsigned_content(item)
 
 
-def _with_proof(item: Item, proof: bytes) -> Item:
+def _with_signature(item: Item, proof: bytes) -> Item:
     body: Any = item.body
     return msgspec.structs.replace(item, body=msgspec.structs.replace(body, proof=proof))

@@ -18,7 +18,7 @@ HOST_BYTES = ID_BYTES + 2 * MARK_BYTES
 ROOM_BYTES = ITEM_MAX_BYTES - 512  # space for a Roll's ``after``, ``hosts`` and ``records`` together
 
 
-class Keys(NamedTuple):
+class HostPublicKeys(NamedTuple):
     """A host's public host key and signing key, or the hashes of both."""
 
     key: bytes
@@ -30,29 +30,33 @@ class RollIndex:
 
     def __init__(self, roll: Roll) -> None:
         self._salt = roll.salt
-        self.replaces = set(_split(roll.after, ID_BYTES))
+        self.replaces = set(_split_into_chunks(roll.after, ID_BYTES))
         self.hosts = {
-            entry[:ID_BYTES]: Keys(entry[ID_BYTES:-MARK_BYTES], entry[-MARK_BYTES:])
-            for entry in _split(roll.hosts, HOST_BYTES)
+            entry[:ID_BYTES]: HostPublicKeys(entry[ID_BYTES:-MARK_BYTES], entry[-MARK_BYTES:])
+            for entry in _split_into_chunks(roll.hosts, HOST_BYTES)
         }
         self._signers = {keys.signer for keys in self.hosts.values()}
-        self._records = set(_split(roll.records, MARK_BYTES))
+        self._records = set(_split_into_chunks(roll.records, MARK_BYTES))
 
     def has_key(self, host: HostId, key: bytes) -> bool:
         """Return whether the roll lists this host with this host key."""
-        return host in self.hosts and self.hosts[host].key == _mark(self._salt, key)
+        return host in self.hosts and self.hosts[host].key == _salted_hash(self._salt, key)
 
     def has_signer(self, signer: bytes) -> bool:
         """Return whether this is the signing key of a listed host."""
-        return _mark(self._salt, signer) in self._signers
+        return _salted_hash(self._salt, signer) in self._signers
 
     def has_record(self, item: Item) -> bool:
         """Return whether the roll lists this version of a record."""
-        return _mark(self._salt, unsigned_content(item)) in self._records
+        return _salted_hash(self._salt, unsigned_content(item)) in self._records
 
 
 def build_roll(
-    expelled: HostId, salt: bytes, after: Iterable[bytes], hosts: Mapping[HostId, Keys], records: list[Item]
+    expelled: HostId,
+    salt: bytes,
+    after: Iterable[bytes],
+    hosts: Mapping[HostId, HostPublicKeys],
+    records: list[Item],
 ) -> Roll | None:
     """Build an unsigned roll, or return None if it would not fit in a record.
 
@@ -61,14 +65,19 @@ def build_roll(
     """
     replaced = b"".join(sorted(after))
     entries = b"".join(
-        host + _mark(salt, key) + _mark(salt, signer) for host, (key, signer) in sorted(hosts.items())
+        host + _salted_hash(salt, key) + _salted_hash(salt, signer)
+        for host, (key, signer) in sorted(hosts.items())
     )
     room = (ROOM_BYTES - len(replaced) - len(entries)) // MARK_BYTES
     if room < sum(not item.dead for item in records):
         return None
     fitting = sorted(records, key=lambda item: (item.dead, not KINDS[item.kind].vital_tombstones))[:room]
     return Roll(
-        expelled, salt, replaced, entries, b"".join(_mark(salt, unsigned_content(item)) for item in fitting)
+        expelled,
+        salt,
+        replaced,
+        entries,
+        b"".join(_salted_hash(salt, unsigned_content(item)) for item in fitting),
     )
 
 
@@ -83,14 +92,14 @@ def roll_item(roll: Roll, writer: HostId) -> Item:
     return Item(Kind.ROLL, roll_id(roll), Version(0, 0, writer), roll)
 
 
-def text(cluster: bytes, expelled: HostId, roll: bytes) -> bytes:
+def text_to_sign(cluster: bytes, expelled: HostId, roll: bytes) -> bytes:
     """Return the text that the operator signs for the roll with this id."""
     return b"meshd/1 roll" + cluster + expelled + roll
 
 
-def _mark(salt: bytes, value: bytes) -> bytes:
+def _salted_hash(salt: bytes, value: bytes) -> bytes:
     return hashlib.blake2b(value, digest_size=MARK_BYTES, key=salt).digest()
 
 
-def _split(packed: bytes, size: int) -> list[bytes]:
+def _split_into_chunks(packed: bytes, size: int) -> list[bytes]:
     return [packed[at : at + size] for at in range(0, len(packed), size)]

@@ -22,13 +22,13 @@ from meshd.core.wire.header import (
     SOURCE,
     TAG_SIZE,
     VERSION,
-    Type,
+    PayloadType,
     source_tags,
 )
 from meshd.core.wire.hello_exchange import HelloExchange
 from meshd.core.wire.keys import Keyring, data_key
-from meshd.core.wire.opened import Data, Opened
-from meshd.core.wire.sessions import Peer, Sessions
+from meshd.core.wire.opened import DecryptedPayload, Opened
+from meshd.core.wire.sessions import PeerSession, Sessions
 from meshd.model import Address, HostId, SessionId
 
 # The size limit for a datagram that holds only an MTU probe, which may fill the underlay's MTU.
@@ -37,7 +37,7 @@ MTU_PROBE_MAX_BYTES = 65535
 SESSION_PACKETS_MAX = 2**48
 KEYS_CACHED = 1024  # cached AES-GCM ciphers (2.5 kB each); enough for all peers heard in one probe period
 
-_DATA = int(Type.DATA)
+_DATA = int(PayloadType.DATA)
 _SMALLEST = HEADER_BYTES + TAG_BYTES
 _PROBE_MAX_BYTES = MTU_PROBE_MAX_BYTES - _SMALLEST
 
@@ -61,7 +61,7 @@ class Sealer:
         self._host = host
         self._sessions = Sessions(host)
         self._hello_arguments = entropy, incarnation, known_incarnation
-        self._aeads: OrderedDict[tuple[bytes, Peer], AESGCM] = OrderedDict()
+        self._aeads: OrderedDict[tuple[bytes, PeerSession], AESGCM] = OrderedDict()
         self._keyring = keyring
         self.renew(session)
 
@@ -75,7 +75,7 @@ class Sealer:
         """Replace the keyring. This is allowed at any time."""
         self._keyring = keyring
         self._aeads.clear()  # do not keep cached ciphers for ring keys that were dropped
-        self._prefix = PREFIX.pack(VERSION, Type.DATA, keyring.primary.id)
+        self._prefix = PREFIX.pack(VERSION, PayloadType.DATA, keyring.primary.id)
         self._send_cipher = AESGCM(data_key(keyring.primary, self.session, self._host))
 
     # --- sessions ---------------------------------------------------------------------------------------
@@ -181,9 +181,9 @@ class Sealer:
         # The datagram is bound to this host's current session, so it cannot be an old replay. It therefore
         # proves the sender's session, if that was known only from a handshake request.
         first = not self._sessions.is_current(peer) and self._sessions.set_current(peer.host, peer.session)
-        return Data(peer.host, plaintext, first)
+        return DecryptedPayload(peer.host, plaintext, first)
 
-    def _aead(self, datagram: bytes, peer: Peer) -> AESGCM:
+    def _aead(self, datagram: bytes, peer: PeerSession) -> AESGCM:
         """Return the cipher for ``peer``'s datagrams under this datagram's ring key."""
         pair = datagram[2:4], peer
         if pair in self._aeads:

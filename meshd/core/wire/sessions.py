@@ -21,7 +21,7 @@ CANDIDATE_SESSIONS = 1024
 RETIRED_SESSIONS = 65536
 
 
-class Peer:
+class PeerSession:
     """One session of another host."""
 
     __slots__ = ("binding", "destination", "host", "ring_key", "session", "source", "window")
@@ -43,22 +43,22 @@ class Sessions:
     def __init__(self, me: HostId) -> None:
         self._me = me
         # The accepted sessions, keyed by the header bytes that identify a session.
-        self._by_source: dict[bytes, Peer] = {}
-        self._current: dict[HostId, Peer] = {}
-        self._candidates: OrderedDict[bytes, Peer] = OrderedDict()
+        self._by_source: dict[bytes, PeerSession] = {}
+        self._current: dict[HostId, PeerSession] = {}
+        self._candidates: OrderedDict[bytes, PeerSession] = OrderedDict()
         self._retired: OrderedDict[bytes, None] = OrderedDict()
         self.expelled: set[HostId] = set()
         """Hosts whose sessions are never accepted."""
 
-    def find(self, source: bytes) -> Peer | None:
+    def find(self, source: bytes) -> PeerSession | None:
         """Return the session that a header's ``source`` bytes identify, or None if it is not accepted."""
         return self._by_source.get(source)
 
-    def current(self, host: HostId) -> Peer | None:
+    def current(self, host: HostId) -> PeerSession | None:
         """Return the current session of ``host``, or None if none has been verified."""
         return self._current.get(host)
 
-    def is_current(self, peer: Peer) -> bool:
+    def is_current(self, peer: PeerSession) -> bool:
         """Return whether ``peer`` is its host's current, verified session."""
         return self._current.get(peer.host) is peer
 
@@ -83,7 +83,7 @@ class Sessions:
             return False
         # If a handshake request already announced the session, keep its replay window, so that no datagram is
         # accepted twice.
-        peer = known if known is not None and known.host == host else Peer(host, session)
+        peer = known if known is not None and known.host == host else PeerSession(host, session)
         self._candidates.pop(source, None)
         self.forget(host)
         self._current[host] = self._by_source[source] = peer
@@ -98,7 +98,7 @@ class Sessions:
         if source in self._candidates:
             self._candidates.move_to_end(source)
         elif host != self._me and source not in self._retired and source not in self._by_source:
-            self._candidates[source] = self._by_source[source] = Peer(host, session)
+            self._candidates[source] = self._by_source[source] = PeerSession(host, session)
             if len(self._candidates) > CANDIDATE_SESSIONS:
                 oldest, _ = self._candidates.popitem(last=False)
                 del self._by_source[oldest]

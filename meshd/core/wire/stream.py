@@ -34,7 +34,7 @@ _LAST: Final = 1  # frame flag: the blob (an encoded array of messages) ends in 
 _END: Final = 2  # frame flag: the sender closes its direction of the stream
 
 
-class _Direction:
+class _DirectionCipher:
     """The cipher for one direction of a stream, and the frame counter that serves as its nonce."""
 
     __slots__ = ("_aead", "_count")
@@ -73,8 +73,8 @@ class Channel:
         self._partial_message = bytearray()  # the parts of an incomplete message array received so far
         self._waiting: list[bytes] = []  # frames to send once the handshake is complete
         self._peer: HostId | None = None
-        self._send_cipher: _Direction | None = None
-        self._receive_cipher: _Direction | None = None
+        self._send_cipher: _DirectionCipher | None = None
+        self._receive_cipher: _DirectionCipher | None = None
         self._finished = False
         self._broken = False
         self.established = False
@@ -179,18 +179,21 @@ class Channel:
         agreed = self._handshake.read(bytes(self._inbound))
         self._inbound.clear()
         self._peer = agreed.peer
-        self._send_cipher, self._receive_cipher = _Direction(agreed.send), _Direction(agreed.receive)
+        self._send_cipher, self._receive_cipher = (
+            _DirectionCipher(agreed.send),
+            _DirectionCipher(agreed.receive),
+        )
         self._outbound += agreed.reply
         if not agreed.reply:  # we are the initiator, and the responder has echoed our challenge
             self._establish(self._send_cipher)
 
-    def _establish(self, sends: _Direction) -> None:
+    def _establish(self, sends: _DirectionCipher) -> None:
         self.established = True
         for record in self._waiting:
             self._outbound += sends.seal(record)
         self._waiting.clear()
 
-    def _read_records(self, receives: _Direction) -> list[bytes]:
+    def _read_records(self, receives: _DirectionCipher) -> list[bytes]:
         blobs: list[bytes] = []
         at = 0
         while len(self._inbound) - at >= LENGTH_BYTES:

@@ -14,9 +14,9 @@ from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, ipsec, plan, underlay
 from meshd.features.acceleration.maps import Address, Location, Maps, Role, Underlay
-from meshd.features.acceleration.plan import Entry, Handle, Plan
+from meshd.features.acceleration.plan import AcceleratedEndpoint, Handle, Plan
 from meshd.model import EndpointId, HostFacts, NetworkId
-from meshd.system.agent.reconcile.bypass import Written
+from meshd.system.agent.reconcile.bypass import WrittenKernelState
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import brnetfilter, sysctls
@@ -26,7 +26,7 @@ STRICT_CONNTRACK = "net.netfilter.nf_conntrack_tcp_loose is 0, so connections co
 IPSEC = "the host has an IPsec policy"
 
 
-class Report(NamedTuple):
+class DatapathStatus(NamedTuple):
     """The state of the data path, for the event loop to read."""
 
     problem: str = ""  # why nothing is accelerated
@@ -52,7 +52,7 @@ class Datapath:
         self._running = False
         self._switches = threading.Lock()  # guards ``_held`` and the programs' settings
         self._held = False  # the IPsec policies have changed, and have not been read since
-        self.report = Report("starting")
+        self.report = DatapathStatus("starting")
 
     # --- the reconciler's calls -----------------------------------------------------------------------------
     def before_rules(self, changes: Sequence[tuple[Ruleset, Changes]]) -> None:
@@ -60,34 +60,36 @@ class Datapath:
         with self._stopping_on_error():
             for ruleset, elements in changes:
                 for element, data in elements.items():
-                    if excluded := plan.exclusion(ruleset.name, element):
+                    if excluded := plan.exclusion_for_element(ruleset.name, element):
                         (self._plan.readmit if data is None else self._plan.exclude)(*excluded)
-            self._write()
+            self._write_map_changes()
 
-    def after_changes(self, written: Written, changed: Mapping[NetworkId, Set[EndpointId]]) -> None:
+    def after_changes(
+        self, written: WrittenKernelState, changed: Mapping[NetworkId, Set[EndpointId]]
+    ) -> None:
         """Follow a change of some networks and endpoints."""
         with self._stopping_on_error():
             self._plan.follow(written.view, written.parts, changed)
-            self._write()
+            self._write_map_changes()
             if self._running and (me := written.view.hosts.get(written.view.me)) != self._me:
                 self._me = me
-                self._choose_tunnel()
+                self._choose_encapsulation_mode()
 
-    def after_comparison(self, written: Written) -> None:
+    def after_comparison(self, written: WrittenKernelState) -> None:
         """Plan everything again, repair the filters, and recover from an earlier error."""
         with self._stopping_on_error():
             if _conntrack_is_strict():
                 raise KernelError(STRICT_CONNTRACK)
-            self._plan.replace_exclusions(self._exclusions(written))
+            self._plan.replace_exclusions(self._excluded_endpoints(written))
             networks = written.parts.keys() | self._plan.networks()
             self._plan.follow(written.view, written.parts, dict.fromkeys(networks, frozenset()))
             self._written = {}
             self._usable = {}
             self._running = True
-            self._read_queues()
-            self._write(self._maps.entries)
+            self._read_qdiscs()
+            self._write_map_changes(self._maps.entries)
             self._me = written.view.hosts.get(written.view.me)
-            self._choose_tunnel()
+            self._choose_encapsulation_mode()
             self._attached &= self._usable.keys()
 
     def missing(self) -> list[Finding]:
@@ -106,20 +108,20 @@ class Datapath:
         with self._stopping_on_error():
             (self._spared.add if spared else self._spared.discard)(port)
             (self._plan.exclude if spared else self._plan.readmit)(port, plan.TC)
-            self._write()
+            self._write_map_changes()
             if spared and (index := self._netlink.index_of(port)):
                 self._usable.pop(index, None)
                 filters.detach(self._netlink, index, self._vxlan_port)
 
     # --- the feature's calls --------------------------------------------------------------------------------
-    def hold_tunnel(self) -> None:
-        """Leave encapsulation to the kernel until ``release_tunnel``. Any thread may call this."""
+    def suspend_encapsulation(self) -> None:
+        """Leave encapsulation to the kernel until ``resume_encapsulation``. Any thread may call this."""
         with self._switches:
             self._held = True
             self._maps.set_underlay(None)
 
-    def release_tunnel(self) -> None:
-        """Undo ``hold_tunnel``, unless the host now has an IPsec policy."""
+    def resume_encapsulation(self) -> None:
+        """Undo ``suspend_encapsulation``, unless the host now has an IPsec policy."""
         self._held = False
         self.review_tunnel(self._objection)
 
@@ -128,7 +130,7 @@ class Datapath:
         self._objection = objection
         if self._running:
             with self._stopping_on_error():
-                self._choose_tunnel()
+                self._choose_encapsulation_mode()
 
     def sample_all(self, on: bool) -> None:
         """Send all packets through the bridge, still hidden from conntrack, or end that."""
@@ -159,7 +161,7 @@ class Datapath:
         try:
             yield
         except KernelError as error:
-            self.report = Report(error.what)
+            self.report = DatapathStatus(error.what)
             self._stop()
 
     def _stop(self) -> None:
@@ -172,19 +174,21 @@ class Datapath:
         with self._switches:
             self._maps.set_underlay(None if self._held else wanted)
 
-    def _read_queues(self) -> None:
-        self._queues = filters.queues(self._netlink)
+    def _read_qdiscs(self) -> None:
+        self._queues = filters.qdiscs_by_device(self._netlink)
         # fq has a queue for each socket, and br_netfilter separates a sample from its socket.
         has_fq = any("fq" in kinds for kinds in self._queues.values())
         with self._switches:
             self._maps.sample_udp(has_fq and (brnetfilter.is_on(4) or brnetfilter.is_on(6)))
 
-    def _exclusions(self, written: Written) -> Iterator[tuple[Handle, str]]:
-        yield from filter(None, (plan.exclusion(name, element) for name, element in written.elements()))
+    def _excluded_endpoints(self, written: WrittenKernelState) -> Iterator[tuple[Handle, str]]:
+        yield from filter(
+            None, (plan.exclusion_for_element(name, element) for name, element in written.elements())
+        )
         yield from ((port, plan.ISOLATED) for port in written.barred_ports)
         yield from ((port, plan.TC) for port in self._spared)
 
-    def _write(self, suspect: Iterable[Address] = ()) -> None:
+    def _write_map_changes(self, suspect: Iterable[Address] = ()) -> None:
         """Write the plan's changes to the map. ``suspect`` entries are deleted unless a change has them."""
         if not self._running:
             return  # the plan keeps the changes
@@ -207,7 +211,7 @@ class Datapath:
             if entry.vni not in unusable and (entry.vtep or self._attach(index, "port")):
                 self._written[id_] = [Address(entry.vni, ip) for ip in entry.ips]
                 fresh |= dict.fromkeys(
-                    self._written[id_], _location(entry, index, sources.get(index, (0, 0)))
+                    self._written[id_], _endpoint_location(entry, index, sources.get(index, (0, 0)))
                 )
             elif not entry.vtep:
                 self._plan.exclude(entry.device, plan.TC)
@@ -225,7 +229,7 @@ class Datapath:
             self._usable[index] = not seen.foreign
         return self._usable[index]
 
-    def _choose_tunnel(self) -> None:
+    def _choose_encapsulation_mode(self) -> None:
         """Let the programs encapsulate packets if nothing speaks against it."""
         me = self._me
         index = (self._netlink.index_of(me.nic) or 0) if me and me.nic else 0
@@ -234,14 +238,18 @@ class Datapath:
         elif len(me.vtep) != 4:
             reason = "the hosts use IPv6"
         else:
-            reason = (IPSEC if ipsec.has_policies() else "") or underlay.obstacle(me.nic) or self._objection
+            reason = (
+                (IPSEC if ipsec.has_policies() else "")
+                or underlay.why_nic_unsupported(me.nic)
+                or self._objection
+            )
         if not reason and not self._attach(index, "nic"):
             reason = "another program filters the host's interface with tc"
         self._set_underlay(None if me is None or reason else Underlay(index, me.vtep, self._vxlan_port))
-        self.report = Report(kernel_tunnel=reason)
+        self.report = DatapathStatus(kernel_tunnel=reason)
 
 
-def _location(entry: Entry, index: int, source_ports: tuple[int, int]) -> Location:
+def _endpoint_location(entry: AcceleratedEndpoint, index: int, source_ports: tuple[int, int]) -> Location:
     vtep = entry.vtep if len(entry.vtep) == 4 else b""
     return Location(index, entry.mac, vtep, entry.nat_target, bool(entry.vtep), source_ports)
 

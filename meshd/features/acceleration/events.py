@@ -13,13 +13,13 @@ from meshd.system.kernel.netlink.watch import RTNLGRP_IPV4_RULE
 _BUFFER_BYTES = 1 << 16
 
 
-def ipsec_policies() -> socket.socket:
+def subscribe_ipsec_policies() -> socket.socket:
     """Return a socket that becomes readable when an IPsec policy changes. Raises KernelError."""
     with failures.as_kernel_error("watching the IPsec policies, which needs xfrm_user"):
         return _subscribe(NETLINK_XFRM, XFRMNLGRP_POLICY, XFRMNLGRP_EXPIRE)
 
 
-def routing_rules() -> socket.socket:
+def subscribe_routing_rules() -> socket.socket:
     """Return a socket that becomes readable when an IPv4 routing rule changes. Raises KernelError."""
     with failures.as_kernel_error("watching the routing rules"):
         return _subscribe(socket.NETLINK_ROUTE, RTNLGRP_IPV4_RULE)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import trio
 
-from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
 from meshd.features.acceleration.status import MARKER, AccelerationShape
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.reload import Reloaded
@@ -14,7 +14,7 @@ from meshd.features.monitor.prober import Prober
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.http.exchange import NDJSON, Response
-from meshd.system.http.route import Call, Content, EmptyShape, Route
+from meshd.system.http.route import EmptyShape, RequestContext, ResponseContent, Route
 from meshd.system.process.ondemand import on_demand
 
 if TYPE_CHECKING:
@@ -27,12 +27,12 @@ class Accelerator:
     def __init__(self, cluster: Cluster, prober: Prober) -> None:
         self._cluster = cluster
         self._prober = prober
-        self.rules = Sampling()
-        self.closing = Closing()
+        self.rules = SampleNotrackRules()
+        self.closing = ConnectionCloseRules()
         self._session: Session | None = None
         self._reloaded = trio.Event()
         self._captures = 0
-        prober.listeners.append(self._review_soon)
+        prober.listeners.append(self._schedule_tunnel_check)
 
     @property
     def enabled(self) -> bool:
@@ -45,7 +45,7 @@ class Accelerator:
         while True:
             if not self.enabled and marker.exists():  # noqa: ASYNC240 - it is on tmpfs
                 await self._remove_leftovers(marker)
-            await self._until(enabled=True)
+            await self._wait_for_setting(enabled=True)
             await self._run_session()
 
     @on_demand
@@ -55,8 +55,8 @@ class Accelerator:
         cluster = self._cluster
         await leftovers.remove(cluster.reconciler, self.rules, cluster.settings.vxlan.port)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(leftovers.outlast_endpoints, cluster, self.closing, marker)
-            await self._until(enabled=True)
+            nursery.start_soon(leftovers.keep_rules_until_detached, cluster, self.closing, marker)
+            await self._wait_for_setting(enabled=True)
             nursery.cancel_scope.cancel()
 
     @on_demand
@@ -64,24 +64,24 @@ class Accelerator:
         from meshd.features.acceleration.session import Session
 
         async with trio.open_nursery() as nursery:
-            self._session = Session(self._cluster, self.rules, self.closing, self._objection)
+            self._session = Session(self._cluster, self.rules, self.closing, self._why_not_encapsulate)
             nursery.start_soon(self._session.run)
-            await self._until(enabled=False)
+            await self._wait_for_setting(enabled=False)
             nursery.cancel_scope.cancel()
         self._session = None
 
-    async def _until(self, *, enabled: bool) -> None:
+    async def _wait_for_setting(self, *, enabled: bool) -> None:
         while self.enabled != enabled:
             self._reloaded = trio.Event()
             await self._reloaded.wait()
 
-    def reloaded(self, _: Reloaded) -> None:
+    def on_settings_reload(self, _: Reloaded) -> None:
         """Apply the setting, and try again if acceleration has failed."""
         self._reloaded.set()
         if self._session is not None:
             self._session.retry()
 
-    def _objection(self) -> str:
+    def _why_not_encapsulate(self) -> str:
         if self._captures:
             return "meshctl capture is running"
         # The probes take the kernel's path. A firewall that stops them must stop accelerated packets too.
@@ -90,11 +90,11 @@ class Accelerator:
         indirect = self._cluster.node.routes.topology.indirect
         return "a path to another host is broken" if broken - indirect else ""
 
-    def _review_soon(self) -> None:
+    def _schedule_tunnel_check(self) -> None:
         if self._session is not None:
             self._cluster.tasks.background(self._session.review_tunnel)
 
-    async def capturing(self) -> AsyncGenerator[bytes, None]:
+    async def expose_packets_for_capture(self) -> AsyncGenerator[bytes, None]:
         """Keep all packets on the VXLAN devices until the generator is closed. Yields one line."""
         self._captures += 1
         try:
@@ -105,7 +105,7 @@ class Accelerator:
                 await trio.sleep_forever()
         finally:
             self._captures -= 1
-            self._review_soon()
+            self._schedule_tunnel_check()
 
     async def review(self) -> None:
         """Follow the changes that come with no event, and update the alarms."""
@@ -123,12 +123,14 @@ class Accelerator:
         return self._session.counters() if self._session else {}
 
 
-async def _capture(accelerator: Accelerator, call: Call) -> Annotated[Response, Content(EmptyShape, NDJSON)]:
+async def _capture(
+    accelerator: Accelerator, call: RequestContext
+) -> Annotated[Response, ResponseContent(EmptyShape, NDJSON)]:
     """Make accelerated packets visible on the VXLAN devices, for as long as this request stays open.
 
     The response is one line, which is sent once they are visible. It ends there if acceleration is off.
     """
-    return Response(stream=accelerator.capturing(), content_type=NDJSON)
+    return Response(stream=accelerator.expose_packets_for_capture(), content_type=NDJSON)
 
 
 METRICS: tuple[Metric["AccelerationFeature"], ...] = (
@@ -154,7 +156,7 @@ class AccelerationFeature(Feature):
         """Follow the setting, and report if acceleration is not active."""
         accelerator = self.accelerator
         yield Hooks(
-            on_event={Reloaded: accelerator.reloaded},
+            on_event={Reloaded: accelerator.on_settings_reload},
             tasks=[accelerator.run],
             jobs=[Job(accelerator.review, polls=lambda: accelerator.enabled)],
             rulesets=[accelerator.rules, accelerator.closing],

@@ -57,7 +57,7 @@ def attach(link: Netlink, device: int, program: int, cluster: int) -> None:
     handle = handles[0] if handles else cluster | _OWNS_QDISC * added_qdisc
     options = frames.u32(TCA_BPF_FD, program) + frames.string(TCA_BPF_NAME, NAME)
     options += frames.u32(tc.TCA_BPF_FLAGS, tc.ACT_DIRECT) + frames.u32(tc.TCA_BPF_FLAGS_GEN, tc.SKIP_HW)
-    body = _head(device, handle) + frames.nested(tc.TCA_OPTIONS, options)
+    body = _filter_message_header(device, handle) + frames.nested(tc.TCA_OPTIONS, options)
     flags = frames.CREATE | (frames.REPLACE if handles else frames.EXCL)
     answers = link.transact([frames.request(tc.RTM_NEWTFILTER, flags, body)])
     if added_qdisc and any(answers):
@@ -69,7 +69,7 @@ def detach(link: Netlink, device: int, cluster: int) -> None:
     """Delete the cluster's filter from a device, and the qdisc if ``attach`` added it and it is now empty."""
     for each in _filters(link, device, _INGRESS):
         if each.belongs_to(cluster):
-            deletion = frames.request(tc.RTM_DELTFILTER, 0, _head(device, each.handle))
+            deletion = frames.request(tc.RTM_DELTFILTER, 0, _filter_message_header(device, each.handle))
             failures.check("deleting the tc filter for acceleration", link.transact([deletion]), _GONE)
             if each.handle & _OWNS_QDISC:
                 _delete_unused_qdisc(link, device)
@@ -81,7 +81,7 @@ def detach_all(link: Netlink, cluster: int) -> None:
         detach(link, device, cluster)
 
 
-def queues(link: Netlink) -> dict[int, set[str]]:
+def qdiscs_by_device(link: Netlink) -> dict[int, set[str]]:
     """Map the ifindex of each device that queues outgoing packets to the kinds of its qdiscs."""
     found: dict[int, set[str]] = {}
     for device, parent, kind in tc.qdiscs(link):
@@ -95,10 +95,13 @@ def inspect(link: Netlink, device: int, cluster: int) -> Seen:
     found = _filters(link, device, _INGRESS)
     own_preferences = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)
     foreign = any(not each.accelerates and each.preference not in own_preferences for each in found)
-    return Seen(any(each.belongs_to(cluster) for each in found), foreign or _kind(link, device) == "ingress")
+    return Seen(
+        any(each.belongs_to(cluster) for each in found),
+        foreign or _ingress_qdisc_kind(link, device) == "ingress",
+    )
 
 
-def _head(device: int, handle: int) -> bytes:
+def _filter_message_header(device: int, handle: int) -> bytes:
     return tc.TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.string(tc.TCA_KIND, "bpf")
 
 
@@ -108,13 +111,16 @@ def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
     found = []
     for (_, _, handle, _, info), attributes in frames.parse(chunks, tc.RTM_NEWTFILTER, tc.TCMSG):
         is_ours = info == _INFO and frames.text(attributes.get(tc.TCA_KIND)) == "bpf"
-        is_ours = is_ours and frames.text(frames.within(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME)) == NAME
+        is_ours = (
+            is_ours
+            and frames.text(frames.nested_attributes(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME)) == NAME
+        )
         if handle:  # each preference also has a message of its own, without a handle
             found.append(_Filter(info >> 16, handle, is_ours))
     return found
 
 
-def _kind(link: Netlink, device: int) -> str:
+def _ingress_qdisc_kind(link: Netlink, device: int) -> str:
     """Return "clsact" or "ingress" if one device has such a qdisc, without a dump of all devices."""
     echo = 0x8  # NLM_F_ECHO: the kernel sends this answer only to listeners and on request
     request = frames.request(tc.RTM_GETQDISC, echo, tc.TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))

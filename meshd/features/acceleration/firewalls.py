@@ -20,7 +20,7 @@ _CLIENT_PORT = 40_001  # an arbitrary ephemeral port
 _HOOKS = ("prerouting", "forward")
 _LATER = "once they return to the ordinary path"
 # The segments that only acceleration causes: hooks, conntrack's state, flag beside ACK, and the consequence.
-# rules.Closing keeps invalid segments from the forward chains.
+# rules.ConnectionCloseRules keeps invalid segments from the forward chains.
 _SEGMENTS = (
     (_HOOKS, "untracked", "syn", "untracked replies, so accelerated connections fail"),
     (_HOOKS, "new", "ack", f"new connections without a SYN, so accelerated ones hang {_LATER}"),
@@ -28,13 +28,15 @@ _SEGMENTS = (
 )
 
 
-def examine(firewalls: foreign.Firewalls, bridges: Mapping[str, Sequence[bytes]]) -> Alarm | None:
+def conflicting_rule_alarm(
+    firewalls: foreign.Firewalls, bridges: Mapping[str, Sequence[bytes]]
+) -> Alarm | None:
     """Return an alarm about the first such rule. ``bridges`` has one endpoint's addresses for each bridge.
 
     Blocks, and raises KernelError.
     """
     replies = [
-        _reply(bridge, ip)
+        _server_reply_traffic(bridge, ip)
         for bridge, ips in bridges.items()
         for ip in ips
         if brnetfilter.is_on(ip_address(ip).version)
@@ -69,7 +71,7 @@ def _blocks_without_acceleration(blocker: checker.Blocker) -> bool:
     return checker.check_chain(blocker.table, blocker.base, ordinary) is not None
 
 
-def _reply(bridge: str, ip: bytes) -> RequiredTraffic:
+def _server_reply_traffic(bridge: str, ip: bytes) -> RequiredTraffic:
     """Describe a server's segment within one network."""
     address = ip_address(ip)
     return RequiredTraffic(

@@ -36,7 +36,7 @@ class Reply(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-def command(config: Path) -> list[str]:
+def helper_command_line(config: Path) -> list[str]:
     """Return the helper's command line, which starts the same program as this process's."""
     own_options = len(sys.argv) - 1
     interpreter_arguments = sys.orig_argv[1 : len(sys.orig_argv) - own_options]  # a script, or -m meshd
@@ -50,13 +50,13 @@ def main(settings: Settings, config: Path) -> None:
     if stat.S_ISSOCK(os.fstat(0).st_mode):
         with socket.socket(fileno=os.dup(0)) as connection:
             if connection.type == socket.SOCK_SEQPACKET:
-                _answer(connection, settings)
+                _load_and_send_programs(connection, settings)
                 return
     with suppress(KeyboardInterrupt):
         _listen(Path(settings.host.run_dir), config)
 
 
-def _answer(connection: socket.socket, settings: Settings) -> None:
+def _load_and_send_programs(connection: socket.socket, settings: Settings) -> None:
     from meshd.features.acceleration import loader
 
     descriptors: dict[str, int] = {}
@@ -88,4 +88,6 @@ def _listen(run_dir: Path, config: Path) -> None:
         listener.listen()
         while True:
             with listener.accept()[0] as connection, suppress(subprocess.TimeoutExpired):
-                subprocess.run(command(config), stdin=connection.fileno(), check=False, timeout=LOAD_S)
+                subprocess.run(
+                    helper_command_line(config), stdin=connection.fileno(), check=False, timeout=LOAD_S
+                )

@@ -8,7 +8,7 @@ import trio
 
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, plan
-from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
@@ -19,7 +19,7 @@ log = structlog.get_logger("meshd.acceleration")
 CHECK_S = 30.0
 
 
-async def remove(reconciler: Reconciler, rules: Sampling, vxlan_port: int) -> None:
+async def remove(reconciler: Reconciler, rules: SampleNotrackRules, vxlan_port: int) -> None:
     """Remove the filters and the table for samples, also those of an earlier daemon. Failures are logged."""
 
     def detach() -> None:
@@ -33,7 +33,7 @@ async def remove(reconciler: Reconciler, rules: Sampling, vxlan_port: int) -> No
         log.warning("acceleration is off, but its inert filters or table remain", error=str(error))
 
 
-async def outlast_endpoints(cluster: Cluster, rules: Closing, marker: Path) -> None:
+async def keep_rules_until_detached(cluster: Cluster, rules: ConnectionCloseRules, marker: Path) -> None:
     """Keep ``rules`` until the endpoints that may have been accelerated are gone, then delete ``marker``.
 
     The marker lists those endpoints for the next daemon.
@@ -48,7 +48,7 @@ async def outlast_endpoints(cluster: Cluster, rules: Closing, marker: Path) -> N
         (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me) if id_.hex() in earlier),
     ):
         rules.set_bridges(bridges)
-        await trio.sleep_until(wakeups.after(CHECK_S))
+        await trio.sleep_until(wakeups.aligned_deadline_after(CHECK_S))
     rules.set_bridges(())
     await cluster.reconciler.settled()
     with suppress(OSError):

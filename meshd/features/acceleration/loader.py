@@ -39,7 +39,7 @@ def load() -> dict[str, int]:
             f"libbpf cannot read {OBJECT}: {os.strerror(ctypes.get_errno())}", "reinstall meshd"
         )
     try:
-        _verify(loaded)
+        _load_into_kernel(loaded)
         fds = {name: libbpf.bpf_object__find_map_fd_by_name(loaded, name.encode()) for name in MAPS}
         for name in STUBS:
             fds[name] = libbpf.bpf_program__fd(libbpf.bpf_object__find_program_by_name(loaded, name.encode()))
@@ -52,25 +52,25 @@ def _require_conntrack() -> None:
     """Check that BPF programs can query conntrack, and load its module if necessary."""
     if not (KERNEL_TYPES / "vmlinux").exists():
         raise Unsupported("the kernel has no BTF type information", _NEEDS)
-    if _offers_lookup("nf_conntrack") or _offers_lookup("vmlinux"):
+    if _has_conntrack_lookup("nf_conntrack") or _has_conntrack_lookup("vmlinux"):
         return
     with contextlib.suppress(OSError), contextlib.closing(Netlink(NETLINK_NETFILTER)) as link:
         link.get([conntrack.request(conntrack.IPCTNL_MSG_CT_GET_STATS, 0)])  # any request loads the module
-    if not _offers_lookup("nf_conntrack"):
+    if not _has_conntrack_lookup("nf_conntrack"):
         raise Unsupported(
             "BPF programs cannot query conntrack: nf_conntrack is not loaded, or lacks bpf_skb_ct_lookup",
             f"run `modprobe nf_conntrack`; {_NEEDS}",
         )
 
 
-def _offers_lookup(module: str) -> bool:
+def _has_conntrack_lookup(module: str) -> bool:
     try:
         return b"\0bpf_skb_ct_lookup\0" in (KERNEL_TYPES / module).read_bytes()
     except FileNotFoundError:
         return False
 
 
-def _verify(loaded: int) -> None:
+def _load_into_kernel(loaded: int) -> None:
     """Have the kernel create an opened object's maps and verify its programs."""
     libbpf = library()
     log = ctypes.create_string_buffer(_LOG_BYTES)

@@ -52,7 +52,7 @@ class Location(NamedTuple):
 class Underlay(NamedTuple):
     """What the programs need to send and receive VXLAN packets themselves."""
 
-    device: int  # the ifindex of a NIC for which underlay.obstacle finds nothing
+    device: int  # the ifindex of a NIC for which underlay.why_nic_unsupported finds nothing
     vtep: bytes  # this host's packed IPv4 address
     port: int  # the VXLAN port
 
@@ -117,10 +117,10 @@ class Maps:
 
     def counters(self) -> dict[str, int]:
         """Return the number of packets on each of PATHS since loading. Raises KernelError."""
-        per_cpu = (ctypes.c_uint64 * _checked("counters", self._libbpf.libbpf_num_possible_cpus()))()
+        per_cpu = (ctypes.c_uint64 * _check_map_result("counters", self._libbpf.libbpf_num_possible_cpus()))()
         totals = {}
         for key, path in enumerate(PATHS):
-            _checked(
+            _check_map_result(
                 "counters", self._libbpf.bpf_map_lookup_elem(self._fds["counters"], _U32.pack(key), per_cpu)
             )
             totals[path] = sum(per_cpu)
@@ -158,11 +158,11 @@ class Maps:
             self._delete("devices", _U32.pack(device))
 
     def _put(self, name: str, key: bytes, value: bytes) -> None:
-        _checked(name, self._libbpf.bpf_map_update_elem(self._fds[name], key, value, 0))
+        _check_map_result(name, self._libbpf.bpf_map_update_elem(self._fds[name], key, value, 0))
 
     def _delete(self, name: str, key: bytes) -> None:
         if (result := self._libbpf.bpf_map_delete_elem(self._fds[name], key)) != -errno.ENOENT:
-            _checked(name, result)
+            _check_map_result(name, result)
 
 
 def _key(address: Address) -> bytes:
@@ -175,7 +175,7 @@ def _ipv4(vtep: bytes) -> bytes:
     return vtep
 
 
-def _checked(name: str, result: int) -> int:
+def _check_map_result(name: str, result: int) -> int:
     """Return the result of a call on the map ``name``, or raise it as a KernelError."""
     if result >= 0:
         return result

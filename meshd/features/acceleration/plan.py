@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.elements import Element
-from meshd.core.plan.network_state import Part
-from meshd.core.plan.objects import FdbKey, FdbTarget, Port
+from meshd.core.plan.network_state import DesiredNetworkState
+from meshd.core.plan.objects import BridgePortFlags, FdbKey, FdbTarget
 from meshd.core.plan.view import View
 from meshd.core.state.networks import allowed, routed, vips
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -39,10 +39,10 @@ A local backend uses it only with local endpoints, because the caller's host tra
 """
 
 _HARMLESS_OPTIONS = {"default-route", allowed.OPTION, routed.OPTION, vips.OPTION}
-_PLAIN_PORTS = (Port(), Port(hairpin=True))
+_PLAIN_PORTS = (BridgePortFlags(), BridgePortFlags(hairpin=True))
 
 
-class Entry(NamedTuple):
+class AcceleratedEndpoint(NamedTuple):
     """An endpoint, as the programs need to know it."""
 
     vni: int
@@ -53,12 +53,12 @@ class Entry(NamedTuple):
     nat_target: bool = False  # a local endpoint has published ports, or is a backend
 
     @property
-    def handles(self) -> tuple[Handle, ...]:
+    def lookup_handles(self) -> tuple[Handle, ...]:
         """The handles that refer to this endpoint."""
         return (self.mac,) if self.vtep else (self.mac, self.device)
 
 
-def exclusion(ruleset: str, element: Element) -> tuple[Handle, str] | None:
+def exclusion_for_element(ruleset: str, element: Element) -> tuple[Handle, str] | None:
     """Return the endpoint that an nftables set element keeps on the bridge, and the reason."""
     if (reason := EXCLUDING.get((ruleset, element.set))) is None:
         return None
@@ -70,23 +70,34 @@ def bridges(
 ) -> dict[str, tuple[bytes, ...]]:
     """Return the endpoints' bridges that can be accelerated, each with one endpoint's addresses."""
     examples = {each.network: each.ips for each in endpoints if each.network in networks}
-    return {names.bridge(id_): ips for id_, ips in examples.items() if not _network_reason(networks[id_])}
+    return {
+        names.bridge(id_): ips
+        for id_, ips in examples.items()
+        if not _network_exclusion_reason(networks[id_])
+    }
 
 
 class Plan:
     """The accelerated endpoints, updated endpoint by endpoint."""
 
     def __init__(self) -> None:
-        self._parts: dict[NetworkId, Part] = {}  # the desired state that each network was last planned from
+        self._parts: dict[
+            NetworkId, DesiredNetworkState
+        ] = {}  # the desired state that each network was last planned from
         self._members: dict[NetworkId, set[EndpointId]] = {}
-        self._candidates: dict[EndpointId, Entry] = {}  # the endpoints that only an exclusion can keep out
+        self._candidates: dict[
+            EndpointId, AcceleratedEndpoint
+        ] = {}  # the endpoints that only an exclusion can keep out
         self._by_handle: dict[Handle, tuple[EndpointId, ...]] = {}
         self._exclusions: dict[Handle, frozenset[str]] = {}
         self._local: dict[EndpointId, str] = {}  # why each local endpoint uses the bridge, or ""
         self._touched: set[EndpointId] = set()
 
     def follow(
-        self, view: View, parts: Mapping[NetworkId, Part], changed: Mapping[NetworkId, Set[EndpointId]]
+        self,
+        view: View,
+        parts: Mapping[NetworkId, DesiredNetworkState],
+        changed: Mapping[NetworkId, Set[EndpointId]],
     ) -> None:
         """Plan the ``changed`` endpoints again, and all endpoints of a network that was recomputed."""
         for network, ids in changed.items():
@@ -105,7 +116,7 @@ class Plan:
             for id_ in ids:
                 if id_ in part.local or id_ in part.remote:
                     members.add(id_)
-                    self._add(id_, _candidate(view, part, id_), local=id_ in part.local)
+                    self._add(id_, _entry_or_exclusion_reason(view, part, id_), local=id_ in part.local)
 
     def networks(self) -> Set[NetworkId]:
         """Return the networks that have been planned."""
@@ -113,27 +124,27 @@ class Plan:
 
     def exclude(self, handle: Handle, reason: str) -> None:
         """Keep an endpoint on the bridge. It need not exist yet."""
-        self._put_reasons(handle, self._exclusions.get(handle, frozenset()) | {reason})
+        self._set_exclusion_reasons(handle, self._exclusions.get(handle, frozenset()) | {reason})
 
     def readmit(self, handle: Handle, reason: str) -> None:
         """Undo ``exclude`` for one reason."""
-        self._put_reasons(handle, self._exclusions.get(handle, frozenset()) - {reason})
+        self._set_exclusion_reasons(handle, self._exclusions.get(handle, frozenset()) - {reason})
 
     def replace_exclusions(self, exclusions: Iterable[tuple[Handle, str]]) -> None:
         """Forget all exclusions but these."""
         for handle in [*self._exclusions]:
-            self._put_reasons(handle, frozenset())
+            self._set_exclusion_reasons(handle, frozenset())
         for handle, reason in exclusions:
             self.exclude(handle, reason)
 
-    def take_changes(self) -> dict[EndpointId, Entry | None]:
+    def take_changes(self) -> dict[EndpointId, AcceleratedEndpoint | None]:
         """Return the endpoints that may have changed since the last call. None stands for the bridge."""
         touched = self._touched
         self._touched = set()
-        changes: dict[EndpointId, Entry | None] = dict.fromkeys(touched)
+        changes: dict[EndpointId, AcceleratedEndpoint | None] = dict.fromkeys(touched)
         for id_ in touched & self._candidates.keys():
             entry = self._candidates[id_]
-            reasons = {why for handle in entry.handles for why in self._exclusions.get(handle, ())}
+            reasons = {why for handle in entry.lookup_handles for why in self._exclusions.get(handle, ())}
             if id_ in self._local:
                 if BACKEND in reasons:
                     reasons.remove(BACKEND)
@@ -146,41 +157,47 @@ class Plan:
         """Count this host's endpoints by the reason that keeps them on the bridge, or "". Thread-safe."""
         return Counter(self._local.copy().values())
 
-    def _put_reasons(self, handle: Handle, reasons: frozenset[str]) -> None:
+    def _set_exclusion_reasons(self, handle: Handle, reasons: frozenset[str]) -> None:
         if self._exclusions.pop(handle, frozenset()) != reasons:
             self._touched.update(self._by_handle.get(handle, ()))
         if reasons:
             self._exclusions[handle] = reasons
 
-    def _add(self, id_: EndpointId, candidate: Entry | str, *, local: bool) -> None:
+    def _add(self, id_: EndpointId, candidate: AcceleratedEndpoint | str, *, local: bool) -> None:
         if local:
             self._local[id_] = candidate if isinstance(candidate, str) else ""
-        if isinstance(candidate, Entry):
+        if isinstance(candidate, AcceleratedEndpoint):
             self._touched.add(id_)
             self._candidates[id_] = candidate
-            for handle in candidate.handles:
+            for handle in candidate.lookup_handles:
                 self._by_handle[handle] = (*self._by_handle.get(handle, ()), id_)
 
     def _remove(self, id_: EndpointId) -> None:
         self._local.pop(id_, None)
         if (entry := self._candidates.pop(id_, None)) is not None:
             self._touched.add(id_)
-            for handle in entry.handles:
+            for handle in entry.lookup_handles:
                 if others := tuple(each for each in self._by_handle.pop(handle) if each != id_):
                     self._by_handle[handle] = others
 
 
-def _candidate(view: View, part: Part, id_: EndpointId) -> Entry | str:
+def _entry_or_exclusion_reason(
+    view: View, part: DesiredNetworkState, id_: EndpointId
+) -> AcceleratedEndpoint | str:
     """Return an endpoint's entry, or the reason why it gets none."""
     network = view.networks.get(part.id)
     if network is None or part.unknown:
         return UNSUPPORTED
-    if reason := _network_reason(network):
+    if reason := _network_exclusion_reason(network):
         return reason
-    return _local(network, part, id_) if id_ in part.local else _remote(view, network, part, id_)
+    return (
+        _local_endpoint_entry(network, part, id_)
+        if id_ in part.local
+        else _remote_endpoint_entry(view, network, part, id_)
+    )
 
 
-def _network_reason(network: Network) -> str:
+def _network_exclusion_reason(network: Network) -> str:
     if is_encrypted(network):
         return ENCRYPTED
     # NetworkPolicy asks conntrack who opened a connection, and can be turned on at any time.
@@ -189,7 +206,9 @@ def _network_reason(network: Network) -> str:
     return "" if network.driver == "overlay" and network.options.keys() <= _HARMLESS_OPTIONS else UNSUPPORTED
 
 
-def _local(network: Network, part: Part, id_: EndpointId) -> Entry | str:
+def _local_endpoint_entry(
+    network: Network, part: DesiredNetworkState, id_: EndpointId
+) -> AcceleratedEndpoint | str:
     endpoint = part.local[id_]
     if id_ in part.host_access:
         return HOST_ACCESS
@@ -197,13 +216,17 @@ def _local(network: Network, part: Part, id_: EndpointId) -> Entry | str:
     disputed = any(part.claims.get(claim) != id_ for claim in (endpoint.mac, *endpoint.ips))
     if disputed or len(links) != 1 or links[0].port not in _PLAIN_PORTS:
         return UNSUPPORTED
-    return Entry(network.vni, endpoint.ips, endpoint.mac, links[0].name, nat_target=bool(endpoint.published))
+    return AcceleratedEndpoint(
+        network.vni, endpoint.ips, endpoint.mac, links[0].name, nat_target=bool(endpoint.published)
+    )
 
 
-def _remote(view: View, network: Network, part: Part, id_: EndpointId) -> Entry | str:
+def _remote_endpoint_entry(
+    view: View, network: Network, part: DesiredNetworkState, id_: EndpointId
+) -> AcceleratedEndpoint | str:
     endpoint = part.remote[id_]
     host = view.hosts.get(endpoint.host)
     target = part.kernel.fdb.get(FdbKey(part.device, endpoint.mac, "self"))
     if host is None or target != FdbTarget(dst=host.vtep):
         return UNSUPPORTED
-    return Entry(network.vni, endpoint.ips, endpoint.mac, part.device, host.vtep)
+    return AcceleratedEndpoint(network.vni, endpoint.ips, endpoint.mac, part.device, host.vtep)

@@ -28,32 +28,35 @@ async def programs(run_dir: Path, config: Path) -> dict[str, int]:
     """Return the file descriptors of newly loaded programs and maps, by name. Raises NotLoadedError."""
     try:
         with trio.fail_after(helper.LOAD_S):
-            return await _ask(run_dir, config)
+            return await _request_from_helper(run_dir, config)
     except trio.TooSlowError:
         raise NotLoadedError(f"the loader did not answer within {helper.LOAD_S:.0f} s") from None
     except OSError as error:
         raise NotLoadedError(f"the loader cannot be reached: {error.strerror}") from None
 
 
-async def _ask(run_dir: Path, config: Path) -> dict[str, int]:
+async def _request_from_helper(run_dir: Path, config: Path) -> dict[str, int]:
     with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
         try:
             await connection.connect(str(run_dir / helper.SOCKET))
         except (FileNotFoundError, ConnectionRefusedError):
             if os.geteuid() != 0:
-                raise _no_listener(config) from None
+                raise _helper_not_running_error(config) from None
         else:
-            return await _receive(connection)
+            return await _receive_descriptors(connection)
     ours, theirs = trio.socket.socketpair(type=socket.SOCK_SEQPACKET)
     with ours:
         with theirs:
             await trio.run_process(
-                helper.command(config), stdin=theirs.fileno(), stdout=subprocess.DEVNULL, check=False
+                helper.helper_command_line(config),
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                check=False,
             )
-        return await _receive(ours)
+        return await _receive_descriptors(ours)
 
 
-def _no_listener(config: Path) -> NotLoadedError:
+def _helper_not_running_error(config: Path) -> NotLoadedError:
     what = "the root helper that loads the programs is not running"
     if "INVOCATION_ID" in os.environ:
         hint = "after an upgrade by pip, run `meshctl install` first; then run"
@@ -62,21 +65,21 @@ def _no_listener(config: Path) -> NotLoadedError:
     return NotLoadedError(what, "keep the following running as root, then run `meshctl reload`", remedy)
 
 
-async def _receive(connection: trio.socket.SocketType) -> dict[str, int]:
+async def _receive_descriptors(connection: trio.socket.SocketType) -> dict[str, int]:
     descriptors = array.array("i")
     room = socket.CMSG_LEN(helper.DESCRIPTORS_MAX * descriptors.itemsize)
     data, extras, _, _ = await connection.recvmsg(helper.MESSAGE_MAX_BYTES, room, socket.MSG_CMSG_CLOEXEC)
     for _, _, packed in extras:
         descriptors.frombytes(packed)
     try:
-        return dict(zip(_names(data, len(descriptors)), descriptors, strict=True))
+        return dict(zip(_descriptor_names(data, len(descriptors)), descriptors, strict=True))
     except NotLoadedError:
         for each in descriptors:
             os.close(each)
         raise
 
 
-def _names(data: bytes, received: int) -> list[str]:
+def _descriptor_names(data: bytes, received: int) -> list[str]:
     """Return the descriptors' names from the helper's message, if this daemon can use them."""
     try:
         reply = msgspec.json.decode(data, type=helper.Reply)

@@ -25,7 +25,7 @@ _CLOSING = """\
 """
 
 
-class Sampling(Ruleset):
+class SampleNotrackRules(Ruleset):
     """Keeps the sampled packets of accelerated flows out of conntrack, while acceleration is active.
 
     Network policy must know who opened a connection, even if the isolation comes later
@@ -38,12 +38,12 @@ class Sampling(Ruleset):
         sets = {"sampled": SetSpec("bridge", ("classid",))}  # no rule uses it; its element keeps the table
         super().__init__("acceleration", sets, {"bridge": _SAMPLING}, from_records=False)
 
-    def set_wanted(self, *, wanted: bool) -> None:
+    def set_enabled(self, *, wanted: bool) -> None:
         """Create or remove the table."""
         self.put("sampled", {self.key("sampled", SAMPLED_PRIORITY): b""} if wanted else {})
 
 
-class Closing(Ruleset):
+class ConnectionCloseRules(Ruleset):
     """Lets an idle connection close after it has returned to the bridge.
 
     Conntrack adopts no connection at a FIN, RST or SYN-ACK, and firewalls such as firewalld drop that segment

@@ -12,7 +12,7 @@ from meshd.errors import KernelError, MeshdError
 from meshd.features.acceleration import events, firewalls, leftovers, plan, request
 from meshd.features.acceleration.datapath import STRICT_CONNTRACK, Datapath
 from meshd.features.acceleration.maps import Maps
-from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
 from meshd.features.acceleration.status import INACTIVE, MARKER, AccelerationShape
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host import brnetfilter
@@ -30,7 +30,11 @@ class Session:
     """
 
     def __init__(
-        self, cluster: Cluster, rules: Sampling, closing: Closing, objection: Callable[[], str]
+        self,
+        cluster: Cluster,
+        rules: SampleNotrackRules,
+        closing: ConnectionCloseRules,
+        objection: Callable[[], str],
     ) -> None:
         self._cluster = cluster
         self._rules = rules
@@ -50,7 +54,7 @@ class Session:
             while True:
                 self._retry = trio.Event()
                 try:
-                    await self._accelerate()
+                    await self._run_datapath()
                 except MeshdError as error:
                     self._failure = error
                 self._update_alarm()
@@ -70,30 +74,33 @@ class Session:
         if self._datapath is not None:
             self._cluster.reconciler.compare_soon()
 
-    async def _accelerate(self) -> None:
+    async def _run_datapath(self) -> None:
         cluster = self._cluster
         reconciler = self._cluster.reconciler
         descriptors = await request.programs(Path(cluster.settings.host.run_dir), cluster.source)
         datapath = Datapath(Maps(descriptors), cluster.settings.vxlan.port)
         try:
-            with events.ipsec_policies() as ipsec, events.routing_rules() as routing:
+            with events.subscribe_ipsec_policies() as ipsec, events.subscribe_routing_rules() as routing:
                 with suppress(OSError):
                     self._marker.write_text("")
-                self._rules.set_wanted(wanted=True)
-                self._closing.set_bridges(self._bridges())
+                self._rules.set_enabled(wanted=True)
+                self._closing.set_bridges(self._eligible_bridges())
                 await reconciler.settled()
                 if self._rules.error is not None:
                     raise self._rules.error
                 self._datapath = datapath
                 self._failure = None
                 await self.review_tunnel()
-                await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, datapath.sample_all)
+                await reconciler.in_kernel_thread(
+                    cluster.kernel.packets.set_tracing_listener, datapath.sample_all
+                )
                 await reconciler.set_bypass(datapath)
                 log.info("acceleration is on")
                 while True:
                     if ipsec in await events.wait(ipsec, routing):
-                        datapath.hold_tunnel()  # here, because the kernel thread may be busy for a while
-                        await reconciler.in_kernel_thread(datapath.release_tunnel)
+                        # Here, because the kernel thread may be busy for a while.
+                        datapath.suspend_encapsulation()
+                        await reconciler.in_kernel_thread(datapath.resume_encapsulation)
                     else:
                         cluster.tasks.background(self.review_tunnel)  # so that no IPsec event has to wait
         finally:
@@ -104,9 +111,9 @@ class Session:
     async def _close(self, datapath: Datapath) -> None:
         cluster = self._cluster
         reconciler = self._cluster.reconciler
-        await reconciler.in_kernel_thread(cluster.kernel.packets.report_to, None)
+        await reconciler.in_kernel_thread(cluster.kernel.packets.set_tracing_listener, None)
         await reconciler.set_bypass(None)
-        self._rules.set_wanted(wanted=False)
+        self._rules.set_enabled(wanted=False)
         await reconciler.in_kernel_thread(datapath.close)  # in case it never became the bypass
         with suppress(KernelError):
             await reconciler.remove_ruleset(self._rules)
@@ -116,12 +123,12 @@ class Session:
         if (datapath := self._datapath) is not None:
             await self._cluster.reconciler.in_kernel_thread(datapath.review_tunnel, self._objection())
 
-    def _problem(self) -> str:
+    def _inactive_reason(self) -> str:
         if self._datapath is not None:
             return self._datapath.report.problem
         return self._failure.what if self._failure else "starting"
 
-    def _bridges(self) -> dict[str, tuple[bytes, ...]]:
+    def _eligible_bridges(self) -> dict[str, tuple[bytes, ...]]:
         endpoints = self._cluster.endpoints
         return plan.bridges(
             self._cluster.networks, (endpoints[id_] for id_ in endpoints.of(self._cluster.me))
@@ -131,22 +138,22 @@ class Session:
         """Follow the host's networks and firewalls, and update the alarms. Raises KernelError."""
         self._update_alarm()
         if self._datapath is not None:
-            self._closing.set_bridges(bridges := self._bridges())
+            self._closing.set_bridges(bridges := self._eligible_bridges())
             await self.review_tunnel()
             found = await self._cluster.reconciler.in_kernel_thread(self._examine_firewalls, bridges)
-            self._cluster.alarms.update(firewalls.STATEFUL, None if self._problem() else found)
+            self._cluster.alarms.update(firewalls.STATEFUL, None if self._inactive_reason() else found)
 
     def _examine_firewalls(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
         """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
         others = self._cluster.kernel.openings.firewalls()
         (inputs, before) = self._examined
         now = (others.generation, bridges, brnetfilter.is_on(4), brnetfilter.is_on(6))
-        self._examined = (now, before if now == inputs else firewalls.examine(others, bridges))
+        self._examined = (now, before if now == inputs else firewalls.conflicting_rule_alarm(others, bridges))
         return before and self._examined[1]
 
     def _update_alarm(self) -> None:
         """Raise or clear the alarm that acceleration is not active."""
-        problem = self._problem()
+        problem = self._inactive_reason()
         failure = self._failure
         alarm = None
         summary = f"acceleration is not active: {problem}"
@@ -161,7 +168,7 @@ class Session:
 
     def status(self) -> AccelerationShape:
         """Describe the state of acceleration."""
-        if (problem := self._problem()) or self._datapath is None:
+        if (problem := self._inactive_reason()) or self._datapath is None:
             return AccelerationShape(enabled=True, problem=problem)
         tunnel = self._datapath.report.kernel_tunnel
         reasons = self._datapath.local_reasons()

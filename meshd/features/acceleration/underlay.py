@@ -23,7 +23,7 @@ _OWN_PRIORITIES = range(EARLY_RULE_PRIORITIES.start, FLUSH_RULE_PRIORITY + 1)
 _ECMP_POLICY = "net.ipv4.fib_multipath_hash_policy"
 
 
-def obstacle(nic: str) -> str:
+def why_nic_unsupported(nic: str) -> str:
     """Return why the VXLAN devices must do all tunnelling on a NIC, or "". Raises KernelError."""
     with failures.as_kernel_error(f"device {nic}"), socket.socket(type=socket.SOCK_DGRAM) as sock:
         _, kind = _IFREQ.unpack(fcntl.ioctl(sock, SIOCGIFHWADDR, _IFREQ.pack(nic.encode(), 0)))

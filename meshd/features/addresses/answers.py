@@ -5,9 +5,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from meshd.core.state.addresses.grants import grant_item
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.addresses.context import AddressContext
-from meshd.features.addresses.space import transfer
-from meshd.features.networks.grant_requests import Ask, news
-from meshd.features.networks.update import add_for
+from meshd.features.addresses.space import grant_addresses
+from meshd.features.networks.grant_requests import Ask, record_message
+from meshd.features.networks.update import add_subnets_for_peer
 from meshd.messages import BlockAnswer, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Grant, HostId, Item, Kind
 from meshd.system.agent.cluster import Cluster
@@ -27,8 +27,8 @@ async def grant_or_refuse(ctx: AddressContext, asker: HostId, ask: Ask) -> Block
         if asker == cluster.me or asker not in cluster.members:
             raise Unavailable("addresses and subnets can only be granted to another member of the cluster")
         if isinstance(ask, SubnetAsk):
-            return BlockAnswer(ask.request, (await add_for(cluster, ask),))
-        return BlockAnswer(ask.request, tuple(await transfer(ctx, asker, ask)))
+            return BlockAnswer(ask.request, (await add_subnets_for_peer(cluster, ask),))
+        return BlockAnswer(ask.request, tuple(await grant_addresses(ctx, asker, ask)))
     except MeshdError as error:
         return BlockAnswer(ask.request, (), error.what[:REFUSAL_MAX_CHARS])
 
@@ -38,10 +38,12 @@ async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
     cluster = ctx.cluster
     answer = await grant_or_refuse(ctx, peer, ask)
     namings = _appointment_grants(cluster, (item.id for item in answer.grants))
-    cluster.peers.send(peer, [*map(news, _last_at(cluster, answer.grants)), *namings, answer])
+    cluster.peers.send(
+        peer, [*map(record_message, _last_user_tombstones(cluster, answer.grants)), *namings, answer]
+    )
 
 
-def _last_at(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
+def _last_user_tombstones(tables: Tables, grants: Sequence[Item]) -> Iterator[Item]:
     """Yield the tombstone of the last endpoint that used each individually granted address.
 
     The next endpoint with that address reuses the old endpoint's id, so its record needs a higher version
@@ -67,7 +69,7 @@ def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[New
         stored = [key for key in book.appointments(network) if tables.store.get(Kind.GRANT, key) is not None]
         for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
             if grant is not None and grant.parent != NO_PARENT:
-                yield news(grant_item(grant))
+                yield record_message(grant_item(grant))
 
 
 async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:

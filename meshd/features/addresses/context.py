@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.system.agent.cluster import Cluster
 
@@ -13,4 +13,4 @@ class AddressContext:
 
     cluster: Cluster
     grant_requests: GrantRequests  # asks other hosts for blocks
-    served: Served  # services hold addresses too
+    served: ServiceIndex  # services hold addresses too

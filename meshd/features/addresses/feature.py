@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.store import Change
 from meshd.features.addresses import answers, changed, space
 from meshd.features.addresses.context import AddressContext
@@ -19,7 +19,7 @@ from meshd.system.agent.hooks import Hooks, Job
 class AddressesFeature(Feature):
     """Keeps this host supplied with address blocks, and gives blocks to other hosts."""
 
-    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, served: Served) -> None:
+    def __init__(self, cluster: Cluster, grant_requests: GrantRequests, served: ServiceIndex) -> None:
         self.cluster = cluster
         self.grant_requests = grant_requests
         self.former_addresses = FormerAddresses(cluster)

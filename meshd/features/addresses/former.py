@@ -17,7 +17,7 @@ from meshd.core.state.indexed import IndexedDict
 from meshd.core.state.readiness import Health
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, Unavailable
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.model import ID_BYTES, ContainerRef, EndpointId, FormerAddress, Item, Key, Kind, NetworkId, Version
 from meshd.system.agent.tables import Tables
 
@@ -44,12 +44,14 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         """Follow a change to a record."""
         before = self.pop(change.key.id, None)
         if before is not None and before.is_kept:
-            self._tables.usage.unkeep_for_return(before.network, before.index, _rank(before))
+            self._tables.usage.release_container_hold(before.network, before.index, _eviction_rank(before))
         if isinstance(body := change.body, FormerAddress):
             self[change.key.id] = body
             self._serial = max(self._serial, body.serial)
             if body.is_kept:
-                self._tables.usage.keep_for_return(body.network, body.index, _rank(body))
+                self._tables.usage.hold_for_returning_container(
+                    body.network, body.index, _eviction_rank(body)
+                )
 
     def on(self, network: NetworkId, runtime: str) -> list[FormerAddress]:
         """Return the former addresses of a runtime's containers on a network, oldest release first."""
@@ -83,7 +85,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
             if ran_long := bool(container.name) and now_ms - endpoint.created_ms >= LONG_RUN_MS:
                 container = msgspec.structs.replace(container, restartable=True)
             namesakes = self._matching(endpoint.network, container, "name")
-            origin = compose.origin(endpoint.labels)
+            origin = compose.identity_from_labels(endpoint.labels)
             is_service = bool(container.name and origin.service) and not origin.one_off
             self._serial += 1
             former = FormerAddress(
@@ -94,7 +96,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
                 rebooted=attachment.boot_id != boot_id,
                 serving=endpoint.health in (Health.HEALTHY, Health.STOPPING),
             )  # fmt: skip
-            new[_id(former)] = former
+            new[_record_id(former)] = former
             dropped |= {each for each in namesakes if self[each].ifname == attachment.ifname}
         dropped -= new.keys()
         if len(self) + len(new) > REMEMBERED_MAX:
@@ -111,33 +113,33 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
         return [
             self._item(replace(each, container=replace(each.container, restartable=False)))
             for each in formers
-            if self.get(_id(each)) == each
+            if self.get(_record_id(each)) == each
         ]
 
     def _retention_rank(self, former: FormerAddress) -> tuple[bool, bool, int]:
-        return former.network in self._tables.networks, former.is_kept, _rank(former)
+        return former.network in self._tables.networks, former.is_kept, _eviction_rank(former)
 
     def _item(self, former: FormerAddress) -> Item:
-        before = self._tables.store.get(Kind.FORMER_ADDRESS, _id(former))
+        before = self._tables.store.get(Kind.FORMER_ADDRESS, _record_id(former))
         counter = before.version.counter + 1 if before is not None else 0
         return Item(
-            Kind.FORMER_ADDRESS, _id(former), Version(former.serial, counter, self._tables.me), former
+            Kind.FORMER_ADDRESS, _record_id(former), Version(former.serial, counter, self._tables.me), former
         )
 
 
-def _rank(former: FormerAddress) -> int:
+def _eviction_rank(former: FormerAddress) -> int:
     """Order kept addresses for when they run short: removed containers lose theirs first, then the oldest."""
     return former.serial + (former.container.restartable << 64)
 
 
-def _id(former: FormerAddress) -> bytes:
+def _record_id(former: FormerAddress) -> bytes:
     container = former.container
     key = (former.network, container.runtime, container.id or container.name or former.index, former.ifname)
     return hashlib.blake2b(msgspec.msgpack.encode(key), digest_size=ID_BYTES).digest()
 
 
 async def recover(
-    to: Recipient,
+    to: AddressRecipient,
     formers: Sequence[FormerAddress],
     allot: Callable[[tuple[bytes, ...]], Awaitable[Allocation]],
 ) -> Allocation | None:

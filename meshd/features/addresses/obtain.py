@@ -10,13 +10,13 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.allocation import Full, NeedBlock, choose, free_space_by_owner
+from meshd.core.state.addresses.allocation import AddressesExhausted, NeedBlock, choose, free_space_by_owner
 from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
 from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses.context import AddressContext
-from meshd.features.networks.grant_requests import Refusal
-from meshd.features.networks.networks import book_for, check_gives_addresses
-from meshd.features.networks.peer_waits import not_taken_over
+from meshd.features.networks.grant_requests import TransferRefusal
+from meshd.features.networks.networks import check_allocation_enabled, grant_book_for
+from meshd.features.networks.peer_waits import pending_takeover_error
 from meshd.model import EndpointId, HostId, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -27,7 +27,7 @@ RANGE_TRIES = 16
 """How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
 
 
-class Recipient(NamedTuple):
+class AddressRecipient(NamedTuple):
     """The endpoint for which addresses are being reserved."""
 
     ctx: AddressContext
@@ -42,7 +42,7 @@ class Recipient(NamedTuple):
         return self.ctx.cluster
 
 
-async def reserve(to: Recipient, want: int | None = None) -> int:
+async def reserve(to: AddressRecipient, want: int | None = None) -> int:
     """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
 
     Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
@@ -59,13 +59,13 @@ async def reserve(to: Recipient, want: int | None = None) -> int:
             return await _reserve_any(to, space)
         except Unavailable as error:
             refused.append(error)
-    full = [error for error in refused if isinstance(error, Full)]
+    full = [error for error in refused if isinstance(error, AddressesExhausted)]
     if len(full) == len(refused):
-        raise Full(to.layout.name, sum(error.usable for error in full))
-    raise next(error for error in refused if not isinstance(error, Full))
+        raise AddressesExhausted(to.layout.name, sum(error.usable for error in full))
+    raise next(error for error in refused if not isinstance(error, AddressesExhausted))
 
 
-async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
+async def reserve_exactly(to: AddressRecipient, space: IndexSpace, want: int) -> int:
     """Reserve the index ``want``, requesting it from the host that owns it if necessary.
 
     If the index has been transferred too often, the current owner returns it to an earlier owner. This host
@@ -78,7 +78,7 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
         if isinstance(found, int):
             return found
         if found.owners[0] in to.cluster.forgotten:
-            raise not_taken_over(to.cluster, f"{found.what}, which was forgotten")
+            raise pending_takeover_error(to.cluster, f"{found.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
         if not number:
@@ -89,10 +89,10 @@ async def reserve_exactly(to: Recipient, space: IndexSpace, want: int) -> int:
             given = await to.ctx.grant_requests.block(
                 found.owners[0], space.network, found.size, want, proof=given
             )
-    return _index(_try_reserve(to, space, tried, want))
+    return _index_or_raise(_try_reserve(to, space, tried, want))
 
 
-async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
+async def _reserve_any(to: AddressRecipient, space: IndexSpace) -> int:
     """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
     found = _try_reserve(to, space, set())
     if isinstance(found, int):
@@ -116,12 +116,12 @@ async def _reserve_any(to: Recipient, space: IndexSpace) -> int:
                     break
                 except Unavailable as error:
                     grants = []
-                    if isinstance(error, Refusal):
+                    if isinstance(error, TransferRefusal):
                         refusals.append(error)
                 if not grants or attempt >= BLOCK_ASKS_MAX:
                     tried.add(owner)
             # No other host can help, so fall back on this host's recently released and kept addresses.
-            return _index(_try_reserve(to, space, {*tried, *cluster.members}))
+            return _index_or_raise(_try_reserve(to, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise old_version or _with_refusal_cause(cluster, space, error, refusals) from None
 
@@ -130,26 +130,26 @@ def _with_refusal_cause(
     cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
 ) -> Unavailable:
     """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
-    if isinstance(error, Full) or cluster.alarms.allocation_stopped:
+    if isinstance(error, AddressesExhausted) or cluster.alarms.allocation_stopped:
         return error
     for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
         if holding.free and holding.owner in cluster.forgotten:
             name = cluster.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
-            return not_taken_over(cluster, f"{what} and was forgotten")
+            return pending_takeover_error(cluster, f"{what} and was forgotten")
     return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
 
 
-async def reserve_within(to: Recipient, within: Prefix) -> int:
+async def reserve_in_range(to: AddressRecipient, within: Prefix) -> int:
     """Reserve an index whose address is in the range ``within``. Raises BadRequest, Unavailable."""
     cluster = to.cluster
     first = to.layout.index_of(within.network_address.packed)
     space = None if first is None else to.layout.space_at(first)
     if first is None or space is None:
         raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
-    part = msgspec.structs.replace(space, auto=space.auto_part(first, first + within.num_addresses))
+    part = msgspec.structs.replace(space, auto=space.clip_to_auto_range(first, first + within.num_addresses))
     try:
-        return _index(_try_reserve(to, part, {*cluster.members}))
+        return _index_or_raise(_try_reserve(to, part, {*cluster.members}))
     except Unavailable as error:
         full = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
     used = cluster.usage.of(to.network.id).holders
@@ -165,7 +165,7 @@ async def reserve_within(to: Recipient, within: Prefix) -> int:
 
 
 def _try_reserve(
-    to: Recipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
+    to: AddressRecipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock:
     """Reserve and return a free index, or return the block request that has to come first.
 
@@ -174,8 +174,8 @@ def _try_reserve(
     outdated.
     """
     cluster = to.cluster
-    check_gives_addresses(cluster.alarms)
-    book = book_for(cluster, to.network, to.layout)
+    check_allocation_enabled(cluster.alarms)
+    book = grant_book_for(cluster, to.network, to.layout)
     try:
         index = choose(
             space, book, cluster.usage, cluster.me, cluster.clock.now(),
@@ -184,12 +184,12 @@ def _try_reserve(
     except NeedBlock as need:
         return need
     except AddressInUse as error:
-        raise in_use(to, error.what, error.holders) from None
+        raise address_in_use_error(to, error.what, error.holders) from None
     cluster.usage.reserve(space.network, index, to.endpoint)
     return index
 
 
-def in_use(to: Recipient, what: str, holders: Collection[bytes]) -> AddressInUse:
+def address_in_use_error(to: AddressRecipient, what: str, holders: Collection[bytes]) -> AddressInUse:
     """Return the error for an address that is taken. The holder's name follows ``what``, "... is in use"."""
     cluster = to.cluster
     id_ = min(holders)
@@ -205,7 +205,7 @@ def in_use(to: Recipient, what: str, holders: Collection[bytes]) -> AddressInUse
     return AddressInUse(f"{what} by {holder}", holders)
 
 
-def _index(found: int | NeedBlock) -> int:
+def _index_or_raise(found: int | NeedBlock) -> int:
     if not isinstance(found, int):
         raise Unavailable(found.what, found.hint)
     return found

@@ -11,29 +11,31 @@ from collections.abc import Iterator, Set
 from meshd.core.state.addresses.layout import Layout, Prefix
 from meshd.core.state.addresses.singles import (
     Allocation,
+    find_pair_split_grant,
     grant_index_of,
     index_or_hash,
     pseudo_network_id,
-    split_grant,
 )
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.addresses import obtain
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.addresses.split import reserve_single
 from meshd.features.networks.networks import is_local
 from meshd.model import EndpointId, Item, text_ip
 from meshd.system.agent.tables import Tables
 
 WITHIN_TRIES = 16
-"""How many free addresses ``allocate_within`` tries to reserve, lowest first, before it gives up."""
-WITHIN_MAX = 1 << 16  # how many addresses of a range ``allocate_within`` scans for free ones
+"""How many free addresses ``allocate_in_range`` tries to reserve, lowest first, before it gives up."""
+WITHIN_MAX = 1 << 16  # how many addresses of a range ``allocate_in_range`` scans for free ones
 LEFT_OVER_TRIES = 8
 """If no index has both its IPv4 and IPv6 address free, an attach tries up to this many indices whose two
 addresses are allocated separately (addresses/split.py).
 """
 
 
-async def allocate(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False) -> Allocation:
+async def allocate(
+    to: AddressRecipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False
+) -> Allocation:
     """Reserve the packed addresses ``wanted``, plus a free one for each other IP family of the network.
 
     With ``alone``, no addresses are added to those wanted. Undo with ``Usage.unreserve``.
@@ -45,7 +47,7 @@ async def allocate(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool
     had = to.cluster.usage.indices_of(to.endpoint)
     to = to._replace(mine=to.mine | {to.endpoint})
     for ip in wanted:
-        _check(to, ip)
+        _check_address_available(to, ip)
     together = layout.shared_index(wanted)
     lacking = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets} - {*map(len, wanted)}
     whole: int | None = None
@@ -75,13 +77,13 @@ async def allocate(to: Recipient, wanted: tuple[bytes, ...] = (), *, alone: bool
     return Allocation(apart[0] if whole is None else whole, ips, apart)
 
 
-def _reserve_single(to: Recipient, ip: bytes) -> None:
+def _reserve_single(to: AddressRecipient, ip: bytes) -> None:
     """Reserve ``ip`` twice: among the addresses that are allocated singly, and under its index."""
     to.cluster.usage.reserve(pseudo_network_id(to.network.id), grant_index_of(ip), to.endpoint)
     to.cluster.usage.reserve(to.network.id, index_or_hash(to.layout, ip), to.endpoint)
 
 
-async def _reserve_any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
+async def _reserve_any(to: AddressRecipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
     """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
 
     Returns (index, addresses). If no index has both of its addresses free, the addresses are taken from a
@@ -102,7 +104,7 @@ async def _reserve_any(to: Recipient, lengths: Set[int]) -> tuple[int | None, tu
         raise
 
 
-def _free_split_addresses(to: Recipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
+def _free_split_addresses(to: AddressRecipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
     """Yield tuples of free addresses from indices whose IPv4 and IPv6 addresses are allocated separately.
 
     A tuple has one address of each length in ``lengths`` (4 or 16 bytes).
@@ -112,7 +114,7 @@ def _free_split_addresses(to: Recipient, lengths: Set[int]) -> Iterator[tuple[by
     use = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(to.network.id)):
         space = to.layout.space_at(block.start) if owner == singles else None
-        for index in range(*space.auto_part(block.start, block.end)) if space is not None else ():
+        for index in range(*space.clip_to_auto_range(block.start, block.end)) if space is not None else ():
             ips = tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
             places = [grant_index_of(ip) for ip in ips]
             if not any(
@@ -121,14 +123,14 @@ def _free_split_addresses(to: Recipient, lengths: Set[int]) -> Iterator[tuple[by
                 yield ips
 
 
-async def allocate_within(to: Recipient, within: Prefix) -> Allocation:
+async def allocate_in_range(to: AddressRecipient, within: Prefix) -> Allocation:
     """Reserve an address in the range ``within``. Raises the same errors as ``allocate``.
 
     If the address has an index, the other IP family's address at that index is reserved too.
     """
     first = within.network_address
     if to.layout.index_of(first.packed) is not None:
-        index = await obtain.reserve_within(to, within)
+        index = await obtain.reserve_in_range(to, within)
         return Allocation(index, to.layout.ips(index))
     use = to.cluster.usage.of(pseudo_network_id(to.network.id))
     now = to.cluster.clock.now()
@@ -157,7 +159,7 @@ def endpoints_with_address(tables: Tables, network: Item, ip: bytes) -> list[End
     return [id_ for id_ in holders if (found := tables.endpoints.get(id_)) is not None and ip in found.ips]
 
 
-def _check(to: Recipient, ip: bytes) -> None:
+def _check_address_available(to: AddressRecipient, ip: bytes) -> None:
     """Raise BadRequest if no endpoint may have the address, or Conflict if another endpoint has it."""
     told = f"{text_ip(ip)} of network {to.layout.name}"
     reason = to.layout.why_reserved(ip)
@@ -170,10 +172,10 @@ def _check(to: Recipient, ip: bytes) -> None:
             raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
     holders = [id_ for id_ in endpoints_with_address(to.cluster, to.network, ip) if id_ not in to.mine]
     if holders:
-        raise obtain.in_use(to, f"{told} is in use", holders)
+        raise obtain.address_in_use_error(to, f"{told} is in use", holders)
 
 
-async def _reserve_pair(to: Recipient, index: int) -> bool:
+async def _reserve_pair(to: AddressRecipient, index: int) -> bool:
     """Reserve both the IPv4 and the IPv6 address of an index, and return whether that was possible.
 
     It is not possible if the two are allocated separately (addresses/split.py), or if one of them is in use
@@ -183,7 +185,7 @@ async def _reserve_pair(to: Recipient, index: int) -> bool:
     network = to.network
 
     def is_split() -> bool:
-        return not is_local(network) and split_grant(grants, network.id, index) is not None
+        return not is_local(network) and find_pair_split_grant(grants, network.id, index) is not None
 
     space = to.layout.space_at(index)
     if space is None or space.why_reserved(index) is not None or is_split():

@@ -12,24 +12,24 @@ from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import free_space_by_owner, is_running_low
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import IndexSpace, Layout
-from meshd.core.state.addresses.singles import SingleSpace, pseudo_network_id, space_of
+from meshd.core.state.addresses.singles import SingleAddressSpace, pseudo_network_id, single_address_space
 from meshd.errors import Unavailable
 from meshd.features.addresses import split
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import unreachable_owners
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import facts, is_local, live, with_granted_subnets
-from meshd.features.networks.peer_waits import check_fresh
+from meshd.features.networks.peer_waits import check_state_current
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
 from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 
 
-def fetch_ahead(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
+def prefetch_if_low(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
     if not is_local(network) and any(map(_is_low_predicate(cluster), Layout.of(network).spaces)):
-        cluster.tasks.background(fetch, cluster, grant_requests, network.id)
+        cluster.tasks.background(request_block, cluster, grant_requests, network.id)
 
 
 def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
@@ -45,14 +45,14 @@ def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
         if is_local(item) or facts(item).removing or cluster.grants.owned(item.id, cluster.me):
             continue
         if any(space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in Layout.of(item).spaces):
-            cluster.tasks.background(fetch, cluster, grant_requests, item.id)
+            cluster.tasks.background(request_block, cluster, grant_requests, item.id)
 
 
 def _is_low_predicate(cluster: Cluster) -> Callable[[IndexSpace], bool]:
     return lambda space: is_running_low(space, cluster.grants, cluster.usage, cluster.me, cluster.clock.now())
 
 
-async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
+async def request_block(cluster: Cluster, grant_requests: GrantRequests, network_id: NetworkId) -> None:
     """Ask other live hosts for an address block until a host grants one.
 
     The host that can grant the most addresses is asked first.
@@ -63,7 +63,7 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
     if item is None or item.dead or minimum_version.old_members(cluster):
         return
     away = {cluster.me, *unreachable_owners(cluster, network_id)}
-    with cluster.locks.fetching(network_id) as first:
+    with cluster.locks.prefetch_guard(network_id) as first:
         if not first:
             return
         async with cluster.locks.block_request_lock(network_id):
@@ -80,22 +80,26 @@ async def fetch(cluster: Cluster, grant_requests: GrantRequests, network_id: Net
                             return
 
 
-async def transfer(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[Item]:
+async def grant_addresses(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> list[Item]:
     """Grant some of this host's addresses to ``asker``, and return the grants. Raises Unavailable, Conflict.
 
     This host stops using the addresses as soon as it has chosen them, and writes the grants to disk before it
     answers. If the answer is lost, ``asker`` gets the addresses late, but they are never granted twice.
     """
     cluster = ctx.cluster
-    await check_fresh(cluster)
+    await check_state_current(cluster)
     space = await _requested_range(cluster, ask)
-    if ask.exact and ask.size == 1 and (grant := await split.split_for(ctx, ask.network, ask.start)):
+    if (
+        ask.exact
+        and ask.size == 1
+        and (grant := await split.split_pair_for_peer(ctx, ask.network, ask.start))
+    ):
         return [grant]
     grants = _choose_grants(cluster, space, asker, ask)
     for grant in grants:
         cluster.grants.add(grant)
     await cluster.writer.commit(grants)
-    if isinstance(space, SingleSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
+    if isinstance(space, SingleAddressSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
         # The peer can validate these grants only with their root: the grant that gives all addresses that are
         # allocated singly to the network's creator. The peer may not have that grant yet.
         return [grant_item(first), *grants]
@@ -108,9 +112,9 @@ async def _requested_range(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
     if item is None and ask.exact and ask.size == 1:
         item = next((each for each in live(cluster) if pseudo_network_id(each.id) == ask.network), None)
         if item is not None:
-            if split.creator(cluster, item.id) == cluster.me:
-                await split.write_root(cluster, item.id)
-            return space_of(item.id, facts(item).name, ask.start, "the address")
+            if split.network_creator(cluster, item.id) == cluster.me:
+                await split.write_root_grant(cluster, item.id)
+            return single_address_space(item.id, facts(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")
     space = Layout.of(with_granted_subnets(cluster, item)).space_at(ask.start)
@@ -127,8 +131,8 @@ def _choose_grants(cluster: Cluster, space: IndexSpace, asker: HostId, ask: Bloc
     use = cluster.usage.of(ask.network)
     alive = cluster.alive()
     # A recently released address is normally not granted, but it is if the peer asks for that very address.
-    busy = {*use.used} if ask.exact else use.busy(cluster.clock.now())
-    if isinstance(space, SingleSpace):
+    busy = {*use.used} if ask.exact else use.unavailable_indices(cluster.clock.now())
+    if isinstance(space, SingleAddressSpace):
         users = [cluster.endpoints.get(id_) for id_ in use.holders.get(ask.start, ())]
         if all(user is not None and user.host == asker for user in users):
             # No endpoint outside the requesting host uses the address, so the address may be granted.

@@ -4,11 +4,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from meshd.features.apply.section import Rollout, Run, Section
+from meshd.features.apply.section import ManifestRunState, PropagationWaiter, Section
 from meshd.features.base import Feature
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
@@ -21,23 +21,23 @@ async def _routes() -> Sequence[Route]:
 class ApplyFeature(Feature):
     """Compares the cluster with a file, and writes it as one."""
 
-    routes = (Deferred(("/v1/apply", "/v1/export"), _routes),)
+    routes = (DeferredHandlers(("/v1/apply", "/v1/export"), _routes),)
 
     def __init__(
         self,
         cluster_lock: ClusterLock,
         edit_lock: trio.Lock,
-        new_rollout: Callable[[], Rollout],
-        sections: Sequence[Callable[[Run], Awaitable[Section]]],
+        new_rollout: Callable[[], PropagationWaiter],
+        sections: Sequence[Callable[[ManifestRunState], Awaitable[Section]]],
     ) -> None:
         self.cluster_lock = cluster_lock
         self.edit_lock = edit_lock
         self._new_rollout = new_rollout
         self._sections = sections
 
-    async def new_run(self, prune: bool) -> Run:
+    async def new_run(self, prune: bool) -> ManifestRunState:
         """Create a run with a new section from each feature."""
-        run = Run(self._new_rollout(), prune=prune)
+        run = ManifestRunState(self._new_rollout(), prune=prune)
         for create in self._sections:
             run.sections.append(await create(run))
         return run

@@ -18,20 +18,20 @@ _TOKEN = re.compile(
 )
 
 
-def lines_of(text: str) -> dict[Place, int]:
+def index_line_numbers(text: str) -> dict[Place, int]:
     """Return the first line of each key and array entry in ``text``, which must be valid TOML."""
     return _Scanner(text).lines
 
 
 def line_of(lines: Mapping[Place, int], place: Place) -> int:
-    """Return the line number of the value at ``place``, given the result of ``lines_of``.
+    """Return the line number of the value at ``place``, given the result of ``index_line_numbers``.
 
     If the value is absent, return the line of the nearest enclosing table or array, or 0 if there is none.
     """
     return next((lines[place[:end]] for end in range(len(place), 0, -1) if place[:end] in lines), 0)
 
 
-def dotted(place: Place) -> str:
+def format_key_path(place: Place) -> str:
     """Format the path to a value, as in network.blue.allow[2].from. Array entries are numbered from 1."""
     parts = (f"[{part + 1}]" if isinstance(part, int) else f".{key(part)}" for part in place)
     return "".join(parts).removeprefix(".")
@@ -39,10 +39,10 @@ def dotted(place: Place) -> str:
 
 def key(text: str) -> str:
     """Return a TOML key, quoted if necessary."""
-    return text if _BARE_KEY.fullmatch(text) else quoted(text)
+    return text if _BARE_KEY.fullmatch(text) else quote_toml_string(text)
 
 
-def quoted(text: str) -> str:
+def quote_toml_string(text: str) -> str:
     """Format ``text`` as a quoted TOML string."""
     if not _PLAIN.fullmatch(text):
         text = "".join(f"\\{c}" if c in '"\\' else c if c.isprintable() else f"\\U{ord(c):08X}" for c in text)
@@ -67,26 +67,26 @@ class _Scanner:
         self._tokens.reverse()
         table: Place = ()
         while self._tokens:
-            if self._skip("["):
-                table = self._header()
-            elif not self._skip("\n"):
-                self._pair(table)
+            if self._consume_if_next("["):
+                table = self._scan_table_header()
+            elif not self._consume_if_next("\n"):
+                self._scan_key_value(table)
 
-    def _skip(self, *tokens: str) -> bool:
+    def _consume_if_next(self, *tokens: str) -> bool:
         """Consume the next token if it is one of these."""
         found = self._tokens[-1][0] in tokens
         if found:
             self._tokens.pop()
         return found
 
-    def _note(self, place: Place) -> Place:
+    def _record_line_number(self, place: Place) -> Place:
         self.lines.setdefault(place, self._tokens[-1][1])
         return place
 
-    def _keys(self, end: str) -> list[str]:
+    def _scan_dotted_key(self, end: str) -> list[str]:
         """Consume a dotted key and the token ``end``, and return the key's parts."""
         text = ""
-        while not self._skip(end):
+        while not self._consume_if_next(end):
             text += self._tokens.pop()[0]
         if _BARE_KEY.fullmatch(text):
             return [text]
@@ -97,35 +97,35 @@ class _Scanner:
             parts.append(part)
         return parts
 
-    def _header(self) -> Place:
-        is_array = self._skip("[")
-        parts = self._keys("]")
+    def _scan_table_header(self) -> Place:
+        is_array = self._consume_if_next("[")
+        parts = self._scan_dotted_key("]")
         place: Place = ()
         for number, part in enumerate(parts, 1):
-            place = self._note((*place, part))
+            place = self._record_line_number((*place, part))
             if is_array and number == len(parts):
                 self._lengths[place] += 1
             if place in self._lengths:
-                place = self._note((*place, self._lengths[place] - 1))
-        self._skip("]")
+                place = self._record_line_number((*place, self._lengths[place] - 1))
+        self._consume_if_next("]")
         return place
 
-    def _pair(self, place: Place) -> None:
-        for part in self._keys("="):
-            place = self._note((*place, part))
-        self._value(place)
+    def _scan_key_value(self, place: Place) -> None:
+        for part in self._scan_dotted_key("="):
+            place = self._record_line_number((*place, part))
+        self._scan_value(place)
 
-    def _value(self, place: Place) -> None:
-        if self._skip("["):
+    def _scan_value(self, place: Place) -> None:
+        if self._consume_if_next("["):
             index = 0
-            while not self._skip("]"):
-                if not self._skip(",", "\n"):
-                    self._value(self._note((*place, index)))
+            while not self._consume_if_next("]"):
+                if not self._consume_if_next(",", "\n"):
+                    self._scan_value(self._record_line_number((*place, index)))
                     index += 1
-        elif self._skip("{"):
-            while not self._skip("}"):
-                if not self._skip(",", "\n"):
-                    self._pair(place)
+        elif self._consume_if_next("{"):
+            while not self._consume_if_next("}"):
+                if not self._consume_if_next(",", "\n"):
+                    self._scan_key_value(place)
         else:
             # A value can span tokens, as in "DATE TIME".
             while self._tokens[-1][0] not in (",", "]", "}", "\n"):

@@ -10,18 +10,18 @@ import trio
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.apply import tables
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Difference, Run, Stage
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import Difference, ManifestRunState, Stage
 from meshd.features.apply.tables import UNCHANGED, Table
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.http.route import Call, Route
+from meshd.system.http.route import RequestContext, Route
 
 FORMAT = 1
 WAIT_S = 300.0  # the limit on waiting for `apply` on other hosts, which is half the timeout of meshctl
 ATTEMPTS = 8
 _TOO_LARGE = f"is larger than {APPLY_FILE_MAX_BYTES >> 20} MiB"
 
-NewRun = Callable[[bool], Awaitable[Run]]  # the argument is ``prune``
+NewRun = Callable[[bool], Awaitable[ManifestRunState]]  # the argument is ``prune``
 
 
 class ApplyRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -50,22 +50,24 @@ class Exported(msgspec.Struct, frozen=True):
 
 
 async def _apply_file(
-    new_run: NewRun, cluster_lock: ClusterLock, edit_lock: trio.Lock, call: Call, body: ApplyRequest
+    new_run: NewRun, cluster_lock: ClusterLock, edit_lock: trio.Lock, call: RequestContext, body: ApplyRequest
 ) -> Applied:
     """Make the networks, services, clients, DNS records and policy match a file."""
     run = await new_run(body.prune)
     top = await trio.to_thread.run_sync(_read, run, body)
     async with nullcontext() if body.dry_run else cluster_lock.held("apply", WAIT_S), edit_lock:
-        await _plan(run, top)
+        await _plan_changes(run, top)
         warnings = [*run.warnings]
         if not body.dry_run:
             warnings += await _execute_with_retry(new_run, run, body)
     if not top.values:
         warnings.append(f"{body.name} is empty")
-    return Applied(run.differences(), run.tests_passed, body.dry_run, warnings + _omissions(run))
+    return Applied(
+        run.differences(), run.tests_passed, body.dry_run, warnings + _omitted_object_warnings(run)
+    )
 
 
-def _read(run: Run, body: ApplyRequest) -> Table:
+def _read(run: ManifestRunState, body: ApplyRequest) -> Table:
     """Have the sections parse a file, and return its top-level table. Raises BadRequest."""
     if len(body.content) > APPLY_FILE_MAX_BYTES:
         raise BadRequest(f"{body.name} {_TOO_LARGE}{UNCHANGED}")
@@ -78,7 +80,7 @@ def _read(run: Run, body: ApplyRequest) -> Table:
     return top
 
 
-async def _plan(run: Run, top: Table) -> None:
+async def _plan_changes(run: ManifestRunState, top: Table) -> None:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     if run.prune and not top.values:
         what = f"{top.source.name}: the file is empty, so --prune would remove everything{UNCHANGED}"
@@ -93,17 +95,17 @@ async def _plan(run: Run, top: Table) -> None:
         await section.check(top.source)
 
 
-async def _execute_with_retry(new_run: NewRun, run: Run, body: ApplyRequest) -> list[str]:
+async def _execute_with_retry(new_run: NewRun, run: ManifestRunState, body: ApplyRequest) -> list[str]:
     """Make the changes, and plan again if a concurrent command got in their way. Return warnings."""
     attempts = 0
     while changes := run.differences():
         try:
-            return await _execute(run)
+            return await _execute_changes(run)
         except (Conflict, NotFound) as error:
             attempts += 1
             try:
                 run = await new_run(body.prune)
-                await _plan(run, await trio.to_thread.run_sync(_read, run, body))
+                await _plan_changes(run, await trio.to_thread.run_sync(_read, run, body))
             except MeshdError:
                 raise error from None  # only this error says that the file was applied in part
             if attempts == ATTEMPTS or run.differences() == changes:
@@ -111,7 +113,7 @@ async def _execute_with_retry(new_run: NewRun, run: Run, body: ApplyRequest) -> 
     return []
 
 
-async def _execute(run: Run) -> list[str]:
+async def _execute_changes(run: ManifestRunState) -> list[str]:
     """Make the changes, and return their warnings. If it raises MeshdError, some may have been made."""
     run.warnings.clear()
     steps = [section.steps() for section in run.sections]
@@ -126,10 +128,10 @@ async def _execute(run: Run) -> list[str]:
     return [*dict.fromkeys(run.warnings), *run.rollout.warnings()]
 
 
-async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: Call) -> Exported:
+async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: RequestContext) -> Exported:
     """Write the networks, services, clients, DNS records and policy as a file."""
     run = await new_run(False)
-    output = Output()
+    output = TomlWriter()
     for section in run.sections:
         await section.fetch()
     async with edit_lock:  # a running `apply` has temporary rules: don't export them
@@ -140,10 +142,10 @@ async def _export_file(new_run: NewRun, edit_lock: trio.Lock, call: Call) -> Exp
     text = "\n\n".join([f"version = {FORMAT}", *output.blocks()]) + "\n"
     if len(text.encode()) > APPLY_FILE_MAX_BYTES:
         run.warnings.insert(0, f"the file {_TOO_LARGE}, which is the most that apply reads")
-    return Exported(text, run.warnings + _omissions(run))
+    return Exported(text, run.warnings + _omitted_object_warnings(run))
 
 
-def _omissions(run: Run) -> list[str]:
+def _omitted_object_warnings(run: ManifestRunState) -> list[str]:
     return [text for section in run.sections for text in section.omissions()]
 
 

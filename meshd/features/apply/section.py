@@ -10,8 +10,8 @@ import msgspec
 from meshd.model import Item
 
 if TYPE_CHECKING:
-    from meshd.features.apply.output import Output
-    from meshd.features.apply.tables import Source, Table
+    from meshd.features.apply.output import TomlWriter
+    from meshd.features.apply.tables import SourceFile, Table
 
 S = TypeVar("S", bound="Section")
 Action = Literal["add", "change", "remove"]
@@ -46,7 +46,7 @@ class Stage(enum.Enum):
 Steps = Mapping[Stage, Callable[[], Awaitable[None]]]
 
 
-class Rollout(Protocol):
+class PropagationWaiter(Protocol):
     """Waits until changes are in force on all hosts."""
 
     async def commit(self, items: Sequence[Item]) -> None:
@@ -59,10 +59,10 @@ class Rollout(Protocol):
         """Describe the hosts that have not confirmed the changes."""
 
 
-class Run:
+class ManifestRunState:
     """The state that the sections share during one export, or one attempt to apply a file."""
 
-    def __init__(self, rollout: Rollout, *, prune: bool) -> None:
+    def __init__(self, rollout: PropagationWaiter, *, prune: bool) -> None:
         self.rollout = rollout
         self.prune = prune  # objects that the file does not have are to be removed
         self.sections: list[Section] = []
@@ -89,7 +89,7 @@ class Run:
 
 
 class Section(ABC):
-    """One feature's part of the file, for one ``Run``.
+    """One feature's part of the file, for one ``ManifestRunState``.
 
     `apply` calls the methods from ``read`` to ``steps`` in order, each on all sections before the next. Only
     the steps may change anything. `export` calls ``fetch``, ``load`` and ``export``.
@@ -110,10 +110,10 @@ class Section(ABC):
         """Take a snapshot of the objects that exist. All sections do so at the same instant."""
 
     @abstractmethod
-    async def compare(self, source: "Source") -> None:
+    async def compare(self, source: "SourceFile") -> None:
         """Work out the changes, and report them. Raise errors within ``source.at``."""
 
-    async def check(self, source: "Source") -> None:  # noqa: B027 - it is optional
+    async def check(self, source: "SourceFile") -> None:  # noqa: B027 - it is optional
         """Raise an error unless the changes can be made, now that those of all sections are known."""
 
     @abstractmethod
@@ -121,7 +121,7 @@ class Section(ABC):
         """Return the functions that make the changes. None runs if no section has reported a difference."""
 
     @abstractmethod
-    def export(self, output: "Output") -> None:
+    def export(self, output: "TomlWriter") -> None:
         """Write the snapshot, sorted so that the same state gives the same text. Runs in a thread."""
 
     def omissions(self) -> Iterable[str]:

@@ -10,7 +10,7 @@ from typing import Any
 from meshd import text as texts
 from meshd import toml
 from meshd.errors import BadRequest, ConfigError, Conflict, MeshdError, Unavailable
-from meshd.features.apply.lines import Place, dotted, line_of, lines_of
+from meshd.features.apply.lines import Place, format_key_path, index_line_numbers, line_of
 
 UNCHANGED = "; nothing was changed"
 # For the keys whose values are lists or tables in the files of Compose and Kubernetes.
@@ -24,7 +24,7 @@ _EXAMPLES = {
 
 
 @dataclass(frozen=True)
-class Source:
+class SourceFile:
     """A file's name and text."""
 
     name: str
@@ -32,12 +32,12 @@ class Source:
 
     @cached_property
     def _lines(self) -> dict[Place, int]:
-        return lines_of(self.text)
+        return index_line_numbers(self.text)
 
     def where(self, place: Place) -> str:
         """Format a value's location for an error message, like mesh.toml:12: network.blue.allow[2]."""
         line = line_of(self._lines, place) if place else 0
-        return f"{self.name}{f':{line}' if line else ''}{f': {dotted(place)}' if place else ''}"
+        return f"{self.name}{f':{line}' if line else ''}{f': {format_key_path(place)}' if place else ''}"
 
     @contextmanager
     def at(self, *place: str | int) -> Iterator[None]:
@@ -53,7 +53,7 @@ class Source:
 def read(name: str, content: bytes) -> "Table":
     """Parse a TOML file, detecting its text encoding. Raises BadRequest."""
     try:
-        source = Source(name, texts.decode(content))
+        source = SourceFile(name, texts.decode(content))
         return Table(source, (), toml.parse(source.text, name))
     except ValueError as error:
         raise BadRequest(f"{name}: {error}{UNCHANGED}", "save the file as UTF-8") from None
@@ -64,7 +64,7 @@ def read(name: str, content: bytes) -> "Table":
 class Table:
     """One TOML table, with methods that read and validate its values."""
 
-    def __init__(self, source: Source, place: Place, values: Any) -> None:
+    def __init__(self, source: SourceFile, place: Place, values: Any) -> None:
         self.source = source
         self.place = place
         if not isinstance(values, dict):
@@ -86,7 +86,7 @@ class Table:
             if key not in self.values:
                 raise self.error(f"the key {key} is missing")
 
-    def flag(self, key: str) -> bool:
+    def read_bool(self, key: str) -> bool:
         """Return the boolean under ``key``, or False if the key is absent."""
         value = self.values.get(key, False)
         if not isinstance(value, bool):
@@ -104,16 +104,16 @@ class Table:
 
     def text(self, key: str, default: str = "") -> str:
         """Return the non-empty string under ``key``, or ``default`` if the key is absent."""
-        return self._text(self.values[key], key) if key in self.values else default
+        return self._require_text(self.values[key], key) if key in self.values else default
 
     def texts(self, key: str) -> tuple[str, ...]:
         """Return the list of strings under ``key``. A single string counts as a list of one."""
         value = self.values.get(key, [])
         if not isinstance(value, list):
-            return (self._text(value, key),)
-        return tuple(self._text(each, key, index) for index, each in enumerate(value))
+            return (self._require_text(value, key),)
+        return tuple(self._require_text(each, key, index) for index, each in enumerate(value))
 
-    def _text(self, value: object, *keys: str | int) -> str:
+    def _require_text(self, value: object, *keys: str | int) -> str:
         if type(value) is int:  # accept a bare number, so that a port number needs no quotes
             return str(value)
         if not isinstance(value, str) or not value:

@@ -16,7 +16,7 @@ from meshd.core.plan.changes.ops import DelLink, PutLink
 from meshd.core.plan.host import bridges as rules
 from meshd.core.plan.host import managers as advice
 from meshd.core.plan.host.bridges import Nic
-from meshd.core.plan.host.managers import Owner
+from meshd.core.plan.host.managers import InterfaceManager
 from meshd.errors import Conflict, NotFound
 from meshd.features.bridges import managers
 from meshd.features.endpoints import lan
@@ -83,7 +83,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
         if lost is not None:
             return await _rebuild_record(cluster, lost, nic), True
         if not nic.missing:
-            raise name_taken_error(cluster, nic, await owner_of(nic))
+            raise name_taken_error(cluster, nic, await network_manager_of(nic))
         maker = await trio.to_thread.run_sync(managers.bridge_creator, request.name)
         if maker is not None:
             raise Conflict(
@@ -130,12 +130,12 @@ async def _rebuild_record(cluster: Cluster, bridge_id: bytes, nic: Nic) -> Bridg
     return await current_state(cluster, bridge_id)
 
 
-async def owner_of(nic: Nic) -> Owner | None:
+async def network_manager_of(nic: Nic) -> InterfaceManager | None:
     """Return the network manager that manages a device, or None."""
     return await trio.to_thread.run_sync(managers.owner, nic)
 
 
-def name_taken_error(tables: Tables, nic: Nic, owner: Owner | None) -> Conflict:
+def name_taken_error(tables: Tables, nic: Nic, owner: InterfaceManager | None) -> Conflict:
     """Return the error for a requested bridge name that the device ``nic`` already has, naming its owner."""
     what = "a bridge" if nic.kind == "bridge" else f"a {nic.kind} device" if nic.kind else "a NIC"
     if unrecorded_bridge_id(tables, nic) is not None:
@@ -166,7 +166,7 @@ async def remove(cluster: Cluster, name: str) -> None:
         except NotFound:
             if nic.missing:
                 raise
-            what = name_taken_error(cluster, nic, await owner_of(nic)).what
+            what = name_taken_error(cluster, nic, await network_manager_of(nic)).what
             raise Conflict(what, "meshctl bridge ls lists the bridges that meshd manages") from None
         ports = sorted({port.name for port in bridge.ports} | {*nic.ports})
         if ports:

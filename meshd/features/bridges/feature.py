@@ -11,7 +11,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.reports import DevicesChanged, KernelRepaired
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
     from meshd.features.bridges.keeper import PortKeeper
@@ -27,7 +27,7 @@ async def _routes() -> Sequence[Route]:
 class BridgesFeature(Feature):
     """Creates LAN bridges, and moves the host's NICs into them."""
 
-    routes = (Deferred(("/v1/bridges",), _routes),)
+    routes = (DeferredHandlers(("/v1/bridges",), _routes),)
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -50,7 +50,7 @@ class BridgesFeature(Feature):
         """At start-up, resume or roll back the move of a NIC that was not confirmed."""
         from meshd.features.bridges import ports
 
-        await ports.recover(self.cluster)
+        await ports.recover_unconfirmed_port(self.cluster)
 
     @on_demand
     async def stop(self) -> None:
@@ -61,10 +61,10 @@ class BridgesFeature(Feature):
 
     async def _run(self) -> None:
         await self._in_use.wait()
-        await self._keep_ports()
+        await self._run_port_repair()
 
     @on_demand
-    async def _keep_ports(self) -> None:
+    async def _run_port_repair(self) -> None:
         from meshd.features.bridges.keeper import PortKeeper
 
         self._keeper = PortKeeper(self.cluster)

@@ -77,7 +77,7 @@ class PortKeeper:
                 await ports.roll_back(cluster, bridge_id, port, "it is no longer a port of the bridge")
                 return
             if why_not_in_bridge(bridge, nic) and not port.deadline_ms:
-                cluster.alarms.report(_alarm(bridge, name, nic))
+                cluster.alarms.report(_missing_port_alarm(bridge, name, nic))
             if nic.missing or device.missing or (out and nic.master):
                 return
             had = await ports.device_configuration(cluster, nic.index)
@@ -85,7 +85,7 @@ class PortKeeper:
                 cluster.alarms.clear(ports.port_alarm(name))
                 return
             if self._may_repair(name):
-                await self._join(bridge_id, bridge, port, nic, device)
+                await self._readd_port(bridge_id, bridge, port, nic, device)
 
     def _may_repair(self, name: str) -> bool:
         """Return whether a bridge port may be repaired now, and if so increase its backoff."""
@@ -98,7 +98,9 @@ class PortKeeper:
         self._backoff[name] = now + wait, wait
         return True
 
-    async def _join(self, bridge_id: bytes, bridge: Bridge, port: BridgePort, nic: Nic, device: Nic) -> None:
+    async def _readd_port(
+        self, bridge_id: bytes, bridge: Bridge, port: BridgePort, nic: Nic, device: Nic
+    ) -> None:
         """Add a NIC to its bridge again. If the bridge was recreated, restore its addresses and routes."""
         cluster = self._cluster
         same_boot = port.boot_id == cluster.boot_id
@@ -117,7 +119,7 @@ class PortKeeper:
         with trio.CancelScope(shield=True):
             kernel = cluster.reconciler.in_kernel_thread
             bridging = cluster.kernel.bridging
-            await kernel(bridging.join, ports.move(bridge, port, restore=lost))
+            await kernel(bridging.join, ports.build_nic_move(bridge, port, restore=lost))
             if changed != bridge:
                 await save(cluster, bridge_id, changed)
         cluster.alarms.clear(ports.port_alarm(port.name))
@@ -136,7 +138,7 @@ def why_not_in_bridge(bridge: Bridge, nic: Nic) -> str:
     return "" if nic.master else f"{nic.name} is currently not a port of bridge {bridge.name}"
 
 
-def _alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
+def _missing_port_alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     """Describe the missing bridge port ``name``. A NIC in no bridge needs no remedy: meshd adds it."""
     hint = remedy = ""
     if nic.missing:
@@ -148,7 +150,7 @@ def _alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
     return ports.port_alarm(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
 
 
-async def findings(cluster: Cluster) -> list[Finding]:
+async def missing_port_findings(cluster: Cluster) -> list[Finding]:
     """List the NICs that are missing from their LAN bridges, for ``meshctl diff``. Raises KernelError."""
     found = []
     for bridge in [*cluster.bridges.values()]:

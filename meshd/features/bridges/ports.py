@@ -19,7 +19,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import names
 from meshd.core.plan.host import bridges as rules
 from meshd.core.plan.host import managers as advice
-from meshd.core.plan.host.bridges import Move, Nic
+from meshd.core.plan.host.bridges import Nic, NicMoveRequest
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, Unavailable
 from meshd.features.bridges.bridges import (
     BridgeState,
@@ -27,7 +27,7 @@ from meshd.features.bridges.bridges import (
     current_state,
     find,
     name_taken_error,
-    owner_of,
+    network_manager_of,
     publish,
     read_nic,
     save,
@@ -85,7 +85,7 @@ class PendingPort(msgspec.Struct, frozen=True):
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
-def pending(tables: Tables) -> PendingPort | None:
+def unconfirmed_port(tables: Tables) -> PendingPort | None:
     """Return the bridge port that awaits the operator's confirmation, if any. There is at most one."""
     for bridge_id, bridge in tables.bridges.items():
         for port in bridge.ports:
@@ -128,11 +128,13 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         with trio.CancelScope(shield=True):  # finish the change even if the caller disconnects
             await save(cluster, bridge_id, joined)
             try:
-                await cluster.reconciler.in_kernel_thread(cluster.kernel.bridging.join, move(joined, port))
+                await cluster.reconciler.in_kernel_thread(
+                    cluster.kernel.bridging.join, build_nic_move(joined, port)
+                )
             except BaseException:
                 await save(cluster, bridge_id, bridge)
                 raise
-        cluster.tasks.background(expire, cluster, bridge_id, port)
+        cluster.tasks.background(roll_back_at_deadline, cluster, bridge_id, port)
         cluster.alarms.report(_pending_alarm(bridge.name, port))
         within_s = request.confirm_within_s
         publish(
@@ -143,7 +145,7 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
 
 async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
     """Raise Conflict, BadRequest or Unavailable if the NIC cannot be added to the bridge now."""
-    waiting = pending(cluster)
+    waiting = unconfirmed_port(cluster)
     if waiting is not None:
         raise Conflict(
             f"{waiting.port.name} in {waiting.bridge.name} is not confirmed yet, and will be rolled back in "
@@ -176,14 +178,14 @@ async def _find_bridge(cluster: Cluster, name: str, interface: str, *, adding: b
         nic = await read_nic(cluster, name)
         if nic.missing or nic.kind != "bridge":
             raise
-        owner = await owner_of(nic)
+        owner = await network_manager_of(nic)
         owner = None if owner is not None and owner.watches else owner
         what = name_taken_error(cluster, nic, owner).what
         if not adding:
-            raise Conflict(what, advice.take_port_out(owner, name, interface)) from None
+            raise Conflict(what, advice.remove_port_instructions(owner, name, interface)) from None
         if interface in nic.ports:
             raise Conflict(f"{what}; {interface} is already one of its ports") from None
-        raise _conflict_error(what, advice.add_port_there(owner, name, interface)) from None
+        raise _conflict_error(what, advice.add_port_instructions(owner, name, interface)) from None
 
 
 def _conflict_error(what: str, remedy: Sequence[str]) -> Conflict:
@@ -191,20 +193,22 @@ def _conflict_error(what: str, remedy: Sequence[str]) -> Conflict:
     return Conflict(what, remedy[0], lines=remedy[1:])
 
 
-async def _manager_of(nic: Nic, device: Nic) -> advice.Owner | None:
+async def _manager_of(nic: Nic, device: Nic) -> advice.InterfaceManager | None:
     """Return the network manager that manages the NIC, if any.
 
     Raises Conflict if a manager would undo meshd's changes to the NIC or the bridge.
     """
-    owner = await owner_of(nic)
-    other = await owner_of(device)
+    owner = await network_manager_of(nic)
+    other = await network_manager_of(device)
     if owner is not None and owner.watches:
         would = f"watches {nic.name}, and would reconfigure it once it leaves {device.name}"
         remedy = advice.unmanage_commands(owner, device.name, nic.name)
         raise _conflict_error(f"{owner.program} {would}; nothing was changed", remedy)
     if owner is not None and owner.program in advice.KEEPS_AT_IT:
         what = f"{advice.describe_owner(owner, nic.name)} and would undo meshd's changes; nothing was changed"
-        raise _conflict_error(what, advice.have_it_make(owner, device.name, nic.name, text_mac(nic.mac)))
+        raise _conflict_error(
+            what, advice.create_bridge_instructions(owner, device.name, nic.name, text_mac(nic.mac))
+        )
     if other is not None and other.program in advice.KEEPS_AT_IT and not other.watches:
         what = f"{advice.describe_owner(other, device.name)} too; nothing was changed"
         raise _conflict_error(what, advice.unmanage_commands(other, device.name))
@@ -268,13 +272,15 @@ def warnings(bridge: Bridge, nic: str, had: rules.DeviceConfiguration, *, follow
     return told
 
 
-def move(bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes = b"") -> Move:
+def build_nic_move(
+    bridge: Bridge, port: BridgePort, *, restore: bool = False, mac: bytes = b""
+) -> NicMoveRequest:
     """Describe the kernel change that moves a NIC into or out of a bridge.
 
     With ``restore``, addresses and routes that the kernel has lost are restored from the port's record.
     ``mac`` is the bridge's MAC afterwards, if it differs from the recorded one.
     """
-    return Move(
+    return NicMoveRequest(
         nic=port.name,
         bridge=bridge.name,
         mac=mac or bridge.mac,
@@ -305,9 +311,9 @@ async def confirm(cluster: Cluster) -> BridgeState:
     Raises Conflict if there is no such port or its deadline has passed, and Unavailable.
     """
     async with cluster.locks.lan_bridge_lock:
-        waiting = pending(cluster)
+        waiting = unconfirmed_port(cluster)
         if waiting is None:
-            return await current_state(cluster, _confirmed_last(cluster))
+            return await current_state(cluster, _last_confirmed_bridge(cluster))
         if waiting.left_s <= 0:
             raise Conflict(
                 f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
@@ -319,7 +325,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
         return await current_state(cluster, waiting.id)
 
 
-def _confirmed_last(cluster: Cluster) -> bytes:
+def _last_confirmed_bridge(cluster: Cluster) -> bytes:
     """Return the id of the bridge whose port was confirmed last.
 
     Raises Conflict if there is none, or if a port has been rolled back since.
@@ -390,9 +396,13 @@ async def _remove_port(
     bridging = cluster.kernel.bridging
     with trio.CancelScope(shield=True):
         undone = port.deadline_ms and port.boot_id != cluster.boot_id
-        refused = [] if undone else await kernel(bridging.leave, move(bridge, port, restore=restore, mac=mac))
+        refused = (
+            []
+            if undone
+            else await kernel(bridging.leave, build_nic_move(bridge, port, restore=restore, mac=mac))
+        )
         if refused and strict:
-            await kernel(bridging.join, move(bridge, port))
+            await kernel(bridging.join, build_nic_move(bridge, port))
             return refused
         await save(cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=left))
     cluster.alarms.clear(port_alarm(port.name))
@@ -401,15 +411,15 @@ async def _remove_port(
     return refused
 
 
-async def expire(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
+async def roll_back_at_deadline(cluster: Cluster, bridge_id: bytes, port: BridgePort) -> None:
     """Wait for a bridge port's confirmation deadline, then roll the port back if it is still unconfirmed."""
     # Unlike trio's clock, the time since boot advances during suspend.
     while (left_ms := port.deadline_ms - boottime_ms()) > 0:  # noqa: ASYNC110
         await trio.sleep(min(left_ms / 1000, DEADLINE_STEP_S))
-    await revert(cluster, bridge_id, port, "it was not confirmed in time")
+    await roll_back_with_retry(cluster, bridge_id, port, "it was not confirmed in time")
 
 
-async def revert(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
+async def roll_back_with_retry(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
     """Roll back an unconfirmed bridge port, retrying until that succeeds."""
     while True:
         try:
@@ -448,13 +458,13 @@ async def roll_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: s
     )
 
 
-async def recover(cluster: Cluster) -> None:
+async def recover_unconfirmed_port(cluster: Cluster) -> None:
     """Roll back a bridge port that the daemon's last run left unconfirmed, or keep awaiting confirmation.
 
     Call at start-up, before the kernel is changed. If the rollback fails, for example because the disk is
     full, it is retried in the background.
     """
-    waiting = pending(cluster)
+    waiting = unconfirmed_port(cluster)
     if waiting is None:
         return
     port = waiting.port
@@ -463,7 +473,7 @@ async def recover(cluster: Cluster) -> None:
         why = "the host was restarted before the change was confirmed"
     elif waiting.left_s > 0 and nic.master == waiting.bridge.name:
         cluster.alarms.report(_pending_alarm(waiting.bridge.name, port))
-        cluster.tasks.background(expire, cluster, waiting.id, port)
+        cluster.tasks.background(roll_back_at_deadline, cluster, waiting.id, port)
         return
     elif waiting.left_s <= 0:
         why = "it was not confirmed in time"
@@ -472,13 +482,13 @@ async def recover(cluster: Cluster) -> None:
     try:
         await roll_back(cluster, waiting.id, port, why)
     except MeshdError:
-        cluster.tasks.background(revert, cluster, waiting.id, port, why)
+        cluster.tasks.background(roll_back_with_retry, cluster, waiting.id, port, why)
 
 
 async def stop(cluster: Cluster) -> None:
     """Roll back an unconfirmed bridge port before the daemon stops, since nothing would do so afterwards."""
-    waiting = pending(cluster)
+    waiting = unconfirmed_port(cluster)
     why = "the daemon was stopped before the change was confirmed"
     if waiting is not None:
         with trio.move_on_after(STOP_S):
-            await revert(cluster, waiting.id, waiting.port, why)
+            await roll_back_with_retry(cluster, waiting.id, waiting.port, why)

@@ -7,52 +7,54 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.http.route import (
     NOTHING,
     REMOVED,
-    Call,
     CreateResult,
     EmptyShape,
-    Query,
+    QueryParameter,
     RemovedShape,
+    RequestContext,
     Route,
 )
 
-BRIDGE = Query("bridge", "The bridge that the interface is a port of.", required=True)
+BRIDGE = QueryParameter("bridge", "The bridge that the interface is a port of.", required=True)
 
 
-async def _list_bridges(cluster: Cluster, call: Call) -> list[BridgeShape]:
+async def _list_bridges(cluster: Cluster, call: RequestContext) -> list[BridgeShape]:
     """List this host's LAN bridges."""
     return [views.bridge(found) for found in await bridges.list_all(cluster)]
 
 
 async def _create_bridge(
-    cluster: Cluster, call: Call, body: bridges.BridgeRequest
+    cluster: Cluster, call: RequestContext, body: bridges.BridgeRequest
 ) -> CreateResult[BridgeShape]:
     """Create a LAN bridge on this host."""
     found, new = await bridges.create(cluster, body)
     return CreateResult(views.bridge(found), new)
 
 
-async def _remove_bridge(cluster: Cluster, call: Call) -> RemovedShape:
+async def _remove_bridge(cluster: Cluster, call: RequestContext) -> RemovedShape:
     """Remove a LAN bridge that has no ports."""
     await bridges.remove(cluster, call.path_value)
     return REMOVED
 
 
 async def _add_bridge_port(
-    cluster: Cluster, call: Call, body: bridgeports.PortRequest
+    cluster: Cluster, call: RequestContext, body: bridgeports.PortRequest
 ) -> CreateResult[BridgePortAdded]:
     """Move an interface, with its addresses and routes, into a LAN bridge.
 
     The change is rolled back unless it is confirmed in time."""
     added = await bridgeports.add(cluster, body)
-    return CreateResult(views.port_added(added), added.new)
+    return CreateResult(views.describe_added_port(added), added.new)
 
 
-async def _confirm_bridge_port(cluster: Cluster, call: Call, body: EmptyShape = NOTHING) -> BridgeShape:
+async def _confirm_bridge_port(
+    cluster: Cluster, call: RequestContext, body: EmptyShape = NOTHING
+) -> BridgeShape:
     """Confirm the port that was added last."""
     return views.bridge(await bridgeports.confirm(cluster))
 
 
-async def _remove_bridge_port(cluster: Cluster, call: Call) -> RemovedShape:
+async def _remove_bridge_port(cluster: Cluster, call: RequestContext) -> RemovedShape:
     """Take an interface out of a LAN bridge, and give it back its addresses and routes."""
     await bridgeports.remove(cluster, call.request.query["bridge"], call.path_value)
     return REMOVED

@@ -58,7 +58,7 @@ def bridge(found: BridgeState) -> BridgeShape:
     )
 
 
-def port_added(added: AddedPort) -> BridgePortAdded:
+def describe_added_port(added: AddedPort) -> BridgePortAdded:
     """Describe a bridge to which a port was just added."""
     shown = msgspec.structs.asdict(bridge(added.found))
     return BridgePortAdded(**shown, warnings=list(added.warnings))

@@ -77,7 +77,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
     async with keeper.lock:
         network = networks.resolve(cluster, request.network)
         check_network(networks.facts(network))
-        existing = _existing(ctx, network, request, key, listed)
+        existing = _find_identical_client(ctx, network, request, key, listed)
         id_ = existing or cluster.entropy(ID_BYTES)
         new = existing is None
         if new:
@@ -103,7 +103,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
             async with keeper.lock:
                 await keeper.remove([id_] if new and id_ in table else [])
         raise
-    return _settings(ctx, id_, warnings), new
+    return _wireguard_settings(ctx, id_, warnings), new
 
 
 def parse_key(text: str) -> bytes:
@@ -127,7 +127,7 @@ def check_network(facts: Network) -> None:
         raise BadRequest(what + UNCHANGED, "use a network without --host-access and --kubernetes")
 
 
-def _existing(
+def _find_identical_client(
     ctx: ClientContext, network: Item, request: ClientRequest, key: bytes, listed: Iterable[ClientShape]
 ) -> ClientId | None:
     """Return the client that the request repeats, or None. Raises Conflict if the name is otherwise taken."""
@@ -199,7 +199,7 @@ async def _warnings(ctx: ClientContext, client: Client, network: Network) -> lis
     return found
 
 
-def _settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
+def _wireguard_settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) -> SettingsShape:
     cluster = ctx.cluster
     client = ctx.table[id_]
     network = cluster.networks[client.network]

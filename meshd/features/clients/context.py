@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from meshd.features.clients.firewall import PortCheck
-from meshd.features.clients.keeper import Keeper
+from meshd.features.clients.keeper import ClientReconciler
 from meshd.features.clients.records import ClientTable
 from meshd.features.endpoints.context import EndpointContext
 from meshd.model import Kind
@@ -16,7 +16,7 @@ class ClientContext:
     def __init__(self, endpoint_ctx: EndpointContext, host_key: bytes) -> None:
         self.cluster = endpoint_ctx.cluster
         self.table = ClientTable(self.cluster)
-        self.keeper = Keeper(endpoint_ctx, self.table, host_key)
+        self.keeper = ClientReconciler(endpoint_ctx, self.table, host_key)
         self.served = endpoint_ctx.address_ctx.served  # the ports that services publish
 
     def hooks(self) -> Iterator[Hooks]:
@@ -33,7 +33,7 @@ class ClientContext:
             index={Kind.LOCAL_CLIENT: table.changed, Kind.ATTACHMENT: table.attachment_changed},
             on_record={
                 Kind.NETWORK: lambda _: keeper.sync_soon(),
-                Kind.CLIENT_REMOVAL: lambda change: keeper.removal_arrived(change.key.id),
+                Kind.CLIENT_REMOVAL: lambda change: keeper.handle_removal_record(change.key.id),
             },
             tasks=[at_start],
             on_leave=[keeper.leave],

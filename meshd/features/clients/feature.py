@@ -5,7 +5,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from meshd.core.state.attachments import CLIENT_IFNAME
-from meshd.features.apply.section import Run, Section
+from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import Feature, LazyPart
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
@@ -13,7 +13,7 @@ from meshd.model import Kind
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
     from meshd.features.clients.context import ClientContext
@@ -29,7 +29,7 @@ async def _routes() -> Sequence[Route]:
 class ClientsFeature(Feature):
     """Lets laptops and phones join a network through this host."""
 
-    routes = (Deferred(("/v1/clients",), _routes),)
+    routes = (DeferredHandlers(("/v1/clients",), _routes),)
 
     def __init__(self, endpoint_ctx: EndpointContext, resolver: Resolver, host_key: bytes) -> None:
         def build() -> "ClientContext":
@@ -46,7 +46,7 @@ class ClientsFeature(Feature):
         self.resolver = resolver
 
     @on_demand
-    async def manifest(self, run: Run) -> Section:
+    async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for clients in `apply` and `export`."""
         from meshd.features.clients.manifest import ClientSection
 
@@ -55,7 +55,7 @@ class ClientsFeature(Feature):
     def hooks(self) -> Iterator[Hooks]:
         """Load the rest of the package when this host has a client, or is asked about clients."""
         yield from self.part.hooks()
-        yield Hooks(queries=[Deferred(("clients", "client-remove"), self._handlers)])
+        yield Hooks(queries=[DeferredHandlers(("clients", "client-remove"), self._handlers)])
 
     @on_demand
     async def _handlers(self) -> list[Handler]:
@@ -63,6 +63,6 @@ class ClientsFeature(Feature):
 
         ctx = await self.part.get()
         return [
-            listing.LIST.answered_by(partial(listing.list_here, ctx)),
-            removal.REMOVE.answered_by(partial(removal.remove_here, ctx)),
+            listing.LIST.answered_by(partial(listing.list_local_clients, ctx)),
+            removal.REMOVE.answered_by(partial(removal.remove_local_client, ctx)),
         ]

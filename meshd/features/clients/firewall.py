@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from itertools import groupby
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.core.plan.host.remedies import Allow
+from meshd.core.plan.host.remedies import SuggestedAcceptRule
 from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.model import Client
 from meshd.system.agent.cluster import Cluster
@@ -28,10 +28,12 @@ class PortCheck:
     async def check(self, clients: Sequence[Client]) -> None:
         """Update the alarm. Raises KernelError."""
         cluster = self._cluster
-        found = await cluster.reconciler.in_kernel_thread(self._examine, clients) if clients else None
+        found = (
+            await cluster.reconciler.in_kernel_thread(self._blocked_port_alarm, clients) if clients else None
+        )
         cluster.alarms.update(BLOCKED, found)
 
-    def _examine(self, clients: Sequence[Client]) -> Alarm | None:
+    def _blocked_port_alarm(self, clients: Sequence[Client]) -> Alarm | None:
         """Runs in the kernel thread."""
         inputs = (clients, *_read(self._cluster))
         if inputs != self._inputs:
@@ -79,7 +81,7 @@ def _alarms(
     for _, blockers in groupby(checker.find(firewalls, required), key=lambda blocker: blocker.chain):
         first, *others = blockers
         ports = tuple(blocker.traffic.port for blocker in (first, *others))
-        remedy = first.remedy(Allow(protocol="udp", ports=ports))
+        remedy = first.remedy(SuggestedAcceptRule(protocol="udp", ports=ports))
         summary = f"{remedy.firewall} blocks UDP port {first.traffic.port} of {first.traffic.owner}"
         if others:
             summary += f", and {len(others)} more"

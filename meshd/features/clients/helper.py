@@ -18,7 +18,7 @@ ANSWER_MAX_BYTES = 1 << 20
 ANSWER_S = 120.0  # after a reboot, the helper attaches every client before it answers
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class DesiredClient(msgspec.Struct, frozen=True):
     """A client that the helper is to serve. JSON has the keys in base64, as WireGuard writes them."""
 
     private_key: bytes  # this host's key for the client, never the client's own
@@ -31,7 +31,7 @@ class Wanted(msgspec.Struct, frozen=True):
     gateways: list[str]
 
 
-class Served(msgspec.Struct, frozen=True):
+class ClientReport(msgspec.Struct, frozen=True):
     """The helper's report on one client."""
 
     problem: str = ""  # why the client cannot connect, or ""
@@ -40,7 +40,7 @@ class Served(msgspec.Struct, frozen=True):
     received_bytes: int | None = None  # from the client, with keepalives; an earlier helper omits it
 
 
-class NoHelper(Unavailable):
+class HelperUnavailable(Unavailable):
     """The helper does not answer."""
 
     def __init__(self, why: str) -> None:
@@ -51,8 +51,10 @@ class NoHelper(Unavailable):
         super().__init__(f"the helper that serves clients {why}", f"run: {self.remedy}")
 
 
-async def ask(run_dir: str, clients: dict[str, Wanted], *, handshakes: bool) -> dict[str, Served]:
-    """Have the helper serve exactly these clients, and return its reports by client id. Raises NoHelper.
+async def sync_clients(
+    run_dir: str, clients: dict[str, DesiredClient], *, handshakes: bool
+) -> dict[str, ClientReport]:
+    """Have the helper serve exactly these clients. Return its reports by id. Raises HelperUnavailable.
 
     The reports have ``handshake`` and ``received_bytes`` only if ``handshakes`` is set.
     """
@@ -64,10 +66,10 @@ async def ask(run_dir: str, clients: dict[str, Wanted], *, handshakes: bool) -> 
                 await stream.send_all(request + b"\n")
                 while len(answer) < ANSWER_MAX_BYTES and (more := await stream.receive_some()):
                     answer += more
-        return msgspec.json.decode(answer, type=dict[str, Served])
+        return msgspec.json.decode(answer, type=dict[str, ClientReport])
     except trio.TooSlowError:
-        raise NoHelper(f"did not answer within {ANSWER_S:g} s") from None
+        raise HelperUnavailable(f"did not answer within {ANSWER_S:g} s") from None
     except OSError:
-        raise NoHelper("is not running") from None
+        raise HelperUnavailable("is not running") from None
     except (trio.BrokenResourceError, msgspec.DecodeError):
-        raise NoHelper("stopped before it answered") from None
+        raise HelperUnavailable("stopped before it answered") from None

@@ -19,13 +19,13 @@ from meshd.core.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME
 from meshd.core.wire.keys import derive
 from meshd.errors import MeshdError, NotFound
 from meshd.features.clients import helper
-from meshd.features.clients.helper import NoHelper, Served, Wanted
+from meshd.features.clients.helper import ClientReport, DesiredClient, HelperUnavailable
 from meshd.features.clients.records import ClientId, ClientTable, owner
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_all
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.features.endpoints.request import Attached, AttachRequest, CheckedRequest, Netns, Requester
+from meshd.features.endpoints.request import AttachedEndpoint, AttachRequest, CheckedRequest, Netns, Requester
 from meshd.features.networks import networks
 from meshd.model import ContainerRef, EndpointId, Key, Kind, text_first, text_id, text_ip
 from meshd.system.storage import identity
@@ -40,7 +40,7 @@ DOWN = AlarmKind("client-down", check="clients")
 RESTORED = AlarmKind("client-restored", check="clients")
 
 
-class Keeper:
+class ClientReconciler:
     """Makes the helper and the endpoints match this host's client records."""
 
     def __init__(self, ctx: EndpointContext, table: ClientTable, host_key: bytes) -> None:
@@ -51,12 +51,12 @@ class Keeper:
         # Held while a client's record or endpoint changes, so that no attach can follow a removal.
         self.lock = trio.Lock()
         self._syncing = trio.Lock()
-        self.served: dict[ClientId, Served] = {}  # the helper's latest reports
+        self.served: dict[ClientId, ClientReport] = {}  # the helper's latest reports
         self._helper_has_clients = False
         self._failures = 0  # consecutive syncs that left a client down
         self._retry_at = 0.0
         # A client with another stamp was added before this host's state was restored.
-        self.stamp = identity.stamp(Path(ctx.cluster.settings.host.state_dir))
+        self.stamp = identity.state_dir_fingerprint(Path(ctx.cluster.settings.host.state_dir))
 
     def private_key(self, id_: ClientId) -> bytes:
         """Derive this host's WireGuard key for one client, so that it need not be stored."""
@@ -69,7 +69,7 @@ class Keeper:
         if in_use and due and not self._syncing.locked():
             self._cluster.tasks.background(self.sync)
 
-    def removal_arrived(self, id_: ClientId) -> None:
+    def handle_removal_record(self, id_: ClientId) -> None:
         """Remove a client again that a restore has brought back."""
         if id_ in self._table and self._cluster.ready:
             self._cluster.tasks.background(self.sync)
@@ -83,30 +83,34 @@ class Keeper:
         remedy = ""
         async with self._syncing:
             async with self.lock:
-                for id_ in (obsolete := table.obsolete()):
+                for id_ in (obsolete := table.obsolete_clients()):
                     log.warning(
                         "a stored client was removed, or its network or host identity is gone",
                         name=table[id_].name,
                     )
-                await self.remove(obsolete, table.strays())
+                await self.remove(obsolete, table.orphaned_endpoints())
                 ids = [id_ for id_, client in table.items() if client.network in self._cluster.networks]
-                wanted = {text_id(id_): self._wanted(id_) for id_ in ids}
+                wanted = {text_id(id_): self._desired_client(id_) for id_ in ids}
                 for id_ in ids:
                     self._report_restored(id_)
             self._helper_has_clients = True
             try:
-                reports = await helper.ask(self._cluster.settings.host.run_dir, wanted, handshakes=handshakes)
-            except NoHelper as error:
-                reports, remedy = dict.fromkeys(wanted, Served(error.what, error.hint)), error.remedy
+                reports = await helper.sync_clients(
+                    self._cluster.settings.host.run_dir, wanted, handshakes=handshakes
+                )
+            except HelperUnavailable as error:
+                reports, remedy = dict.fromkeys(wanted, ClientReport(error.what, error.hint)), error.remedy
             self._helper_has_clients = bool(ids)
-            self.served = {id_: reports.get(text_id(id_), Served("the helper ignored it")) for id_ in ids}
-            self._report(remedy)
+            self.served = {
+                id_: reports.get(text_id(id_), ClientReport("the helper ignored it")) for id_ in ids
+            }
+            self._update_down_alarm(remedy)
 
-    def _wanted(self, id_: ClientId) -> Wanted:
+    def _desired_client(self, id_: ClientId) -> DesiredClient:
         client = self._table[id_]
         network = networks.by_id(self._cluster, client.network)
         subnets = networks.facts(network).subnets
-        return Wanted(
+        return DesiredClient(
             private_key=self.private_key(id_),
             public_key=client.public_key,
             port=client.port,
@@ -132,7 +136,7 @@ class Keeper:
         remedy = shell.meshctl("client", "rm", *names)
         alarms.report(RESTORED(summary, hint, remedy=remedy, subject=text_id(id_)))
 
-    def _report(self, remedy: str) -> None:
+    def _update_down_alarm(self, remedy: str) -> None:
         """Raise the alarm if clients are down for the second time in a row. ``remedy`` starts the helper."""
         cluster = self._cluster
         table = self._table
@@ -149,7 +153,7 @@ class Keeper:
         summary = f"client{'s' if down[1:] else ''} {names} cannot connect: {first.problem}"
         cluster.alarms.report(DOWN(summary, "" if remedy else first.hint, remedy=remedy))
 
-    async def attach(self, id_: ClientId, netns: Netns) -> Attached:
+    async def attach(self, id_: ClientId, netns: Netns) -> AttachedEndpoint:
         """Attach the helper's namespace as a client's endpoint, with the addresses that the client had.
 
         Raises NotFound if the client was removed, and otherwise as an ordinary attach does.
@@ -172,7 +176,7 @@ class Keeper:
                 owner=owner(id_, client),
                 labels=client.labels,
                 # While the client is detached, as after a reboot, other endpoints get its address last.
-                requester=Requester(_container(id_)),
+                requester=Requester(_container_ref(id_)),
             )
             found = await reclaim_and_retry(self._ctx, lambda: attach(self._ctx, wanted))
             # After a reboot, the attach has waited for the other hosts' records. The client has no access
@@ -200,7 +204,7 @@ class Keeper:
         await detach_all(self._ctx, endpoints)
         for id_ in ids:
             client = table[id_]
-            freed = formers.removed(formers.of(client.network, _container(id_), CLIENT_IFNAME))
+            freed = formers.removed(formers.of(client.network, _container_ref(id_), CLIENT_IFNAME))
             # A client that never had an address never had a file either.
             removal = [table.removal(id_)] if client.ips and not table.was_removed(id_) else []
             await cluster.writer.commit([*freed, *removal], [Key(Kind.LOCAL_CLIENT, id_)])
@@ -222,5 +226,5 @@ class Keeper:
                 await self.release_ports()
 
 
-def _container(id_: ClientId) -> ContainerRef:
+def _container_ref(id_: ClientId) -> ContainerRef:
     return ContainerRef(CLIENT_RUNTIME, text_id(id_), restartable=True)

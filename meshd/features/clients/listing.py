@@ -10,7 +10,7 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.labels import to_mapping
 from meshd.errors import MeshdError
 from meshd.features.clients.context import ClientContext
-from meshd.features.clients.helper import Served
+from meshd.features.clients.helper import ClientReport
 from meshd.features.clients.records import ClientId
 from meshd.features.hosts import queries
 from meshd.model import text_id, text_ip
@@ -18,7 +18,7 @@ from meshd.system.agent.query import Query
 from meshd.system.http.route import NOTHING, EmptyShape
 
 REFRESH_S = 3.0  # how long a listing waits for the helper's current report
-PENDING = Served("it is being set up")
+PENDING = ClientReport("it is being set up")
 
 
 class ClientShape(msgspec.Struct, frozen=True):
@@ -66,7 +66,7 @@ def describe(ctx: ClientContext, id_: ClientId) -> ClientShape:
     )
 
 
-async def list_here(ctx: ClientContext, _request: EmptyShape) -> list[ClientShape]:
+async def list_local_clients(ctx: ClientContext, _request: EmptyShape) -> list[ClientShape]:
     """Answer the query LIST."""
     if ctx.table and ctx.cluster.ready:
         with trio.move_on_after(REFRESH_S), suppress(MeshdError):

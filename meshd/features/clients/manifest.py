@@ -14,9 +14,9 @@ from meshd.core.state import labels
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.apply.lines import Place
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Run, Section, Stage, Steps
-from meshd.features.apply.tables import Source, Table
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
+from meshd.features.apply.tables import SourceFile, Table
 from meshd.features.clients import add, listing, removal
 from meshd.features.clients.add import ClientRequest
 from meshd.features.clients.context import ClientContext
@@ -39,7 +39,7 @@ class ClientSection(Section):
     parent = "network"
     keys = ("client",)
 
-    def __init__(self, run: Run, ctx: ClientContext) -> None:
+    def __init__(self, run: ManifestRunState, ctx: ClientContext) -> None:
         self._run = run
         self._ctx = ctx
         self._networks = run.section(NetworkSection)
@@ -51,7 +51,7 @@ class ClientSection(Section):
     def read(self, top: Table) -> None:
         for network, parent in top.named("network"):
             for name, table in parent.named("client"):
-                client = _read(network, name, table)
+                client = _parse_client_table(network, name, table)
                 if self._wanted.setdefault((network, name.lower()), client) is not client:
                     raise table.error(
                         f"client {name} appears twice, because case does not matter in its name"
@@ -64,13 +64,13 @@ class ClientSection(Section):
     def load(self) -> None:
         self._targets = dict(self._networks.targets)  # by their present names, which the file may restore
 
-    async def compare(self, source: Source) -> None:
+    async def compare(self, source: SourceFile) -> None:
         cluster = self._ctx.cluster
         run = self._run
         for shape in self._present:
-            if client := self._wanted.get(_key(shape)):
+            if client := self._wanted.get(_network_and_name(shape)):
                 with source.at(*client.place):
-                    run.warnings += _check_same(client, shape)
+                    run.warnings += _check_settings_match(client, shape)
             elif run.prune and shape.state == "unknown":
                 with source.at():
                     what = f"--prune cannot remove client {shape.network}/{shape.name}: {shape.problem}"
@@ -79,7 +79,7 @@ class ClientSection(Section):
             elif run.prune:
                 self._remove.append(shape)
         hosts = {cluster.host_name(host) for host in cluster.members.keys() - cluster.gone()}
-        for key in sorted(self._wanted.keys() - map(_key, self._present)):
+        for key in sorted(self._wanted.keys() - map(_network_and_name, self._present)):
             place, host, request = client = self._wanted[key]
             if host == cluster.host_name(cluster.me):
                 self._add.append(client)
@@ -96,7 +96,7 @@ class ClientSection(Section):
                     if (endpoint.ifname, endpoint.name) == (CLIENT_IFNAME, shape.name):
                         target.departing.add(id_)
 
-    async def check(self, source: Source) -> None:
+    async def check(self, source: SourceFile) -> None:
         """The new clients' networks, names and ports must be usable."""
         cluster = self._ctx.cluster
         here = cluster.host_name(cluster.me)
@@ -119,7 +119,7 @@ class ClientSection(Section):
         return {Stage.DISCONNECT: self._disconnect, Stage.CONNECT: self._connect}
 
     async def _disconnect(self) -> None:
-        for network, name in dict.fromkeys(map(_key, self._remove)):
+        for network, name in dict.fromkeys(map(_network_and_name, self._remove)):
             await removal.remove(self._ctx, network, name)
 
     async def _connect(self) -> None:
@@ -129,8 +129,8 @@ class ClientSection(Section):
             note = f"client {each.name} needs a new WireGuard file; to print it, run: {command}"
             self._run.warnings += [*settings.warnings, note]
 
-    def export(self, output: Output) -> None:
-        networks = self._networks.exported()
+    def export(self, output: TomlWriter) -> None:
+        networks = self._networks.networks_to_export()
         for each in self._present:
             if each.state == "unknown":
                 self._run.warnings.append(f"the file lacks client {each.network}/{each.name}: {each.problem}")
@@ -142,11 +142,11 @@ class ClientSection(Section):
                 )
 
 
-def _key(shape: ClientShape) -> tuple[str, str]:
+def _network_and_name(shape: ClientShape) -> tuple[str, str]:
     return shape.network, shape.name.lower()
 
 
-def _read(network: str, name: str, table: Table) -> WantedClient:
+def _parse_client_table(network: str, name: str, table: Table) -> WantedClient:
     table.check_keys("host", "public_key", "port", "labels", required=("host", "public_key"))
     text = table.text("public_key")
     pairs = table.pairs("labels")
@@ -162,7 +162,7 @@ def _read(network: str, name: str, table: Table) -> WantedClient:
     return WantedClient(table.place, table.text("host"), ClientRequest(network, checked, key, port, pairs))
 
 
-def _check_same(client: WantedClient, shape: ClientShape) -> list[str]:
+def _check_settings_match(client: WantedClient, shape: ClientShape) -> list[str]:
     """Raise Conflict unless a client has the file's settings. Return a warning if they are not known."""
     request = client.request
     same = {"host": client.host == shape.host, "labels": request.labels == shape.labels}

@@ -44,9 +44,9 @@ class ClientTable(dict[ClientId, Client]):
 
     def endpoints_of(self, id_: ClientId) -> list[EndpointId]:
         """Return a client's endpoint in a list, or [] while it is not attached."""
-        return [*self._tables.attachments.of_owner(owner(id_, self[id_]))]
+        return [*self._tables.attachments.by_runtime_owner(owner(id_, self[id_]))]
 
-    def obsolete(self) -> list[ClientId]:
+    def obsolete_clients(self) -> list[ClientId]:
         """Return the clients that were removed, whose network is gone, or that a former identity added."""
         networks = self._tables.networks
         me = self._tables.me
@@ -69,7 +69,7 @@ class ClientTable(dict[ClientId, Client]):
             Kind.CLIENT_REMOVAL, id_, Version(0, 0, self._tables.me), ClientRemoval(self[id_].network)
         )
 
-    def strays(self) -> set[EndpointId]:
+    def orphaned_endpoints(self) -> set[EndpointId]:
         """Return the endpoints of clients that have no record."""
         return self.endpoints.difference(*map(self.endpoints_of, self))
 

@@ -13,7 +13,7 @@ from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
 
 
-class Target(msgspec.Struct, frozen=True):
+class ClientToRemove(msgspec.Struct, frozen=True):
     """The client to remove."""
 
     network: str  # the network's name, which also covers its twins (networks/twins.py)
@@ -37,10 +37,10 @@ class ClientRemovedShape(msgspec.Struct, frozen=True):
     unanswered: list[str]
 
 
-REMOVE = Query("client-remove", Target, bool)
+REMOVE = Query("client-remove", ClientToRemove, bool)
 
 
-async def remove_here(ctx: ClientContext, target: Target) -> bool:
+async def remove_local_client(ctx: ClientContext, target: ClientToRemove) -> bool:
     """Answer the query REMOVE: remove the client if this host serves it, and return whether it did."""
     cluster = ctx.cluster
     table = ctx.table
@@ -50,7 +50,7 @@ async def remove_here(ctx: ClientContext, target: Target) -> bool:
         ids = [id_ for id_, client in table.items() if target.matches(cluster, client)]
         strays = [
             id_
-            for id_ in table.strays()
+            for id_ in table.orphaned_endpoints()
             if id_ in cluster.endpoints and target.matches(cluster, cluster.endpoints[id_])
         ]
         await ctx.keeper.remove(ids, strays)
@@ -62,7 +62,7 @@ async def remove_here(ctx: ClientContext, target: Target) -> bool:
 async def remove(ctx: ClientContext, network: str, name: str) -> ClientRemovedShape:
     """Remove a client. Raises NotFound, or Unavailable if a host that may serve it has not confirmed."""
     cluster = ctx.cluster
-    target = Target(networks.facts(networks.resolve(cluster, network)).name, name)
+    target = ClientToRemove(networks.facts(networks.resolve(cluster, network)).name, name)
     holders = {
         each.host
         for each in cluster.endpoints.values()

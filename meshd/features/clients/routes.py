@@ -11,16 +11,16 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.request import Netns
 from meshd.features.endpoints.views import AttachedShape, EndpointView
 from meshd.model import text_id
-from meshd.system.http.route import Call, CreateResult, Query, Route
+from meshd.system.http.route import CreateResult, QueryParameter, RequestContext, Route
 
 
-async def _list_clients(part: LazyPart[ClientContext], call: Call) -> list[ClientShape]:
+async def _list_clients(part: LazyPart[ClientContext], call: RequestContext) -> list[ClientShape]:
     """List the WireGuard clients of all hosts."""
     return await listing.list_all(await part.get())
 
 
 async def _add_client(
-    part: LazyPart[ClientContext], call: Call, body: ClientRequest
+    part: LazyPart[ClientContext], call: RequestContext, body: ClientRequest
 ) -> CreateResult[SettingsShape]:
     """Add a WireGuard client that connects to this host.
 
@@ -29,7 +29,7 @@ async def _add_client(
     return CreateResult(*await add(await part.get(), body))
 
 
-async def _remove_client(part: LazyPart[ClientContext], call: Call) -> ClientRemovedShape:
+async def _remove_client(part: LazyPart[ClientContext], call: RequestContext) -> ClientRemovedShape:
     """Remove a WireGuard client of any host.
 
     The request succeeds only once the client's host has cut it off.
@@ -38,7 +38,7 @@ async def _remove_client(part: LazyPart[ClientContext], call: Call) -> ClientRem
 
 
 async def _attach_client(
-    part: LazyPart[ClientContext], resolver: Resolver, call: Call, body: Netns
+    part: LazyPart[ClientContext], resolver: Resolver, call: RequestContext, body: Netns
 ) -> AttachedShape:
     """Attach a namespace as the endpoint of the client with this id. This is for `meshctl client serve`."""
     ctx = await part.get()
@@ -48,7 +48,7 @@ async def _attach_client(
     return EndpointView(ctx.cluster, resolver).attached(await ctx.keeper.attach(id_, body))
 
 
-NETWORK = Query("network", "The name or id of the client's network.", required=True)
+NETWORK = QueryParameter("network", "The name or id of the client's network.", required=True)
 ROUTES = (
     Route("GET", "/v1/clients", _list_clients),
     Route("POST", "/v1/clients", _add_client, "client-add"),

@@ -14,7 +14,7 @@ def network_of(item: Item) -> NetworkId | None:
     return item.id if item.kind == Kind.NETWORK else getattr(item.body, "network", None)
 
 
-def contrast(lost: Settings | None, winning: Settings | None) -> tuple[str, str]:
+def describe_edit_differences(lost: Settings | None, winning: Settings | None) -> tuple[str, str]:
     """Describe two edits of one object by their differences."""
     if lost is None or winning is None:
         kept = "added or changed" if lost or winning else "added"

@@ -8,7 +8,7 @@ from meshd.features.conflicts.lostaddresses import LostAddresses
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
-from meshd.system.agent.reports import Outranked
+from meshd.system.agent.reports import RecordSuperseded
 
 
 class ConflictsFeature(Feature):
@@ -18,7 +18,7 @@ class ConflictsFeature(Feature):
 
     def __init__(self, cluster: Cluster, features: Iterable[type[Feature]]) -> None:
         kinds = {kind: each for feature in features for kind, each in feature.editable.items()}
-        self.notices = replaced.Notices(cluster, kinds)
+        self.notices = replaced.LostEditReporter(cluster, kinds)
         self.lost_addresses = LostAddresses(cluster)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -27,7 +27,7 @@ class ConflictsFeature(Feature):
         yield Hooks(
             index={Kind.REPLACED: notices.load},
             on_record=dict.fromkeys(notices.kinds, notices.changed),
-            on_event={Outranked: lambda event: notices.check(event.item)},
+            on_event={RecordSuperseded: lambda event: notices.check(event.item)},
             jobs=[Job(notices.review)],
         )
         yield Hooks(

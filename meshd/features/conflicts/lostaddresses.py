@@ -51,16 +51,16 @@ class LostAddresses:
         is_race = clock.now() < self._racing_until.pop(after.id, 0)
         if isinstance(change.body, Service) and change.body.label:
             self._racing_until[after.id] = clock.now() + RACE_S
-        if before is None or is_race or (old := records.ended(before, after)) is None:
+        if before is None or is_race or (old := records.service_releasing_address(before, after)) is None:
             return
-        if edits.overrules(after, before) or not edits.has_ancestry(after):
-            log.warning("service lost its address", service=old.name, address=_text(old.ips))
+        if edits.overwrites_concurrent_edit(after, before) or not edits.has_ancestry(after):
+            log.warning("service lost its address", service=old.name, address=_format_addresses(old.ips))
             self._add(old.grant, LostAddress(old.network, old.name, old.index, old.ips, clock.wall_ms()))
             self._cluster.tasks.background(self.review)
 
     def _add(self, id_: bytes, lost: LostAddress) -> None:
         self._lost[id_] = lost
-        self._cluster.usage.keep_for_return(lost.network, lost.index, _RANK + lost.lost_ms)
+        self._cluster.usage.hold_for_returning_container(lost.network, lost.index, _RANK + lost.lost_ms)
 
     async def review(self) -> None:
         """Update the alarm, and forget old losses. Raises Unavailable on a disk error."""
@@ -70,15 +70,15 @@ class LostAddresses:
         if not self._lost:
             return
         for id_, lost in [*self._lost.items()]:
-            if cluster.clock.wall_ms() > lost.lost_ms + KEPT_MS and not self._callers(lost):
-                cluster.usage.unkeep_for_return(lost.network, lost.index, _RANK + lost.lost_ms)
+            if cluster.clock.wall_ms() > lost.lost_ms + KEPT_MS and not self._affected_endpoint_names(lost):
+                cluster.usage.release_container_hold(lost.network, lost.index, _RANK + lost.lost_ms)
                 del self._lost[id_]
         cluster.alarms.update(CHANGED, self._alarm())
         await self._save()
 
     async def dismiss(self) -> int:
         """Stop reporting the losses, and return their number. Raises Unavailable on a disk error."""
-        ids = [id_ for id_, lost in self._lost.items() if self._callers(lost)]
+        ids = [id_ for id_, lost in self._lost.items() if self._affected_endpoint_names(lost)]
         self._lost |= {id_: msgspec.structs.replace(self._lost[id_], dismissed=True) for id_ in ids}
         await self.review()
         return len(ids)
@@ -87,7 +87,7 @@ class LostAddresses:
         item = self._cluster.store.get(Kind.SERVICE, service_id(lost.network, lost.name))
         return () if item is None or item.dead else records.body_of(item).ips
 
-    def _callers(self, lost: LostAddress) -> set[str]:
+    def _affected_endpoint_names(self, lost: LostAddress) -> set[str]:
         """Return the names of the local endpoints to warn about, because they may still use the address."""
         if lost.dismissed or self._present_ips(lost) in ((), lost.ips):
             return set()
@@ -99,10 +99,13 @@ class LostAddresses:
         changes = []
         callers = set[str]()
         for lost in self._lost.values():
-            if names := self._callers(lost):
+            if names := self._affected_endpoint_names(lost):
                 callers |= names
                 name = f"{self._cluster.networks.display_name(lost.network)}/{lost.name}"
-                changes.append(f"{name} from {_text(lost.ips)} to {_text(self._present_ips(lost))}")
+                changes.append(
+                    f"{name} from {_format_addresses(lost.ips)} to "
+                    f"{_format_addresses(self._present_ips(lost))}"
+                )
         if not changes:
             return None
         return CHANGED(
@@ -117,7 +120,7 @@ class LostAddresses:
         async with self._saving:
             saved = {item.id: item for item in self._cluster.store.all(Kind.LOST_ADDRESS)}
             items = [
-                Item(Kind.LOST_ADDRESS, id_, edits.update(saved.get(id_), self._cluster.me, 0), lost)
+                Item(Kind.LOST_ADDRESS, id_, edits.edit_version(saved.get(id_), self._cluster.me, 0), lost)
                 for id_, lost in self._lost.items()
                 if id_ not in saved or saved[id_].body != lost
             ]
@@ -126,5 +129,5 @@ class LostAddresses:
                 await self._cluster.writer.commit(items, forget)
 
 
-def _text(ips: tuple[bytes, ...]) -> str:
+def _format_addresses(ips: tuple[bytes, ...]) -> str:
     return " and ".join(map(text_ip, ips))

@@ -16,7 +16,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import edits
 from meshd.core.state.store import Change
 from meshd.core.wire.codec import decode_item, encode_item
-from meshd.features.base import Editable
+from meshd.features.base import EditableRecordKind
 from meshd.features.conflicts import describe
 from meshd.features.conflicts.lostaddresses import LostAddresses
 from meshd.features.networks import twins
@@ -24,8 +24,8 @@ from meshd.features.policy.model import rulehistory
 from meshd.features.services.model import labelspec
 from meshd.model import Item, Key, Kind, Removed, Replaced, Service, text_id
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Update
-from meshd.system.http.route import Call, Route
+from meshd.system.agent.hooks import RecordUpdate
+from meshd.system.http.route import RequestContext, Route
 
 log = structlog.get_logger()
 
@@ -36,10 +36,10 @@ LISTED_MAX = 10  # `status` counts further lost edits, and the log lists them al
 SETTLE_S = 1.0
 
 
-class Notices:
+class LostEditReporter:
     """The lost edits that this host reports. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster, kinds: Mapping[int, Editable]) -> None:
+    def __init__(self, cluster: Cluster, kinds: Mapping[int, EditableRecordKind]) -> None:
         self._cluster = cluster
         self.kinds = kinds
         self._lost: dict[bytes, Item] = {}  # the lost edits, by their record's id
@@ -56,7 +56,7 @@ class Notices:
             if lost.kind in self.kinds:  # after a rollback, it may be of a later version's kind
                 self._lost[change.key.id] = lost
 
-    def changed(self, update: Update) -> None:
+    def changed(self, update: RecordUpdate) -> None:
         """Check whether a record's new version has replaced an edit, or settles an earlier loss."""
         item = update.item
         before = update.before
@@ -64,11 +64,11 @@ class Notices:
         if item is None:
             return
         if update.sender is None and item.version.writer == self._cluster.me:
-            self._settle(item)
+            self._drop_obsolete_losses(item)
         elif before is not None:
             self.check(before)
         if isinstance(item.body, Removed) and item.version.writer != self._cluster.me:
-            self._sweep(item)
+            self._record_network_removal_losses(item)
         if id_ in self._lost:
             self._review_soon()
 
@@ -80,23 +80,23 @@ class Notices:
         if isinstance(winner.body, Removed):
             is_lost = edits.removal_overrides(winner, edit)
         else:
-            is_lost = edits.overrules(rulehistory.with_history(self._cluster, winner), edit)
+            is_lost = edits.overwrites_concurrent_edit(rulehistory.with_history(self._cluster, winner), edit)
         by_earlier_version = not edits.has_ancestry(edit) and not edits.is_live_rule(edit)
         if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
-            self._note(edit)
+            self._record_lost_edit(edit)
 
-    def _sweep(self, tombstone: Item) -> None:
+    def _record_network_removal_losses(self, tombstone: Item) -> None:
         """Note this host's edits of a removed network's services and policy that the remover did not know."""
         store = self._cluster.store
         # A removed network takes its contents along, so only a merge can undo the removal of one of them.
-        contents = store.all if twins.heir(self._cluster, tombstone.id) else store.live
+        contents = store.all if twins.merge_target(self._cluster, tombstone.id) else store.live
         for item in itertools.chain(*map(contents, edits.CONTENTS)):
             is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
             if is_mine and edits.removal_overrides(tombstone, item):
-                self._note(item)
+                self._record_lost_edit(item)
 
-    def _note(self, edit: Item) -> None:
-        if isinstance(edit.body, Service) and not edit.dead and labelspec.follows_label(edit.body):
+    def _record_lost_edit(self, edit: Item) -> None:
+        if isinstance(edit.body, Service) and not edit.dead and labelspec.is_managed_by_label(edit.body):
             return  # no command made this edit, and the label is applied again or reported as not applied
         # A network has no edits after its removal, which another host can only delay (networks/removal.py).
         if not isinstance(edit.body, Removed):
@@ -104,14 +104,14 @@ class Notices:
             self._reported.pop(edit.id, None)
             self._review_soon()
 
-    def _settle(self, edit: Item) -> None:
+    def _drop_obsolete_losses(self, edit: Item) -> None:
         """Forget the losses that a new edit on this host makes obsolete."""
         ids = [edit.id] if edit.id in self._lost else []
         if isinstance(edit.body, Removed):
             ids = [id_ for id_, lost in self._lost.items() if describe.network_of(lost) == edit.id]
         if ids:
             self._forget(ids)
-            self._show()
+            self._update_alarms()
             self._review_soon()
 
     def _forget(self, ids: list[bytes]) -> None:
@@ -137,28 +137,28 @@ class Notices:
         """Report the lost edits whose settings are not in effect. Raises Unavailable on a disk error."""
         if not (self._lost or self._subjects or [*self._cluster.store.all(Kind.REPLACED)]):
             return
-        self._forget([id_ for id_, lost in self._lost.items() if self._summary(lost) is None])
+        self._forget([id_ for id_, lost in self._lost.items() if self._describe_replacement(lost) is None])
         for id_, lost in self._lost.items():
             if id_ not in self._reported:
                 self._reported[id_] = None
-                log.warning("change replaced", what=self._summary(lost))
-        self._show()
+                log.warning("change replaced", what=self._describe_replacement(lost))
+        self._update_alarms()
         await self._save()
 
     async def dismiss(self) -> int:
         """Stop reporting the lost edits, and return their number. Raises Unavailable on a disk error."""
         ids = [*self._reported]
         self._forget(ids)
-        self._show()
+        self._update_alarms()
         await self._save()
         return len(ids)
 
-    def _show(self) -> None:
+    def _update_alarms(self) -> None:
         """Raise an alarm for each of the first few lost edits, and clear the others."""
         alarms = dict[str, Alarm]()
         remedy = shell.meshctl("status", "--dismiss")
         for id_ in itertools.islice(self._reported, LISTED_MAX):
-            if summary := self._summary(self._lost[id_]):
+            if summary := self._describe_replacement(self._lost[id_]):
                 alarms[text_id(id_)] = REPLACED(summary, HINT, remedy=remedy, subject=text_id(id_))
         if (more := len(self._reported) - LISTED_MAX) > 0:
             summary = f"further changes were replaced ({more}), which the daemon's log lists"
@@ -169,13 +169,13 @@ class Notices:
             self._cluster.alarms.report(alarm)
         self._subjects = {*alarms}
 
-    def _summary(self, lost: Item) -> str | None:
+    def _describe_replacement(self, lost: Item) -> str | None:
         """Say what has replaced an edit. Return None if the edit's settings are in effect after all."""
         cluster = self._cluster
         kind = self.kinds[lost.kind]
         network_id = describe.network_of(lost)
         network = cluster.store.get(Kind.NETWORK, network_id) if network_id else None
-        heir = twins.heir(cluster, network_id) if network_id else None
+        heir = twins.merge_target(cluster, network_id) if network_id else None
         if heir is not None:
             winner = cluster.store.get(lost.kind, kind.id_on(lost.body, heir))
         else:
@@ -183,10 +183,10 @@ class Notices:
         if winner is None or (wanted := self._settings(lost)) == self._settings(winner):
             return None
         is_rule = heir is None and edits.is_live_rule(winner)
-        if is_rule and not edits.overrules(rulehistory.with_history(cluster, winner), lost):
+        if is_rule and not edits.overwrites_concurrent_edit(rulehistory.with_history(cluster, winner), lost):
             return None  # the rule's history has arrived late, and shows that it builds on the removal
         subject = kind.subject(lost.body, getattr(network and network.body, "name", "(unknown)"))
-        mine, theirs = describe.contrast(wanted, self._settings(winner))
+        mine, theirs = describe.describe_edit_differences(wanted, self._settings(winner))
         if isinstance(winner.body, Removed) and winner.key != lost.key:
             theirs = "network removed"
         by = cluster.host_name(lost.version.writer)
@@ -206,7 +206,9 @@ class Notices:
                 body = Replaced(encode_item(lost))
                 before = saved.get(id_)
                 if before is None or before.body != body:
-                    items.append(Item(Kind.REPLACED, id_, edits.update(before, self._cluster.me, 0), body))
+                    items.append(
+                        Item(Kind.REPLACED, id_, edits.edit_version(before, self._cluster.me, 0), body)
+                    )
             forget = [Key(Kind.REPLACED, id_) for id_ in saved.keys() - self._lost.keys()]
             if items or forget:
                 await self._cluster.writer.commit(items, forget)
@@ -219,7 +221,7 @@ class DismissedShape(msgspec.Struct, frozen=True):
 
 
 async def _dismiss_replaced_changes(
-    notices: Notices, lost_addresses: LostAddresses, call: Call
+    notices: LostEditReporter, lost_addresses: LostAddresses, call: RequestContext
 ) -> DismissedShape:
     """Stop reporting the changes that concurrent changes on other hosts have replaced."""
     return DismissedShape(await notices.dismiss() + await lost_addresses.dismiss())

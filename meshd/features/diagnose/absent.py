@@ -7,16 +7,16 @@ from typing import NamedTuple
 from meshd import shell
 from meshd.core.state import compose
 from meshd.errors import Conflict, NotFound
-from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.requests import TraceRequest
-from meshd.features.diagnose.stopped import LastRun, Question, last_runs, names_of
+from meshd.features.diagnose.stopped import LastRun, StoppedContainersQuery, last_runs, names_of
 from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
 NAMED_MAX = 4
 
 
-class _Source(NamedTuple):
+class _SourceContainer(NamedTuple):
     """A running or stopped container that has the source's name."""
 
     project: str
@@ -24,13 +24,13 @@ class _Source(NamedTuple):
     is_local: bool
 
 
-async def runs_of(cluster: Cluster, name: str) -> list[LastRun]:
+async def last_runs_by_name(cluster: Cluster, name: str) -> list[LastRun]:
     """Return the last runs of the containers that had a name or address, those that still exist first."""
-    runs, _ = await last_runs(cluster, Question((name[:255],)))
+    runs, _ = await last_runs(cluster, StoppedContainersQuery((name[:255],)))
     return sorted(runs, key=lambda run: not run.exists)
 
 
-def describe(cluster: Cluster, run: LastRun) -> tuple[str, str]:
+def describe_last_run(cluster: Cluster, run: LastRun) -> tuple[str, str]:
     """Say where and until when a container ran, and what to do."""
     container = run.container
     what = f"{container.name} last ran on {container.host}"
@@ -46,27 +46,30 @@ def describe(cluster: Cluster, run: LastRun) -> tuple[str, str]:
     return what, f"on {container.host}, see why it ended with `{logs}`, then run `{start}`"
 
 
-def not_running(cluster: Cluster, name: str, run: LastRun) -> NotFound:
+def not_running_error(cluster: Cluster, name: str, run: LastRun) -> NotFound:
     """Return the error for a name whose container no longer runs."""
-    what, remedy = describe(cluster, run)
-    return NotFound(f"{_no_endpoint(name, run.container.project)}: {what}", remedy)
+    what, remedy = describe_last_run(cluster, run)
+    return NotFound(f"{_no_endpoint_message(name, run.container.project)}: {what}", remedy)
 
 
-def _no_endpoint(name: str, project: str) -> str:
+def _no_endpoint_message(name: str, project: str) -> str:
     return f"no endpoint {name[:80]!r}" + (f" in the Compose project {project}" if project else "")
 
 
-def _project(cluster: Cluster, id_: EndpointId) -> str:
-    return compose.origin(cluster.endpoints[id_].labels).project
+def _compose_project_of(cluster: Cluster, id_: EndpointId) -> str:
+    return compose.identity_from_labels(cluster.endpoints[id_].labels).project
 
 
-def _is_reserved(context: Context, sources: Sequence[EndpointId], name: str) -> bool:
-    client = context.resolver.directory.client_with(sources, ())
+def _is_reserved_project_name(context: TraceContext, sources: Sequence[EndpointId], name: str) -> bool:
+    client = context.resolver.directory.client_for_endpoints(sources, ())
     return client is not None and compose.is_reserved(name.lower(), client.networks, client.reserved)
 
 
-async def of_one_project(
-    context: Context, request: TraceRequest, sources: Sequence[EndpointId], networks: frozenset[NetworkId]
+async def sources_in_intended_project(
+    context: TraceContext,
+    request: TraceRequest,
+    sources: Sequence[EndpointId],
+    networks: frozenset[NetworkId],
 ) -> list[EndpointId]:
     """Return the sources of the project that would be meant if all containers ran. Raises NotFound, Conflict.
 
@@ -76,15 +79,20 @@ async def of_one_project(
     on = context.cluster.endpoints
     name = request.source
     live = {
-        id_: _Source(_project(cluster, id_), on[id_].network, on[id_].host == cluster.me) for id_ in sources
+        id_: _SourceContainer(_compose_project_of(cluster, id_), on[id_].network, on[id_].host == cluster.me)
+        for id_ in sources
     }
     if not any(live[id_].project and name in on[id_].aliases for id_ in sources):
         return [*sources]
-    networks |= {on[id_].network for id_ in sources if _is_reserved(context, [id_], request.target)}
-    runs, _ = await last_runs(cluster, Question((name, request.target[:255])))
+    networks |= {
+        on[id_].network for id_ in sources if _is_reserved_project_name(context, [id_], request.target)
+    }
+    runs, _ = await last_runs(cluster, StoppedContainersQuery((name, request.target[:255])))
     networks |= {run.network for run in runs if request.target in names_of(run.container)}
     stopped = {
-        _Source(run.container.project, run.network, run.container.host == cluster.host_name(cluster.me)): run
+        _SourceContainer(
+            run.container.project, run.network, run.container.host == cluster.host_name(cluster.me)
+        ): run
         for run in reversed(runs)
         if run.exists and name in names_of(run.container)
     }
@@ -95,12 +103,12 @@ async def of_one_project(
         choices = text_first([f"{each}/{name}" if each else "an id" for each in projects], NAMED_MAX, str)
         raise Conflict(f"{name} means containers of several Compose projects", f"give one of: {choices}")
     if not (chosen := [id_ for id_ in sources if live[id_].project == projects[0]]):
-        raise not_running(cluster, name, stopped[found[0]])
+        raise not_running_error(cluster, name, stopped[found[0]])
     return chosen
 
 
-async def check_target(
-    context: Context,
+async def check_target_running(
+    context: TraceContext,
     name: str,
     sources: Sequence[EndpointId],
     named: Sequence[EndpointId],
@@ -113,28 +121,28 @@ async def check_target(
     """
     cluster = context.cluster
     on = context.cluster.endpoints
-    project = _project(cluster, sources[0])
+    project = _compose_project_of(cluster, sources[0])
     networks = {on[id_].network for id_ in sources}
     is_reachable = is_service or any(on[id_].network in networks for id_ in named)
-    if any(_project(cluster, id_) == project for id_ in named) if project else is_reachable:
+    if any(_compose_project_of(cluster, id_) == project for id_ in named) if project else is_reachable:
         return
-    is_reserved = _is_reserved(context, sources, name)
-    is_foreign = named and all(_project(cluster, id_) and name in on[id_].aliases for id_ in named)
+    is_reserved = _is_reserved_project_name(context, sources, name)
+    is_foreign = named and all(_compose_project_of(cluster, id_) and name in on[id_].aliases for id_ in named)
     # Another project's alias stands for its container only if DNS would lead the source there too.
     is_own = is_reserved or (project and is_foreign and not is_reachable)
     if is_reachable and not (is_own or is_foreign or is_service):
         return
-    runs = await runs_of(cluster, name)
+    runs = await last_runs_by_name(cluster, name)
     for run in runs:
         if project and run.container.project == project and (run.exists or is_own or not is_reachable):
-            raise not_running(cluster, name, run)
+            raise not_running_error(cluster, name, run)
     # Outside the project, an alias counts only on the source's networks, and a full name anywhere.
     for run in () if is_reachable or is_reserved else runs:
         if run.network in networks or not (named or name in run.container.aliases):
-            raise not_running(cluster, name, run)
+            raise not_running_error(cluster, name, run)
     if is_own:
         raise NotFound(
-            _no_endpoint(name, project),
+            _no_endpoint_message(name, project),
             "start its container, or name another project's as PROJECT/SERVICE. If the project no longer has "
             "that service, run `docker compose down` on the caller's host and start the project again",
         )

@@ -10,9 +10,9 @@ from meshd.core.state import compose, labels
 from meshd.core.state.names import names_of
 from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import Survey
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, best
-from meshd.features.diagnose.path import examine
-from meshd.features.diagnose.targets import Trace, barred, end_of, unless_unheard
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, most_likely_fault
+from meshd.features.diagnose.path import check_container_path
+from meshd.features.diagnose.targets import Trace, add_missing_record_caveat, barred, endpoint_as_path_end
 from meshd.features.services.model import labelspec
 from meshd.model import EndpointId, Service
 from meshd.system.agent.tables import Tables
@@ -38,22 +38,24 @@ async def first_fault(
     for id_ in ids[:EXAMINED_MAX]:
         if (endpoint := cluster.endpoints.get(id_)) is None:
             continue
-        end = end_of(cluster, id_, trace.family)
+        end = endpoint_as_path_end(cluster, id_, trace.family)
         sockets = trace.request.inside.get(id_.hex(), Survey())
         source = trace.source if from_source else end
         from_id = bytes.fromhex(source.id)
         if from_id in cluster.endpoints and (fault := barred(cluster, from_id, id_)):
             return fault
-        path = collect.describe(cluster, source, end, endpoint.network)
+        path = collect.describe_path(cluster, source, end, endpoint.network)
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
         path = replace(path, original=trace.command if port else "")
-        fault = best(examine(await collect.with_evidence(cluster, path, endpoint.network)))
+        fault = most_likely_fault(
+            check_container_path(await collect.with_evidence(cluster, path, endpoint.network))
+        )
         if fault is not None and fault.cause is Cause.PORT:
             return port_closed(fault, sockets.open_ports(end.ip))
         if fault is not None and fault.certainty not in (Certainty.BESIDE, Certainty.UNASKED):
             return fault
         found += filter(None, [fault])
-    return best(found)
+    return most_likely_fault(found)
 
 
 def full_name(tables: Tables, service: Service) -> str:
@@ -61,7 +63,7 @@ def full_name(tables: Tables, service: Service) -> str:
     return f"{tables.networks.display_name(service.network)}/{service.name}"
 
 
-def missing(tables: Tables, service: Service, symptom: str) -> Fault:
+def no_backends_fault(tables: Tables, service: Service, symptom: str) -> Fault:
     """Report that a service selects no endpoint, and name one that it misses only by a typing error."""
     network = tables.networks.display_name(service.network)
     wanted = f"the labels {','.join(service.selector)}" if service.selector else "its name or alias"
@@ -74,7 +76,7 @@ def missing(tables: Tables, service: Service, symptom: str) -> Fault:
     if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
         remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
     for endpoint in () if by_label else endpoints:
-        if compose.origin(endpoint.labels).one_off:  # never a backend, whatever its labels
+        if compose.identity_from_labels(endpoint.labels).one_off:  # never a backend, whatever its labels
             continue
         present = endpoint.labels if service.selector else [*names_of(endpoint)]
         if similar := labels.mistyped(service.selector or [service.name], present):
@@ -85,11 +87,11 @@ def missing(tables: Tables, service: Service, symptom: str) -> Fault:
                 remedy = f"if the selector is mistyped: {update}; otherwise {remedy}"
             break
     else:
-        what, remedy = unless_unheard(tables, what, remedy)
+        what, remedy = add_missing_record_caveat(tables, what, remedy)
     return Fault(Cause.BACKENDS, what, remedy=remedy)
 
 
-def with_mapping(
+def add_port_mapping_hint(
     tables: Tables, fault: Fault, service: Service, port: int, target: int, open_ports: list[int]
 ) -> Fault:
     """Add a hint to a "backend port is closed" fault: the service may forward to the wrong port.

@@ -9,7 +9,7 @@ from ipaddress import ip_address, ip_network
 from meshd import shell
 from meshd.core.plan import names
 from meshd.features.diagnose.facts import Device, Route, Survey
-from meshd.features.diagnose.faults import Cause, Fault, Place
+from meshd.features.diagnose.faults import Cause, Fault, FaultLocation
 from meshd.features.diagnose.legs import Traffic
 
 MAIN_TABLE = 254
@@ -22,7 +22,7 @@ CABLED = ("", "veth")
 EPHEMERAL_PORTS = 32768, 60999  # Linux's default ip_local_port_range
 
 
-def no_free_port(place: Place, survey: Survey) -> Iterator[Fault]:
+def no_free_port(place: FaultLocation, survey: Survey) -> Iterator[Fault]:
     """Report a container whose ephemeral ports are all in use."""
     if survey.exhausted_ports is None:
         return
@@ -43,14 +43,16 @@ def no_free_port(place: Place, survey: Survey) -> Iterator[Fault]:
 # --- routes and neighbours ----------------------------------------------------------------------------------
 
 
-def no_route(place: Place, route: Route | None, gateway: str = "", device: str = "") -> Iterator[Fault]:
+def no_route(
+    place: FaultLocation, route: Route | None, gateway: str = "", device: str = ""
+) -> Iterator[Fault]:
     """Report a destination that has no route, or that a route or rule rejects.
 
     ``gateway`` and ``device`` are those of the default route that the namespace should have, if known.
     """
     if route is None or route.kind in ("unicast", "local", "refused"):
         return
-    ip = _ip(route)
+    ip = _ip_command_prefix(route)
     to = route.destination
     if route.kind == "none":
         detail = f"{place} has no route to {to}"
@@ -65,9 +67,12 @@ def no_route(place: Place, route: Route | None, gateway: str = "", device: str =
             yield place.fault(Cause.ROUTE, detail, hint="add a route, or restore the default route")
     elif route.prefix:
         detail = (
-            f"{place} discards packets to {to} by the route '{route.kind} {_entry(route)}'{_by_rule(route)}"
+            f"{place} discards packets to {to} by the route '{route.kind} "
+            f"{_route_entry_text(route)}'{_selecting_rule_text(route)}"
         )
-        yield place.fault(Cause.ROUTE, detail, *ip, "route", "del", route.kind, route.prefix, *_table(route))
+        yield place.fault(
+            Cause.ROUTE, detail, *ip, "route", "del", route.kind, route.prefix, *_table_arguments(route)
+        )
     else:
         detail = (
             f"{place} discards packets to {to} by the routing rule {route.rule} ({route.kind}; see ip rule)"
@@ -75,7 +80,7 @@ def no_route(place: Place, route: Route | None, gateway: str = "", device: str =
         yield place.fault(Cause.ROUTE, detail, *ip, "rule", "del", "pref", route.rule, route.kind)
 
 
-def reverse_path(place: Place, device: str, what: str) -> Fault:
+def rp_filter_fault(place: FaultLocation, device: str, what: str) -> Fault:
     """Report that rp_filter drops the packets ``what``, which arrive on ``device``."""
     detail = (
         f"{place}'s reverse path filter (rp_filter) drops {what}: they arrive on {device}, "
@@ -86,22 +91,25 @@ def reverse_path(place: Place, device: str, what: str) -> Fault:
     return place.fault(Cause.RP_FILTER, detail, "sysctl", "-w", setting, hint=hint)
 
 
-def bad_route(place: Place, route: Route, survey: Survey) -> Iterator[Fault]:
+def bad_route(place: FaultLocation, route: Route, survey: Survey) -> Iterator[Fault]:
     """Report a route that discards or captures the packets for another machine's address."""
     if route.kind != "local":
         uplink = survey.devices.get("uplink")
         yield from no_route(place, route)
-        yield from _captured_locally(place, route, uplink, survey.devices.get("underlay"))
+        yield from _captured_by_local_subnet(place, route, uplink, survey.devices.get("underlay"))
         yield from no_carrier(place, uplink, route)
         yield from misrouted(place, route)
 
 
-def wrong_route(place: Place, route: Route, why: str) -> Fault:
+def wrong_route(place: FaultLocation, route: Route, why: str) -> Fault:
     """Report a wrong route. ``why`` is the end of the message, and says what is wrong with the route."""
-    ip = _ip(route)
+    ip = _ip_command_prefix(route)
     to = route.destination
     leads = f"via {route.gateway} on {route.device}" if route.gateway else f"out of {route.device}"
-    detail = f"{place} routes packets for {to} {leads} (route {_entry(route)}{_by_rule(route)}), {why}"
+    detail = (
+        f"{place} routes packets for {to} {leads} (route "
+        f"{_route_entry_text(route)}{_selecting_rule_text(route)}), {why}"
+    )
     if route.rule:
         command = ("rule", "add", "pref", route.rule - 1, "to", route.subnet or to, "lookup", "main")
         return place.fault(Cause.ROUTE, detail, *ip, *command, hint="exempt these packets from that rule")
@@ -118,7 +126,7 @@ def wrong_route(place: Place, route: Route, why: str) -> Fault:
     return place.fault(Cause.ROUTE, detail, *ip, "route", "del", route.prefix, *via, "dev", route.device)
 
 
-def misrouted(place: Place, route: Route | None, *, to_endpoint: bool = False) -> Iterator[Fault]:
+def misrouted(place: FaultLocation, route: Route | None, *, to_endpoint: bool = False) -> Iterator[Fault]:
     """Report a route that bypasses the destination's own subnet, or whose gateway does not answer.
 
     ``to_endpoint`` says that the destination is an endpoint in another network namespace.
@@ -131,7 +139,9 @@ def misrouted(place: Place, route: Route | None, *, to_endpoint: bool = False) -
         detail = f"{place} has the address {to} itself, on {device}, so packets to it never leave"
         # Any other address may be the host's own, or one that meshd or the runtime gave to the container.
         if to_endpoint and place.inside and device == "lo":
-            yield place.fault(Cause.ROUTE, detail, *_ip(route), "address", "flush", "to", to, "dev", device)
+            yield place.fault(
+                Cause.ROUTE, detail, *_ip_command_prefix(route), "address", "flush", "to", to, "dev", device
+            )
         else:
             hint = "if another machine or container has that address too, give one of them another address"
             yield place.fault(Cause.ROUTE, detail, hint=hint)
@@ -142,7 +152,7 @@ def misrouted(place: Place, route: Route | None, *, to_endpoint: bool = False) -
 
 
 def overlapping_subnet(
-    place: Place, route: Route, device: Device, subnet: str, network: str, *, also_equal: bool = False
+    place: FaultLocation, route: Route, device: Device, subnet: str, network: str, *, also_equal: bool = False
 ) -> Iterator[Fault]:
     """Report that packets for ``subnet`` bypass ``device``, because another interface's subnet overlaps."""
     captured = route.kind == "unicast" and route.device == route.subnet_device != device.name
@@ -152,13 +162,21 @@ def overlapping_subnet(
             f"{place} routes packets for {route.destination} out of {route.device}, "
             f"whose subnet {route.subnet} overlaps {network}'s {subnet}"
         )
-        command = (*_ip(route), "route", "replace", route.destination, "dev", device.name, *_table(route))
+        command = (
+            *_ip_command_prefix(route),
+            "route",
+            "replace",
+            route.destination,
+            "dev",
+            device.name,
+            *_table_arguments(route),
+        )
         hint = f"give {route.device} another subnet, or route this address past it"
         yield place.fault(Cause.ROUTE, detail, *command, hint=hint)
 
 
-def _captured_locally(
-    place: Place, route: Route, device: Device | None, underlay: Device | None
+def _captured_by_local_subnet(
+    place: FaultLocation, route: Route, device: Device | None, underlay: Device | None
 ) -> Iterator[Fault]:
     """Report a local subnet, such as a Docker bridge's, that captures the packets for an outside address.
 
@@ -171,7 +189,8 @@ def _captured_locally(
         name = device.name
         silence = f"{to} does not answer {Traffic.resolution(to).label} there"
         detail = (
-            f"the likely cause is {place}'s route {_entry(route)} on {name}: that subnet overlaps {to}, so "
+            f"the likely cause is {place}'s route {_route_entry_text(route)} on {name}: "
+            f"that subnet overlaps {to}, so "
             f"the packets go to {name} instead of {underlay.name}, "
             f"and {silence if device.carrier else f'{name} has no carrier'}"
         )
@@ -182,8 +201,8 @@ def _captured_locally(
         yield place.fault(Cause.ROUTE, detail, hint=hint)
 
 
-def past_bridge(
-    place: Place, route: Route | None, bridge: Device | None, subnet: str, network: str
+def route_bypasses_bridge(
+    place: FaultLocation, route: Route | None, bridge: Device | None, subnet: str, network: str
 ) -> Iterator[Fault]:
     """Report that a host does not route the packets for one of its containers to that container's bridge."""
     yield from no_route(place, route)
@@ -195,13 +214,13 @@ def past_bridge(
         yield from overlapping_subnet(place, route, bridge, subnet, network, also_equal=True)
 
 
-def way(route: Route) -> str:
+def describe_route(route: Route) -> str:
     """Describe a route for a message: its interface, its gateway, and the routing rule that selects it."""
     found = f"via {route.gateway} on {route.device}" if route.gateway else f"by {route.device}"
     return found + (f" (table {route.table}, which ip rule {route.rule} selects)" if route.rule else "")
 
 
-def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator[Fault]:
+def wrong_neighbour(place: FaultLocation, route: Route, name: str, mac: str) -> Iterator[Fault]:
     """Report a next hop whose neighbour entry differs from ``mac``. ``name`` names the next hop."""
     if mac and route.neighbour_mac not in ("", mac):
         hop = route.gateway or route.destination
@@ -212,32 +231,36 @@ def wrong_neighbour(place: Place, route: Route, name: str, mac: str) -> Iterator
         yield stale_neighbour(place, route, detail)
 
 
-def stale_neighbour(place: Place, route: Route, detail: str) -> Fault:
+def stale_neighbour(place: FaultLocation, route: Route, detail: str) -> Fault:
     """Report a wrong neighbour entry for a route's next hop."""
     hop = route.gateway or route.destination
-    return place.fault(Cause.NEIGHBOUR, detail, *_ip(route), "neigh", "del", hop, "dev", route.device)
+    return place.fault(
+        Cause.NEIGHBOUR, detail, *_ip_command_prefix(route), "neigh", "del", hop, "dev", route.device
+    )
 
 
-def _ip(route: Route) -> tuple[str, ...]:
+def _ip_command_prefix(route: Route) -> tuple[str, ...]:
     return ("ip", "-6") if ip_address(route.destination).version == 6 else ("ip",)
 
 
-def _table(route: Route) -> tuple[object, ...]:
+def _table_arguments(route: Route) -> tuple[object, ...]:
     return () if route.table == MAIN_TABLE else ("table", route.table)
 
 
-def _entry(route: Route) -> str:
-    return " ".join(map(str, ("default" if route.prefix.endswith("/0") else route.prefix, *_table(route))))
+def _route_entry_text(route: Route) -> str:
+    return " ".join(
+        map(str, ("default" if route.prefix.endswith("/0") else route.prefix, *_table_arguments(route)))
+    )
 
 
-def _by_rule(route: Route) -> str:
+def _selecting_rule_text(route: Route) -> str:
     return f", which ip rule {route.rule} selects" if route.rule else ""
 
 
 # --- devices ------------------------------------------------------------------------------------------------
 
 
-def link_down(place: Place, device: Device | None, role: str) -> Iterator[Fault]:
+def link_down(place: FaultLocation, device: Device | None, role: str) -> Iterator[Fault]:
     """Report a device that is down. ``role`` says what the device is for."""
     if device is not None and not device.up:
         yield place.fault(
@@ -245,7 +268,9 @@ def link_down(place: Place, device: Device | None, role: str) -> Iterator[Fault]
         )
 
 
-def bridge_port(place: Place, port: Device | None, bridge: Device | None, role: str) -> Iterator[Fault]:
+def bridge_port_faults(
+    place: FaultLocation, port: Device | None, bridge: Device | None, role: str
+) -> Iterator[Fault]:
     """Report a bridge port that is down or not in the forwarding state."""
     if port is None or bridge is None:
         return
@@ -255,17 +280,17 @@ def bridge_port(place: Place, port: Device | None, bridge: Device | None, role: 
         detail = f"the bridge port {port.name} on {place} ({role}) is in the state {port.port_state}"
         command = shell.command("bridge", "link", "set", "dev", port.name, "state", "3")
         no_stp = shell.command("ip", "link", "set", bridge.name, "type", "bridge", "stp_state", "0")
-        yield place.fault_line(Cause.BRIDGE, detail, f"{no_stp} && {command}")
+        yield place.fault_with_shell_remedy(Cause.BRIDGE, detail, f"{no_stp} && {command}")
 
 
-def arp_off(place: Place, device: Device | None) -> Iterator[Fault]:
+def arp_off(place: FaultLocation, device: Device | None) -> Iterator[Fault]:
     """Report an Ethernet interface on which ARP is turned off."""
     if device is not None and not device.arp and device.mac:
         detail = f"ARP is turned off on {place}'s {device.name} (NOARP)"
         yield place.fault(Cause.NEIGHBOUR, detail, "ip", "link", "set", device.name, "arp", "on")
 
 
-def ignores_arp(place: Place, device: Device | None, survey: Survey) -> Iterator[Fault]:
+def ignores_arp(place: FaultLocation, device: Device | None, survey: Survey) -> Iterator[Fault]:
     """Report an interface that answers no ARP request. ``survey`` has its namespace's settings."""
     everywhere = survey.settings.get("net.ipv4.conf.all.arp_ignore", 0)
     yield from arp_off(place, device)
@@ -275,7 +300,7 @@ def ignores_arp(place: Place, device: Device | None, survey: Survey) -> Iterator
         yield place.fault(Cause.NEIGHBOUR, detail, "sysctl", "-w", *settings)
 
 
-def no_carrier(place: Place, device: Device | None, route: Route | None = None) -> Iterator[Fault]:
+def no_carrier(place: FaultLocation, device: Device | None, route: Route | None = None) -> Iterator[Fault]:
     """Report an interface whose link is down. ``route`` is the route that leads the probes to it, if any."""
     if device is None or device.carrier:
         return
@@ -287,14 +312,14 @@ def no_carrier(place: Place, device: Device | None, route: Route | None = None) 
         return
     found = wrong_route(place, route, f"but {device.name} has no carrier")
     if route.rule:
-        yield place.fault_line(
+        yield place.fault_with_shell_remedy(
             Cause.LINK, found.detail, found.command, f"{hint}, or bypass that rule for this address"
         )
     else:
         yield place.fault(Cause.LINK, found.detail, hint=hint)
 
 
-def suspects(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
+def possible_packet_droppers(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
     """List the XDP programs, tc filters and unusual qdiscs on the devices, which can lose packets unseen."""
     found = []
     for owner, device in devices:
@@ -308,8 +333,8 @@ def suspects(devices: Iterable[tuple[object, Device | None]]) -> list[str]:
     return [*dict.fromkeys(found)]
 
 
-def traffic_control(
-    place: Place, devices: Iterable[Device | None], what: str, *, partial: bool = False
+def tc_drop_faults(
+    place: FaultLocation, devices: Iterable[Device | None], what: str, *, partial: bool = False
 ) -> Iterator[Fault]:
     """Report a tc qdisc or filter that dropped packets while the probes were sent.
 
@@ -332,7 +357,7 @@ def traffic_control(
 
 
 def wrong_mtu(
-    place: Place, device: Device | None, mtu: int, network: str, *, exact: bool = False
+    place: FaultLocation, device: Device | None, mtu: int, network: str, *, exact: bool = False
 ) -> Iterator[Fault]:
     """Report a device whose MTU is smaller than ``mtu``. With ``exact``, report a larger MTU too."""
     if device is not None and (device.mtu < mtu or (exact and device.mtu > mtu)):
@@ -342,13 +367,15 @@ def wrong_mtu(
         yield place.fault(Cause.MTU, detail, "ip", "link", "set", device.name, "mtu", mtu)
 
 
-def wrong_route_mtu(place: Place, route: Route | None, mtu: int, network: str) -> Iterator[Fault]:
+def wrong_route_mtu(place: FaultLocation, route: Route | None, mtu: int, network: str) -> Iterator[Fault]:
     """Report a route whose own MTU is below the ``mtu`` that a network needs."""
     if route is not None and 0 < route.mtu < mtu:
         detail = (
-            f"{place}'s route {_entry(route)} sets MTU {route.mtu}, but {network} needs {mtu}: "
+            f"{place}'s route {_route_entry_text(route)} sets MTU {route.mtu}, but {network} needs {mtu}: "
             "large packets are lost"
         )
         via = ("via", route.gateway) if route.gateway else ()
-        entry = (route.prefix, *via, "dev", route.device, *_table(route))
-        yield place.fault(Cause.MTU, detail, *_ip(route), "route", "replace", *entry, "mtu", mtu)
+        entry = (route.prefix, *via, "dev", route.device, *_table_arguments(route))
+        yield place.fault(
+            Cause.MTU, detail, *_ip_command_prefix(route), "route", "replace", *entry, "mtu", mtu
+        )

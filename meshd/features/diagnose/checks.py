@@ -14,8 +14,25 @@ from msgspec.structs import replace
 from meshd import shell
 from meshd.features.diagnose import causes, firewalls, ownrules
 from meshd.features.diagnose.facts import Device, End, Path, Route, Seen, Underlay
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, LastSeen, Place, best
-from meshd.features.diagnose.legs import BRIDGE, FORWARD, RECEIVE, SEND, SOURCE_NAT, Leg, Part, Traffic
+from meshd.features.diagnose.faults import (
+    Cause,
+    Certainty,
+    Fault,
+    FaultLocation,
+    Finding,
+    LastSeenLocation,
+    most_likely_fault,
+)
+from meshd.features.diagnose.legs import (
+    BRIDGE,
+    FORWARD,
+    RECEIVE,
+    SEND,
+    SOURCE_NAT,
+    Leg,
+    PathSegmentKind,
+    Traffic,
+)
 from meshd.features.monitor.local import conntrack_limit
 
 CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
@@ -25,12 +42,12 @@ RP_FILTER_DROPS = "TcpExtIPReversePathFilter"
 # nft shows an ipset as `match-set` or as `xt match "set"`, depending on how it was built.
 IPSET = r'match-set|xt match "?set'
 
-Found = Iterator[Fault | LastSeen]
+Found = Iterator[Fault | LastSeenLocation]
 Check = Callable[[Leg], Found]
-_CHECKS: list[tuple[Check, tuple[Part, ...], bool]] = []
+_CHECKS: list[tuple[Check, tuple[PathSegmentKind, ...], bool]] = []
 
 
-def check(*parts: Part, if_stalled: bool = False) -> Callable[[Check], Check]:
+def check(*parts: PathSegmentKind, if_stalled: bool = False) -> Callable[[Check], Check]:
     """Register a check for some parts of the way (by default all), or only for legs that are ``stalled``."""
 
     def register(function: Check) -> Check:
@@ -50,24 +67,24 @@ def follow(legs: Iterable[Leg]) -> Iterator[Finding]:
             for each in function(leg)
         ]
         if found:
-            yield best(found) or found[0]
+            yield most_likely_fault(found) or found[0]
             return
         if leg.passed is not None:
             yield leg.passed
 
 
-def trace_there(path: Path, end: End) -> str:
+def remote_trace_advice(path: Path, end: End) -> str:
     """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
     # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
     to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
     return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *path.options)}"
 
 
-def look_inside(path: Path, end: End, detail: str) -> Fault:
+def inside_container_fault(path: Path, end: End, detail: str) -> Fault:
     """Report that the fault is somewhere inside ``end``'s container, and tell the user how to look for it."""
     remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
     if end.id not in path.inside:
-        remedy += f"; this command inspects them, {trace_there(path, end)}"
+        remedy += f"; this command inspects them, {remote_trace_advice(path, end)}"
     return Fault(Cause.CONTAINER, detail, end.host_name, remedy)
 
 
@@ -82,7 +99,9 @@ def _not_forwarding(leg: Leg) -> Found:
     off = f"{leg.place} does not forward {leg.what}: IP forwarding is off"
     if leg.survey.enable_forwarding:
         setting = "net.ipv6.conf.all.forwarding" if ipv6 else "net.ipv4.ip_forward"
-        yield leg.place.fault_line(Cause.FORWARDING, f"{off} ({setting} is 0)", leg.survey.enable_forwarding)
+        yield leg.place.fault_with_shell_remedy(
+            Cause.FORWARDING, f"{off} ({setting} is 0)", leg.survey.enable_forwarding
+        )
     elif not (device := leg.survey.device(leg.ingress)).forwarding and not ipv6:
         setting = f"net/ipv4/conf/{device.name}/forwarding"
         yield leg.place.fault(Cause.FORWARDING, f"{off} ({setting} is 0)", "sysctl", "-w", f"{setting}=1")
@@ -101,23 +120,23 @@ def _no_route(leg: Leg) -> Found:
     yield from causes.no_route(leg.place, leg.route, leg.way.path.gateway, device.name)
 
 
-@check(Part.ROUTER_IN, if_stalled=True)
-def _route_past_bridge(leg: Leg) -> Found:
+@check(PathSegmentKind.ROUTER_IN, if_stalled=True)
+def _route_bypasses_bridge(leg: Leg) -> Found:
     path = leg.way.path
     bridge = leg.survey.devices.get("bridge")
-    yield from causes.past_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
+    yield from causes.route_bypasses_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
 
 
 # --- firewalls ----------------------------------------------------------------------------------------------
 
 
-@check(Part.HOST_IN)
+@check(PathSegmentKind.HOST_IN)
 def _nat_between_hosts(leg: Leg) -> Found:
     """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
     left = leg.remote.headers.get("leaves")
     came = leg.seen.headers.get("arrives")
     port = leg.traffic.label
-    if ownrules.is_own(leg.seen.dropped_by) and left and came and left[0] != came[0]:
+    if ownrules.is_meshd_rule(leg.seen.dropped_by) and left and came and left[0] != came[0]:
         detail = (
             f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
             f"so {leg.place} drops it: NAT between the hosts changes the source address"
@@ -125,19 +144,19 @@ def _nat_between_hosts(leg: Leg) -> Found:
         yield Fault(Cause.NAT, detail, "", ownrules.NAT_REMEDY)
 
 
-@check(Part.HOST_OUT, Part.HOST_IN, Part.CONTROL)
-def _banned_host(leg: Leg) -> Found:
+@check(PathSegmentKind.HOST_OUT, PathSegmentKind.HOST_IN, PathSegmentKind.CONTROL)
+def _peer_blocked_by_firewall(leg: Leg) -> Found:
     """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
     seen = leg.seen
     sends = leg.span is SEND
-    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_own(seen.dropped_by):
+    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_meshd_rule(seen.dropped_by):
         return
     address = header[1] if sends else header[0]
     traffic = Traffic.of("to" if sends else "from", address)
     hint = f"lift the ban on {address} (fail2ban, an ipset), or accept that address before the rule"
     selects_address = re.search(f"{'daddr' if sends else 'saddr'}|{IPSET}", seen.dropped)
     if selects_address and not re.search(r"[sd]ports? |!", seen.dropped):
-        yield from firewalls.dropped(leg.place, seen, leg.what, traffic, hint)
+        yield from firewalls.dropping_rule_faults(leg.place, seen, leg.what, traffic, hint)
     elif leg.lost and not seen.dropped:
         bans = [rule for rule in leg.survey.legacy if rule.by_address]
         yield from firewalls.legacy(leg, bans, traffic, hint)
@@ -151,16 +170,16 @@ def _is_diverted(leg: Leg) -> bool:
 
 @check()
 def _dropping_rule(leg: Leg) -> Found:
-    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_own(leg.seen.dropped_by):
+    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_meshd_rule(leg.seen.dropped_by):
         return  # meshd only drops what the other rule has made of the packets
     way = leg.way
-    own = leg.part is Part.CONTAINER_OUT
+    own = leg.part is PathSegmentKind.CONTAINER_OUT
     what = f"its own packets to {way.receiver.name}" if own else leg.what
     # An overlapping route sends bridged packets to another interface, whose firewall rules may rightly drop
     # them, as Docker's do since version 28. The remedy is then the route's.
-    misled = leg.part in (Part.BRIDGE, Part.TUNNEL_EXIT) and "routed" in leg.seen.stages
-    overlap = way.path.overlap_on(leg.place.host) if misled else None
-    for fault in firewalls.dropped(leg.place, leg.seen, what, leg.traffic):
+    misled = leg.part in (PathSegmentKind.BRIDGE, PathSegmentKind.TUNNEL_EXIT) and "routed" in leg.seen.stages
+    overlap = way.path.route_overlap_on_host(leg.place.host) if misled else None
+    for fault in firewalls.dropping_rule_faults(leg.place, leg.seen, what, leg.traffic):
         if overlap is None:
             yield fault
         else:
@@ -171,14 +190,18 @@ def _dropping_rule(leg: Leg) -> Found:
 @check()
 def _diverting_rule(leg: Leg) -> Found:
     if _is_diverted(leg):
-        yield firewalls.changed(leg, leg.before_nat or leg.traffic)
+        yield firewalls.rewriting_rule_fault(leg, leg.before_nat or leg.traffic)
 
 
 @check()
-def _unseen_nat(leg: Leg) -> Found:
+def _untraced_nat(leg: Leg) -> Found:
     """Report packets whose addresses changed, although no nftables rule was seen to change them."""
     # Where the host forwards packets or sends answers, meshd's own NAT rules may have applied.
-    if leg.span not in (SEND, RECEIVE) or leg.part in (Part.ROUTER_IN, Part.TUNNEL_EXIT) or leg.seen.changed:
+    if (
+        leg.span not in (SEND, RECEIVE)
+        or leg.part in (PathSegmentKind.ROUTER_IN, PathSegmentKind.TUNNEL_EXIT)
+        or leg.seen.changed
+    ):
         return
     if not (leg.stalled or (leg.strict and leg.tunnel)):
         return
@@ -187,20 +210,22 @@ def _unseen_nat(leg: Leg) -> Found:
         after = leg.seen.headers.get(end)
         if before and after and before[1:] != after[1:]:
             change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
-            yield firewalls.unseen_nat(leg, change)
+            yield firewalls.untraced_nat_fault(leg, change)
 
 
-@check(Part.CONTAINER_OUT, Part.HOST_OUT, Part.CONTROL, Part.RELAY)
+@check(
+    PathSegmentKind.CONTAINER_OUT, PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, PathSegmentKind.RELAY
+)
 def _source_nat(leg: Leg) -> Found:
     before = leg.seen.headers.get("sent")
     after = leg.seen.headers.get("leaves")
-    failed = "taken" not in leg.remote.stages if leg.part is Part.HOST_OUT else leg.stalled
+    failed = "taken" not in leg.remote.stages if leg.part is PathSegmentKind.HOST_OUT else leg.stalled
     if not (failed and before and after and before[0] != after[0]):
         return
     if leg.seen.change in SOURCE_NAT:
-        yield firewalls.changed(leg, Traffic.of("to", before[1]))
+        yield firewalls.rewriting_rule_fault(leg, Traffic.of("to", before[1]))
     elif not leg.seen.changed:
-        yield firewalls.unseen_nat(leg, f"their source becomes {after[0]}")
+        yield firewalls.untraced_nat_fault(leg, f"their source becomes {after[0]}")
 
 
 # --- drop counters, which also count unrelated traffic ------------------------------------------------------
@@ -219,14 +244,18 @@ def _wrong_route_back(leg: Leg) -> Found:
 
 
 @check()
-def _reverse_path(leg: Leg) -> Found:
+def _rp_filter_drop(leg: Leg) -> Found:
     if leg.lost and RP_FILTER_DROPS in leg.survey.counters and (device := leg.seen.devices.get("arrives")):
-        what = f"{leg.traffic.label} packets from {leg.way.near}" if leg.part is Part.HOST_IN else leg.what
-        yield causes.reverse_path(leg.place, device, what)
+        what = (
+            f"{leg.traffic.label} packets from {leg.way.near}"
+            if leg.part is PathSegmentKind.HOST_IN
+            else leg.what
+        )
+        yield causes.rp_filter_fault(leg.place, device, what)
 
 
-@check(Part.ROUTER_OUT)
-def _expired(leg: Leg) -> Found:
+@check(PathSegmentKind.ROUTER_OUT)
+def _ttl_expired(leg: Leg) -> Found:
     sender = leg.way.sender
     inside = leg.way.path.container(sender)
     ipv6 = ":" in sender.ip
@@ -237,7 +266,7 @@ def _expired(leg: Leg) -> Found:
         setting = f"net/ipv6/conf/{inside.device('interface').name}/hop_limit"
     if leg.lost and (inside.device("interface").hop_limit if ipv6 else inside.settings.get(setting)) == 1:
         detail = f"{sender.name} sends packets with a {field} of 1, which expire at its gateway"
-        yield Place.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
+        yield FaultLocation.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
 
 
 def _lost_in_ip_layer(leg: Leg) -> bool:
@@ -246,7 +275,7 @@ def _lost_in_ip_layer(leg: Leg) -> bool:
 
 
 @check()
-def _legacy_rule(leg: Leg) -> Found:
+def _iptables_legacy_drop(leg: Leg) -> Found:
     if _lost_in_ip_layer(leg):
         yield from firewalls.legacy(leg, leg.survey.legacy, leg.traffic, f"accept {leg.traffic.label} there")
 
@@ -257,7 +286,7 @@ def _conntrack_full(leg: Leg) -> Found:
     if _lost_in_ip_layer(leg) and (setting := conntrack_limit(count, most)):
         detail = f"{leg.place}'s conntrack table is full ({count} of {most} entries), "
         detail += "so new connections are dropped"
-        yield Place(leg.place.host).fault(Cause.CONNTRACK, detail, "sysctl", "-w", setting)
+        yield FaultLocation(leg.place.host).fault(Cause.CONNTRACK, detail, "sysctl", "-w", setting)
 
 
 @check()
@@ -273,7 +302,7 @@ def _ipsec_policy(leg: Leg) -> Found:
 
 @check(if_stalled=True)
 def _traffic_control(leg: Leg) -> Found:
-    return causes.traffic_control(leg.place, [leg.survey.device(leg.queue)], leg.packets)
+    return causes.tc_drop_faults(leg.place, [leg.survey.device(leg.queue)], leg.packets)
 
 
 @check(if_stalled=True)
@@ -281,16 +310,20 @@ def _dropped_arp(leg: Leg) -> Found:
     if leg.route is None or leg.route.neighbour == "failed":
         way = leg.way
         sender = leg.way.sender
-        between_hosts = leg.part in (Part.HOST_OUT, Part.UNDERLAY, Part.CONTROL)
+        between_hosts = leg.part in (
+            PathSegmentKind.HOST_OUT,
+            PathSegmentKind.UNDERLAY,
+            PathSegmentKind.CONTROL,
+        )
         resolution = Traffic.resolution(way.path.address_of_host(sender) if between_hosts else sender.ip)
-        what = resolution.label + f" of {sender.name}" * (leg.part is Part.VETH)
-        yield from firewalls.dropped(leg.place, leg.arp, what, resolution)
+        what = resolution.label + f" of {sender.name}" * (leg.part is PathSegmentKind.VETH)
+        yield from firewalls.dropping_rule_faults(leg.place, leg.arp, what, resolution)
 
 
 # --- containers ---------------------------------------------------------------------------------------------
 
 
-@check(Part.CONTAINER_OUT, if_stalled=True)
+@check(PathSegmentKind.CONTAINER_OUT, if_stalled=True)
 def _container_route(leg: Leg) -> Found:
     way = leg.way
     path = leg.way.path
@@ -319,14 +352,16 @@ def _container_route(leg: Leg) -> Found:
         yield from causes.wrong_neighbour(place, route, name, mac)
 
 
-def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeen:
+def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeenLocation:
     """Report a route to the outside that does not use the network's gateway."""
     place = leg.place
     path = leg.way.path
     default = route.prefix.endswith("/0")
     found = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
     if route.device != device.name and route.neighbour != "failed" and default:
-        return LastSeen(found.detail, place.host, "trace from the container's endpoint on that interface")
+        return LastSeenLocation(
+            found.detail, place.host, "trace from the container's endpoint on that interface"
+        )
     # The runtime may have added this route for another network, so override it for one address only.
     foreign = route.device != device.name and not route.rule and not default
     if found.command and not foreign:
@@ -335,7 +370,7 @@ def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeen:
     return place.fault(Cause.ROUTE, found.detail, "ip", "route", "replace", *entry)
 
 
-@check(Part.VETH)
+@check(PathSegmentKind.VETH)
 def _wrong_mac(leg: Leg) -> Found:
     way = leg.way
     if not leg.stalled and way.receiver.id and way.on_link and way.left.to_mac not in ("", way.next_hop_mac):
@@ -344,10 +379,10 @@ def _wrong_mac(leg: Leg) -> Found:
             f"not to {way.receiver.name}'s {way.next_hop_mac}: "
             "it has a wrong neighbour (ARP) entry or a wrong route"
         )
-        yield look_inside(way.path, way.sender, detail)
+        yield inside_container_fault(way.path, way.sender, detail)
 
 
-@check(Part.VETH, if_stalled=True)
+@check(PathSegmentKind.VETH, if_stalled=True)
 def _nothing_sent(leg: Leg) -> Found:
     """Explain why a container sends no packets, with the likeliest cause that its host can see."""
     way = leg.way
@@ -357,17 +392,19 @@ def _nothing_sent(leg: Leg) -> Found:
     port = leg.survey.device(leg.queue)
     device = leg.survey.device(f"interface {sender.id}")
     if (route is not None and route.neighbour == "failed") or leg.arp.unresolved:
-        yield from _unresolved(leg, [route.gateway or route.destination] if route else [*leg.arp.unresolved])
+        yield from _unanswered_neighbour_lookup(
+            leg, [route.gateway or route.destination] if route else [*leg.arp.unresolved]
+        )
     elif port.xdp or device.xdp or port.filters:
-        yield LastSeen(f"{way.what} or their answers disappear at {port.name}", leg.place.host)
+        yield LastSeenLocation(f"{way.what} or their answers disappear at {port.name}", leg.place.host)
     elif way.direction == "out":
-        yield LastSeen(f"{way.what} do not leave {sender.name}", leg.place.host)
+        yield LastSeenLocation(f"{way.what} do not leave {sender.name}", leg.place.host)
     else:
         detail = f"packets from {way.receiver.name} reach {sender.name}, but {sender.name} sends no answer"
-        yield look_inside(path, sender, f"{detail}: {_why_silent(path, device)}")
+        yield inside_container_fault(path, sender, f"{detail}: {_why_target_silent(path, device)}")
 
 
-def _unresolved(leg: Leg, asked: list[str]) -> Found:
+def _unanswered_neighbour_lookup(leg: Leg, asked: list[str]) -> Found:
     """Explain why a container gets no answer when it asks for the MACs of the addresses ``asked``."""
     way = leg.way
     path = leg.way.path
@@ -382,23 +419,27 @@ def _unresolved(leg: Leg, asked: list[str]) -> Found:
             "either it has a wrong route via that address, "
             "or that is other traffic and its firewall drops these packets"
         )
-        yield look_inside(path, sender, detail)
+        yield inside_container_fault(path, sender, detail)
     elif hop == path.gateway:
         yield from causes.ignores_arp(leg.place, devices.get("bridge"), leg.survey)
-        yield from causes.traffic_control(leg.place, [devices.get("bridge")], "the gateway's packets")
+        yield from causes.tc_drop_faults(leg.place, [devices.get("bridge")], "the gateway's packets")
     elif sender.host == receiver.host:
-        place = Place.of(receiver)
+        place = FaultLocation.of(receiver)
         inside = path.container(receiver)
         yield from causes.ignores_arp(place, devices.get(f"interface {receiver.id}"), inside)
-        yield from firewalls.dropped(place, inside.seen.get("arp", Seen()), resolution.label, resolution)
-        yield from causes.traffic_control(leg.place, [devices.get(f"port {receiver.id}")], way.what)
-        yield from causes.traffic_control(place, [inside.devices.get("interface")], way.what)
+        yield from firewalls.dropping_rule_faults(
+            place, inside.seen.get("arp", Seen()), resolution.label, resolution
+        )
+        yield from causes.tc_drop_faults(leg.place, [devices.get(f"port {receiver.id}")], way.what)
+        yield from causes.tc_drop_faults(place, [inside.devices.get("interface")], way.what)
         yield from causes.no_route(place, inside.routes.get("out"))
-    remedy = look_inside(path, sender, "").remedy if sender.id not in path.inside else ""
-    yield LastSeen(f"{sender.name} gets no answer to {resolution.label} for {hop}", leg.place.host, remedy)
+    remedy = inside_container_fault(path, sender, "").remedy if sender.id not in path.inside else ""
+    yield LastSeenLocation(
+        f"{sender.name} gets no answer to {resolution.label} for {hop}", leg.place.host, remedy
+    )
 
 
-def _why_silent(path: Path, device: Device) -> str:
+def _why_target_silent(path: Path, device: Device) -> str:
     """Guess why the target, whose interface is ``device``, does not answer the probes that reach it."""
     name = path.target.name
     reply = path.reply
@@ -429,12 +470,12 @@ def _why_silent(path: Path, device: Device) -> str:
     )
 
 
-@check(Part.CONTAINER_IN, Part.BEYOND, if_stalled=True)
-def _ignored(leg: Leg) -> Found:
+@check(PathSegmentKind.CONTAINER_IN, PathSegmentKind.BEYOND, if_stalled=True)
+def _target_ignores_probes(leg: Leg) -> Found:
     """Report why the namespace that has the target's address does not answer."""
     path = leg.way.path
     place = leg.place
-    local = leg.part is Part.CONTAINER_IN or (leg.route is not None and leg.route.kind == "local")
+    local = leg.part is PathSegmentKind.CONTAINER_IN or (leg.route is not None and leg.route.kind == "local")
     if not local or leg.way.direction == "back":
         return
     name = "net.ipv6.icmp.echo_ignore_all" if ":" in path.target.ip else "net.ipv4.icmp_echo_ignore_all"
@@ -445,7 +486,7 @@ def _ignored(leg: Leg) -> Found:
         yield place.fault(Cause.PORT, detail, hint="restart the service")
 
 
-@check(Part.LAN)
+@check(PathSegmentKind.LAN)
 def _lost_on_lan(leg: Leg) -> Found:
     """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
     way = leg.way
@@ -456,20 +497,20 @@ def _lost_on_lan(leg: Leg) -> Found:
         return
     remedy = (
         "check that the switch or hypervisor accepts further MACs on both hosts' ports, and the VLAN; "
-        f"to inspect {way.receiver.name}, {trace_there(path, way.receiver)}"
+        f"to inspect {way.receiver.name}, {remote_trace_advice(path, way.receiver)}"
     )
     unresolved = (route := inside.routes.get("out")) is not None and route.neighbour == "failed"
     detail = f"{way.what} leave {sender.name} for the LAN, and no answer comes back"
     if unresolved:
         detail = f"{sender.name} gets no answer to {Traffic.resolution(sender.ip).label} on the LAN"
     if unresolved or "leaves" in inside.seen.get("out", Seen()).stages:
-        yield LastSeen(detail, way.near.host, remedy)
+        yield LastSeenLocation(detail, way.near.host, remedy)
 
 
 # --- between hosts ------------------------------------------------------------------------------------------
 
 
-@check(Part.HOST_OUT, Part.CONTROL, if_stalled=True)
+@check(PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, if_stalled=True)
 def _route_to_host(leg: Leg) -> Found:
     """Report a route or neighbour entry that keeps a host's packets from the other host."""
     way = leg.way
@@ -478,7 +519,11 @@ def _route_to_host(leg: Leg) -> Found:
     route = leg.route
     nic = leg.survey.devices.get(leg.link)
     control = leg.survey.routes.get("control")
-    if route is None or control is None or (leg.part is Part.HOST_OUT and "leaves" not in leg.seen.stages):
+    if (
+        route is None
+        or control is None
+        or (leg.part is PathSegmentKind.HOST_OUT and "leaves" not in leg.seen.stages)
+    ):
         return
     # The route is not at fault if the daemons' own TCP connection works over it.
     connected = path.answered(way.receiver) and not path.relayed
@@ -494,10 +539,10 @@ def _route_to_host(leg: Leg) -> Found:
         yield from [causes.wrong_route(place, route, why)] if route.prefix else ()
     if not route.gateway:
         yield from causes.arp_off(place, nic if nic and nic.name == route.device else None)
-        yield from _wrong_machine(leg, route)
+        yield from _wrong_peer_mac(leg, route)
 
 
-def _wrong_machine(leg: Leg, route: Route) -> Found:
+def _wrong_peer_mac(leg: Leg, route: Route) -> Found:
     """Report that the neighbour entry for the other host's address has another machine's MAC."""
     way = leg.way
     near = leg.place
@@ -523,7 +568,7 @@ def _wrong_machine(leg: Leg, route: Route) -> Found:
         yield Fault(Cause.NEIGHBOUR, detail, near.host, remedy)
 
 
-@check(Part.UNDERLAY)
+@check(PathSegmentKind.UNDERLAY)
 def _lost_between_hosts(leg: Leg) -> Found:
     way = leg.way
     path = leg.way.path
@@ -537,13 +582,13 @@ def _lost_between_hosts(leg: Leg) -> Found:
         if path.relay:
             detail += f", by way of the relay {path.relay}"
             remedy = f"on {path.relay}: meshctl status; if that finds nothing, {remedy}"
-        yield LastSeen(detail, near.host, remedy)
+        yield LastSeenLocation(detail, near.host, remedy)
         return
     if (route := way.near_survey.routes.get("tunnel")) is not None and route.neighbour == "failed":
         yield from causes.ignores_arp(far, leg.survey.devices.get("underlay"), leg.survey)
     detail = f"{port} from {near} to {far} is lost on the way"
     if path.lossy:
-        yield LastSeen(detail, near.host)
+        yield LastSeenLocation(detail, near.host)
         return
     any_source = " (VXLAN uses any source port, so match only the destination port)" * vxlan
     remedy = (
@@ -554,7 +599,7 @@ def _lost_between_hosts(leg: Leg) -> Found:
         if path.connections_lost:
             return
         detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
-    if suspects := _nic_suspects(leg):
+    if suspects := _nic_packet_droppers(leg):
         detail += f", or dropped or diverted by {' or '.join(suspects)}"
         remedy = f"check {' and '.join(suspects)}; otherwise {remedy}"
     if path.relayed:
@@ -563,21 +608,23 @@ def _lost_between_hosts(leg: Leg) -> Found:
     yield Fault(Cause.TUNNEL, detail, "", remedy, certainty=Certainty.SILENCE, label=port)
 
 
-def _nic_suspects(leg: Leg) -> list[str]:
+def _nic_packet_droppers(leg: Leg) -> list[str]:
     ends = leg.way.sender, leg.way.receiver
-    return causes.suspects((end.host_name, leg.way.path.survey(end).device("underlay")) for end in ends)
+    return causes.possible_packet_droppers(
+        (end.host_name, leg.way.path.survey(end).device("underlay")) for end in ends
+    )
 
 
-@check(Part.HOST_IN)
-def _not_watched(leg: Leg) -> Found:
+@check(PathSegmentKind.HOST_IN)
+def _missing_packet_trace(leg: Leg) -> Found:
     way = leg.way
     path = leg.way.path
     far = leg.way.receiver
     if leg.tunnel and path.watched(way.sender) and path.answered(far) and not path.watched(far):
-        yield LastSeen(f"{way.far} delivered no packet trace", way.near.host, TRACE_AGAIN)
+        yield LastSeenLocation(f"{way.far} delivered no packet trace", way.near.host, TRACE_AGAIN)
 
 
-@check(Part.TUNNEL_EXIT)
+@check(PathSegmentKind.TUNNEL_EXIT)
 def _lost_in_tunnel(leg: Leg) -> Found:
     way = leg.way
     path = leg.way.path
@@ -585,7 +632,7 @@ def _lost_in_tunnel(leg: Leg) -> Found:
     far = leg.place
     left, came = (path.seen(end, f"{way.direction}_container") for end in (way.sender, way.receiver))
     small_arrive = "arrives" in path.seen(way.receiver, way.direction).stages
-    if "leaves" in left.stages and not came.stages and small_arrive and not _nic_suspects(leg):
+    if "leaves" in left.stages and not came.stages and small_arrive and not _nic_packet_droppers(leg):
         large = path.reply is not None and path.reply.full is False
         detail = (
             f"{leg.what} leave {near} in the tunnel and do not arrive at {far}, "
@@ -594,29 +641,31 @@ def _lost_in_tunnel(leg: Leg) -> Found:
         )
         remedy = "check the MTU and the firewalls between the two hosts"
         yield Fault(Cause.TUNNEL, detail, "", remedy, certainty=Certainty.SILENCE)
-    yield LastSeen(f"{leg.what} enter the tunnel on {near} and do not come out of it on {far}", far.host)
+    yield LastSeenLocation(
+        f"{leg.what} enter the tunnel on {near} and do not come out of it on {far}", far.host
+    )
 
 
 # --- outside the cluster ------------------------------------------------------------------------------------
 
 
-@check(Part.ROUTER_OUT)
+@check(PathSegmentKind.ROUTER_OUT)
 def _parent_interface(leg: Leg) -> Found:
     path = leg.way.path
     if not path.routed and path.target.ip == path.address_of_host(path.source) and path.reply is not None:
         detail = "the kernel passes no packets between a macvlan or ipvlan and its parent interface"
         remedy = "create the network with --host-access, and use the host's address on it"
-        yield LastSeen(f"{detail} on {leg.place}", leg.place.host, remedy)
+        yield LastSeenLocation(f"{detail} on {leg.place}", leg.place.host, remedy)
 
 
-@check(Part.BEYOND, Part.TO_CLIENT)
-def _route_outside(leg: Leg) -> Found:
+@check(PathSegmentKind.BEYOND, PathSegmentKind.TO_CLIENT)
+def _bad_external_route(leg: Leg) -> Found:
     if leg.route is not None:
         yield from causes.bad_route(leg.place, leg.route, leg.survey)
 
 
-@check(Part.BEYOND)
-def _unanswered_outside(leg: Leg) -> Found:
+@check(PathSegmentKind.BEYOND)
+def _no_external_reply(leg: Leg) -> Found:
     """Explain why no answer comes back to the host, although the probes passed its firewall."""
     path = leg.way.path
     place = leg.place
@@ -632,27 +681,29 @@ def _unanswered_outside(leg: Leg) -> Found:
     if path.reply is not None and path.reply.answer == "refused":
         return
     yield from firewalls.stale_source_nat(leg)
-    way = causes.way(route)
+    way = causes.describe_route(route)
     if route.neighbour == "permanent":
         way += f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
     way += f" from the address {leg.seen.headers['leaves'][0]}" if "leaves" in leg.seen.headers else ""
     way += f" ({leg.seen.changed})" if leg.seen.changed else ""
     remedy = f"look beyond {place}, starting there with: {shell.command('ping', '-c', 3, target)}"
     if not path.onward:
-        yield LastSeen(f"{leg.what} leave {place} {way}, and no answer comes back", place.host, remedy)
+        yield LastSeenLocation(
+            f"{leg.what} leave {place} {way}, and no answer comes back", place.host, remedy
+        )
 
 
-@check(Part.ROUTER_IN, if_stalled=True)
-def _container_unresolved(leg: Leg) -> Found:
+@check(PathSegmentKind.ROUTER_IN, if_stalled=True)
+def _container_mac_unresolved(leg: Leg) -> Found:
     receiver = leg.way.receiver
     if leg.route is not None:
         yield from causes.wrong_neighbour(leg.place, leg.route, receiver.name, receiver.mac)
     if "leaves" in leg.seen.stages:
         device = leg.survey.device(f"interface {receiver.id}")
-        yield from causes.ignores_arp(Place.of(receiver), device, leg.way.path.container(receiver))
+        yield from causes.ignores_arp(FaultLocation.of(receiver), device, leg.way.path.container(receiver))
 
 
-@check(Part.RELAY, if_stalled=True)
+@check(PathSegmentKind.RELAY, if_stalled=True)
 def _silent_resolver(leg: Leg) -> Found:
     if "leaves" not in leg.seen.headers:
         return
@@ -669,18 +720,18 @@ def _silent_resolver(leg: Leg) -> Found:
 
 
 @check()
-def _last_seen(leg: Leg) -> Found:
+def _last_seen_location(leg: Leg) -> Found:
     host = leg.place
     packets = leg.packets
     no_rule = "where no nftables rule drops it"
     not_forwarded = f"{host} receives {packets} and does not forward them"
     detail = {
-        Part.BRIDGE: f"{packets} enter the bridge on {host} and do not leave it",
-        Part.HOST_OUT: f"{packets} disappears in the output path of {host}, {no_rule}",
-        Part.HOST_IN: f"{packets} arrives at {host} and disappears in its input path, {no_rule}",
-        Part.ROUTER_OUT: not_forwarded,
-        Part.ROUTER_IN: not_forwarded,
+        PathSegmentKind.BRIDGE: f"{packets} enter the bridge on {host} and do not leave it",
+        PathSegmentKind.HOST_OUT: f"{packets} disappears in the output path of {host}, {no_rule}",
+        PathSegmentKind.HOST_IN: f"{packets} arrives at {host} and disappears in its input path, {no_rule}",
+        PathSegmentKind.ROUTER_OUT: not_forwarded,
+        PathSegmentKind.ROUTER_IN: not_forwarded,
     }.get(leg.part)
     # meshd's rules for services and DNS drop some packets on purpose, so later legs may still have the cause.
     if leg.lost and detail and not leg.way.path.translated:
-        yield LastSeen(detail, host.host)
+        yield LastSeenLocation(detail, host.host)

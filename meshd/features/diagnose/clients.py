@@ -15,11 +15,11 @@ from meshd.errors import MeshdError, NotFound
 from meshd.features.clients.listing import LIST, ClientShape
 from meshd.features.diagnose import collect, evidence
 from meshd.features.diagnose.facts import End, Step
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, best
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, PassedCheck, most_likely_fault
 from meshd.features.diagnose.legs import DNS_PORT
 from meshd.features.diagnose.path import LOSS_REMEDY
 from meshd.features.diagnose.targets import Trace
-from meshd.features.dns.zone import contains
+from meshd.features.dns.zone import network_contains_ip
 from meshd.features.hosts import queries
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import NOTHING
@@ -32,7 +32,7 @@ ACKNOWLEDGED_S = 13
 KEEPALIVE_S = 27
 
 
-def confinement(trace: Trace) -> Fault | None:
+def client_restriction_fault(trace: Trace) -> Fault | None:
     """Return a fault if the source is a client, and its rules block the target (wgclients/router.py)."""
     cluster = trace.cluster
     source = trace.source
@@ -44,7 +44,7 @@ def confinement(trace: Trace) -> Fault | None:
     to_host = trace.port != DNS_PORT and any(target.ip == each.gateway for each in network.subnets)
     if endpoint is not None and endpoint.network != trace.network:
         remedy = f"add a second client, on the network {cluster.networks.display_name(endpoint.network)}"
-    elif to_host or not contains(network, ip_address(target.ip).packed):
+    elif to_host or not network_contains_ip(network, ip_address(target.ip).packed):
         remedy = f"call a container or service of {network.name} by name, or connect outside the tunnel"
     else:
         return None
@@ -55,22 +55,22 @@ def confinement(trace: Trace) -> Fault | None:
     return Fault(Cause.RULES, detail, source.host_name, remedy)
 
 
-async def review(trace: Trace, found: list[Finding]) -> list[Finding]:
+async def adjust_client_findings(trace: Trace, found: list[Finding]) -> list[Finding]:
     """Drop findings about the wrong machine, and test the tunnels that no probe has crossed."""
     if _is_client(trace.cluster, trace.target):
-        found = _without_symptoms(trace, found)
+        found = _replace_misattributed_findings(trace, found)
     for end in (trace.source,) if trace.request.reply else (trace.source, trace.target):
-        if _is_client(trace.cluster, end) and not best(found):
-            found = [*found, await _tunnel(trace, end)]
+        if _is_client(trace.cluster, end) and not most_likely_fault(found):
+            found = [*found, await _check_client_tunnel(trace, end)]
     return found
 
 
-async def _tunnel(trace: Trace, end: End) -> Finding:
+async def _check_client_tunnel(trace: Trace, end: End) -> Finding:
     """Report whether a client is connected now. Its handshake stays recent for minutes after it has left."""
     with suppress(MeshdError):
-        client = await _listed(trace, end)
-        if client.handshake and await _is_heard(trace, end, client):
-            return Passed("client", f"{end.name} is connected", end.host_name)
+        client = await _fetch_client_status(trace, end)
+        if client.handshake and await _client_answers_probe(trace, end, client):
+            return PassedCheck("client", f"{end.name} is connected", end.host_name)
         if client.received_bytes is not None:
             why = "it has had no handshake"
             if client.handshake:
@@ -85,7 +85,7 @@ async def _tunnel(trace: Trace, end: End) -> Finding:
     return Step("client", "warn", detail, end.host_name, "check its state and handshake: meshctl client ls")
 
 
-async def _listed(trace: Trace, end: End) -> ClientShape:
+async def _fetch_client_status(trace: Trace, end: End) -> ClientShape:
     """Ask a client's host about it. Raises MeshdError."""
     for each in await queries.ask(trace.cluster, bytes.fromhex(end.host), LIST, NOTHING):
         if each.name == end.name and end.ip in each.ips:
@@ -93,30 +93,32 @@ async def _listed(trace: Trace, end: End) -> ClientShape:
     raise NotFound(f"no client {end.name}")
 
 
-async def _is_heard(trace: Trace, end: End, before: ClientShape) -> bool:
+async def _client_answers_probe(trace: Trace, end: End, before: ClientShape) -> bool:
     """Have a client's host probe it, and wait for any packet from the client. Raises MeshdError."""
     cluster = trace.cluster
-    path = collect.describe(cluster, end, end, trace.network)
-    asked = collect.question(cluster, path, trace.network, watch=True)
+    path = collect.describe_path(cluster, end, end, trace.network)
+    asked = collect.build_evidence_request(cluster, path, trace.network, watch=True)
     facts = await queries.ask(cluster, bytes.fromhex(end.host), evidence.LOOK, asked)
     if before.received_bytes is None:
         return facts.answer == "answered"
     deadline = trio.current_time() + (KEEPALIVE_S if asked.internal else ACKNOWLEDGED_S)
-    while ((await _listed(trace, end)).received_bytes or 0) <= before.received_bytes:
+    while ((await _fetch_client_status(trace, end)).received_bytes or 0) <= before.received_bytes:
         if trio.current_time() > deadline:
             return False
         await trio.sleep(1)
     return True
 
 
-def _without_symptoms(trace: Trace, found: list[Finding]) -> list[Finding]:
+def _replace_misattributed_findings(trace: Trace, found: list[Finding]) -> list[Finding]:
     """Replace the findings that take a target client's namespace for the client itself."""
     target = trace.target
     reply = trace.request.reply
     found = [each for each in found if not (isinstance(each, Step) and each.step == "application")]
-    if (top := best(found)) is None or not _is_symptom(trace, top):
+    if (top := most_likely_fault(found)) is None or not _is_explained_by_tunnel(trace, top):
         return found
-    others = [each for each in found if not (isinstance(each, Fault) and _is_symptom(trace, each))]
+    others = [
+        each for each in found if not (isinstance(each, Fault) and _is_explained_by_tunnel(trace, each))
+    ]
     if reply is None or reply.well:
         return others
     if reply.lossy:
@@ -130,7 +132,7 @@ def _without_symptoms(trace: Trace, found: list[Finding]) -> list[Finding]:
     return [*others, Fault(Cause.ANSWER, detail, target.host_name, remedy, certainty=Certainty.ROOT)]
 
 
-def _is_symptom(trace: Trace, fault: Fault) -> bool:
+def _is_explained_by_tunnel(trace: Trace, fault: Fault) -> bool:
     """Return whether a fault may only mean that the probes went into the target's tunnel."""
     before_target = fault.inside == trace.source.name or fault.host not in ("", trace.target.host_name)
     return fault.cause in SYMPTOMS and not (before_target and fault.cause in (Cause.ROUTE, Cause.CONTAINER))

@@ -5,10 +5,10 @@ from ipaddress import ip_address, ip_network
 
 from msgspec.structs import replace
 
-from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs
+from meshd.core.state.networks.encrypted import is_encrypted, required_underlay_mtu
 from meshd.features.diagnose import evidence, relay
 from meshd.features.diagnose.facts import End, Path, Underlay
-from meshd.features.diagnose.targets import Trace, is_ours, same_container
+from meshd.features.diagnose.targets import Trace, meshd_assigns_all_addresses, same_container
 from meshd.features.networks import networks
 from meshd.model import NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -16,7 +16,7 @@ from meshd.system.agent.cluster import Cluster
 WATCH_ID_BYTES = 4
 
 
-def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> Path:
+def describe_path(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> Path:
     """Describe a path, without evidence yet. Raises NotFound if the network was removed meanwhile."""
     mine, theirs = (cluster.hosts.get(bytes.fromhex(end.host)) for end in (source, target))
     member = cluster.members.get(bytes.fromhex(target.host))
@@ -36,7 +36,9 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
     mtu = networks.mtu(cluster, item)
     encrypted = is_encrypted(network)
     overlay = network.driver == "overlay" and mine is not None
-    needed = overlay_needs(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
+    needed = (
+        required_underlay_mtu(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
+    )
     subnets = (net for net in network.subnets if source.ip and ip_address(source.ip) in ip_network(net.cidr))
     subnet = next(subnets, None)
     return replace(
@@ -44,7 +46,7 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
         subnet=subnet.cidr if subnet is not None else "",
         subnets=tuple(each.cidr for each in network.subnets),
         gateway=subnet.gateway if subnet is not None and not network.internal else "",
-        routed=is_ours(network),
+        routed=meshd_assigns_all_addresses(network),
         network=cluster.networks.display_name(item.id) or network.name,
         mtu=mtu,
         overhead=needed - mtu,
@@ -52,23 +54,25 @@ def describe(cluster: Cluster, source: End, target: End, network_id: NetworkId |
     )
 
 
-def probed(trace: Trace) -> Path:
+def describe_probe_path(trace: Trace) -> Path:
     """Describe the path that the source's probes take, with the evidence that the request has."""
-    path = describe(trace.cluster, trace.source, trace.target, trace.network)
+    path = describe_path(trace.cluster, trace.source, trace.target, trace.network)
     request = trace.request
     udp = request.udp and bool(trace.port)
     return replace(path, port=trace.port, udp=udp, reply=request.reply, inside=request.inside)
 
 
-def translated(path: Path, ips: Iterable[str], port: int) -> Path:
+def with_dnat_target(path: Path, ips: Iterable[str], port: int) -> Path:
     """Return a path whose target is DNATed to a port at those ``ips`` that are in the source's family."""
     alike = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
     return replace(path, translated=tuple(alike[: evidence.TRANSLATED_MAX]))
 
 
-def question(cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool) -> evidence.Question:
+def build_evidence_request(
+    cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool
+) -> evidence.EvidenceRequest:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
-    return evidence.Question(
+    return evidence.EvidenceRequest(
         (path.source, path.target),
         (network or b"").hex(),
         cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
@@ -85,7 +89,7 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
 
     Each query completes on both hosts before the next is sent, so that neither host misses a probe.
     """
-    asked = question(cluster, path, network, watch=path.reply is None or not path.reply.well)
+    asked = build_evidence_request(cluster, path, network, watch=path.reply is None or not path.reply.well)
     hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
     if asked.watch:
         await hosts.ask(evidence.BEGIN, asked, required=True)
@@ -93,13 +97,17 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
     if asked.watch:
         for host, seen in (await hosts.ask(evidence.END, asked)).items():
             found[host] = replace(found[host], seen=seen)
-    questions = {host: evidence.with_marks(asked, host, facts.seen) for host, facts in found.items()}
+    questions = {
+        host: evidence.with_observed_fwmarks(asked, host, facts.seen) for host, facts in found.items()
+    }
     measure_loss = cluster.me.hex() in found and (path.reply is None or path.reply.lossy)
     for host, survey in (await hosts.ask(evidence.EXAMINE, questions, measure_loss=measure_loss)).items():
         found[host] = replace(found[host], survey=survey)
     facts = {**found, **hosts.silent}
     relayed = frozenset(hosts.through)
     path = replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
-    if path.reply and path.narrow_ends():  # full-size probes cannot pass, which path.py reports as a warning
+    if (
+        path.reply and path.ends_with_small_mtu()
+    ):  # full-size probes cannot pass, which path.py reports as a warning
         return replace(path, reply=replace(path.reply, full=None))
     return path

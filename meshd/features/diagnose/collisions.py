@@ -30,7 +30,7 @@ _RESERVED = marks.ALL | marks.POD_VERDICT
 def findings() -> list[Finding]:
     """Read the host's firewall and routing rules, and return a warning for each collision. It blocks."""
     try:
-        found = list(dict.fromkeys([*_routing_rules(), *_firewall_rules()]))
+        found = list(dict.fromkeys([*_routing_rule_collisions(), *_firewall_rule_collisions()]))
     except KernelError as error:
         return [Finding(MARKS, WARN, f"other programs' rules were not checked: {error}")]
     if len(found) > NAMED_MAX + 1:
@@ -39,7 +39,7 @@ def findings() -> list[Finding]:
     return found
 
 
-def _shared_bits(use: Use) -> int:
+def _colliding_mark_bits(use: Use) -> int:
     """Return meshd's bits that a rule sets, or that can decide its comparison.
 
     A comparison of the whole mark counts only if meshd's bits alone can produce such a value.
@@ -60,7 +60,7 @@ def _shared_bits(use: Use) -> int:
     return bits
 
 
-def _firewall_rules() -> Iterator[Finding]:
+def _firewall_rule_collisions() -> Iterator[Finding]:
     for family, table, chain, number, use, only_bridges in markrules.read():
         if only_bridges and isinstance(use, Comparison) and use.mask == marks.RETURN:  # as `status` advises
             continue
@@ -74,7 +74,7 @@ def _firewall_rules() -> Iterator[Finding]:
             )
 
 
-def _routing_rules() -> Iterator[Finding]:
+def _routing_rule_collisions() -> Iterator[Finding]:
     with failures.as_kernel_error("reading the routing rules"), contextlib.closing(netlink.Netlink()) as link:
         found = list(rules.read(link))
     keys = (rules.FRA_PRIORITY, rules.FRA_TABLE, rules.FRA_PROTOCOL, routing.FRA_FWMARK, routing.FRA_FWMASK)
@@ -84,7 +84,7 @@ def _routing_rules() -> Iterator[Finding]:
         version = 6 if family == socket.AF_INET6 else 4
         rule = f"the IPv{version} routing rule with priority {priority}"
         show = shell.command("ip", f"-{version}", "rule", "show", "priority", priority)
-        if not inventory.is_claimed(inventory.Space.ROUTING_TABLE, table):
+        if not inventory.is_claimed(inventory.ResourceKind.ROUTING_TABLE, table):
             yield from _mark_warning(rule, Comparison(mask, mark, mark), show)
         elif protocol != hostroutes.RTPROT_KERNEL and source not in NAME_SERVERS:  # meshd's rules have either
             detail = f"{rule} uses table {table}, whose routes meshd may use or delete"
@@ -92,7 +92,7 @@ def _routing_rules() -> Iterator[Finding]:
 
 
 def _mark_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
-    if bits := _shared_bits(use):
+    if bits := _colliding_mark_bits(use):
         verb, victim = ("sets", "meshd") if isinstance(use, Assignment) else ("tests", "the rule")
         detail = (
             f"{rule} {verb} the mark bits {bits:#x}, which meshd also uses, so {victim} may misjudge "

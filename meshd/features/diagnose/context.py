@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from types import NoneType
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshd.core.plan.service_devices import Served
-from meshd.core.state.rulings import Judge, Ruling
+from meshd.core.plan.service_devices import ServiceIndex
+from meshd.core.state.rulings import Judge, PolicyVerdict
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.monitor.local import LocalChecks
@@ -15,13 +15,13 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 if TYPE_CHECKING:
-    from meshd.features.policy.explain.kubeservices import Call
+    from meshd.features.policy.explain.kubeservices import ServiceCall
 
 # The answer is Unix time in milliseconds. Loading its handler on demand would distort the measurement.
 CLOCK = Query("clock", NoneType, int)
 
 
-class Doctor(NamedTuple):
+class DoctorContext(NamedTuple):
     """The parts of the daemon that the checks read."""
 
     cluster: Cluster
@@ -29,13 +29,15 @@ class Doctor(NamedTuple):
     local_checks: LocalChecks
 
 
-class Context(NamedTuple):
+class TraceContext(NamedTuple):
     """The parts of the daemon that a trace or ping reads."""
 
     cluster: Cluster
     services: ServiceTable
-    served: Served
+    served: ServiceIndex
     resolver: Resolver
     prober: Prober
     judges: Sequence[Judge]  # one for each feature that enforces a network policy
-    judge_call: Callable[["Call", str], Awaitable[Ruling]]  # by all policies, for a Kubernetes Service
+    judge_call: Callable[
+        ["ServiceCall", str], Awaitable[PolicyVerdict]
+    ]  # by all policies, for a Kubernetes Service

@@ -10,16 +10,16 @@ UNPAUSE_QUERY = Query("docker-unpause", EndpointId, str, timeout_s=1.0)
 HEALTH_LOG_QUERY = Query("docker-health-log", EndpointId, str, timeout_s=1.0)
 
 
-def _docker(settings: DockerSettings, *arguments: str) -> str:
+def _docker_command(settings: DockerSettings, *arguments: str) -> str:
     """Return a command for the Docker engine that ``settings`` names."""
     return shell.command("docker", *docker_host_options(settings.socket), *arguments)
 
 
-def unpause(settings: DockerSettings, container: str) -> str:
+def unpause_command(settings: DockerSettings, container: str) -> str:
     """Return the command that unpauses a container."""
-    return _docker(settings, "unpause", container)
+    return _docker_command(settings, "unpause", container)
 
 
-def health_log(settings: DockerSettings, container: str) -> str:
+def health_log_command(settings: DockerSettings, container: str) -> str:
     """Return the command that shows the results of a container's last health checks."""
-    return _docker(settings, "inspect", "--format", "{{json .State.Health}}", container)
+    return _docker_command(settings, "inspect", "--format", "{{json .State.Health}}", container)

@@ -25,7 +25,7 @@ from meshd.features.diagnose import (
     managers,
     paused,
 )
-from meshd.features.diagnose.context import CLOCK, Doctor
+from meshd.features.diagnose.context import CLOCK, DoctorContext
 from meshd.features.hosts import queries
 from meshd.features.hosts.health import problems
 from meshd.features.hosts.mtuwatch import MtuWatch
@@ -58,7 +58,7 @@ WATCHED = (
 """The checks that doctor lists as ok unless they have an alarm. Other checks appear only with an alarm."""
 
 
-def watched(cluster: Cluster, mtu_watch: MtuWatch) -> Iterator[Finding]:
+def status_warning_findings(cluster: Cluster, mtu_watch: MtuWatch) -> Iterator[Finding]:
     """Turn the warnings of `status` into findings."""
     alarms = problems(cluster, mtu_watch)
     for alarm in alarms:
@@ -86,7 +86,7 @@ def agreement(cluster: Cluster) -> Finding:
         return Finding("agreement", OK, "no other live host to compare with")
     if since < AGREED_S:
         return Finding("agreement", OK, f"records matched another host's {max(since, 0):.0f} s ago")
-    if cluster.node.disagreement_s(cluster.clock.now()) < AGREED_S:
+    if cluster.node.seconds_without_digest_match(cluster.clock.now()) < AGREED_S:
         return Finding("agreement", OK, "this host has just found another host, and is comparing records")
     other = min(cluster.host_name(host) for host in cluster.alive() if host != cluster.me)
     detail = "records have not matched any other host's for a minute: TCP to the other hosts may be blocked"
@@ -103,7 +103,7 @@ def versions(tables: Tables) -> Finding:
     return Finding("versions", OK, __version__)
 
 
-def operator_key(cluster: Cluster) -> Finding:
+def check_operator_key(cluster: Cluster) -> Finding:
     """Check that there is an operator key, which is needed to expel a stolen host."""
     if cluster.operator:
         return Finding("operator's key", OK, cluster.operator.hex())
@@ -119,7 +119,7 @@ def kernel(cluster: Cluster) -> Finding:
     return Finding("kernel", OK, "matches the desired state")
 
 
-def room(cluster: Cluster) -> Finding:
+def check_disk_space(cluster: Cluster) -> Finding:
     """Check the free space on the disk of the state directory."""
     folder = Path(cluster.settings.host.state_dir)
     try:
@@ -135,9 +135,9 @@ def room(cluster: Cluster) -> Finding:
     )
 
 
-def loop(cluster: Cluster) -> Finding:
+def check_event_loop_lag(cluster: Cluster) -> Finding:
     """Check the event loop's lag."""
-    worst = cluster.lag.worst_s(cluster.clock.now())
+    worst = cluster.lag.max_recent_lag_s(cluster.clock.now())
     detail = f"event loop lag of at most {worst * 1000:.0f} ms in the last minute"
     if worst < LAG_S:
         return Finding("daemon", OK, detail)
@@ -145,11 +145,11 @@ def loop(cluster: Cluster) -> Finding:
 
 
 LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
-    hosts, agreement, versions, operator_key, kernel, room, loop,
+    hosts, agreement, versions, check_operator_key, kernel, check_disk_space, check_event_loop_lag,
 )  # fmt: skip
 
 
-async def ask_others(cluster: Cluster) -> list[Finding]:
+async def check_clock_and_tcp(cluster: Cluster) -> list[Finding]:
     """Ask up to CLOCKS_ASKED other hosts for the time, to check both the clock and TCP."""
     # Each host asks its successors by id, so that `doctor --all` does not send all queries to the same hosts.
     alive = cluster.alive()
@@ -162,8 +162,8 @@ async def ask_others(cluster: Cluster) -> list[Finding]:
         # The other host read its clock at some time during the query, so a slow answer is no offset.
         return (theirs - min(max(theirs, began), cluster.clock.wall_ms())) / 1000
 
-    off, errors = await queries.gather(others, ahead_s)
-    found = [_clocks({cluster.host_name(host): seconds for host, seconds in off.items()})]
+    off, errors = await queries.run_queries_concurrently(others, ahead_s)
+    found = [_clock_skew_finding({cluster.host_name(host): seconds for host, seconds in off.items()})]
     if cluster.alarms.is_active(NO_TCP):
         return found  # the alarm is listed as this check's finding
     if silent := sorted(map(cluster.host_name, errors)):
@@ -172,7 +172,7 @@ async def ask_others(cluster: Cluster) -> list[Finding]:
     return [*found, Finding(NO_TCP.check, OK, f"{len(off)} of {len(others)} queried hosts answered")]
 
 
-def _clocks(off: dict[str, float]) -> Finding:
+def _clock_skew_finding(off: dict[str, float]) -> Finding:
     """Judge by how many seconds the named hosts' clocks are ahead of this host's."""
     if not off:
         return Finding("clock", OK, "no other host to compare with")
@@ -182,7 +182,7 @@ def _clocks(off: dict[str, float]) -> Finding:
     return Finding("clock", OK, f"within {max(abs(most), 0.1):.1f} s of {len(off)} other hosts")
 
 
-async def _unnoticed(cluster: Cluster) -> Finding | None:
+async def _undetected_drift_finding(cluster: Cluster) -> Finding | None:
     """Report a missing kernel object that the daemon has not noticed yet.
 
     The daemon is slow to notice changes to iptables-legacy, so this compares the kernel's state afresh.
@@ -194,21 +194,21 @@ async def _unnoticed(cluster: Cluster) -> Finding | None:
     return None
 
 
-async def examine(doctor: Doctor) -> list[Finding]:
+async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     """Run all checks on this host, and return the worst findings first."""
     cluster, mtu_watch, local_checks = doctor
     with suppress(KernelError):
         await local_checks.run(thorough=True)
     found = [look(cluster) for look in LOOKED_AT]
-    if unnoticed := await _unnoticed(cluster):
+    if unnoticed := await _undetected_drift_finding(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
     found += await hostsurvey.findings(cluster)
     found += await cluster.reconciler.in_kernel_thread(collisions.findings)
     found += await paused.findings(cluster)
-    found += [*await ask_others(cluster), *watched(cluster, mtu_watch)]
+    found += [*await check_clock_and_tcp(cluster), *status_warning_findings(cluster, mtu_watch)]
     found += kubernetes.checks(cluster)
     found += [finding for check in cluster.hooks.checks for finding in check()]
-    found += [*hostsettings.findings(cluster), *flushes.findings(), *managers.findings()]
+    found += [*hostsettings.findings(cluster), *flushes.check_ruleset_flush(), *managers.check_dhcp_clients()]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()
@@ -217,7 +217,7 @@ async def examine(doctor: Doctor) -> list[Finding]:
     return sorted(found, key=lambda each: order.index(each.state))
 
 
-async def examine_all(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
+async def run_checks_on_hosts(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
     """Run the checks on each of the ``wanted`` hosts. Raises BadRequest if they are too many."""
     queries.check_survey_size(wanted, "check results", "to check one host: meshctl doctor --host HOST")
     found, errors = await queries.ask_all(cluster, wanted, EXAMINE, None)

@@ -6,46 +6,52 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.state import pods
-from meshd.core.state.compose import origin
+from meshd.core.state.compose import identity_from_labels
 from meshd.features.diagnose import backends, kubeservices, policy, published, services, targets
-from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.requests import Ends, Replica, TraceRequest
-from meshd.features.diagnose.targets import Trace, end_of, is_ours, packed, same_container
+from meshd.features.diagnose.targets import (
+    Trace,
+    endpoint_as_path_end,
+    meshd_assigns_all_addresses,
+    parse_packed_address,
+    same_container,
+)
 from meshd.features.dns.zone import DOMAIN
 from meshd.features.networks import networks
-from meshd.features.policy.explain.kubeservices import Call
+from meshd.features.policy.explain.kubeservices import ServiceCall
 from meshd.features.policy.model.selectors import TCP
 from meshd.model import EndpointId, text_ip
 
 
-async def ends(context: Context, source: str, target: str, port: int | None = None) -> Ends:
+async def ends(context: TraceContext, source: str, target: str, port: int | None = None) -> Ends:
     """Resolve the two ends of a trace. With ``port``, also find its servers. Raises NotFound, Conflict."""
     trace = await targets.resolve(context, TraceRequest(source, target, port or 0), any_replica=True)
-    found = await _describe(trace)
-    if isinstance(call := await kubeservices.locate(trace), Call):
+    found = await _describe_ends(trace)
+    if isinstance(call := await kubeservices.find_service_call(trace), ServiceCall):
         return _with_backends(trace, call, found)
     if port is None or trace.target.id:
         return found
-    entry = await published.locate(trace, ask=False)
+    entry = await published.find_ingress_host(trace, ask=False)
     cluster = context.cluster
     ids = entry.publisher.endpoints if entry and entry.publisher else []
     ids = ids or [each.id for each in sorted(trace.backends, key=lambda each: not each.active)]
     local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
     active = [each.id for each in services.active(trace) if port in trace.tcp_ports]
-    behind = [end_of(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
+    behind = [endpoint_as_path_end(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
     return replace(found, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0)))
 
 
-def _with_backends(trace: Trace, call: Call, found: Ends) -> Ends:
+def _with_backends(trace: Trace, call: ServiceCall, found: Ends) -> Ends:
     """Add a Kubernetes Service's first TCP port and, if a port is traced, its backends."""
     ports = (each.called.first for each in call.ways if each.called.protocol == TCP)
-    pods_behind = kubeservices.pods(trace, call) if trace.port else {}
+    pods_behind = kubeservices.backend_pods(trace, call) if trace.port else {}
     local = [end for end in pods_behind if end.host == trace.cluster.me.hex()][: backends.EXAMINED_MAX]
     replicas = [Replica(end, way.ports.first) for end, way in pods_behind.items() if way.direct]
     return replace(found, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
 
 
-async def _describe(trace: Trace) -> Ends:
+async def _describe_ends(trace: Trace) -> Ends:
     cluster = trace.cluster
     source = trace.source
     target = trace.target
@@ -55,7 +61,7 @@ async def _describe(trace: Trace) -> Ends:
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
     if trace.service is not None:
         port = next(iter(trace.tcp_ports), 0)
-        name = "" if packed(text) else _dns_name(trace, target.name)
+        name = "" if parse_packed_address(text) else _dns_name(trace, target.name)
         ips = [ip for each in trace.context.services.values() if each.name == target.name for ip in each.ips]
         local = local if port else []
         addresses = sorted(map(text_ip, ips)) if name else []
@@ -64,12 +70,18 @@ async def _describe(trace: Trace) -> Ends:
         # One survey covers both ends. The network's MTU does not apply to the loopback interface.
         return Ends(source, target, bool(local), 0, local=local[:1])
     item = networks.by_id(cluster, trace.network)
-    arrives = local == [target.id] and trace.barred is None and is_ours(networks.facts(item))
+    arrives = (
+        local == [target.id] and trace.barred is None and meshd_assigns_all_addresses(networks.facts(item))
+    )
     bridge = names.bridge(item.id) if arrives else ""
     found = Ends(source, target, source.id in local, networks.mtu(cluster, item), local=local, bridge=bridge)
-    found = _with_names(trace, found) if target.id and not packed(text) else found
+    found = _with_names(trace, found) if target.id and not parse_packed_address(text) else found
     # Without an MTU, meshctl skips the test with large pings, which the policy would deny.
-    return replace(found, mtu=0) if any(each.remedy for each in await policy.rulings(trace, 0)) else found
+    return (
+        replace(found, mtu=0)
+        if any(each.remedy for each in await policy.policy_verdicts(trace, 0))
+        else found
+    )
 
 
 def _with_names(trace: Trace, found: Ends) -> Ends:
@@ -77,7 +89,7 @@ def _with_names(trace: Trace, found: Ends) -> Ends:
     cluster = trace.cluster
     target = trace.target
     text = trace.request.target
-    ipv6 = [end_of(cluster, bytes.fromhex(end.id), 16).ip for end in (trace.source, target)]
+    ipv6 = [endpoint_as_path_end(cluster, bytes.fromhex(end.id), 16).ip for end in (trace.source, target)]
     if all(":" in each for each in ipv6) and ipv6[1] != target.ip:
         found = replace(found, ipv6=ipv6[1])
     endpoint = cluster.endpoints[bytes.fromhex(target.id)]
@@ -95,7 +107,11 @@ def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Re
     """Describe a target's endpoints, in the traced address family. Returns nothing for a single one."""
     cluster = trace.cluster
     found = [
-        Replica(end_of(cluster, id_, trace.family), port, origin(cluster.endpoints[id_].labels).project)
+        Replica(
+            endpoint_as_path_end(cluster, id_, trace.family),
+            port,
+            identity_from_labels(cluster.endpoints[id_].labels).project,
+        )
         for id_ in ids
         if id_ in cluster.endpoints
     ]
@@ -106,6 +122,11 @@ def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Re
 def _dns_name(trace: Trace, name: str) -> str:
     """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
     network = trace.cluster.networks.get(trace.network or b"")
-    if "/" in name or network is None or not is_ours(network) or pods.namespace_of(trace.source.name):
+    if (
+        "/" in name
+        or network is None
+        or not meshd_assigns_all_addresses(network)
+        or pods.namespace_of(trace.source.name)
+    ):
         return ""
     return f"{name}.{network.name}.{DOMAIN}".lower()

@@ -1,8 +1,9 @@
-"""Collects this host's evidence about a path (facts.Facts), for a trace that runs here or on another host.
+"""Collects this host's evidence about a path (facts.py), for a trace that runs here or on another host.
 
-If the path does not work, both hosts start watching packets (``begin``), then send probes (``look``), then
-report the packets they saw (``end``). Each phase ends on both hosts before the next begins, so a slow host
-cannot miss a probe. Last, each host reads its routes, devices and counters (``examine``).
+If the path does not work, both hosts start watching packets (``start_packet_trace``), then send probes
+(``collect_host_facts``), then report the packets they saw (``stop_packet_trace``). Each phase ends on both
+hosts before the next begins, so a slow host cannot miss a probe. Last, each host reads its routes, devices
+and counters (``survey_host_network``).
 """
 
 import re
@@ -20,15 +21,15 @@ from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.host import forwarding
-from meshd.core.plan.objects import ClosedChain, Finding
+from meshd.core.plan.objects import BlockingChainFinding, Finding
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.errors import BadRequest, KernelError, MeshdError
 from meshd.features.diagnose import known, sites, survey
-from meshd.features.diagnose.facts import Answer, End, Facts, HexId, Interface, Seen, Step, Survey
-from meshd.features.diagnose.faults import Cause, Place
-from meshd.features.diagnose.inside import to_seen
+from meshd.features.diagnose.facts import Answer, End, HexId, HostEvidence, Interface, Seen, Step, Survey
+from meshd.features.diagnose.faults import Cause, FaultLocation
+from meshd.features.diagnose.inside import to_observed_probes
 from meshd.features.diagnose.routing import Packet
 from meshd.features.diagnose.sites import stream_address
 from meshd.features.hosts import checksums, mtuwatch
@@ -55,7 +56,7 @@ Mark = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 WatchName = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{8})?$")]
 
 
-class Question(msgspec.Struct, frozen=True):
+class EvidenceRequest(msgspec.Struct, frozen=True):
     """Describes the path that a host is asked to examine."""
 
     ends: tuple[End, End]  # the source and the target
@@ -76,12 +77,14 @@ class Question(msgspec.Struct, frozen=True):
         return next((end for end in self.ends if end.host != me.hex()), self.ends[0])
 
 
-async def begin(cluster: Cluster, asked: Question) -> bool:
+async def start_packet_trace(cluster: Cluster, asked: EvidenceRequest) -> bool:
     """Start tracing the path's packets with nftables. Return False if the kernel or nft refuses."""
     packets = cluster.kernel.packets
     try:
-        devices = [*_devices(cluster, asked).values()]
-        await cluster.reconciler.in_kernel_thread(packets.begin, asked.watch, flows(cluster, asked), devices)
+        devices = [*_path_devices_by_role(cluster, asked).values()]
+        await cluster.reconciler.in_kernel_thread(
+            packets.begin, asked.watch, nft_matches_by_flow(cluster, asked), devices
+        )
     except KernelError as error:
         log.warning("packets cannot be watched", error=str(error))
         return False
@@ -97,14 +100,14 @@ async def begin(cluster: Cluster, asked: Question) -> bool:
     return True
 
 
-async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
-    """Stop tracing packets, and return what happened to each named group of packets (see ``flows``).
+async def stop_packet_trace(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Seen]:
+    """Stop tracing packets, and return what happened to each group of packets (``nft_matches_by_flow``).
 
     "out" and "back" cover the probes of both the container and the daemon. "out_container" and
     "back_container" cover only the container's.
     """
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
-    seen = {flow: to_seen(result) for flow, result in found.items()}
+    seen = {flow: to_observed_probes(result) for flow, result in found.items()}
     # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
     # so the two hosts' counts are comparable.
     for flow in ("out", "back"):
@@ -120,7 +123,7 @@ async def end(cluster: Cluster, asked: Question) -> dict[str, Seen]:
     return seen
 
 
-def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
+def nft_matches_by_flow(cluster: Cluster, asked: EvidenceRequest) -> dict[str, list[str]]:
     """Return the nft matches for each flow (a named group of packets) that this host should trace.
 
     "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
@@ -135,45 +138,49 @@ def flows(cluster: Cluster, asked: Question) -> dict[str, list[str]]:
     for word, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
             ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            *found[word], counted = packetwatch.in_tunnel(
+            *found[word], counted = packetwatch.match_vxlan_probes(
                 *ips, cluster.settings.vxlan.port, asked.port * asked.udp
             )
             found[f"{word}_counted"] = [counted]
             # For replies from outside the cluster, match any destination address: because of masquerading
             # they are addressed to the host, not the container.
             to = ips[1] if sender.host else b""
-            found[f"{word}_bare"] = packetwatch.bare(
+            found[f"{word}_bare"] = packetwatch.match_plain_probes(
                 ips[0], to, asked.port, answer=word == "back", udp=asked.udp
             )
             for address, port in asked.translated:
                 pair = ip_address(source.ip).packed, ip_address(address).packed
-                found[f"{word}_bare"] += packetwatch.bare(
+                found[f"{word}_bare"] += packetwatch.match_plain_probes(
                     *(pair if word == "out" else pair[::-1]), port, answer=word == "back", udp=asked.udp
                 )
             if sender.host:
-                found[f"{word}_arp"] = packetwatch.resolution(ips[0])
+                found[f"{word}_arp"] = packetwatch.match_neighbour_discovery(ips[0])
         sent = sender.host == cluster.me.hex()
-        for kind, (address, here, there) in _ports(cluster, asked).items():
-            match = packetwatch.between_hosts(address, there if sent else here, sent=sent)
+        for kind, (address, here, there) in _gossip_and_wireguard_ports(cluster, asked).items():
+            match = packetwatch.match_udp_between_hosts(address, there if sent else here, sent=sent)
             if sent and sites.is_translated(cluster.node, other):  # the other host's router chose its port
-                match = packetwatch.from_port(address, here)
+                match = packetwatch.match_udp_from_port(address, here)
             found[f"{kind}_{word}"] = [match]
     if asked.handshake and source.ip and target.ip:
-        found["acknowledged"] = [packetwatch.acknowledgements(source.ip, target.ip, asked.port)]
-    if gossip := _ports(cluster, asked).get("gossip"):
+        found["acknowledged"] = [packetwatch.match_client_acks(source.ip, target.ip, asked.port)]
+    if gossip := _gossip_and_wireguard_ports(cluster, asked).get("gossip"):
         address, port = stream_address(cluster.node, other) or gossip[::2]
         own_port = gossip[1]
-        found["control_asked"] = [packetwatch.connections_from(address, own_port)]
-        found["control_out"] = [packetwatch.connections(address, port, sent=True)]
-        found["control_in"] = [packetwatch.connections(address, port, sent=False)]
-        found["host_arp"] = packetwatch.resolution_with(gossip[0])
+        found["control_asked"] = [packetwatch.match_syns_from(address, own_port)]
+        found["control_out"] = [packetwatch.match_syns_to(address, port, sent=True)]
+        found["control_in"] = [packetwatch.match_syns_to(address, port, sent=False)]
+        found["host_arp"] = packetwatch.match_peer_neighbour_discovery(gossip[0])
     for server in (ip_address(each).packed for each in asked.upstream):
-        found.setdefault("relay_out", []).append(packetwatch.between_hosts(text_ip(server), 53, sent=True))
-        found.setdefault("relay_back", []).extend(packetwatch.bare(server, b"", 53, answer=True, udp=True))
+        found.setdefault("relay_out", []).append(
+            packetwatch.match_udp_between_hosts(text_ip(server), 53, sent=True)
+        )
+        found.setdefault("relay_back", []).extend(
+            packetwatch.match_plain_probes(server, b"", 53, answer=True, udp=True)
+        )
     return found
 
 
-def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]:
+def _gossip_and_wireguard_ports(cluster: Cluster, asked: EvidenceRequest) -> dict[str, tuple[str, int, int]]:
     """Return (other host's address, local port, remote port) for gossip and, if used, for WireGuard.
 
     The keys are "gossip" and "sealed". The result is empty if the path involves no other known host.
@@ -192,7 +199,7 @@ def _ports(cluster: Cluster, asked: Question) -> dict[str, tuple[str, int, int]]
     return found
 
 
-async def look(cluster: Cluster, asked: Question) -> Facts:
+async def collect_host_facts(cluster: Cluster, asked: EvidenceRequest) -> HostEvidence:
     """Collect this host's facts about the path, omitting any that cannot be determined.
 
     If packets are being traced (``asked.watch``), also list missing kernel objects and send probes.
@@ -200,7 +207,8 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
     target = asked.ends[1]
     other = asked.other(cluster.me).host
     found: dict[str, Any] = {
-        "versions": dict(_versions(cluster, asked)), "checksums": cluster.alarms.get(checksums.ALARM.code, "")
+        "versions": dict(_endpoint_record_versions(cluster, asked)),
+        "checksums": cluster.alarms.get(checksums.ALARM.code, ""),
     }  # fmt: skip
 
     network = cluster.networks.get(bytes.fromhex(asked.network))
@@ -214,31 +222,31 @@ async def look(cluster: Cluster, asked: Question) -> Facts:
             log.warning("a path is not known in full", lacks=field, error=str(error))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(note, "interfaces", _interfaces, cluster, asked)
+        nursery.start_soon(note, "interfaces", _inspect_local_interfaces, cluster, asked)
         if other not in ("", cluster.me.hex()):
             nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
             nursery.start_soon(
                 note,
                 "obstacles",
-                known.obstacles,
+                known.known_connectivity_problems,
                 cluster,
                 bytes.fromhex(other),
                 bytes.fromhex(asked.network),
             )
             found |= sites.route(cluster, bytes.fromhex(other))._asdict()
         if asked.watch:
-            nursery.start_soon(note, "missing", _missing, cluster, asked)
+            nursery.start_soon(note, "missing", _missing_kernel_objects, cluster, asked)
             if network is not None:
-                nursery.start_soon(note, "overlaps", _overlaps, cluster, network, asked.ends)
+                nursery.start_soon(note, "overlaps", _overlapping_routes, cluster, network, asked.ends)
             nursery.start_soon(_send_probes, cluster, asked)
-            if _is_here(cluster, target) and not asked.internal and not asked.udp:
+            if _is_local_bridged_container(cluster, target) and not asked.internal and not asked.udp:
                 nursery.start_soon(note, "answer", answered, target.ip, asked.port)
     missing = {f"{each.object} {each.what}: {each.why}": each for each in found.pop("missing", ())}
-    closed = {row: each.family for row, each in missing.items() if isinstance(each, ClosedChain)}
-    return Facts(**found, rows=tuple(missing), closed_chains=closed or None)
+    closed = {row: each.family for row, each in missing.items() if isinstance(each, BlockingChainFinding)}
+    return HostEvidence(**found, rows=tuple(missing), closed_chains=closed or None)
 
 
-async def examine(cluster: Cluster, asked: Question) -> Survey:
+async def survey_host_network(cluster: Cluster, asked: EvidenceRequest) -> Survey:
     """Read this host's devices, routes and drop counters for the path. Raises KernelError.
 
     If ``asked.watch`` is set, send probes first, to see which counters rise.
@@ -249,7 +257,10 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
         if asked.watch:
             await _send_probes(cluster, asked)
         found = await in_kernel_thread(
-            survey.survey, _devices(cluster, asked), _packets(cluster, asked), before
+            survey.survey,
+            _path_devices_by_role(cluster, asked),
+            _route_lookup_packets(cluster, asked),
+            before,
         )
     except MeshdError:
         raise
@@ -263,7 +274,7 @@ async def examine(cluster: Cluster, asked: Question) -> Survey:
     return msgspec.structs.replace(found, enable_forwarding=off[0].remedy if off else "")
 
 
-def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question:
+def with_observed_fwmarks(asked: EvidenceRequest, host: str, seen: Mapping[str, Seen]) -> EvidenceRequest:
     """Return ``asked`` with the fwmarks that the probes had on ``host``, as routing may depend on them."""
     word = "out" if host == asked.ends[0].host else "back"
     flows = {
@@ -279,7 +290,7 @@ def with_marks(asked: Question, host: str, seen: Mapping[str, Seen]) -> Question
     return msgspec.structs.replace(asked, marks=marks)
 
 
-def _devices(tables: Tables, asked: Question) -> dict[str, str]:
+def _path_devices_by_role(tables: Tables, asked: EvidenceRequest) -> dict[str, str]:
     """Return the names of this host's devices on the path, by role ("bridge", "underlay" and so on)."""
     network_id = bytes.fromhex(asked.network)
     network = tables.networks.get(network_id)
@@ -296,11 +307,11 @@ def _devices(tables: Tables, asked: Question) -> dict[str, str]:
     return found
 
 
-def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
+def _route_lookup_packets(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Packet]:
     """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
     source, target = asked.ends
     found: dict[str, Packet] = {}
-    ports = _ports(cluster, asked)
+    ports = _gossip_and_wireguard_ports(cluster, asked)
     if "gossip" in ports:
         own = text_ip(cluster.hosts[cluster.me].vtep)
         (address, _, port) = ports["gossip"]
@@ -309,30 +320,34 @@ def _packets(cluster: Cluster, asked: Question) -> dict[str, Packet]:
         vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, cluster.settings.vxlan.port)
         address, _, port = ports.get("sealed", vxlan)
         found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
-    bridge = _devices(cluster, asked).get("bridge")
+    bridge = _path_devices_by_role(cluster, asked).get("bridge")
     if bridge and source.ip and not target.host:
         protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP if asked.port else 0
         found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
         found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
-    found |= {f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_here(cluster, end)}
+    found |= {
+        f"to {end.id}": Packet(end.ip) for end in asked.ends if _is_local_bridged_container(cluster, end)
+    }
     for server in asked.upstream[:1]:
         found["relay"] = Packet(server, protocol=socket.IPPROTO_UDP, port=53)
     return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
 
 
-async def _overlaps(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
+async def _overlapping_routes(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
     """Report this host's routes that overlap the network at an end's address. Raises KernelError."""
-    host = Place(cluster.host_name(cluster.me))
+    host = FaultLocation(cluster.host_name(cluster.me))
     # Skips invalid text.
     ips = [parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))]
     return tuple(
-        host.fault_line(Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint).step()
+        host.fault_with_shell_remedy(
+            Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint
+        ).step()
         for route, alarm in await overlaps.read(cluster, [network])
         if any(route.prefix.overlaps(ip) for ip in ips)
     )
 
 
-def _is_here(tables: Tables, end: End) -> bool:
+def _is_local_bridged_container(tables: Tables, end: End) -> bool:
     """Return whether an end of the path is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
     endpoint = tables.endpoints.get(id_)
@@ -342,7 +357,9 @@ def _is_here(tables: Tables, end: End) -> bool:
     return ip_address(end.ip).packed in endpoint.ips
 
 
-def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int, int]]]:
+def _endpoint_record_versions(
+    tables: Tables, asked: EvidenceRequest
+) -> Iterator[tuple[str, tuple[int, int]]]:
     for each in asked.ends:
         for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
             item = tables.store.get(kind, bytes.fromhex(each.id)) if each.id else None
@@ -350,7 +367,7 @@ def _versions(tables: Tables, asked: Question) -> Iterator[tuple[str, tuple[int,
                 yield each.id, (item.version.incarnation, item.version.counter)
 
 
-async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]:
+async def _inspect_local_interfaces(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Interface]:
     """Inspect the interface of each end of the path that is a container on this host."""
     found: dict[str, Interface] = {}
     for each in asked.ends:
@@ -367,7 +384,7 @@ async def _interfaces(cluster: Cluster, asked: Question) -> dict[str, Interface]
     return found
 
 
-async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
+async def _missing_kernel_objects(cluster: Cluster, asked: EvidenceRequest) -> tuple[Finding, ...]:
     """List the missing kernel objects that this path needs."""
     network = bytes.fromhex(asked.network)
     devices = {names.bridge(network), names.vxlan(network)}
@@ -375,7 +392,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
     hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in asked.ends]
     about = {word for end in asked.ends for word in (end.ip, end.mac, names.veth(bytes.fromhex(end.id)))}
     about |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
-    main_tables = kinds.in_table(kinds.FIREWALL, names.table(cluster.settings.vxlan.port))
+    main_tables = kinds.with_table_name(kinds.FIREWALL, names.table(cluster.settings.vxlan.port))
     missing = (await cluster.reconciler.diff())["missing"]
     return tuple(
         each
@@ -383,7 +400,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
         if each.what in words
         or about & {*_WORD.findall(each.what)}
         or (each.object, each.what) == main_tables
-        or isinstance(each, ClosedChain)
+        or isinstance(each, BlockingChainFinding)
         or (each.object == "addr" and devices & {*each.what.split()})
     )
 
@@ -391,7 +408,7 @@ async def _missing(cluster: Cluster, asked: Question) -> tuple[Finding, ...]:
 _WORD = re.compile(r"[\w:.]+")
 
 
-async def _send_probes(cluster: Cluster, asked: Question) -> None:
+async def _send_probes(cluster: Cluster, asked: EvidenceRequest) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
@@ -402,16 +419,21 @@ async def _send_probes(cluster: Cluster, asked: Question) -> None:
     other = bytes.fromhex(asked.other(cluster.me).host)
     if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
         cluster.tasks.background(cluster.peers.streams.check, other, address)
-    source, target = asked.ends if _is_here(cluster, asked.ends[0]) else reversed(asked.ends)
-    crosses = _is_here(cluster, source) and target.host not in ("", source.host)
+    source, target = (
+        asked.ends if _is_local_bridged_container(cluster, asked.ends[0]) else reversed(asked.ends)
+    )
+    crosses = _is_local_bridged_container(cluster, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
         if crosses:
-            with suppress(OSError), _as(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock:
+            with (
+                suppress(OSError),
+                _socket_with_container_source(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock,
+            ):
                 sock.sendto(b"", (target.ip, packetwatch.PROBE_PORT))
         await trio.sleep(PROBE_EVERY_S)
 
 
-def _as(ip: str, device: str) -> socket.socket:
+def _socket_with_container_source(ip: str, device: str) -> socket.socket:
     """Open a UDP socket that sends through ``device`` from a container's address. Raises OSError."""
     v6 = ":" in ip
     sock = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -434,7 +456,7 @@ async def answered(ip: str, port: int) -> Answer:
     return answer if port else _WITHOUT_PORT.get(answer, answer)
 
 
-def checked(asked: Question) -> Question:
+def validate_request(asked: EvidenceRequest) -> EvidenceRequest:
     """Return another host's request if its addresses, which end up in nft rules, are valid.
 
     Raises BadRequest.
@@ -449,17 +471,17 @@ def checked(asked: Question) -> Question:
     return asked
 
 
-BEGIN = Query("path-begin", Question, bool)
-LOOK = Query("path-look", Question, Facts)
-END = Query("path-end", Question, dict[str, Seen])
-EXAMINE = Query("path-examine", Question, Survey)
+BEGIN = Query("path-begin", EvidenceRequest, bool)
+LOOK = Query("path-look", EvidenceRequest, HostEvidence)
+END = Query("path-end", EvidenceRequest, dict[str, Seen])
+EXAMINE = Query("path-examine", EvidenceRequest, Survey)
 
 
 def handlers(cluster: Cluster) -> list[Handler]:
     """Return the handlers of the queries about a path."""
     return [
-        BEGIN.answered_by(lambda asked: begin(cluster, checked(asked))),
-        LOOK.answered_by(lambda asked: look(cluster, checked(asked))),
-        END.answered_by(lambda asked: end(cluster, checked(asked))),
-        EXAMINE.answered_by(lambda asked: examine(cluster, checked(asked))),
+        BEGIN.answered_by(lambda asked: start_packet_trace(cluster, validate_request(asked))),
+        LOOK.answered_by(lambda asked: collect_host_facts(cluster, validate_request(asked))),
+        END.answered_by(lambda asked: stop_packet_trace(cluster, validate_request(asked))),
+        EXAMINE.answered_by(lambda asked: survey_host_network(cluster, validate_request(asked))),
     ]

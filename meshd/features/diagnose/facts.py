@@ -214,7 +214,7 @@ class Survey(msgspec.Struct, frozen=True):
         return sorted({port for address, port in self.listening or () if address in everywhere})
 
 
-class Facts(msgspec.Struct, frozen=True):
+class HostEvidence(msgspec.Struct, frozen=True):
     """One host's evidence about a path."""
 
     # The version of each of the path's two endpoint records on this host, by endpoint id.
@@ -223,7 +223,8 @@ class Facts(msgspec.Struct, frozen=True):
     rows: tuple[str, ...] = ()  # missing kernel objects that the path needs
     carried: int = 0  # path MTU to the other host in bytes; 0 if not measured
     answer: Answer = ""  # the target's response to a probe from this host, if the target is local
-    # What happened to the traced packets, by group. ``evidence.flows`` explains the groups' names.
+    # What happened to the traced packets, by group. ``evidence.nft_matches_by_flow`` explains the groups'
+    # names.
     seen: dict[str, Seen] = {}
     checksums: str = ""  # the checksum offload problem of this host's NICs, if any
     tunnel: tuple[str, str] | None = None  # why this host's end of the encrypted tunnel is down, and a hint
@@ -238,7 +239,7 @@ class Facts(msgspec.Struct, frozen=True):
     translated: bool = False  # the other host is behind NAT, so this host sends to its router's address
 
 
-class Silence(msgspec.Struct, frozen=True):
+class NoAnswerReason(msgspec.Struct, frozen=True):
     """The reason why a host did not answer, and the remedy."""
 
     why: str
@@ -295,7 +296,7 @@ class Path(msgspec.Struct, frozen=True):
     mtu: int  # the MTU of the containers' interfaces
     overhead: int  # bytes that the tunnel adds; 0 without a tunnel
     port: int = 0  # TCP or UDP port, or 0 for a ping
-    facts: Mapping[str, Facts | Silence] = {}  # by host id
+    facts: Mapping[str, HostEvidence | NoAnswerReason] = {}  # by host id
     reply: Reply | None = None  # the result of the source container's probes; None if it sent none
     gossip_port: int = 7947
     vxlan_port: int = 4789
@@ -322,10 +323,10 @@ class Path(msgspec.Struct, frozen=True):
     onward: bool = False  # the target is a cluster host's address, and that host follows the probes further
     remote: bool = False  # the source is on another host than the one that runs the trace
 
-    def of(self, end: End) -> Facts:
+    def of(self, end: End) -> HostEvidence:
         """Return the evidence from the host of one end, or empty evidence if that host did not answer."""
         found = self.facts.get(end.host)
-        return found if isinstance(found, Facts) else Facts()
+        return found if isinstance(found, HostEvidence) else HostEvidence()
 
     def survey(self, end: End) -> Survey:
         """Return the devices, routes and counters of one end's host. They are empty if it sent none."""
@@ -348,14 +349,14 @@ class Path(msgspec.Struct, frozen=True):
         """Return the tunnel address of an end's host, or "" if it is not known."""
         return self.underlays.get(end.host, Underlay()).address
 
-    def overlap_on(self, host_name: str) -> Step | None:
+    def route_overlap_on_host(self, host_name: str) -> Step | None:
         """Return the named host's report of a route that overlaps the network, if it has one."""
         overlaps = (*self.of(self.source).overlaps, *self.of(self.target).overlaps)
         return next((each for each in overlaps if each.host == host_name), None)
 
     def answered(self, end: End) -> bool:
         """Whether an end's host has answered."""
-        return isinstance(self.facts.get(end.host), Facts)
+        return isinstance(self.facts.get(end.host), HostEvidence)
 
     def watched(self, end: End) -> bool:
         """Whether an end's host delivered its packet trace. Without one, its arrivals are unknown.
@@ -412,14 +413,14 @@ class Path(msgspec.Struct, frozen=True):
         return self.of(self.source).direct and self.of(self.target).direct
 
     @property
-    def between_sites(self) -> bool:
+    def crosses_nat_or_relay(self) -> bool:
         """Whether an encrypted network crosses NAT or a relay, where a smaller MTU is normal."""
         translated = self.of(self.source).translated or self.of(self.target).translated
         return bool(self.wireguard_port) and (translated or not self.direct)
 
-    def narrow_ends(self) -> list[End]:
+    def ends_with_small_mtu(self) -> list[End]:
         """Between sites, return the ends whose WireGuard device is too small for the network's packets."""
-        ends = (self.source, self.target) if self.between_sites else ()
+        ends = (self.source, self.target) if self.crosses_nat_or_relay else ()
         needed = self.mtu + VXLAN_OVERHEAD_V6
         return [end for end in ends if 0 < self.survey(end).device("tunnel").mtu < needed]
 

@@ -95,7 +95,7 @@ class Fault(msgspec.Struct, frozen=True):
         return Step(name, state, self.detail, self.host, self.remedy, self.command, self.inside)
 
 
-class Passed(NamedTuple):
+class PassedCheck(NamedTuple):
     """A check that found nothing wrong."""
 
     step: str
@@ -104,7 +104,7 @@ class Passed(NamedTuple):
     rules_out: str = ""  # what a verdict with an unknown cause lists as ruled out
 
 
-class LastSeen(NamedTuple):
+class LastSeenLocation(NamedTuple):
     """Where the probes disappeared, if no check found out why."""
 
     detail: str
@@ -120,17 +120,17 @@ class Summary(NamedTuple):
     prefix: str = ""
 
 
-Finding = Fault | Passed | LastSeen | Summary | Step
+Finding = Fault | PassedCheck | LastSeenLocation | Summary | Step
 
 
-class Place(NamedTuple):
+class FaultLocation(NamedTuple):
     """A host's network namespace or, if ``inside`` names an endpoint, that of the endpoint's container."""
 
     host: str
     inside: str = ""
 
     @classmethod
-    def of(cls, end: End) -> "Place":
+    def of(cls, end: End) -> "FaultLocation":
         """Return the namespace of the container at one end of the path."""
         return cls(end.host_name, end.name)
 
@@ -139,16 +139,16 @@ class Place(NamedTuple):
 
     def fault(self, cause: Cause, detail: str, *command: object, hint: str = "") -> Fault:
         """Return a fault in this namespace. ``command`` is the argv that fixes it."""
-        return self.fault_line(cause, detail, shell.command(*command), hint)
+        return self.fault_with_shell_remedy(cause, detail, shell.command(*command), hint)
 
-    def fault_line(self, cause: Cause, detail: str, command: str, hint: str = "") -> Fault:
+    def fault_with_shell_remedy(self, cause: Cause, detail: str, command: str, hint: str = "") -> Fault:
         """Return a fault in this namespace. ``command`` is a shell line that fixes it."""
         where = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
         remedy = where + (f", {hint}" if hint else "") + (f": {command}" if command else "")
         return Fault(cause, detail, self.host, remedy, command, self.inside)
 
 
-def best(findings: Iterable[Finding]) -> Fault | None:
+def most_likely_fault(findings: Iterable[Finding]) -> Fault | None:
     """Return the fault that explains the failure best, or None if there is no fault."""
     faults = (each for each in findings if isinstance(each, Fault))
     return min(faults, key=lambda each: each.certainty, default=None)
@@ -156,7 +156,7 @@ def best(findings: Iterable[Finding]) -> Fault | None:
 
 def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: int | None = None) -> Verdict:
     """Build the verdict from findings in the order of the path. The best fault is the first failed step."""
-    top = best(findings)
+    top = most_likely_fault(findings)
     summary = Summary("")
     steps = list[Step]()
     for each in findings:
@@ -164,9 +164,9 @@ def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: 
             case Fault() if top is not None:
                 steps += [top.step()] * (top.step() not in steps)
                 steps += [each.step()] * (each is not top and top.certainty is not Certainty.ROOT)
-            case Passed():
+            case PassedCheck():
                 steps.append(Step(each.step, "ok", each.detail, each.host))
-            case LastSeen():
+            case LastSeenLocation():
                 steps.append(Step("last seen", "unknown", *each))
             case Summary():
                 summary = each

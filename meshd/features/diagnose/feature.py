@@ -6,14 +6,14 @@ from functools import partial
 from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.core.state.store import Change
 from meshd.features.base import Feature
-from meshd.features.diagnose.context import CLOCK, Context, Doctor
+from meshd.features.diagnose.context import CLOCK, DoctorContext, TraceContext
 from meshd.features.hosts import modulewatch
 from meshd.model import Endpoint, HostId, Kind
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 PATH_QUERIES = ("path-begin", "path-look", "path-end", "path-examine", "path-relay", "relay-obstacles")
 
@@ -36,11 +36,11 @@ class DiagnoseFeature(Feature):
     """Examines this host and the paths to other hosts."""
 
     routes = (
-        Deferred(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),
-        Deferred(("/v1/stopped",), _stopped_routes),
+        DeferredHandlers(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),
+        DeferredHandlers(("/v1/stopped",), _stopped_routes),
     )
 
-    def __init__(self, examiner: Doctor, context: Context) -> None:
+    def __init__(self, examiner: DoctorContext, context: TraceContext) -> None:
         self.cluster = context.cluster
         self.examiner = examiner
         self.context = context
@@ -55,8 +55,8 @@ class DiagnoseFeature(Feature):
             jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
             queries=[
                 CLOCK.answered_by(self._clock),
-                Deferred(("doctor",), self._doctor_handlers),
-                Deferred(PATH_QUERIES, self._path_handlers),
+                DeferredHandlers(("doctor",), self._doctor_handlers),
+                DeferredHandlers(PATH_QUERIES, self._path_handlers),
             ],
         )
 
@@ -75,11 +75,11 @@ class DiagnoseFeature(Feature):
     async def _doctor_handlers(self) -> list[Handler]:
         from meshd.features.diagnose import doctor
 
-        return [doctor.EXAMINE.answered_by(lambda _: doctor.examine(self.examiner))]
+        return [doctor.EXAMINE.answered_by(lambda _: doctor.run_local_checks(self.examiner))]
 
     @on_demand
     async def _path_handlers(self) -> list[Handler]:
         from meshd.features.diagnose import evidence, relay, sites
 
         relaying = relay.RELAY.answered_by(partial(relay.answer, self.cluster))
-        return [*evidence.handlers(self.cluster), relaying, sites.handler(self.cluster)]
+        return [*evidence.handlers(self.cluster), relaying, sites.relay_status_handler(self.cluster)]

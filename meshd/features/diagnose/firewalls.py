@@ -8,44 +8,52 @@ from meshd import shell
 from meshd.core.state import kubeservices
 from meshd.features.diagnose import ownrules
 from meshd.features.diagnose.facts import Rule, Seen
-from meshd.features.diagnose.faults import Cause, Fault, Place
+from meshd.features.diagnose.faults import Cause, Fault, FaultLocation
 from meshd.features.diagnose.legs import Leg, Traffic
 
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "security"))}
 
 
-def dropped(place: Place, seen: Seen, what: str, traffic: Traffic, hint: str = "") -> Iterator[Fault]:
+def dropping_rule_faults(
+    place: FaultLocation, seen: Seen, what: str, traffic: Traffic, hint: str = ""
+) -> Iterator[Fault]:
     """Name the nftables rule that dropped a probe, if any."""
     rule = seen.dropped_by
-    if rule is not None and ownrules.is_own(rule):
-        if not ownrules.is_routine(rule, seen.dropped):
-            why, remedy = ownrules.explain(rule, seen.dropped)
+    if rule is not None and ownrules.is_meshd_rule(rule):
+        if not ownrules.is_routine_drop(rule, seen.dropped):
+            why, remedy = ownrules.explain_drop(rule, seen.dropped)
             detail = f"meshd on {place} drops {what}: {why} ({seen.dropped})"
             yield place.fault(Cause.FIREWALL, detail, hint=remedy)
     elif _is_kube_proxy(rule):
-        yield _by_kube_proxy(place, f"drops {what}: {seen.dropped}")
+        yield _kube_proxy_fault(place, f"drops {what}: {seen.dropped}")
     elif seen.dropped:
         if rule is not None and not rule.handle:
             hint = f"accept {traffic.label}{' and DNS' * traffic.with_dns} in that chain"
         hint = hint or f"delete that rule, or accept {traffic.label} before it"
         detail = f"{place} drops {what}: {seen.dropped}"
-        yield place.fault_line(Cause.FIREWALL, detail, _accept(seen.dropped_by, traffic), hint)
+        yield place.fault_with_shell_remedy(
+            Cause.FIREWALL, detail, _accept_rule_command(seen.dropped_by, traffic), hint
+        )
 
 
-def changed(leg: Leg, traffic: Traffic) -> Fault:
+def rewriting_rule_fault(leg: Leg, traffic: Traffic) -> Fault:
     """Report the other program's rule that rewrote or diverted the probes."""
     if _is_kube_proxy(leg.seen.changed_by):
-        return _by_kube_proxy(leg.place, f"forwards {leg.what}, and they fail further on: {leg.seen.changed}")
+        return _kube_proxy_fault(
+            leg.place, f"forwards {leg.what}, and they fail further on: {leg.seen.changed}"
+        )
     detail = f"{leg.place} rewrites or diverts {leg.what}: {leg.seen.changed}"
     hint = f"delete that rule, or exempt {traffic.label} from it"
     # New connections reuse a tunnel's few conntrack entries, which keep their translation.
     if leg.tunnel and leg.seen.change in ("dnat", "redirect", "snat", "masquerade"):
         hint += " (afterwards, delete the entries that it left in conntrack)"
-    return leg.place.fault_line(Cause.FIREWALL, detail, _accept(leg.seen.changed_by, traffic), hint)
+    return leg.place.fault_with_shell_remedy(
+        Cause.FIREWALL, detail, _accept_rule_command(leg.seen.changed_by, traffic), hint
+    )
 
 
-def unseen_nat(leg: Leg, change: str, detail: str = "") -> Fault:
+def untraced_nat_fault(leg: Leg, change: str, detail: str = "") -> Fault:
     """Report NAT whose rule the packet trace did not show. Either argument says what the NAT does."""
     ipv6 = any(":" in source for source, _, _ in leg.seen.headers.values())
     hint = (
@@ -67,11 +75,13 @@ def stale_source_nat(leg: Leg) -> Iterator[Fault]:
         detail = f"{place} rewrites the source of {leg.what} to {after[0]} (SNAT), and no answer comes back; "
         detail += f"the likely cause is that {place} does not have that address"
         if seen.changed:
-            command = _accept(seen.changed_by, Traffic.of("from", leg.way.path.subnet or before[0]))
+            command = _accept_rule_command(
+                seen.changed_by, Traffic.of("from", leg.way.path.subnet or before[0])
+            )
             hint = "correct or delete that rule, or exempt the network from it"
-            yield place.fault_line(Cause.NAT, f"{detail}: {seen.changed}", command, hint)
+            yield place.fault_with_shell_remedy(Cause.NAT, f"{detail}: {seen.changed}", command, hint)
         else:
-            yield unseen_nat(leg, "", detail)
+            yield untraced_nat_fault(leg, "", detail)
 
 
 def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iterator[Fault]:
@@ -83,9 +93,11 @@ def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iter
             f"{rule.family} is the likely cause, because its counter rose while the probes were sent"
         )
         if _is_kube_proxy(rule):
-            yield _by_kube_proxy(leg.place, drops)
+            yield _kube_proxy_fault(leg.place, drops)
         else:
-            yield leg.place.fault_line(Cause.FIREWALL, f"{leg.place} {drops}", _accept(rule, traffic), hint)
+            yield leg.place.fault_with_shell_remedy(
+                Cause.FIREWALL, f"{leg.place} {drops}", _accept_rule_command(rule, traffic), hint
+            )
 
 
 def _is_kube_proxy(rule: Rule | None) -> bool:
@@ -94,19 +106,21 @@ def _is_kube_proxy(rule: Rule | None) -> bool:
     )
 
 
-def _by_kube_proxy(place: Place, what: str) -> Fault:
+def _kube_proxy_fault(place: FaultLocation, what: str) -> Fault:
     """Report one of kube-proxy's rules. It only carries out a Service's definition, and must stay."""
     remedy = "check the Service, and trace its backends; to list them: kubectl get endpointslices -A"
     return Fault(Cause.BACKENDS, f"kube-proxy on {place} {what}", place.host, remedy)
 
 
-def _accept(rule: Rule | None, traffic: Traffic) -> str:
+def _accept_rule_command(rule: Rule | None, traffic: Traffic) -> str:
     """Return a command that accepts ``traffic`` at the start of ``rule``'s chain, or "" if there is none."""
     # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
     if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
     if traffic.with_dns and not rule.handle:
-        return " && ".join(_accept(rule, each) for each in (traffic._replace(with_dns=False), Traffic.dns()))
+        return " && ".join(
+            _accept_rule_command(rule, each) for each in (traffic._replace(with_dns=False), Traffic.dns())
+        )
     program = rule.family if rule.family.endswith("-legacy") else ""
     if (rule.family, rule.table) in IPTABLES_TABLES and IPTABLES_CHAIN.fullmatch(rule.chain):
         program = f"{rule.family}tables"  # a rule added with nft could make the table unreadable for iptables

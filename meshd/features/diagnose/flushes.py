@@ -7,7 +7,7 @@ from pathlib import Path
 from meshd.system.agent.hooks import WARN, Finding
 
 
-def findings(etc: Path = Path("/etc")) -> Iterator[Finding]:
+def check_ruleset_flush(etc: Path = Path("/etc")) -> Iterator[Finding]:
     """Warn if nftables.service is enabled, and its file flushes the ruleset."""
     file = etc / "nftables.conf"
     try:

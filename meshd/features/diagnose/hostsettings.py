@@ -44,46 +44,52 @@ def findings(cluster: Cluster) -> Iterator[Finding]:
     rulesets = cluster.reconciler.rulesets()
     networks = {id_: cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks}
     if any(each.name == "timeouts" and each.wanted() for each in rulesets):
-        yield from half_closed()
+        yield from check_half_closed_timeout()
     if any(each.has_elements_in(barrier.SETS) for each in rulesets):
-        yield from policy_tracking()
+        yield from check_conntrack_settings()
     if cluster.settings.acceleration.enabled:
-        for name, value in sysctls.changed(CONNTRACK, _TIMEOUTS_S).items():
-            yield _ignored(CONNTRACK + name, value, "accelerated connections, which bypass conntrack")
+        for name, value in sysctls.non_default_values(CONNTRACK, _TIMEOUTS_S).items():
+            yield _ignored_sysctl_finding(
+                CONNTRACK + name, value, "accelerated connections, which bypass conntrack"
+            )
     if any(each.driver == "overlay" for each in networks.values()):
         defaults = dict.fromkeys(("net.ipv4.ip_default_ttl", "net.ipv6.conf.default.hop_limit"), VXLAN_TTL)
-        for name, value in sysctls.changed("", defaults).items():
-            yield _ignored(name, value, f"VXLAN packets, which have a TTL of {VXLAN_TTL}")
+        for name, value in sysctls.non_default_values("", defaults).items():
+            yield _ignored_sysctl_finding(name, value, f"VXLAN packets, which have a TTL of {VXLAN_TTL}")
     if any(map(is_kubernetes, networks.values())):
         defaults = {f"net.bridge.bridge-nf-call-{each}": 1 for each in ("iptables", "ip6tables")}
-        for name, value in sysctls.changed("", defaults).items():
-            yield _ignored(name, value, "the bridge of a Kubernetes network, where kube-proxy needs it on")
-    yield from per_device([name(id_) for id_ in networks for name in (names.bridge, names.host)])
+        for name, value in sysctls.non_default_values("", defaults).items():
+            yield _ignored_sysctl_finding(
+                name, value, "the bridge of a Kubernetes network, where kube-proxy needs it on"
+            )
+    yield from check_device_sysctls([name(id_) for id_ in networks for name in (names.bridge, names.host)])
     yield from overridden_files(OPERATORS_FOLDER, OWN_FOLDERS)
 
 
-def half_closed() -> Iterator[Finding]:
+def check_half_closed_timeout() -> Iterator[Finding]:
     """Report a timeout for half-closed connections that meshd's timeout policy extends."""
     name = f"{TCP_TIMEOUT}close_wait"
     default = TCP_TIMEOUTS_S["close_wait"]
     if (value := sysctls.read(name)) is not None and value != default and value < HALF_CLOSED_S:
         where = f"networks with services or published ports, where connections may wait {HALF_CLOSED_S} s"
-        yield _ignored(name, value, where, warn=value < default)
+        yield _ignored_sysctl_finding(name, value, where, warn=value < default)
 
 
-def policy_tracking() -> Iterator[Finding]:
+def check_conntrack_settings() -> Iterator[Finding]:
     """Report the changed conntrack settings, because network policy tracks connections by itself."""
-    for name, value in sysctls.changed(CONNTRACK, _TIMEOUTS_S).items():
+    for name, value in sysctls.non_default_values(CONNTRACK, _TIMEOUTS_S).items():
         state = name.removeprefix("tcp_timeout_")
         own = tracking.FLOW_S if state == name else _POLICY_TCP_S.get(state, tracking.BRIEF_S)
         where = f"network policy, which forgets such a flow of an isolated endpoint after {own} idle seconds"
-        yield _ignored(CONNTRACK + name, value, where, warn=value > max(own, _TIMEOUTS_S[name]))
+        yield _ignored_sysctl_finding(
+            CONNTRACK + name, value, where, warn=value > max(own, _TIMEOUTS_S[name])
+        )
     if (most := sysctls.read(f"{CONNTRACK}max") or 0) > tracker.CROWDED:
         where = f"network policy, which keeps {tracker.CROWDED} connections per direction and IP version"
-        yield _ignored(f"{CONNTRACK}max", most, where)
+        yield _ignored_sysctl_finding(f"{CONNTRACK}max", most, where)
 
 
-def per_device(devices: Sequence[str]) -> Iterator[Finding]:
+def check_device_sysctls(devices: Sequence[str]) -> Iterator[Finding]:
     """Report the settings in which meshd's devices differ from any other new device."""
     for setting in _PER_DEVICE:
         values = {each: sysctls.read(f"net.ipv4.conf.{each}.{setting}") for each in devices}
@@ -92,16 +98,18 @@ def per_device(devices: Sequence[str]) -> Iterator[Finding]:
         other = {each: own for each, own in values.items() if own and max(own, every) != wanted}
         if wanted and other:
             where = f"{text_first(sorted(other), NAMED_MAX)}, where it is {max(other.values())}"
-            yield _ignored(f"net.ipv4.conf.{'all' if every >= new else 'default'}.{setting}", wanted, where)
+            yield _ignored_sysctl_finding(
+                f"net.ipv4.conf.{'all' if every >= new else 'default'}.{setting}", wanted, where
+            )
 
 
 def overridden_files(folder: Path, own_folders: Sequence[Path]) -> Iterator[Finding]:
     """Report the operator's settings that lose to meshd's file in sysctl.d, because that sorts later."""
-    own = next(filter(None, (_settings(each / OWN_FILE) for each in own_folders)), {})
+    own = next(filter(None, (_parse_sysctl_file(each / OWN_FILE) for each in own_folders)), {})
     latest = {
         name: (file, value)
         for file in sorted(folder.glob("*.conf"))
-        for name, value in _settings(file).items()
+        for name, value in _parse_sysctl_file(file).items()
     }
     for name, (file, value) in latest.items():
         if file.name < OWN_FILE and name in own and value != own[name] == sysctls.read(name):
@@ -111,7 +119,7 @@ def overridden_files(folder: Path, own_folders: Sequence[Path]) -> Iterator[Find
             yield Finding(CHECK, WARN, detail, remedy)
 
 
-def _settings(file: Path) -> dict[str, int]:
+def _parse_sysctl_file(file: Path) -> dict[str, int]:
     try:
         text = file.read_text(errors="replace")
     except OSError:
@@ -120,5 +128,5 @@ def _settings(file: Path) -> dict[str, int]:
     return {name.replace("/", "."): int(value) for name, value in lines}
 
 
-def _ignored(name: str, value: int, where: str, *, warn: bool = False) -> Finding:
+def _ignored_sysctl_finding(name: str, value: int, where: str, *, warn: bool = False) -> Finding:
     return Finding(CHECK, WARN if warn else OK, f"{name} = {value} does not apply to {where}")

@@ -17,7 +17,7 @@ from meshd.core.swim.members import State
 from meshd.features.diagnose import causes, survey
 from meshd.features.diagnose.checks import RP_FILTER_DROPS
 from meshd.features.diagnose.facts import Survey
-from meshd.features.diagnose.faults import Fault, Place
+from meshd.features.diagnose.faults import Fault, FaultLocation
 from meshd.features.diagnose.routing import Packet
 from meshd.features.networks import overlaps
 from meshd.model import Endpoint, text_ip
@@ -52,15 +52,16 @@ async def findings(cluster: Cluster) -> list[Finding]:
     packets |= {ip: Packet(ip, own) for ip in peers}
     try:
         found = await cluster.reconciler.in_kernel_thread(
-            survey.survey, devices, packets, survey.Counters({RP_FILTER_DROPS: 0}, {}, {})
+            survey.survey, devices, packets, survey.DropCounters({RP_FILTER_DROPS: 0}, {}, {})
         )
-        overlapping = await overlaps.read(cluster, overlaps.in_use(cluster))
+        overlapping = await overlaps.read(cluster, overlaps.locally_used_networks(cluster))
     except Exception:  # pyroute2 may fail on a newer kernel's messages; doctor's other checks still run
         log.exception("survey failed")
         return []
-    host = Place(cluster.host_name(cluster.me))
+    host = FaultLocation(cluster.host_name(cluster.me))
     faults = itertools.chain(
-        _filtered(host, found, peers), *(_faults(cluster, host, found, *each) for each in ports.items())
+        _rp_filter_faults(host, found, peers),
+        *(_endpoint_faults(cluster, host, found, *each) for each in ports.items()),
     )
     result = [
         Finding("routes", WARN, each.detail, each.command) for each in itertools.islice(faults, FINDINGS_MAX)
@@ -77,22 +78,26 @@ async def findings(cluster: Cluster) -> list[Finding]:
     return result
 
 
-def _filtered(host: Place, found: Survey, peers: dict[str, str]) -> Iterator[Fault]:
+def _rp_filter_faults(host: FaultLocation, found: Survey, peers: dict[str, str]) -> Iterator[Fault]:
     """Report a strict rp_filter that has dropped packets, if the route to a peer bypasses this host's NIC."""
     nic = found.device("underlay")
     mode = max(nic.rp_filter, found.settings.get("net.ipv4.conf.all.rp_filter", 0))
     if nic.name and mode == STRICT and RP_FILTER_DROPS in found.counters:
         for ip, name in peers.items():
             if (route := found.routes.get(ip)) and ":" not in ip and route.device not in ("", nic.name):
-                yield causes.reverse_path(host, nic.name, f"packets, probably from {name}")
+                yield causes.rp_filter_fault(host, nic.name, f"packets, probably from {name}")
 
 
-def _faults(tables: Tables, host: Place, found: Survey, port: str, endpoint: Endpoint) -> Iterator[Fault]:
+def _endpoint_faults(
+    tables: Tables, host: FaultLocation, found: Survey, port: str, endpoint: Endpoint
+) -> Iterator[Fault]:
     bridge = found.devices.get(names.bridge(endpoint.network))
     network = tables.networks.get(endpoint.network)
     if bridge is None or network is None:
         return
-    yield from causes.bridge_port(host, found.devices.get(port), bridge, f"the port of {endpoint.name}")
+    yield from causes.bridge_port_faults(
+        host, found.devices.get(port), bridge, f"the port of {endpoint.name}"
+    )
     for ip in map(text_ip, endpoint.ips):
         route = found.routes.get(ip)
         subnets = [
@@ -100,4 +105,4 @@ def _faults(tables: Tables, host: Place, found: Survey, port: str, endpoint: End
         ]
         # If the bridge has no address, as on an internal network, the host needs no route to the container.
         if route is not None and subnets and not OWN_DEVICE.fullmatch(route.device):
-            yield from causes.past_bridge(host, route, bridge, str(subnets[0]), network.name)
+            yield from causes.route_bypasses_bridge(host, route, bridge, str(subnets[0]), network.name)

@@ -1,7 +1,7 @@
 """Surveys a container's network namespace for `meshctl trace`.
 
 The daemon lacks the privilege to enter a container's namespace. meshctl, as root, therefore starts this
-module there as a program, with an Inquiry in JSON as its argument. It prints a Survey as JSON.
+module there as a program, with an ContainerSurveyRequest in JSON as its argument. It prints a Survey as JSON.
 """
 
 import errno
@@ -35,7 +35,7 @@ IP_BIND_ADDRESS_NO_PORT = 24  # linux/in.h
 TABLE = "meshctl"
 
 
-class Inquiry(msgspec.Struct, frozen=True):
+class ContainerSurveyRequest(msgspec.Struct, frozen=True):
     """Describes the probes to watch for inside a container."""
 
     address: str  # the container's own address
@@ -48,11 +48,17 @@ class Inquiry(msgspec.Struct, frozen=True):
     only_sockets: bool = False  # list the listening sockets, and trace no packets
 
 
-def examine(asked: Inquiry) -> Survey:
+def survey_container(asked: ContainerSurveyRequest) -> Survey:
     """Trace the probes briefly, then read this namespace's devices and routes. Raises KernelError."""
     protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
     listening = tuple(
-        sorted({(_address(each), each.port) for each in sockets.listeners() if each.protocol == protocol})
+        sorted(
+            {
+                (_listen_address_text(each), each.port)
+                for each in sockets.listeners()
+                if each.protocol == protocol
+            }
+        )
     )
     if asked.only_sockets:
         return Survey(listening=listening)
@@ -62,12 +68,12 @@ def examine(asked: Inquiry) -> Survey:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
     device = name_of(indexes[0]) if indexes else ""
     flows = {
-        "out": packetwatch.bare(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
-        "in": packetwatch.bare(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
-        "arp": packetwatch.resolution(own) + packetwatch.resolution(peer),
+        "out": packetwatch.match_plain_probes(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
+        "in": packetwatch.match_plain_probes(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
+        "arp": packetwatch.match_neighbour_discovery(own) + packetwatch.match_neighbour_discovery(peer),
     }
     if asked.name and ip_address(asked.peer).is_loopback:
-        flows = _forwarder_flows(asked)
+        flows = _dns_forwarder_matches(asked)
     queue: list[int] = []
     before = survey.read_counters()
     own_events = OwnEvents()
@@ -80,7 +86,7 @@ def examine(asked: Inquiry) -> Survey:
                 queue.append(sum(each.waiting for each in _listeners(socket.IPPROTO_TCP, asked.port)))
                 time.sleep(WATCH_S / QUEUE_READS)
         finally:
-            seen = {flow: to_seen(result) for flow, result in watch.end("").items()}
+            seen = {flow: to_observed_probes(result) for flow, result in watch.end("").items()}
     packet = routing.Packet(
         seen.get("forwarded", Seen()).headers.get("sent", ("", asked.peer))[1],
         asked.sender or (asked.address if device else ""),
@@ -92,7 +98,7 @@ def examine(asked: Inquiry) -> Survey:
     found = msgspec.structs.replace(found, listening=listening)
     if not asked.serves:
         return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
-    listeners = tuple(map(_address, _listeners(protocol, asked.port)))
+    listeners = tuple(map(_listen_address_text, _listeners(protocol, asked.port)))
     stuck = not asked.udp and queue[0] and queue == sorted(queue)
     frozen = freezer.frozen_cgroup(each.inode for each in _listeners(protocol, asked.port))
     return msgspec.structs.replace(
@@ -100,7 +106,7 @@ def examine(asked: Inquiry) -> Survey:
     )
 
 
-def _forwarder_flows(asked: Inquiry) -> dict[str, list[str]]:
+def _dns_forwarder_matches(asked: ContainerSurveyRequest) -> dict[str, list[str]]:
     """Match the DNS queries to a resolver on loopback, the queries that it forwards, and their answers."""
     labels = b"".join(bytes([len(each)]) + each for each in asked.name.encode().split(b"."))[:MATCH_BYTES_MAX]
     # The name follows the UDP and DNS headers. Matching it leaves out the container's other queries.
@@ -113,7 +119,7 @@ def _forwarder_flows(asked: Inquiry) -> dict[str, list[str]]:
     }
 
 
-def to_seen(result: packetwatch.FlowTrace) -> Seen:
+def to_observed_probes(result: packetwatch.FlowTrace) -> Seen:
     """Convert the result of tracing one flow to ``Seen``, the type that is sent as JSON."""
     fields = result._asdict()
     rules = {name: fields[name]._asdict() for name in ("dropped_by", "changed_by") if fields[name]}
@@ -124,12 +130,12 @@ def _listeners(protocol: int, port: int) -> list[sockets.Listener]:
     return [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
 
 
-def _address(listener: sockets.Listener) -> str:
+def _listen_address_text(listener: sockets.Listener) -> str:
     every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
     return text_ip(listener.address) if listener.address else every.get(listener.families, "*")
 
 
-def _exhausted_ports(asked: Inquiry) -> tuple[int, int] | None:
+def _exhausted_ports(asked: ContainerSurveyRequest) -> tuple[int, int] | None:
     """Return the range of ephemeral ports if the kernel finds none free to connect to the peer, else None."""
     if not asked.port:
         return None
@@ -149,6 +155,10 @@ def _exhausted_ports(asked: Inquiry) -> tuple[int, int] | None:
 
 if __name__ == "__main__":
     try:
-        sys.stdout.buffer.write(msgspec.json.encode(examine(msgspec.json.decode(sys.argv[1], type=Inquiry))))
+        sys.stdout.buffer.write(
+            msgspec.json.encode(
+                survey_container(msgspec.json.decode(sys.argv[1], type=ContainerSurveyRequest))
+            )
+        )
     except KernelError as error:
         sys.exit(error.what)

@@ -42,55 +42,59 @@ async def connect(ip: str, port: int, timeout_s: float = CONNECT_S, priority: in
     return "answered"
 
 
-async def obstacles(cluster: Cluster, host: HostId, network: NetworkId = b"") -> tuple[Step, ...]:
+async def known_connectivity_problems(
+    cluster: Cluster, host: HostId, network: NetworkId = b""
+) -> tuple[Step, ...]:
     """Return the known causes that keep this host and ``host`` apart on a network, the most certain first."""
     me = cluster.members[cluster.me]
     other = cluster.members.get(host)
     alarms = cluster.alarms.active()
     steps = [
-        _reported(cluster, each, ISOLATING[each.kind])
+        _alarm_as_step(cluster, each, ISOLATING[each.kind])
         for each in alarms
         if each.kind in ISOLATING and each.hint
     ]
     if other is not None and cluster.node.routes.topology.needs_tunnel:
         if reachability.plain_overlay_alarm(cluster, network, [host]):
             steps += await _mistaken_for_nat(cluster, other)
-        steps += await sites.obstacles(cluster, host, network)
+        steps += await sites.relay_path_problems(cluster, host, network)
     # Behind NAT, a host's own address says nothing about where it is reached.
     if other is not None and cluster.node.routes.reach(host).kind not in ("direct", "lan"):
-        steps += _other_key(cluster, other)
+        steps += _check_key_mismatch(cluster, other)
     elif other is not None:
         if apart := address_checks.mixed_families_alarm(me, [other]):
-            steps.append(_reported(cluster, apart, "address"))
+            steps.append(_alarm_as_step(cluster, apart, "address"))
         by_turns = cluster.alarms.is_active(address_checks.SHARED)
-        steps += _shared_address(cluster, (other, me), by_turns=by_turns)
-        steps += _other_key(cluster, other)
-        steps += await _wrong_address(cluster, other)
+        steps += _check_duplicate_address(cluster, (other, me), by_turns=by_turns)
+        steps += _check_key_mismatch(cluster, other)
+        steps += await _check_advertised_address(cluster, other)
     # A full disk loses no packets, so it is mentioned but never blamed.
     return (
         *steps,
-        *(_reported(cluster, each, "disk", "warn") for each in alarms if each.kind is health.DISK),
+        *(_alarm_as_step(cluster, each, "disk", "warn") for each in alarms if each.kind is health.DISK),
     )
 
 
 async def _mistaken_for_nat(cluster: Cluster, other: Member) -> list[Step]:
     """Report wrong addresses that make two hosts look as if NAT or a relay were between them."""
     me = cluster.members[cluster.me]
-    steps = [*_shared_address(cluster, (other, me), by_turns=False)]
+    steps = [*_check_duplicate_address(cluster, (other, me), by_turns=False)]
     apart = address_checks.mixed_families_alarm(me, [other])
     if apart and cluster.node.routes.reach(other.id).kind == "none":
-        steps.append(_reported(cluster, apart, "address"))
+        steps.append(_alarm_as_step(cluster, apart, "address"))
     if address_checks.needs_advertise(cluster, other):
-        steps += await _wrong_address(cluster, other, must_answer=True)
+        steps += await _check_advertised_address(cluster, other, must_answer=True)
     return steps
 
 
-def _reported(tables: Tables, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
+def _alarm_as_step(tables: Tables, alarm: Alarm, step: str, state: facts.State = "wrong") -> Step:
     name = tables.host_name(tables.me)
     return Step(step, state, f"{name} reports: {alarm.summary}", name, f"on {name}: {alarm.advice}")
 
 
-def _shared_address(tables: Tables, ends: tuple[Member, Member], *, by_turns: bool) -> Iterator[Step]:
+def _check_duplicate_address(
+    tables: Tables, ends: tuple[Member, Member], *, by_turns: bool
+) -> Iterator[Step]:
     """Report a running host that advertises the same address as one of ``ends``.
 
     ``by_turns`` means that two hosts are known to use one address, and so fail by turns. Otherwise, a failed
@@ -110,7 +114,7 @@ def _shared_address(tables: Tables, ends: tuple[Member, Member], *, by_turns: bo
                 return
 
 
-def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
+def _check_key_mismatch(cluster: Cluster, other: Member) -> Iterator[Step]:
     """Report that the latest datagrams from a host's address cannot be decrypted."""
     source, at = cluster.node.key_exchange.last_unknown_key
     recent = cluster.clock.now() - at < admission_checks.UNREADABLE_S
@@ -128,7 +132,9 @@ def _other_key(cluster: Cluster, other: Member) -> Iterator[Step]:
         yield Step("key", "wrong", detail, name, remedy)
 
 
-async def _wrong_address(cluster: Cluster, other: Member, *, must_answer: bool = False) -> list[Step]:
+async def _check_advertised_address(
+    cluster: Cluster, other: Member, *, must_answer: bool = False
+) -> list[Step]:
     """Report a host whose gossip comes from one address, while it advertises another that does not answer.
 
     The difference alone proves nothing, because a host may be reachable at several addresses. With

@@ -32,14 +32,14 @@ def checks(cluster: Cluster) -> Iterator[Finding]:
         )
         yield Finding("Kubernetes network", WARN, detail)
     for id_ in pod_networks:
-        yield _nodes(cluster, id_)
+        yield _check_node_host_access(cluster, id_)
     if pod_networks or unfit:
         yield _bridge_netfilter(cluster)
-        yield _loopback(PLUGIN_DIRS)
-        yield from _proxy_mode()
+        yield _check_loopback_plugin(PLUGIN_DIRS)
+        yield from _check_kube_proxy_mode()
 
 
-def _proxy_mode() -> Iterator[Finding]:
+def _check_kube_proxy_mode() -> Iterator[Finding]:
     with suppress(OSError):  # there is no such device
         socket.if_nametoindex(IPVS_DEVICE)
         detail = (
@@ -58,7 +58,7 @@ def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
     return sorted(network.name for network in networks if not is_kubernetes(network))
 
 
-def _nodes(tables: Tables, network: NetworkId) -> Finding:
+def _check_node_host_access(tables: Tables, network: NetworkId) -> Finding:
     """Check that every live host has a --host-access endpoint on the pod network, to reach the pods."""
     name = tables.networks[network].name
     device = names.host(network)
@@ -87,7 +87,7 @@ def _bridge_netfilter(cluster: Cluster) -> Finding:
     return Finding(name, WARN, detail, "modprobe br_netfilter")
 
 
-def _loopback(plugin_dirs: Sequence[str]) -> Finding:
+def _check_loopback_plugin(plugin_dirs: Sequence[str]) -> Finding:
     """Check that the CNI loopback plugin is in the same directory as meshd's plugin."""
     name = "Kubernetes plugins"
     used = [folder for folder in plugin_dirs if os.path.exists(f"{folder}/meshd")] or plugin_dirs[:1]

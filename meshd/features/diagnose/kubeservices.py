@@ -9,17 +9,25 @@ from meshd import shell
 from meshd.errors import Unavailable
 from meshd.features.diagnose import backends, collect
 from meshd.features.diagnose.facts import End, Step
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
+from meshd.features.diagnose.faults import (
+    Cause,
+    Certainty,
+    Fault,
+    Finding,
+    PassedCheck,
+    Summary,
+    most_likely_fault,
+)
 from meshd.features.diagnose.legs import DNS_PORT
-from meshd.features.diagnose.path import examine, not_tried
-from meshd.features.diagnose.targets import Trace, end_of
+from meshd.features.diagnose.path import check_container_path, no_probe_sent_step
+from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
 from meshd.features.policy.explain import kubeservices
-from meshd.features.policy.explain.kubeservices import Call, Way
+from meshd.features.policy.explain.kubeservices import ServiceCall, Way
 from meshd.features.policy.model.selectors import ALL_PORTS, TCP, UDP, Ports
 from meshd.model import text_ip
 
 
-async def locate(trace: Trace) -> Call | Step | None:
+async def find_service_call(trace: Trace) -> ServiceCall | Step | None:
     """Return the call if the target is a Service, or a warning if that cannot be known."""
     cluster = trace.cluster
     request = trace.request
@@ -30,31 +38,31 @@ async def locate(trace: Trace) -> Call | Step | None:
     source, target = (ip_address(end.ip).packed for end in (trace.source, trace.target))
     try:
         for network in [trace.network] if trace.network else [*cluster.networks]:
-            if call := await kubeservices.find(cluster, network, [source], target, ports):
+            if call := await kubeservices.find_service_call(cluster, network, [source], target, ports):
                 return call
     except Unavailable as error:
         return Step("service", "warn", error.what, remedy=error.hint)
     return None
 
 
-def pods(trace: Trace, call: Call) -> dict[End, Way]:
+def backend_pods(trace: Trace, call: ServiceCall) -> dict[End, Way]:
     """Return the backends that are endpoints."""
     cluster = trace.cluster
     ways = {each.backend: each for each in call.ways}
     return {
-        end_of(cluster, id_, trace.family): ways[ip]
+        endpoint_as_path_end(cluster, id_, trace.family): ways[ip]
         for id_ in sorted(cluster.endpoints.on(call.network))
         for ip in map(text_ip, cluster.endpoints[id_].ips)
         if ip in ways
     }
 
 
-async def diagnose(trace: Trace, call: Call) -> list[Finding]:
+async def diagnose(trace: Trace, call: ServiceCall) -> list[Finding]:
     """Judge the call by the policies and, if they allow it but it fails, examine its path."""
     if call.problem:
         return [Fault(Cause.BACKENDS, call.problem, remedy=call.remedy)]
     found: list[Finding] = [
-        Passed("service", f"kube-proxy forwards {call.title} to {call.backends(trace.cluster)}")
+        PassedCheck("service", f"kube-proxy forwards {call.title} to {call.backends(trace.cluster)}")
     ]
     try:
         ruling = await trace.context.judge_call(call, trace.source.name)
@@ -65,20 +73,22 @@ async def diagnose(trace: Trace, call: Call) -> list[Finding]:
             return [*found, Fault(Cause.POLICY, f"the policy denies {ruling.reason}", remedy=ruling.remedy)]
         found.append(Step("policy", "ok", ruling.reason, remedy=ruling.remedy))
     reply = trace.request.reply
-    fault = None if reply is not None and reply.well else await _search(trace, call)
-    return [*found, *([fault] if fault else _outcome(trace, call))]
+    fault = None if reply is not None and reply.well else await _find_path_fault(trace, call)
+    return [*found, *([fault] if fault else _probe_result_findings(trace, call))]
 
 
-async def _search(trace: Trace, call: Call) -> Fault | None:
+async def _find_path_fault(trace: Trace, call: ServiceCall) -> Fault | None:
     """Follow the probes through the source's host, and then examine the paths to the backends."""
-    path = collect.probed(trace)
+    path = collect.describe_probe_path(trace)
     first = call.ways[0]
     if path.container(trace.source).routes and (trace.port or trace.request.lookup) and not first.relayed:
         path = replace(
             path, reply=None, proxied=True, port=first.called.first, udp=first.called.protocol == UDP
         )
-        path = collect.translated(path, (each.backend for each in call.ways), first.ports.first)
-        fault = best(examine(await collect.with_evidence(trace.cluster, path, trace.network)))
+        path = collect.with_dnat_target(path, (each.backend for each in call.ways), first.ports.first)
+        fault = most_likely_fault(
+            check_container_path(await collect.with_evidence(trace.cluster, path, trace.network))
+        )
         if fault is not None and fault.certainty is Certainty.SEEN:
             return fault
 
@@ -86,7 +96,7 @@ async def _search(trace: Trace, call: Call) -> Fault | None:
         remedy = f"if the pod uses another port, correct the Service's targetPort; otherwise {fault.remedy}"
         return replace(fault, detail=f"a backend of {call.title} fails: {fault.detail}", remedy=remedy)
 
-    for end, way in [*pods(trace, call).items()][: backends.EXAMINED_MAX]:
+    for end, way in [*backend_pods(trace, call).items()][: backends.EXAMINED_MAX]:
         port = way.ports.first if way.ports.protocol == TCP and trace.port else 0
         ids = [bytes.fromhex(end.id)]
         if fault := await backends.first_fault(trace, ids, port, port_closed, from_source=way.direct):
@@ -94,7 +104,7 @@ async def _search(trace: Trace, call: Call) -> Fault | None:
     return None
 
 
-def _outcome(trace: Trace, call: Call) -> Iterator[Finding]:
+def _probe_result_findings(trace: Trace, call: ServiceCall) -> Iterator[Finding]:
     source = trace.source
     request = trace.request
     first = call.ways[0]
@@ -105,10 +115,10 @@ def _outcome(trace: Trace, call: Call) -> Iterator[Finding]:
     if trace.network is None:
         yield Step("reply", "unknown", "not tried: meshd cannot send from an outside client's address")
     elif reply is None:
-        step = not_tried(source, call.address, "--port", first.called.first or "PORT", *udp)
+        step = no_probe_sent_step(source, call.address, "--port", first.called.first or "PORT", *udp)
         yield step if trace.port else replace(step, detail="not tried: a Service answers no pings")
     elif reply.well:
-        yield Passed("reply", f"a backend answers {source.name}", source.host_name)
+        yield PassedCheck("reply", f"a backend answers {source.name}", source.host_name)
         yield Summary(f"{source.name} reaches {there}")
     elif request.udp and reply.answer == "silent":
         yield Step(

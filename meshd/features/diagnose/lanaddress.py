@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.features.diagnose.facts import Step
-from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed
+from meshd.features.diagnose.faults import Cause, Fault, Finding, PassedCheck
 from meshd.features.diagnose.targets import Trace, lan_address
 from meshd.features.services.model import lanholders
 from meshd.model import HostId
@@ -37,7 +37,7 @@ def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
             else Fault(Cause.ADDRESS, detail, found.host, remedy)
         )
     elif found.state == "held":
-        yield Passed("address", f"{found.host} holds the LAN address {found.address}", found.host)
+        yield PassedCheck("address", f"{found.host} holds the LAN address {found.address}", found.host)
     elif found.state == "unattended" or (found.host and answered):
         yield Step("address", "warn", detail, found.host, found.advice)
     else:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from meshd.features.diagnose.facts import End, Path, Route, Seen, Survey
-from meshd.features.diagnose.faults import Passed, Place
+from meshd.features.diagnose.faults import FaultLocation, PassedCheck
 
 DNS_PORT = 53
 UNSEEN = Seen()
@@ -66,7 +66,7 @@ class Traffic(NamedTuple):
         return cls("ARP", "arp operation { request, reply }")
 
 
-class Span(NamedTuple):
+class NetfilterHookSpan(NamedTuple):
     """The netfilter hooks that a leg covers."""
 
     entries: tuple[str, ...] = ()  # the stages at which packets enter the leg
@@ -74,15 +74,15 @@ class Span(NamedTuple):
     bypassed: tuple[str, ...] = ()  # the iptables chains that they do not meet
 
 
-SEND = Span(("sent",), ("leaves",), ("INPUT", "FORWARD", "PREROUTING"))
-RECEIVE = Span(("arrives",), ("taken",), ("OUTPUT", "FORWARD", "POSTROUTING"))
-FORWARD = Span(("port_in", "arrives", "routed"), ("leaves", "taken"), ("OUTPUT",))
-BRIDGE = Span(("port_in",), ("port_out",), ("INPUT", "OUTPUT"))
-LOOP = Span(("sent", "arrives"), ("taken",), ("FORWARD",))
-NO_HOOKS = Span()
+SEND = NetfilterHookSpan(("sent",), ("leaves",), ("INPUT", "FORWARD", "PREROUTING"))
+RECEIVE = NetfilterHookSpan(("arrives",), ("taken",), ("OUTPUT", "FORWARD", "POSTROUTING"))
+FORWARD = NetfilterHookSpan(("port_in", "arrives", "routed"), ("leaves", "taken"), ("OUTPUT",))
+BRIDGE = NetfilterHookSpan(("port_in",), ("port_out",), ("INPUT", "OUTPUT"))
+LOOP = NetfilterHookSpan(("sent", "arrives"), ("taken",), ("FORWARD",))
+NO_HOOKS = NetfilterHookSpan()
 
 
-class Part(enum.Enum):
+class PathSegmentKind(enum.Enum):
     """The part of the way that a leg is. Only checks that concern one part ask for it."""
 
     CONTAINER_OUT = enum.auto()
@@ -107,10 +107,10 @@ class Leg(msgspec.Struct, frozen=True):
     """The evidence about some packets in one namespace."""
 
     way: "Way"
-    part: Part
-    place: Place
+    part: PathSegmentKind
+    place: FaultLocation
     survey: Survey
-    span: Span
+    span: NetfilterHookSpan
     seen: Seen
     what: str  # the packets, for messages
     traffic: Traffic
@@ -128,7 +128,7 @@ class Leg(msgspec.Struct, frozen=True):
     arp: Seen = UNSEEN  # the neighbour resolution that they wait for
     remote: Seen = UNSEEN  # the same packets on the other host
     tunnel: bool = False  # they are VXLAN or WireGuard packets
-    passed: Passed | None = None  # the finding if no check reports anything
+    passed: PassedCheck | None = None  # the finding if no check reports anything
 
     @property
     def route(self) -> Route | None:
@@ -138,7 +138,11 @@ class Leg(msgspec.Struct, frozen=True):
     @property
     def packets(self) -> str:
         """The packets as the network layer sees them, for messages: between hosts, their UDP port."""
-        return self.traffic.label if self.part in (Part.HOST_OUT, Part.UNDERLAY, Part.HOST_IN) else self.what
+        return (
+            self.traffic.label
+            if self.part in (PathSegmentKind.HOST_OUT, PathSegmentKind.UNDERLAY, PathSegmentKind.HOST_IN)
+            else self.what
+        )
 
     @property
     def lost(self) -> bool:
@@ -154,12 +158,12 @@ def legs_of(path: Path) -> Iterator[Leg]:
     if path.looped:
         yield from there.loop()
     elif path.target.host:
-        yield from there.between_endpoints()
-        yield from back.between_endpoints()
+        yield from there.endpoint_to_endpoint_legs()
+        yield from back.endpoint_to_endpoint_legs()
     else:
-        yield from there.out_of_container()
-        yield from [there.bridge(path.source)] if there.bridged else there.out_of_host()
-        yield from [back.bridge(path.source)] if there.bridged else back.into_host()
+        yield from there.container_egress_legs()
+        yield from [there.bridge(path.source)] if there.bridged else there.host_egress_legs()
+        yield from [back.bridge(path.source)] if there.bridged else back.host_ingress_legs()
         yield from back.into_container()
         yield from there.relay() if "taken" in there.left.stages and path.upstream else ()
 
@@ -173,8 +177,8 @@ class Way:
         sender, receiver = (path.source, path.target)[:: 1 if direction == "out" else -1]
         self.sender = sender
         self.receiver = receiver
-        self.near = Place(sender.host_name)
-        self.far = Place(receiver.host_name)
+        self.near = FaultLocation(sender.host_name)
+        self.far = FaultLocation(receiver.host_name)
         self.near_survey = path.survey(sender)
         self.far_survey = path.survey(receiver)
         # The container's packets on the two hosts, without encapsulation.
@@ -214,35 +218,37 @@ class Way:
             return self.receiver.mac
         return self.near_survey.device("bridge").mac
 
-    def on_host(self, end: End, part: Part, span: Span, seen: Seen = UNSEEN) -> Leg:
+    def host_leg(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, seen: Seen = UNSEEN) -> Leg:
         """Return a leg on ``end``'s host."""
         survey = self.path.survey(end)
-        return Leg(self, part, Place(end.host_name), survey, span, seen, self.what, self.traffic)
+        return Leg(self, part, FaultLocation(end.host_name), survey, span, seen, self.what, self.traffic)
 
-    def inside(self, end: End, part: Part, span: Span, flow: str) -> Leg:
+    def inside(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, flow: str) -> Leg:
         """Return a leg in ``end``'s container. ``flow`` is a key of Survey.seen."""
         path = self.path
         survey = self.path.container(end)
         with_dns = end is path.source and not (path.looped or (path.translated and path.udp))
         traffic = self.traffic._replace(with_dns=with_dns)
-        return Leg(self, part, Place.of(end), survey, span, survey.seen.get(flow, UNSEEN), self.what, traffic)
+        return Leg(
+            self, part, FaultLocation.of(end), survey, span, survey.seen.get(flow, UNSEEN), self.what, traffic
+        )
 
     # --- containers -----------------------------------------------------------------------------------------
     def loop(self) -> Iterator[Leg]:
         """Yield the legs of a container's packets to its own address, which never leave the container."""
         what = f"its own packets to {self.receiver.ip}"
-        for part, flow in ((Part.OTHER, "out"), (Part.CONTAINER_IN, "in")):
+        for part, flow in ((PathSegmentKind.OTHER, "out"), (PathSegmentKind.CONTAINER_IN, "in")):
             yield replace(
                 self.inside(self.sender, part, LOOP, flow), what=what, stalled=True, link="loopback"
             )
 
-    def out_of_container(self) -> Iterator[Leg]:
+    def container_egress_legs(self) -> Iterator[Leg]:
         """Yield the legs from the sending program to the container's bridge port."""
         path = self.path
         sender = self.sender
         left = self.left
         port = f"port {self.sender.id}"
-        leg = self.inside(sender, Part.CONTAINER_OUT, SEND, "out")
+        leg = self.inside(sender, PathSegmentKind.CONTAINER_OUT, SEND, "out")
         arrived = "port_in" in left.stages and self.next_hop_mac in ("", left.to_mac)
         stalled = not (left.stages if path.translated else arrived)
         arp = leg.survey.seen.get("arp", UNSEEN)
@@ -250,7 +256,9 @@ class Way:
 
         probed = not path.udp and "port_out" in path.seen(sender, "out_bare").stages
         if (path.reply if self.direction == "out" else probed) and port in self.near_survey.devices:
-            leg = replace(self.on_host(sender, Part.VETH, NO_HOOKS), what=f"{sender.name}'s packets")
+            leg = replace(
+                self.host_leg(sender, PathSegmentKind.VETH, NO_HOOKS), what=f"{sender.name}'s packets"
+            )
             arp = path.seen(sender, f"{self.direction}_arp")
             # The host's own probe makes the receiver ask for the gateway's MAC. That request can teach the
             # sender the receiver's MAC, so the host may see packets that were stuck during the survey.
@@ -264,10 +272,10 @@ class Way:
         receiver = self.receiver
         handed_over = "port_out" in self.came.stages
         answered = self.direction == "out" and "port_in" in path.seen(receiver, "back_bare").stages
-        leg = self.on_host(receiver, Part.OTHER, NO_HOOKS)
+        leg = self.host_leg(receiver, PathSegmentKind.OTHER, NO_HOOKS)
         yield replace(leg, stalled=handed_over and not answered, queue=f"port {receiver.id}")
 
-        leg = self.inside(receiver, Part.CONTAINER_IN, RECEIVE, "in")
+        leg = self.inside(receiver, PathSegmentKind.CONTAINER_IN, RECEIVE, "in")
         # If the source is on another host, this host probed the target in its place. The answers to those
         # probes are visible only inside the target.
         answered |= path.reply is None and "leaves" in leg.survey.seen.get("out", UNSEEN).stages
@@ -283,23 +291,23 @@ class Way:
     def bridge(self, end: End) -> Leg:
         """Return the leg across the bridge on ``end``'s host."""
         seen = self.path.seen(end, f"{self.direction}_bare")
-        leg = self.on_host(end, Part.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
+        leg = self.host_leg(end, PathSegmentKind.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
         # br_netfilter shows bridged packets to the IP firewall, and a service backend's traffic is routed.
         unrouted = leg.lost and "arrives" in seen.stages and "routed" not in seen.stages
         return replace(leg, stalled=leg.lost, harmless=NOTRACK, ingress="bridge" if unrouted else "")
 
-    def between_endpoints(self) -> Iterator[Leg]:
+    def endpoint_to_endpoint_legs(self) -> Iterator[Leg]:
         """Yield the legs from the sending container to the receiving one."""
-        yield from self.out_of_container()
+        yield from self.container_egress_legs()
         yield self.bridge(self.sender)
         if self.path.tunnelled:
-            yield from self._through_tunnel()
+            yield from self._tunnel_legs()
             yield self.bridge(self.receiver)
         elif not self.path.routed and self.path.reply is not None and self.direction == "out":
-            yield self.on_host(self.receiver, Part.LAN, NO_HOOKS, self.came)
+            yield self.host_leg(self.receiver, PathSegmentKind.LAN, NO_HOOKS, self.came)
         yield from self.into_container()
 
-    def _through_tunnel(self) -> Iterator[Leg]:
+    def _tunnel_legs(self) -> Iterator[Leg]:
         path = self.path
         flow = self.direction
         entry = replace(self.bridge(self.sender), stalled=True, queue="vxlan")
@@ -315,7 +323,7 @@ class Way:
         )
         yield from rest
         if self.swallowed and f"port {self.receiver.id}" in self.far_survey.devices:
-            leg = self.on_host(self.receiver, Part.TUNNEL_EXIT, RECEIVE, self.came)
+            leg = self.host_leg(self.receiver, PathSegmentKind.TUNNEL_EXIT, RECEIVE, self.came)
             yield from (entry, replace(leg, stalled=True, queue="vxlan"))
 
     def between_hosts(self, flow: str, port: int, via: str, what: str = "") -> Iterator[Leg]:
@@ -330,7 +338,7 @@ class Way:
         came = path.seen(self.receiver, flow)
         watched = path.watched(self.receiver)
         missing = not (came.stages or came.dropped)
-        leg = self.on_host(self.sender, Part.HOST_OUT, SEND, left)
+        leg = self.host_leg(self.sender, PathSegmentKind.HOST_OUT, SEND, left)
         leg = replace(leg, what=what or traffic.label, traffic=traffic, tunnel=via != "control")
         stalled = missing and (watched or not path.answered(self.receiver) or "leaves" not in left.stages)
         sending = replace(leg, stalled=stalled, strict=self.swallowed or missing, via=via, link="underlay")
@@ -341,11 +349,13 @@ class Way:
         if left.stages and missing and watched:
             unresolved = sending.route is not None and sending.route.neighbour == "failed"
             arp = path.seen(self.receiver, "host_arp") if unresolved else UNSEEN
-            yield replace(leg, part=Part.UNDERLAY, span=NO_HOOKS, stalled=True, queue=queue, arp=arp)
+            yield replace(
+                leg, part=PathSegmentKind.UNDERLAY, span=NO_HOOKS, stalled=True, queue=queue, arp=arp
+            )
         way = f"{traffic.label} from {self.near} to {self.far}"
         taken = "taken" in came.stages
-        passed = Passed(traffic.label, f"{way} passes", self.far.host, way) if taken else None
-        yield replace(leg, part=Part.HOST_IN, span=RECEIVE, strict=True, passed=passed)
+        passed = PassedCheck(traffic.label, f"{way} passes", self.far.host, way) if taken else None
+        yield replace(leg, part=PathSegmentKind.HOST_IN, span=RECEIVE, strict=True, passed=passed)
 
     def connections(self, *, silent: bool = False) -> Iterator[Leg]:
         """Yield the legs of the sending daemon's TCP connections. ``silent`` says that they get no answer."""
@@ -359,12 +369,12 @@ class Way:
             (self.receiver, self.sender, RECEIVE, "control_asked"),
         ):
             traffic = Traffic.of("to" if span is SEND else "from", path.address_of_host(peer))
-            leg = self.on_host(end, Part.CONTROL, span, path.seen(end, flow))
+            leg = self.host_leg(end, PathSegmentKind.CONTROL, span, path.seen(end, flow))
             leg = replace(leg, what=what, traffic=traffic, stalled=silent and span is SEND, via="control")
             yield replace(leg, link="underlay", queue="underlay", arp=path.seen(end, "host_arp"))
 
     # --- addresses that the host routes or translates -------------------------------------------------------
-    def out_of_host(self) -> Iterator[Leg]:
+    def host_egress_legs(self) -> Iterator[Leg]:
         """Yield the legs of a container's packets through its host, which routes them."""
         path = self.path
         seen = self.left
@@ -372,7 +382,7 @@ class Way:
         kind = route.kind if (route := self.near_survey.routes.get(via)) else ""
         # The host does not route the packets of a macvlan or ipvlan.
         due = bool(seen.stages if path.routed else seen.stages - {"port_in", "port_out"})
-        leg = self.on_host(self.sender, Part.ROUTER_OUT, FORWARD if due else NO_HOOKS, seen)
+        leg = self.host_leg(self.sender, PathSegmentKind.ROUTER_OUT, FORWARD if due else NO_HOOKS, seen)
         leg = replace(leg, harmless=SOURCE_NAT, strict=bool(path.translated), via=via)
         # Translated UDP probes are DNS queries, which the host answers and never forwards.
         forwards = leg.lost and not path.udp if path.translated else path.routed and kind != "local"
@@ -383,19 +393,19 @@ class Way:
             link="underlay" if kind == "none" else "",
             queue="bridge" if leg.lost else "",
             ingress="bridge" if forwards else "",
-            passed=Passed("outside", passed, self.near.host) if due else None,
+            passed=PassedCheck("outside", passed, self.near.host) if due else None,
         )
         if due and path.reply is not None and not path.seen(self.sender, "back_bare").stages:
-            yield replace(leg, part=Part.BEYOND, span=NO_HOOKS, stalled=True, queue="uplink")
+            yield replace(leg, part=PathSegmentKind.BEYOND, span=NO_HOOKS, stalled=True, queue="uplink")
 
-    def into_host(self) -> Iterator[Leg]:
+    def host_ingress_legs(self) -> Iterator[Leg]:
         """Yield the leg of the answers through the host to the container's bridge."""
         path = self.path
         seen = self.came
         span = NO_HOOKS if not path.routed else SEND if "sent" in seen.stages else FORWARD
         out = None if path.translated else self.far_survey.routes.get("out")
         via = f"to {self.receiver.id}" if path.translated else "back"
-        leg = replace(self.on_host(self.receiver, Part.ROUTER_IN, span, seen), via=via)
+        leg = replace(self.host_leg(self.receiver, PathSegmentKind.ROUTER_IN, span, seen), via=via)
         queue = "bridge" if seen.stages else ""
         ingress = "uplink" if out and out.kind != "local" else ""
         yield replace(leg, stalled="port_out" not in seen.stages, queue=queue, ingress=ingress)
@@ -406,7 +416,7 @@ class Way:
         # If the container addressed the upstream resolver, its answers were traced as answers to the probes.
         if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
             came = back
-        leg = self.on_host(self.sender, Part.RELAY, SEND, left)
+        leg = self.host_leg(self.sender, PathSegmentKind.RELAY, SEND, left)
         what = "the queries that meshd relays"
         stalled = not (came.stages or came.dropped)
         yield replace(leg, what=what, traffic=Traffic.udp(DNS_PORT), stalled=stalled, via="relay")

@@ -16,15 +16,15 @@ from meshd.features.diagnose import causes, collect, kubeservices
 from meshd.features.diagnose.checks import follow
 from meshd.features.diagnose.evidence import TRANSLATED_MAX
 from meshd.features.diagnose.facts import End, Path, Seen
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Place, best
-from meshd.features.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, Part, Traffic, Way
-from meshd.features.diagnose.path import examine
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, most_likely_fault
+from meshd.features.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, PathSegmentKind, Traffic, Way
+from meshd.features.diagnose.path import check_container_path
 from meshd.features.diagnose.requests import Lookup
 from meshd.features.diagnose.targets import Trace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.dns.zone import DOMAIN
-from meshd.features.policy.explain.kubeservices import Call
+from meshd.features.policy.explain.kubeservices import ServiceCall
 
 MESHD = NAME_SERVERS[0]
 RESULTS = {
@@ -42,27 +42,27 @@ async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
     source = trace.source
     local = trace.target.ip
     via = ""
-    path = replace(collect.probed(trace), port=DNS_PORT, udp=True, reply=None)
+    path = replace(collect.describe_probe_path(trace), port=DNS_PORT, udp=True, reply=None)
     fault = None
     if ip_address(local).is_loopback:
         seen = (inside := path.container(source)).seen
         forwarded = seen.get("forwarded", Seen())
         answers = seen.get("answers", Seen())
         upstream = forwarded.headers["sent"][1] if "sent" in forwarded.headers else ""
-        fault = _forwarder(trace, path, lookup, upstream)
+        fault = _diagnose_loopback_forwarder(trace, path, lookup, upstream)
         # meshctl keeps querying the forwarder, so the forwarded queries serve as the probes from here on.
         onward = {source.id: replace(inside, seen={"out": forwarded, "in": answers})} if upstream else {}
         path = replace(path, target=End("", upstream or local), inside=onward)
         via = f" ({local} forwards to {upstream})" if upstream and not fault else ""
-    elif isinstance(call := await kubeservices.locate(trace), Call):
-        fault = await _cluster_dns(trace, call, lookup)
+    elif isinstance(call := await kubeservices.find_service_call(trace), ServiceCall):
+        fault = await _diagnose_kubernetes_dns(trace, call, lookup)
     path = replace(path, target=End(f"its resolver {path.target.ip}", path.target.ip))
-    fault = fault or await _resolver(trace, path, lookup)
+    fault = fault or await _diagnose_external_resolver(trace, path, lookup)
     joint = "; the cause is unknown:" if fault.certainty is Certainty.SYMPTOM else ":"
     return replace(fault, detail=f"{source.name} cannot resolve {lookup.name}{joint} {fault.detail}{via}")
 
 
-async def _cluster_dns(trace: Trace, call: Call, lookup: Lookup) -> Fault:
+async def _diagnose_kubernetes_dns(trace: Trace, call: ServiceCall, lookup: Lookup) -> Fault:
     """Find out why a resolver that is a Kubernetes Service does not answer."""
     result = f"its resolver, {call.title}, {RESULTS[lookup.answer]}"
     host = trace.source.host_name
@@ -70,10 +70,10 @@ async def _cluster_dns(trace: Trace, call: Call, lookup: Lookup) -> Fault:
         return Fault(Cause.NAME, result, host, "check the name and its DNS record")
     remedy = f"read the logs of its backends: {call.backends(trace.cluster)}"
     unknown = Fault(Cause.NAME, result, host, remedy, certainty=Certainty.SYMPTOM)
-    return best(await kubeservices.diagnose(trace, call)) or unknown
+    return most_likely_fault(await kubeservices.diagnose(trace, call)) or unknown
 
 
-async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
+async def _diagnose_external_resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
     """Find out why a resolver outside the container does not answer."""
     cluster = trace.cluster
     server = trace.context.resolver
@@ -95,9 +95,9 @@ async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
             f"check the name; for outside names, attach {source.name} to a network that is not internal",
         )
     upstream = server.upstream_for(resolver) if relayed else ()
-    fault = None if lookup.answer == "unknown" else await _follow(trace, path, upstream)
+    fault = None if lookup.answer == "unknown" else await _trace_dns_queries(trace, path, upstream)
     # A resolver that is silent about one name may only be waiting for that domain's name servers.
-    if fault and not (fault.cause is Cause.RESOLVER and await outage.any_answers(upstream)):
+    if fault and not (fault.cause is Cause.RESOLVER and await outage.any_server_answers(upstream)):
         return fault
     if lookup.direct == "answered":
         remedy = f"put `nameserver {MESHD}` first in {source.name}'s /etc/resolv.conf (Docker: --dns)"
@@ -111,7 +111,7 @@ async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
         result += f", and meshd's name server {MESHD} {RESULTS[lookup.direct]}"
     if upstream:
         result += f"; meshd relays such names to {', '.join(upstream)}, which "
-        if fault or await outage.any_answers(upstream):
+        if fault or await outage.any_server_answers(upstream):
             result += "answers other queries: the name's domain may be broken, "
             result += "or the container's network may not reach that resolver"
         else:
@@ -120,13 +120,15 @@ async def _resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
     return wrong(result, f"test that resolver on {source.host_name}: {test}", Certainty.SYMPTOM)
 
 
-async def _follow(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | None:
+async def _trace_dns_queries(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | None:
     """Follow the queries to meshd's name server, and from there to the resolvers ``upstream``."""
     resolver = path.target.ip
     inside = path.container(path.source)
     path = replace(path, upstream=(*upstream[:TRANSLATED_MAX],))
-    path = collect.translated(path, NAME_SERVERS, NAME_PORT)
-    fault = best(examine(await collect.with_evidence(trace.cluster, path, trace.network)))
+    path = collect.with_dnat_target(path, NAME_SERVERS, NAME_PORT)
+    fault = most_likely_fault(
+        check_container_path(await collect.with_evidence(trace.cluster, path, trace.network))
+    )
     if fault is not None and fault.certainty <= Certainty.SILENCE:
         return fault
     # A routing rule, such as a VPN client's, may divert the queries. Another resolver may be the VPN's own.
@@ -137,13 +139,13 @@ async def _follow(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | 
         return None
     why = f"although meshd answers the queries to that resolver on {device.name}"
     diverted = route.rule and route.kind == "unicast" and route.device != device.name
-    return causes.wrong_route(Place.of(path.source), route, why) if diverted else None
+    return causes.wrong_route(FaultLocation.of(path.source), route, why) if diverted else None
 
 
-def _forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault | None:
+def _diagnose_loopback_forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault | None:
     """Report a fault of the container's resolver on loopback, which forwards to ``upstream``."""
     server = trace.context.resolver
-    place = Place.of(path.source)
+    place = FaultLocation.of(path.source)
     local = path.target.ip
     docker = local == DOCKER_RESOLVER
     inside = path.container(path.source)
@@ -151,14 +153,14 @@ def _forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault
     remedy = f"put `nameserver {MESHD}` first in {place}'s /etc/resolv.conf"
     way = Way(path, "out")
     legs = (
-        replace(way.inside(path.source, Part.OTHER, span, flow), what=what, traffic=Traffic.dns())
+        replace(way.inside(path.source, PathSegmentKind.OTHER, span, flow), what=what, traffic=Traffic.dns())
         for flow, span, what in (
             ("out", LOOP, f"its queries to {resolver}"),
             ("forwarded", SEND, f"the queries that {resolver} forwards to {upstream}"),
             ("answers", RECEIVE, f"the answers from {upstream} to {resolver}"),
         )
     )
-    if fault := best(follow(legs)):
+    if fault := most_likely_fault(follow(legs)):
         return fault
     # meshd's proxy in a container turns a refusal by Docker's resolver into SERVFAIL.
     proxy = server.proxy_of(bytes.fromhex(path.source.id)) if docker else None

@@ -22,10 +22,10 @@ _PATTERN = "m[dhopsuvw]????????*"
 _PROBLEM = "runs DHCP on meshd's devices, which can break names and change the host's routes"
 
 
-def findings(root: Path = Path("/")) -> Iterator[Finding]:
+def check_dhcp_clients(root: Path = Path("/")) -> Iterator[Finding]:
     """Warn if dhcpcd or ConnMan is running, and its configuration does not exclude meshd's devices."""
     # A dhcpcd that serves a single interface has another pid file.
-    if lexists(root / "run/dhcpcd/pid") and _dhcpcd_takes_devices(_read(root / DHCPCD_FILE)):
+    if lexists(root / "run/dhcpcd/pid") and _dhcpcd_takes_devices(_read_text_or_empty(root / DHCPCD_FILE)):
         edit = shell.command("sed", "-i", f"1i denyinterfaces {_PATTERN}", f"/{DHCPCD_FILE}")
         flush = f"ip address flush to 169.254.0.0/16 noprefixroute label '{_PATTERN}'"
         # dhcpcd leaves its addresses behind, and has erased meshd's settings in systemd-resolved.
@@ -34,7 +34,7 @@ def findings(root: Path = Path("/")) -> Iterator[Finding]:
     if lexists(root / "run/systemd/units/invocation:connman.service"):
         *_, value = (
             CONNMAN_DEFAULT,
-            *re.findall(rf"(?m)^\s*{CONNMAN_KEY}\s*=(.*)", _read(root / CONNMAN_FILE)),
+            *re.findall(rf"(?m)^\s*{CONNMAN_KEY}\s*=(.*)", _read_text_or_empty(root / CONNMAN_FILE)),
         )
         ignored = tuple(value.replace(",", " ").split())
         if taken := sorted({name[:2] for name in _EXAMPLES if not name.startswith(ignored)}):
@@ -55,7 +55,7 @@ def _dhcpcd_takes_devices(text: str) -> bool:
     return bool(matched(patterns("allowinterfaces") or ["*"]) - matched(patterns("denyinterfaces")))
 
 
-def _read(file: Path) -> str:
+def _read_text_or_empty(file: Path) -> str:
     try:
         return file.read_text(errors="replace")
     except OSError:

@@ -13,7 +13,7 @@ OWN_TABLE = re.compile(rf"{MARK}([-_]\w+)*")
 POLICY_TABLE = "policy"  # ends the names of the tables that enforce a network policy
 
 
-class Reason(NamedTuple):
+class DropReason(NamedTuple):
     """The purpose of some rules."""
 
     chain: str  # a regular expression
@@ -31,47 +31,47 @@ NAT_REMEDY = (
 _OWN_PORTS = "containers and other programs may not send to meshd's own gossip and tunnel ports"
 # The first match counts.
 REASONS = (
-    Reason(
+    DropReason(
         r"m_(refuse|service)",
         "the service does not have that port, or this host knows no ready backend for it",
         "check the service's ports and backends: meshctl service ls",
     ),
-    Reason(
+    DropReason(
         r"m_(sent|stray)",
         "the frames have an isolated container's MAC or address, but use another bridge port than its own",
         "look for a foreign port on the network's bridge: bridge link",
     ),
-    Reason(
+    DropReason(
         ".*",
         "a Kubernetes NetworkPolicy does not allow them",
         "see which policy denied them: meshctl policy denied",
         table="_podpolicy",
     ),
-    Reason(
+    DropReason(
         ".*",
         "the network policy, as this host has it, does not allow them",
         "check the isolations and rules: meshctl policy ls",
         table=POLICY_TABLE,
     ),
-    Reason(
+    DropReason(
         r"m_closed",
         "meshd's name server takes only DNS queries, and internal networks reach nothing else on the host",
         "to test the name server, trace it with --port 53 --udp",
     ),
-    Reason(
+    DropReason(
         ".*",
         "the network is internal",
         "to reach the host or the outside, attach the container to a network that is not internal",
         expression="@m_internal",
     ),
-    Reason(r"m_(forward|containers)", _OWN_PORTS, "use another port", expression="dport"),
-    Reason(r"m_tunnelled", _OWN_PORTS, "use another port"),
-    Reason(
+    DropReason(r"m_(forward|containers)", _OWN_PORTS, "use another port", expression="dport"),
+    DropReason(r"m_tunnelled", _OWN_PORTS, "use another port"),
+    DropReason(
         r"m_(raw|loopback|containers)",
         "their source address looks forged: it belongs to this host, or to a network on another interface",
         "look for an address or subnet that is used twice: ip address; ip route show table all",
     ),
-    Reason(
+    DropReason(
         r"m_open",
         (
             "they come from outside the container's network, and match neither a published port "
@@ -79,27 +79,27 @@ REASONS = (
         ),
         "publish the container's port, and connect to the host's address",
     ),
-    Reason(
+    DropReason(
         r"m_bare",
         "they were not masqueraded, possibly because of a notrack rule or another program's NAT rule",
         "delete that rule; to find it: nft list ruleset; iptables-legacy-save; ip6tables-legacy-save",
     ),
-    Reason(
+    DropReason(
         r"m_stranger",
         "the tunnel packets come from an address that this host does not know as a member's",
         NAT_REMEDY,
     ),
-    Reason(
+    DropReason(
         r"m_encrypted",
         "the network is encrypted, and the packets travel outside its WireGuard tunnel",
         "delete the NAT or routing rule that diverts them: nft list ruleset; ip -6 rule",
     ),
-    Reason(
+    DropReason(
         r"m_container_(ip|udp6)",
         "the container may not act as a DHCP server",
         "if it should, attach it with --allow dhcp-server",
     ),
-    Reason(
+    DropReason(
         r"m_(foreign|container_arp|claim|chosen_\w+)",
         "their source address or MAC is not one that meshd gave to the container (anti-spoofing)",
         (
@@ -111,17 +111,17 @@ REASONS = (
 UNKNOWN = "the cause is unknown", "check whether another program changes meshd's rules: meshctl doctor"
 
 
-def is_own(rule: Rule | None) -> bool:
+def is_meshd_rule(rule: Rule | None) -> bool:
     """Return whether a rule is in one of meshd's tables."""
     return rule is not None and bool(OWN_TABLE.fullmatch(rule.table))
 
 
 def is_policy(rule: Rule | None) -> bool:
     """Return whether a rule enforces a network policy."""
-    return rule is not None and is_own(rule) and rule.table.endswith(POLICY_TABLE)
+    return rule is not None and is_meshd_rule(rule) and rule.table.endswith(POLICY_TABLE)
 
 
-def is_routine(rule: Rule, expression: str) -> bool:
+def is_routine_drop(rule: Rule, expression: str) -> bool:
     """Return whether one of meshd's rules drops packets as part of its normal work.
 
     One turns a resolver's failure into an ICMP error for the container (dns/redirect.py), one drops a reply
@@ -132,7 +132,7 @@ def is_routine(rule: Rule, expression: str) -> bool:
     return (rule.chain == "m_host" and rule.table.endswith("_names")) or rule.chain == "m_replies"
 
 
-def explain(rule: Rule, expression: str) -> tuple[str, str]:
+def explain_drop(rule: Rule, expression: str) -> tuple[str, str]:
     """Return why one of meshd's rules dropped a probe, and the remedy. ``expression`` is in nft syntax."""
     for each in REASONS:
         located = re.fullmatch(each.chain, rule.chain) and rule.table.endswith(each.table)

@@ -14,18 +14,18 @@ from meshd import shell
 from meshd.core.plan.tunnel import ENABLE_IPV6
 from meshd.core.state.networks.encrypted import PADDED_TO
 from meshd.features.diagnose import causes
-from meshd.features.diagnose.checks import TRACE_AGAIN, follow, look_inside, trace_there
-from meshd.features.diagnose.facts import Device, End, Path, Seen, Silence, Step, Underlay
+from meshd.features.diagnose.checks import TRACE_AGAIN, follow, inside_container_fault, remote_trace_advice
+from meshd.features.diagnose.facts import Device, End, NoAnswerReason, Path, Seen, Step, Underlay
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
     Fault,
+    FaultLocation,
     Finding,
-    LastSeen,
-    Passed,
-    Place,
+    LastSeenLocation,
+    PassedCheck,
     Summary,
-    best,
+    most_likely_fault,
 )
 from meshd.features.diagnose.legs import Way, legs_of
 from meshd.model import text_first
@@ -37,20 +37,37 @@ LOSS_REMEDY = "look for congestion, a rate limit or a faulty link between the tw
 OTHER_FAMILIES = {4: ("ip6", "ip6tables-legacy"), 6: ("ip", "iptables-legacy")}
 
 
-def examine(path: Path) -> list[Finding]:
+def check_container_path(path: Path) -> list[Finding]:
     """Run all checks on the path from a container."""
-    found = [*_membership(path), *_routes(path), *_narrow_site(path)]
+    found = [*_check_membership(path), *_nat_and_relay_findings(path), *_check_remote_site_mtu(path)]
     if path.reply is not None and path.reply.well:
-        found += [*_silent_daemons(path, works=True), *_loss(path), *_shaping(path), *_application(path)]
+        found += [
+            *_silent_daemons(path, works=True),
+            *_locate_partial_loss(path),
+            *_check_traffic_shaping(path),
+            *_check_application_responds(path),
+        ]
     else:
-        found += [each for end in dict.fromkeys((path.source, path.target)) for each in _interface(path, end)]
-        found += [*_source(path), *_records(path), *_devices(path), *_kernel(path)]
-        found += [*_sizes(path), *_probes(path), *_closed_chains(path), *_target_port(path)]
-        found += [*_loss(path), *_checksums(path)]
-        found += [*_path_mtu(path), *_application(path)] if path.reply is None else ()
+        found += [
+            each for end in dict.fromkeys((path.source, path.target)) for each in _check_interface(path, end)
+        ]
+        found += [
+            *_check_source_address_port(path),
+            *_check_records_match(path),
+            *_check_devices(path),
+            *_check_kernel_objects(path),
+        ]
+        found += [
+            *_check_large_packet_loss(path),
+            *_trace_probes(path),
+            *_check_blocking_chains(path),
+            *_check_target_port(path),
+        ]
+        found += [*_locate_partial_loss(path), *_check_checksum_offload(path)]
+        found += [*_path_mtu(path), *_check_application_responds(path)] if path.reply is None else ()
         found += _silent_daemons(path)
         found += _lost_probes(path, found) if path.reply is None else ()
-    return [*found, *_obstacles(path, found)]
+    return [*found, *_known_problem_findings(path, found)]
 
 
 def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
@@ -61,14 +78,16 @@ def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
     there = target.name + f" {path.service}" * bool(path.port)
     if reply is None:
         to = target.ip if ":" in target.ip else target.name  # a name would select IPv4
-        yield not_tried(source, to, *path.options, inconclusive=path.remote and best(found) is not None)
+        yield no_probe_sent_step(
+            source, to, *path.options, inconclusive=path.remote and most_likely_fault(found) is not None
+        )
         yield Summary(f"nothing wrong was found up to {there}")
     elif reply.well:
         covers = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
-        yield Passed("reply", f"{target.name} answers {source.name}{covers}", source.host_name)
-        yield Summary(f"{source.name} reaches {there}{_through(path)}")
-    elif _delivered(path):
-        how = f"to check the socket and firewall in {target.name}, {trace_there(path, target)}"
+        yield PassedCheck("reply", f"{target.name} answers {source.name}{covers}", source.host_name)
+        yield Summary(f"{source.name} reaches {there}{_relay_suffix_text(path)}")
+    elif _were_udp_probes_delivered(path):
+        how = f"to check the socket and firewall in {target.name}, {remote_trace_advice(path, target)}"
         how *= target.id not in path.inside
         yield Step("reply", "unknown", f"{target.name} sends no answer", source.host_name, how)
         yield Summary(f"datagrams from {source.name} reach {there}, which does not answer them")
@@ -81,10 +100,10 @@ def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
         elif reply.answer == "answered":
             what = f"{target.name} answers small packets, and none of {path.mtu} bytes"
         symptom = Fault(Cause.REPLY, what, source.host_name, certainty=Certainty.SYMPTOM)
-        yield symptom if best(found) else _unknown(path, symptom, found)
+        yield symptom if most_likely_fault(found) else _unknown_cause_fault(path, symptom, found)
 
 
-def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
+def check_host_path(path: Path, *, endpoint: bool) -> list[Finding]:
     """Run the checks of `meshctl ping` on the path between two hosts.
 
     ``endpoint`` is true if the user pinged an endpoint, which must then answer the host that it is on. If the
@@ -95,35 +114,35 @@ def examine_hosts(path: Path, *, endpoint: bool) -> list[Finding]:
         path = replace(path, source=source, target=target)
     ways = (Way(path, "out"), Way(path, "back"))
     target = path.target
-    if not (found := [*_membership(path)]):
-        found += [*_routes(path), *_narrow_site(path)]
+    if not (found := [*_check_membership(path)]):
+        found += [*_nat_and_relay_findings(path), *_check_remote_site_mtu(path)]
         for way in ways if path.direct else ():
             found += follow(way.between_hosts(f"gossip_{way.direction}", path.gossip_port, "control"))
-        found += _tunnel(path)
+        found += _check_tunnel(path)
         for way in ways if path.tunnelled else ():
-            found += follow(way.between_endpoints())
-        found += [*_loss(path), *_path_mtu(path), *_tcp(path)]
+            found += follow(way.endpoint_to_endpoint_legs())
+        found += [*_locate_partial_loss(path), *_path_mtu(path), *_check_daemon_tcp(path)]
         if not path.tunnelled and path.source.host != target.host:
             why = "not tried: no overlay has endpoints on both hosts"
             found.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
-        found += [*_interface(path, target), *_target_port(path)] if endpoint else []
+        found += [*_check_interface(path, target), *_check_target_port(path)] if endpoint else []
         found += _silent_daemons(path)
-        found += _untested(path) or _lost_probes(path, found)
+        found += _missing_trace_warnings(path) or _lost_probes(path, found)
     if not endpoint:
-        success = f"{path.source.name} and {target.name} reach each other{_through(path)}"
+        success = f"{path.source.name} and {target.name} reach each other{_relay_suffix_text(path)}"
         success += "" if path.tunnelled else " on the gossip port; no tunnel was tested"
     elif path.of(target).answer == "answered":
         success = f"{target.name} answers {target.host_name}"
     else:
         success = f"nothing wrong was found up to {target.name}"
-        if not best(found):
+        if not most_likely_fault(found):
             found.append(Step("reply", "unknown", f"{target.name} was not seen to answer", target.host_name))
-    return [*found, *_obstacles(path, found), Summary(success)]
+    return [*found, *_known_problem_findings(path, found), Summary(success)]
 
 
-def _obstacles(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
+def _known_problem_findings(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
     """Report the problems that the two daemons know of (known.py), if they can explain the best fault."""
-    top = best(found)
+    top = most_likely_fault(found)
     steps = dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles))
     # Gossip finds its way around a wrong address as it does through NAT, so its probes show no fault.
     detour = any(step.step == Cause.RELAY for step in steps)
@@ -143,7 +162,7 @@ def _obstacles(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
             yield known if step.state == "wrong" else step
 
 
-def _membership(path: Path) -> Iterator[Finding]:
+def _check_membership(path: Path) -> Iterator[Finding]:
     """Report hosts that are no longer members, since the other hosts drop their packets."""
     for end in (path.source, path.target):
         if end.host_state in AWAY:
@@ -155,34 +174,34 @@ def _membership(path: Path) -> Iterator[Finding]:
             yield Fault(Cause.MEMBER, what, end.host_name, f"on {end.host_name}{reset}: meshctl join TOKEN")
 
 
-def _routes(path: Path) -> Iterator[Finding]:
+def _nat_and_relay_findings(path: Path) -> Iterator[Finding]:
     """Say how the source's host reaches the target's, if NAT or a relay is involved."""
     if route := path.of(path.source).route:
-        yield Passed("path", route, path.source.host_name)
+        yield PassedCheck("path", route, path.source.host_name)
 
 
-def _through(path: Path) -> str:
+def _relay_suffix_text(path: Path) -> str:
     return f" through the relay {path.relay}" if path.relay else ""
 
 
-def _interface(path: Path, end: End) -> Iterator[Finding]:
+def _check_interface(path: Path, end: End) -> Iterator[Finding]:
     found = path.of(end).interfaces.get(end.id)
     if found is None:
         return
     at = end.host_name
-    place = Place.of(end)
+    place = FaultLocation.of(end)
     devices = path.survey(end).devices
     port = devices.get(f"port {end.id}")
     device = devices.get(f"interface {end.id}")
     called = f"{end.name}'s interface {found.name}"
-    repair = partial(_repair, path, end, found.name)
+    repair = partial(_interface_repair_fault, path, end, found.name)
     if not found.there:
         what = f"{end.name}'s interface is gone, and its container perhaps with it"
         detach = shell.meshctl("detach", path.network, "--endpoint", end.id[:12])
         remedy = f"on {at}, restart the container, or attach it again after: {detach}"
         yield Fault(Cause.INTERFACE, what, at, remedy)
     elif port is not None and not port.up:
-        yield from causes.link_down(Place(at), port, f"the host's end of {end.name}'s veth pair")
+        yield from causes.link_down(FaultLocation(at), port, f"the host's end of {end.name}'s veth pair")
     elif not found.up:  # going down also deleted the interface's routes and IPv6 addresses
         yield repair(f"{called} is down", "ip", "link", "set", found.name, "up")
     elif device is not None and ":" in end.ip and not device.ipv6:
@@ -196,28 +215,28 @@ def _interface(path: Path, end: End) -> Iterator[Finding]:
         yield place.fault(Cause.INTERFACE, what, "ip", "link", "set", found.name, "address", end.mac)
     elif device is not None and path.routed and not device.arp:
         yield from causes.arp_off(place, device)
-    elif device is not None and (narrow := _narrow_prefix(path, end, device)):
+    elif device is not None and (narrow := _prefix_excluding_next_hop(path, end, device)):
         what = f"{called} has the address {narrow} instead of {path.address_of(end)}, so its subnet is wrong"
         yield repair(what, "ip", "address", "del", narrow, "dev", found.name)
     else:
-        yield Passed("interface", f"{found.name} is up with {end.ip}", at, "the containers' interfaces")
+        yield PassedCheck("interface", f"{found.name} is up with {end.ip}", at, "the containers' interfaces")
 
 
-def _source(path: Path) -> Iterator[Finding]:
+def _check_source_address_port(path: Path) -> Iterator[Finding]:
     """Report that the source container has no free port, or chooses a source address which does not work."""
     source = path.source
     target = path.target
-    yield from causes.no_free_port(Place.of(source), path.container(source))
+    yield from causes.no_free_port(FaultLocation.of(source), path.container(source))
     if path.reply and path.reply.bad_source and (own := path.of(source).interfaces.get(source.id)):
         what = (
             f"{source.name}'s routes choose the source address {path.reply.bad_source} for {target.name}, "
             f"and only packets from its own address {source.ip} are answered"
         )
         way = (target.ip, "dev", own.name, "src", source.ip)
-        yield Place.of(source).fault(Cause.ROUTE, what, "ip", "route", "replace", *way)
+        yield FaultLocation.of(source).fault(Cause.ROUTE, what, "ip", "route", "replace", *way)
 
 
-def _shaping(path: Path) -> Iterator[Finding]:
+def _check_traffic_shaping(path: Path) -> Iterator[Finding]:
     """Point out the qdiscs that can make a working path slow."""
     for owner, device in path.devices():
         if device.root_qdisc not in causes.PLAIN_QDISCS:
@@ -227,7 +246,7 @@ def _shaping(path: Path) -> Iterator[Finding]:
             yield Step("tc", "warn", what, remedy=f"if the path is slow, look at it on {owner}: {show}")
 
 
-def _application(path: Path) -> Iterator[Finding]:
+def _check_application_responds(path: Path) -> Iterator[Finding]:
     """Warn if the target's kernel completes TCP handshakes, but its application does not seem to run."""
     end = path.target
     inside = path.inside.get(path.target.id)
@@ -243,11 +262,11 @@ def _application(path: Path) -> Iterator[Finding]:
             f"{end.name}'s kernel completes the handshake on {path.service}, but the application neither "
             "answers nor closes the connection: it may be frozen or overloaded"
         )
-        remedy = f"to check its accept queue, {trace_there(path, end)}"
+        remedy = f"to check its accept queue, {remote_trace_advice(path, end)}"
         yield Step("application", "warn", what, end.host_name, remedy)
 
 
-def _delivered(path: Path) -> bool:
+def _were_udp_probes_delivered(path: Path) -> bool:
     """Return whether the target received the UDP probes, although it sent no reply.
 
     If its container was not inspected, it is enough that the probes reached the container's bridge port.
@@ -262,7 +281,7 @@ def _delivered(path: Path) -> bool:
     return "port_out" in path.seen(path.target, "out_bare").stages
 
 
-def _narrow_prefix(path: Path, end: End, device: Device) -> str:
+def _prefix_excluding_next_hop(path: Path, end: End, device: Device) -> str:
     """Return the device's "address/prefix" if the prefix is too long to include the next hop, or else "".
 
     The next hop is the other endpoint or, if the other end is no endpoint, the gateway.
@@ -276,7 +295,7 @@ def _narrow_prefix(path: Path, end: End, device: Device) -> str:
     return "" if covered else "".join(held[:1])
 
 
-def _repair(path: Path, end: End, device: str, detail: str, *first: str) -> Fault:
+def _interface_repair_fault(path: Path, end: End, device: str, detail: str, *first: str) -> Fault:
     """Report an interface that needs the command ``first``, and then its address and default route back."""
     commands = [shell.command(*first)] if first else []
     if address := path.address_of(end):
@@ -286,24 +305,24 @@ def _repair(path: Path, end: End, device: str, detail: str, *first: str) -> Faul
         route = shell.command("ip", "route", "add", "default", "via", path.gateway, "dev", device)
         commands += [f"({route} || true)"] if path.gateway else []
     hint = "" if first else "restore it"
-    return Place.of(end).fault_line(Cause.INTERFACE, detail, " && ".join(commands), hint)
+    return FaultLocation.of(end).fault_with_shell_remedy(Cause.INTERFACE, detail, " && ".join(commands), hint)
 
 
-def _devices(path: Path) -> Iterator[Finding]:
+def _check_devices(path: Path) -> Iterator[Finding]:
     """Check the bridges, the bridge ports on the path, and the tunnel."""
     for end in {end.host: end for end in (path.source, path.target) if end.host}.values():
-        host = Place(end.host_name)
+        host = FaultLocation(end.host_name)
         devices = path.survey(end).devices
         bridge = devices.get("bridge")
         yield from causes.link_down(host, bridge, f"the bridge of {path.network}")
         roles = {f"port {each.id}": f"the port of {each.name}" for each in (path.source, path.target)}
         roles |= {"vxlan": f"the VXLAN device of {path.network}"} if path.tunnelled else {}
         for key, role in roles.items():
-            yield from causes.bridge_port(host, devices.get(key), bridge, role)
-    yield from _tunnel(path)
+            yield from causes.bridge_port_faults(host, devices.get(key), bridge, role)
+    yield from _check_tunnel(path)
 
 
-def _tunnel(path: Path) -> Iterator[Finding]:
+def _check_tunnel(path: Path) -> Iterator[Finding]:
     """Check both hosts' ends of the tunnel."""
     if not path.tunnelled:
         return
@@ -313,18 +332,20 @@ def _tunnel(path: Path) -> Iterator[Finding]:
         what = f"{ends[0].host_name} uses the VXLAN port {one}, and {ends[1].host_name} uses {other}"
         yield Fault(Cause.TUNNEL, what, "", "set the same [vxlan] port on all hosts, and restart meshd")
     for end in ends if path.wireguard_port else ():
-        host = Place(end.host_name)
+        host = FaultLocation(end.host_name)
         device = path.survey(end).devices.get("tunnel")
         down = f"{host}'s end of the encrypted tunnel (WireGuard) is down"
         if device is not None and not device.ipv6:
-            yield host.fault_line(Cause.TUNNEL, f"{down}: IPv6 is disabled on {device.name}", ENABLE_IPV6)
+            yield host.fault_with_shell_remedy(
+                Cause.TUNNEL, f"{down}: IPv6 is disabled on {device.name}", ENABLE_IPV6
+            )
         elif (trouble := path.of(end).tunnel) is not None:
             yield host.fault(Cause.TUNNEL, f"{down}: {trouble[0]}", hint=trouble[1])
         else:
             yield from causes.link_down(host, device, "the encrypted tunnel")
 
 
-def _records(path: Path) -> Iterator[Finding]:
+def _check_records_match(path: Path) -> Iterator[Finding]:
     """Check that each host has the same record of the remote endpoint as that endpoint's host has."""
     if not path.target.host or path.source.host == path.target.host:
         return
@@ -339,10 +360,12 @@ def _records(path: Path) -> Iterator[Finding]:
         remedy = f"look at what is between the hosts, on {other.host_name}: {ping}"
         yield Fault(Cause.RECORD, f"{other.host_name} {knows} {end.name}", other.host_name, remedy)
     if right and path.answered(path.source) and path.answered(path.target):
-        yield Passed("record", "both hosts have the endpoints' current records", "", "the hosts' records")
+        yield PassedCheck(
+            "record", "both hosts have the endpoints' current records", "", "the hosts' records"
+        )
 
 
-def _kernel(path: Path) -> Iterator[Finding]:
+def _check_kernel_objects(path: Path) -> Iterator[Finding]:
     hosts = {end.host: end for end in (path.source, path.target) if end.host}
     for end in hosts.values():
         at = end.host_name
@@ -354,7 +377,7 @@ def _kernel(path: Path) -> Iterator[Finding]:
                 Cause.KERNEL, f"{at}'s kernel is not as it should be: {text_first(rows, 1)}", at, remedy
             )
         elif path.answered(end) and not path.of(end).rows:
-            yield Passed(
+            yield PassedCheck(
                 "kernel",
                 "devices, FDB entries and firewall rules are in place",
                 at,
@@ -362,7 +385,7 @@ def _kernel(path: Path) -> Iterator[Finding]:
             )
 
 
-def _closed_chains(path: Path) -> Iterator[Finding]:
+def _check_blocking_chains(path: Path) -> Iterator[Finding]:
     """Report that meshd's accept rules are missing from another firewall, if that may stop the probes."""
     for end in {end.host: end for end in (path.source, path.target)}.values():
         came = [path.seen(end, flow).stages for flow in ("out_bare", "back_bare")]
@@ -378,7 +401,7 @@ def _closed_chains(path: Path) -> Iterator[Finding]:
                 return
 
 
-def _probes(path: Path) -> Iterator[Finding]:
+def _trace_probes(path: Path) -> Iterator[Finding]:
     """Follow the probes and their answers."""
     source = path.source
     target = path.target
@@ -388,18 +411,18 @@ def _probes(path: Path) -> Iterator[Finding]:
         yield Fault(Cause.ROUTE, what, source.host_name, f"look at the routes in {source.name}: ip route")
 
 
-def slight_loss(lost: int, sent: int) -> Iterator[Step]:
+def slight_loss_warnings(lost: int, sent: int) -> Iterator[Step]:
     """Warn of lost probes that are too few to be a fault."""
     if lost:
         what = f"packet loss: {lost} of {sent} probes ({lost / sent:.1%}) got no answer"
         yield Step("loss", "warn", what, remedy=LOSS_REMEDY)
 
 
-def _loss(path: Path) -> Iterator[Finding]:
+def _locate_partial_loss(path: Path) -> Iterator[Finding]:
     """Find where packets are dropped on a path with partial loss."""
     if not path.lossy or (path.reply and path.reply.well):
         counts = (path.reply.lost, path.reply.sent) if path.reply else path.connections_lost
-        yield from slight_loss(*counts) if counts else ()
+        yield from slight_loss_warnings(*counts) if counts else ()
         return
     ends = (path.source, path.target)
     losses = [
@@ -415,20 +438,20 @@ def _loss(path: Path) -> Iterator[Finding]:
     for end in ends:
         devices = path.survey(end).devices.items()
         used = [device for role, device in devices if path.tunnelled or role.startswith("port ")]
-        yield from causes.traffic_control(Place(end.host_name), used, "packets", partial=True)
+        yield from causes.tc_drop_faults(FaultLocation(end.host_name), used, "packets", partial=True)
         used = [*path.container(end).devices.values()]
-        yield from causes.traffic_control(Place.of(end), used, "packets", partial=True)
+        yield from causes.tc_drop_faults(FaultLocation.of(end), used, "packets", partial=True)
     yield from (Fault(Cause.LOSS, loss, "", LOSS_REMEDY, certainty=Certainty.SILENCE) for loss in losses)
 
 
-def _sizes(path: Path) -> Iterator[Finding]:
+def _check_large_packet_loss(path: Path) -> Iterator[Finding]:
     """Look for an MTU problem, if small probes were answered and full-size ones were not."""
     if path.reply is not None and path.reply.full is False:
         for end in (path.source, path.target):
-            host = Place(end.host_name)
+            host = FaultLocation(end.host_name)
             devices = path.survey(end).devices
             inside = devices.get(f"interface {end.id}")
-            yield from causes.wrong_mtu(Place.of(end), inside, path.mtu, path.network, exact=True)
+            yield from causes.wrong_mtu(FaultLocation.of(end), inside, path.mtu, path.network, exact=True)
             for role in (f"port {end.id}", *["vxlan"] * path.tunnelled):
                 yield from causes.wrong_mtu(host, devices.get(role), path.mtu, path.network)
         yield from _compare_mtu(path)
@@ -437,7 +460,7 @@ def _sizes(path: Path) -> Iterator[Finding]:
 def _path_mtu(path: Path) -> Iterator[Finding]:
     """Check the path MTU although no large probe has failed. A small MTU does not explain other losses."""
     # A smaller MTU is normal on the way to a home. `status` reports it if that path also drops fragments.
-    for each in _compare_mtu(path, fragments=path.between_sites):
+    for each in _compare_mtu(path, fragments=path.crosses_nat_or_relay):
         yield replace(each, certainty=Certainty.BESIDE) if isinstance(each, Fault) else each
 
 
@@ -449,26 +472,26 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
-    for end in () if path.between_sites else (path.source, path.target):
+    for end in () if path.crosses_nat_or_relay else (path.source, path.target):
         underlay = path.survey(end).devices.get("underlay")
-        yield from causes.wrong_mtu(Place(end.host_name), underlay, needed, path.network)
+        yield from causes.wrong_mtu(FaultLocation(end.host_name), underlay, needed, path.network)
         route = path.survey(end).routes.get("tunnel")
-        yield from causes.wrong_route_mtu(Place(end.host_name), route, needed, path.network)
+        yield from causes.wrong_route_mtu(FaultLocation(end.host_name), route, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
         measured = path.of(end).carried
         if not measured or (measured < needed and path.lossy):  # random loss makes the measurement too low
             continue
         way = f"the path from {end.host_name} to {other.host_name} carries {measured} bytes"
         if measured < needed and fragments:
-            yield Passed("mtu", f"{way}; larger packets need fragments", end.host_name, "the path MTU")
+            yield PassedCheck("mtu", f"{way}; larger packets need fragments", end.host_name, "the path MTU")
         elif measured < needed:
             # tbf drops packets that exceed its burst size. Other qdiscs drop some packets of any size.
-            for host, uplink in _rate_limited(path):
-                yield from causes.traffic_control(host, [uplink], "large packets")
-            remedy = _recreate(path, measured)
-            remedy = remedy if path.between_sites else f"raise the MTU of the path, or {remedy}"
+            for host, uplink in _rate_limited_nics(path):
+                yield from causes.tc_drop_faults(host, [uplink], "large packets")
+            remedy = _smaller_mtu_advice(path, measured)
+            remedy = remedy if path.crosses_nat_or_relay else f"raise the MTU of the path, or {remedy}"
             what = f"{way}, and {path.network} needs {needed}"
-            for host, uplink in _rate_limited(path)[:1]:
+            for host, uplink in _rate_limited_nics(path)[:1]:
                 what += (
                     "; the cause is either a small MTU, or the tc qdisc tbf on "
                     f"{host}'s {uplink.name}, which drops packets that are larger than its burst"
@@ -477,21 +500,23 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
                 remedy = f"on {host}, check that the burst exceeds {needed} bytes ({show}); if so, {remedy}"
             yield Fault(Cause.MTU, what, end.host_name, remedy)
         else:
-            yield Passed("mtu", way, end.host_name, "the path MTU")
+            yield PassedCheck("mtu", way, end.host_name, "the path MTU")
 
 
-def _narrow_site(path: Path) -> Iterator[Step]:
+def _check_remote_site_mtu(path: Path) -> Iterator[Step]:
     """Warn of a network whose MTU is too large for a host at another site, where it cannot be raised."""
-    if nics := [(path.survey(end).device("underlay").mtu, end.host_name) for end in path.narrow_ends()]:
+    if nics := [
+        (path.survey(end).device("underlay").mtu, end.host_name) for end in path.ends_with_small_mtu()
+    ]:
         mtu, host = min(nics)
         what = (
             f"{path.network}'s MTU of {path.mtu} is too large for {host}, whose interface has MTU {mtu}: "
             "TCP is clamped to fit, but other large packets may be lost"
         )
-        yield Step("mtu", "warn", what, host, f"if you need those, {_recreate(path, mtu)}")
+        yield Step("mtu", "warn", what, host, f"if you need those, {_smaller_mtu_advice(path, mtu)}")
 
 
-def _recreate(path: Path, limit: int) -> str:
+def _smaller_mtu_advice(path: Path, limit: int) -> str:
     """Advise a network MTU whose packets fit into ``limit`` bytes, and into the measured path MTUs."""
     measured = (path.of(end).carried or limit for end in (path.source, path.target))
     excess = path.mtu + path.overhead - min(limit, *measured)
@@ -499,20 +524,22 @@ def _recreate(path: Path, limit: int) -> str:
     return f"recreate the network with --mtu {path.mtu - excess}"
 
 
-def _rate_limited(path: Path) -> list[tuple[Place, Device]]:
+def _rate_limited_nics(path: Path) -> list[tuple[FaultLocation, Device]]:
     """Return (host, NIC) for each host that has a tbf qdisc on its NIC to the other hosts."""
     uplinks = [(end, path.survey(end).devices.get("underlay")) for end in (path.source, path.target)]
-    return [(Place(end.host_name), each) for end, each in uplinks if each and each.root_qdisc == "tbf"]
+    return [
+        (FaultLocation(end.host_name), each) for end, each in uplinks if each and each.root_qdisc == "tbf"
+    ]
 
 
-def _checksums(path: Path) -> Iterator[Finding]:
+def _check_checksum_offload(path: Path) -> Iterator[Finding]:
     for end in (path.source, path.target) if path.tunnelled else ():
         if wrong := path.of(end).checksums:
             remedy = f"on {end.host_name}: meshctl status"
             yield Fault(Cause.CHECKSUMS, wrong, end.host_name, remedy, certainty=Certainty.BESIDE)
 
 
-def _target_port(path: Path) -> Iterator[Finding]:
+def _check_target_port(path: Path) -> Iterator[Finding]:
     """Judge the target's answer to the source's probes or, if there were none, to its own host's probe."""
     end = path.target
     reply = path.reply
@@ -535,7 +562,7 @@ def _target_port(path: Path) -> Iterator[Finding]:
             f"rejects {'the connections' if path.looped else path.source.name}"
         )
         what += "" if path.routed else ", or a firewall on the LAN does"
-        yield look_inside(path, end, what)
+        yield inside_container_fault(path, end, what)
     elif path.port and answer == "refused" and not end.id:
         what = (
             f"{end.ip} refuses connections to {path.service}: no service listens there, "
@@ -549,14 +576,14 @@ def _target_port(path: Path) -> Iterator[Finding]:
         if listeners:
             what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
         elif ports := inside.open_ports(end.ip):
-            what += f", which {listens_only(ports)}"
+            what += f", which {describe_open_ports(ports)}"
         elif listeners is None:
             what = (
                 f"connections to {path.service} of {end.name} are refused, and {end.name} was not inspected: "
                 "the service may be stopped, or listen only on another port or address such as 127.0.0.1, "
                 "or a firewall or NAT rule may reject or redirect them"
             )
-            how = trace_there(path, end)
+            how = remote_trace_advice(path, end)
             if path.original:
                 how = f"as root on {end.host_name}: {path.original}"
             remedy = f"look inside {end.name} {how}; if nothing listens, {remedy}"
@@ -566,20 +593,22 @@ def _target_port(path: Path) -> Iterator[Finding]:
         remedy += f"and at {end.host_name}'s output and input chains"
         route = survey.routes.get(f"to {end.id}")
         bridge = survey.devices.get("bridge")
-        yield from causes.past_bridge(Place(end.host_name), route, bridge, path.subnet, path.network)
+        yield from causes.route_bypasses_bridge(
+            FaultLocation(end.host_name), route, bridge, path.subnet, path.network
+        )
         devices = [survey.devices.get(f"port {end.id}"), bridge]
         what = f"{end.name} does not answer its own host"
         if path.port and answer == "silent":
             what += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
             what += ", or its backlog may be full"
-        if suspects := causes.suspects((end.host_name, device) for device in devices):
+        if suspects := causes.possible_packet_droppers((end.host_name, device) for device in devices):
             what += f"; suspected: {', '.join(suspects)}"
         yield Fault(Cause.ANSWER, what, end.host_name, remedy)
     elif path.of(end).answer == "answered":
-        yield Passed("answer", f"{end.name} answers its own host", end.host_name)
+        yield PassedCheck("answer", f"{end.name} answers its own host", end.host_name)
 
 
-def listens_only(ports: list[int]) -> str:
+def describe_open_ports(ports: list[int]) -> str:
     """Describe a container's open ports, as the predicate of a sentence."""
     return f"listens only on port{'s' * (len(ports) > 1)} {text_first(ports, PORTS_LISTED_MAX, str)}"
 
@@ -590,7 +619,7 @@ def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
         end = way.receiver
         other = way.sender
         found = path.facts.get(end.host)
-        if not isinstance(found, Silence) or (way.direction == "out" and end.host == other.host):
+        if not isinstance(found, NoAnswerReason) or (way.direction == "out" and end.host == other.host):
             continue
         if not works and other.host:
             yield from follow(way.connections(silent=True))
@@ -605,7 +634,7 @@ def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
                 f"{hosts}, or meshd there is frozen and its listen queue is full"
             )
             remedy = f"open UDP and TCP port {port} between the hosts; to check meshd, "
-            remedy += restart_if_hung(end.host_name)
+            remedy += hung_daemon_advice(end.host_name)
         elif found.isolated:
             pass  # the notes below would blame the silent host
         elif route is not None and route.neighbour == "failed" and not route.gateway:
@@ -614,7 +643,9 @@ def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
                 "it no longer has that address, or the LAN drops ARP"
             )
         elif route is not None and route.kind == "unicast" and not found.host_runs:
-            why += f"; the cause is unknown: {other.host_name} sends the packets {causes.way(route)}"
+            why += (
+                f"; the cause is unknown: {other.host_name} sends the packets {causes.describe_route(route)}"
+            )
         if not works and found.host_runs and path.reply is not None:
             why += (
                 "; traffic does not need the daemon, so the cause is unknown: "
@@ -626,12 +657,12 @@ def _silent_daemons(path: Path, *, works: bool = False) -> Iterator[Finding]:
         yield fault.step("unknown") if works else fault
 
 
-def restart_if_hung(host: str) -> str:
+def hung_daemon_advice(host: str) -> str:
     """Return the advice for a host whose daemon may be frozen."""
     return f"on {host}: meshctl status; if that hangs, systemctl restart meshd"
 
 
-def not_tried(source: End, *arguments: object, inconclusive: bool = False) -> Step:
+def no_probe_sent_step(source: End, *arguments: object, inconclusive: bool = False) -> Step:
     """Report that the source sent no probe. ``arguments`` follow FROM in the command that sends one."""
     how = f"for a proof, as root on {source.host_name}: {shell.meshctl('trace', source.name, *arguments)}"
     if inconclusive:
@@ -640,7 +671,7 @@ def not_tried(source: End, *arguments: object, inconclusive: bool = False) -> St
     return Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
 
 
-def _untested(path: Path) -> list[Step]:
+def _missing_trace_warnings(path: Path) -> list[Step]:
     """Return a warning for each host of a ping that answered, but whose packet trace is missing."""
     ends = (path.source, path.target) if path.source.host != path.target.host else ()
     what = "delivered no packet trace, so the UDP ports were not tested"
@@ -650,29 +681,31 @@ def _untested(path: Path) -> list[Step]:
 
 def _lost_probes(path: Path, found: Sequence[Finding]) -> list[Fault]:
     """Return a fault if the daemons' probes disappeared, and no check has named the cause."""
-    lost = best(found) is None and any(isinstance(each, LastSeen) for each in found)
+    lost = most_likely_fault(found) is None and any(isinstance(each, LastSeenLocation) for each in found)
     symptom = Fault(Cause.PROBES, "the probes are lost", certainty=Certainty.SYMPTOM)
-    return [_unknown(path, symptom, found)] if lost else []
+    return [_unknown_cause_fault(path, symptom, found)] if lost else []
 
 
-def _unknown(path: Path, symptom: Fault, found: Sequence[Finding]) -> Fault:
+def _unknown_cause_fault(path: Path, symptom: Fault, found: Sequence[Finding]) -> Fault:
     """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
-    lost = next((each for each in found if isinstance(each, LastSeen)), LastSeen(""))
-    suspects = causes.suspects(path.devices())
-    if symptom.cause is Cause.REPLY and not suspects and (overlap := path.overlap_on(lost.host)):
+    lost = next((each for each in found if isinstance(each, LastSeenLocation)), LastSeenLocation(""))
+    suspects = causes.possible_packet_droppers(path.devices())
+    if symptom.cause is Cause.REPLY and not suspects and (overlap := path.route_overlap_on_host(lost.host)):
         detail = f"{symptom.detail}: {lost.detail}; the likely cause is that {overlap.detail}"
         return replace(Fault.reported(overlap), detail=detail)
-    ruled_out = dict.fromkeys(each.rules_out for each in found if isinstance(each, Passed) and each.rules_out)
+    ruled_out = dict.fromkeys(
+        each.rules_out for each in found if isinstance(each, PassedCheck) and each.rules_out
+    )
     detail = f"{symptom.detail}; the cause is unknown" + (f": {lost.detail}" if lost.detail else "")
     detail += f"; suspected: {', '.join(suspects)}" if suspects else ""
     detail += f"; ruled out: {', '.join(ruled_out)}" if ruled_out else ""
-    return replace(symptom, detail=detail, host=lost.host, remedy=lost.remedy or _next_look(path))
+    return replace(symptom, detail=detail, host=lost.host, remedy=lost.remedy or _next_step_advice(path))
 
 
-def _next_look(path: Path) -> str:
+def _next_step_advice(path: Path) -> str:
     """Advise how to go on if the cause is unknown: inspect the first suspected device, or else capture."""
     for owner, device in path.devices():
-        if causes.suspects([(owner, device)]):
+        if causes.possible_packet_droppers([(owner, device)]):
             name = shell.command(device.name)
             filters = "; ".join(f"tc filter show dev {name} {way}" for way in ("ingress", "egress"))
             show = f"tc -s qdisc show dev {name}; {filters}; ip link show {name}"
@@ -682,7 +715,7 @@ def _next_look(path: Path) -> str:
     return f"see how far the packets get, {captures or 'with tcpdump on both hosts'}"
 
 
-def _tcp(path: Path) -> Iterator[Finding]:
+def _check_daemon_tcp(path: Path) -> Iterator[Finding]:
     """Check that each daemon can open a TCP connection to the other."""
     source = path.source
     target = path.target

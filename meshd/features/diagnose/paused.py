@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from meshd.core.state.readiness import Health
 from meshd.errors import MeshdError
-from meshd.features.diagnose.dockeradvice import HEALTH_LOG_QUERY, UNPAUSE_QUERY, unpause
+from meshd.features.diagnose.dockeradvice import HEALTH_LOG_QUERY, UNPAUSE_QUERY, unpause_command
 from meshd.features.diagnose.facts import End, Step, Survey
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Place, best
-from meshd.features.diagnose.targets import Trace, end_of
+from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, Finding, most_likely_fault
+from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
 from meshd.features.hosts import queries
 from meshd.features.services.model.table import Backend
 from meshd.model import EndpointId
@@ -28,34 +28,38 @@ SYMPTOMS = (Cause.CONTAINER, Cause.ANSWER, Cause.REPLY, Cause.BACKENDS)
 CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}")  # in a cgroup's path
 
 
-async def review(trace: Trace, behind: Sequence[EndpointId], found: list[Finding]) -> list[Finding]:
+async def add_paused_findings(
+    trace: Trace, behind: Sequence[EndpointId], found: list[Finding]
+) -> list[Finding]:
     """Add any paused end to a trace's findings. The containers ``behind`` serve the target's port."""
     cluster = trace.cluster
     request = trace.request
     target = trace.target
-    if trace.source.id != target.id and (source := await _reported(cluster, trace.source)):
+    if trace.source.id != target.id and (source := await _docker_paused_fault(cluster, trace.source)):
         found = [*found, replace(source, label="application").step("warn")]
     paused = (id_ for id_ in behind if (each := cluster.endpoints.get(id_)) and each.health == Health.PAUSED)
-    pause = await _reported(cluster, next((end_of(cluster, id_) for id_ in paused), target))
-    pause = pause or _frozen(cluster, target, request.inside.get(target.id, Survey()).frozen)
+    pause = await _docker_paused_fault(
+        cluster, next((endpoint_as_path_end(cluster, id_) for id_ in paused), target)
+    )
+    pause = pause or _frozen_cgroup_fault(cluster, target, request.inside.get(target.id, Survey()).frozen)
     if pause is None:
         return found
     found = [each for each in found if not (isinstance(each, Step) and each.step == "application")]
     # A running container that shares the paused container's network namespace may serve the port.
     served = request.port and not request.udp and request.reply is not None and not request.reply.ignored
-    if top.cause in SYMPTOMS if (top := best(found)) else not served:
+    if top.cause in SYMPTOMS if (top := most_likely_fault(found)) else not served:
         return [*found, replace(pause, certainty=Certainty.ROOT)]
     return [*found, replace(pause, label="application").step("warn")]
 
 
 async def findings(cluster: Cluster) -> list[hooks.Finding]:
     """List this host's paused containers for `meshctl doctor`, once each even if on several networks."""
-    ends = [end_of(cluster, id_) for id_ in cluster.endpoints.of(cluster.me)]
-    by_command = {fault.command: fault for end in ends if (fault := await _reported(cluster, end))}
+    ends = [endpoint_as_path_end(cluster, id_) for id_ in cluster.endpoints.of(cluster.me)]
+    by_command = {fault.command: fault for end in ends if (fault := await _docker_paused_fault(cluster, end))}
     return [hooks.Finding("paused", hooks.WARN, each.detail, each.command) for each in by_command.values()]
 
 
-async def read_health_log(cluster: Cluster, backend: Backend) -> str:
+async def health_log_advice(cluster: Cluster, backend: Backend) -> str:
     """Return the advice for a backend that fails Docker's health check."""
     name = backend.endpoint.name
     host = cluster.host_name(backend.endpoint.host)
@@ -66,7 +70,7 @@ async def read_health_log(cluster: Cluster, backend: Backend) -> str:
     return remedy
 
 
-async def _reported(cluster: Cluster, end: End) -> Fault | None:
+async def _docker_paused_fault(cluster: Cluster, end: End) -> Fault | None:
     """Return a fault if Docker has reported that the container at ``end`` is paused."""
     endpoint = cluster.endpoints.get(bytes.fromhex(end.id))
     if endpoint is None or endpoint.health != Health.PAUSED or end.host_state != "alive":
@@ -77,19 +81,21 @@ async def _reported(cluster: Cluster, end: End) -> Fault | None:
     if not command:  # the record may be out of date, because its host's daemon no longer follows Docker
         return None
     detail = f"{end.name} is paused, so its programs do not run"
-    return Place(end.host_name).fault_line(Cause.PAUSED, detail, command)
+    return FaultLocation(end.host_name).fault_with_shell_remedy(Cause.PAUSED, detail, command)
 
 
-def _frozen(cluster: Cluster, end: End, cgroup: str) -> Fault | None:
+def _frozen_cgroup_fault(cluster: Cluster, end: End, cgroup: str) -> Fault | None:
     """Return a fault if the server in ``end``'s network namespace is in the frozen ``cgroup``."""
     if not cgroup:
         return None
-    place = Place(end.host_name)
+    place = FaultLocation(end.host_name)
     detail = f"the container that serves this port of {end.name} is paused: its cgroup {cgroup} is frozen"
     found = CONTAINER_ID.search(cgroup)
     attachment = cluster.attachments.get(bytes.fromhex(end.id))
     if found and found["podman"]:
         return place.fault(Cause.PAUSED, detail, "podman", "unpause", found["id"])
     if found and attachment is not None and attachment.owner.startswith("docker/"):
-        return place.fault_line(Cause.PAUSED, detail, unpause(cluster.settings.docker, found["id"]))
+        return place.fault_with_shell_remedy(
+            Cause.PAUSED, detail, unpause_command(cluster.settings.docker, found["id"])
+        )
     return place.fault(Cause.PAUSED, detail, hint="resume it with the program that paused it")

@@ -19,10 +19,26 @@ from meshd.core.plan.publish import Publication, parse_known
 from meshd.errors import NotFound
 from meshd.features.diagnose import backends, causes, collect, evidence, ownrules, policy, relay
 from meshd.features.diagnose.checks import TRACE_AGAIN, follow
-from meshd.features.diagnose.facts import End, Facts, Path, Seen, Silence, State, Step, Survey
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Place, Summary, best
-from meshd.features.diagnose.legs import FORWARD, Leg, Part, Traffic, Way
-from meshd.features.diagnose.targets import Trace, end_of, host_addresses, hosts_at, is_ours, lan_address
+from meshd.features.diagnose.facts import End, HostEvidence, NoAnswerReason, Path, Seen, State, Step, Survey
+from meshd.features.diagnose.faults import (
+    Cause,
+    Certainty,
+    Fault,
+    FaultLocation,
+    Finding,
+    PassedCheck,
+    Summary,
+    most_likely_fault,
+)
+from meshd.features.diagnose.legs import FORWARD, Leg, PathSegmentKind, Traffic, Way
+from meshd.features.diagnose.targets import (
+    Trace,
+    endpoint_as_path_end,
+    host_addresses,
+    hosts_with_address,
+    lan_address,
+    meshd_assigns_all_addresses,
+)
 from meshd.features.hosts import queries
 from meshd.features.services import lancheck
 from meshd.features.services.model.table import service_id
@@ -44,7 +60,7 @@ class Publisher(NamedTuple):
     service_port: int = 0  # the service's own port, which lies between the published port and ``port``
 
 
-class Entry(NamedTuple):
+class IngressHost(NamedTuple):
     """The host that has a trace's target address."""
 
     host: End  # the target, with the host's id and name
@@ -53,8 +69,11 @@ class Entry(NamedTuple):
     mapping: str  # what the host does with the port, for messages
 
 
-async def locate(trace: Trace, *, ask: bool) -> Entry | None:
-    """Find the host that has the target's address, if a TCP port is traced. For ``ask``, see hosts_at."""
+async def find_ingress_host(trace: Trace, *, ask: bool) -> IngressHost | None:
+    """Find the host that has the target's address, if a TCP port is traced.
+
+    For ``ask``, see hosts_with_address.
+    """
     cluster = trace.cluster
     source = trace.sender
     address = trace.target.ip
@@ -63,8 +82,10 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
         return None
     own = bytes.fromhex(source.host)
     known = trace.target.host
-    hosts = [bytes.fromhex(known)] if known else await hosts_at(trace.context, address, ask=ask)
-    masqueraded = trace.network is not None and is_ours(cluster.networks.get(trace.network))
+    hosts = [bytes.fromhex(known)] if known else await hosts_with_address(trace.context, address, ask=ask)
+    masqueraded = trace.network is not None and meshd_assigns_all_addresses(
+        cluster.networks.get(trace.network)
+    )
     if masqueraded and (ip := lan_address(trace.context, address)):
         translates, _ = await queries.ask_live(cluster, [own], lancheck.TRANSLATES, (ip, "tcp", port))
         hosts = [own] if translates.get(own) else hosts
@@ -81,7 +102,7 @@ async def locate(trace: Trace, *, ask: bool) -> Entry | None:
     if publisher is not None:
         mapping = f"{name} forwards port {port} to port {publisher.port} of {publisher.name}"
     host = replace(trace.target, host=hosts[0].hex(), host_name=name)
-    return Entry(host, client * ((":" in client) == (":" in address)), publisher, mapping)
+    return IngressHost(host, client * ((":" in client) == (":" in address)), publisher, mapping)
 
 
 def _crosses_nat(tables: Tables, source: HostId, target: HostId) -> bool:
@@ -102,7 +123,7 @@ def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[st
     for network in sorted(cluster.endpoints.networks_of(host)):
         for id_ in cluster.endpoints.at(network, host):
             for each in parse_known(cluster.endpoints[id_].published):
-                name = end_of(cluster, id_).name
+                name = endpoint_as_path_end(cluster, id_).name
                 listed.append(f"{each} by {name}")
                 if each.clash(wanted) is not None:
                     found = Publisher(name, [id_], each.inner + port - each.first)
@@ -111,14 +132,14 @@ def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[st
         has_family = any(len(each) == len(ip.packed) for each in service.ips)
         for public in portranges.parse_known(service.published):
             listed.append(f"{public} by {name}")
-            for ports in portranges.to_backends(public, portranges.parse_known(service.ports)):
+            for ports in portranges.map_to_backend_ports(public, portranges.parse_known(service.ports)):
                 if found is None and has_family and ports.clash(wanted) is not None:
                     active = [each.id for each in table.backends(id_) if each.active]
                     found = Publisher(name, active, ports.target_of(port), service, public.target_of(port))
     return found, sorted(listed)
 
 
-def limits(trace: Trace, entry: Entry, summary: Summary) -> Summary:
+def add_single_source_caveat(trace: Trace, entry: IngressHost, summary: Summary) -> Summary:
     """Add to the summary of a published port that it holds for one source address only."""
     tested = f" from the address {entry.client}; clients with other addresses were not tested"
     tested = "; no client's connection was tested" if trace.request.reply is None else tested
@@ -126,7 +147,7 @@ def limits(trace: Trace, entry: Entry, summary: Summary) -> Summary:
     return Summary(summary.success + tested, f"to test a client outside the cluster: {command}")
 
 
-def untested_backends(entry: Entry) -> Iterator[Step]:
+def untested_backends(entry: IngressHost) -> Iterator[Step]:
     """Say that a successful connection to a published service has reached only one of its backends."""
     publisher = entry.publisher
     if publisher is not None and publisher.service is not None and len(publisher.endpoints) > 1:
@@ -135,7 +156,7 @@ def untested_backends(entry: Entry) -> Iterator[Step]:
         yield Step("backends", "unknown", detail, entry.host.host_name)
 
 
-async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
+async def diagnose(trace: Trace, entry: IngressHost) -> list[Finding]:
     """Follow the connections from the target host to the containers behind its port. Raises NotFound."""
     cluster = trace.cluster
     publisher = entry.publisher
@@ -146,37 +167,41 @@ async def diagnose(trace: Trace, entry: Entry) -> list[Finding]:
     state: State = "ok" if publisher else "unknown"
     found: list[Finding] = [Step("published", state, entry.mapping, entry.host.host_name)]
     ids = publisher.endpoints if publisher else []
-    servers = [end_of(cluster, id_, trace.family) for id_ in ids if id_ in cluster.endpoints]
+    servers = [endpoint_as_path_end(cluster, id_, trace.family) for id_ in ids if id_ in cluster.endpoints]
     if publisher is not None and not servers:
         if publisher.service is None:
             raise NotFound(f"{publisher.name} was removed during the trace", "run the trace again")
         return [*found, _no_backend(trace, publisher.service)]
 
     path = Path(End(trace.source.name, entry.client), entry.host, "", 0, 0, trace.port)
-    path = collect.translated(path, (end.ip for end in servers), publisher.port if publisher else 0)
+    path = collect.with_dnat_target(path, (end.ip for end in servers), publisher.port if publisher else 0)
     # Without root on the source's host, there are no probes to watch.
     if trace.request.reply is not None and entry.client and not outsider:
         path = await collect.with_evidence(cluster, path, None)
-    elif outsider and (path := await _watch(trace, path, servers[0])).answered(entry.host):
-        found += _arrival(path)
-        if best(found) or isinstance(found[-1], Summary):
+    elif outsider and (path := await _trace_external_client(trace, path, servers[0])).answered(entry.host):
+        found += _client_arrival_findings(path)
+        if most_likely_fault(found) or isinstance(found[-1], Summary):
             return found
     seen = path.seen(entry.host, "out_bare")
     anonymous = outsider or entry.client != trace.sender.ip  # the policy sees an address, not an endpoint
     dropped = anonymous and ownrules.is_policy(seen.dropped_by)
     # A service's backend may be on a third host, where the probes are not watched.
     if publisher and entry.client and (dropped or publisher.service):
-        found += await policy.for_client(trace, entry.client, servers[0], publisher.port)
-    found += [] if best(found) else follow(_legs(path, published=publisher is not None, outsider=outsider))
+        found += await policy.client_denial_faults(trace, entry.client, servers[0], publisher.port)
+    found += (
+        []
+        if most_likely_fault(found)
+        else follow(_target_host_legs(path, published=publisher is not None, outsider=outsider))
+    )
     # A container that ignores its own host explains nothing if the probes never got as far as the container.
-    if publisher is not None and not best(found) and (not path.facts or "leaves" in seen.stages):
-        found += await _behind(trace, entry, publisher)
-    if not best(found) and (outsider or trace.request.reply is not None):
-        found.append(_unexplained(trace, entry, path, servers))
+    if publisher is not None and not most_likely_fault(found) and (not path.facts or "leaves" in seen.stages):
+        found += await _probe_backends(trace, entry, publisher)
+    if not most_likely_fault(found) and (outsider or trace.request.reply is not None):
+        found.append(_unknown_cause_fault(trace, entry, path, servers))
     return found
 
 
-def _legs(path: Path, *, published: bool, outsider: bool) -> Iterator[Leg]:
+def _target_host_legs(path: Path, *, published: bool, outsider: bool) -> Iterator[Leg]:
     """Yield the target host's legs. An outside client's remedies exempt no other client from a rule."""
     client = path.source.ip
     port = path.port
@@ -194,23 +219,23 @@ def _legs(path: Path, *, published: bool, outsider: bool) -> Iterator[Leg]:
         iptables = f"--ctorigsrc {client} {iptables}"
     tracked = Traffic(label, f"meta l4proto tcp {nft}", f"-p tcp -m conntrack {iptables}")
     traffic = tracked if "routed" in seen.stages else plain  # DNAT has changed the port by the forward hook
-    leg = Way(path, "out").on_host(path.target, Part.OTHER, FORWARD, seen)
+    leg = Way(path, "out").host_leg(path.target, PathSegmentKind.OTHER, FORWARD, seen)
     leg = replace(leg, what=what, traffic=traffic, before_nat=plain)
     # If meshd does not publish the port, another program's DNAT rule for it is no fault.
     ingress = "underlay" if published and leg.lost else ""
     yield replace(leg, strict=published, back_via="out", ingress=ingress)
     leg = replace(leg, seen=answers, what=f"the answers to {what}")
-    yield replace(leg, part=Part.TO_CLIENT, via="out") if outsider and answers.stages else leg
+    yield replace(leg, part=PathSegmentKind.TO_CLIENT, via="out") if outsider and answers.stages else leg
 
 
-async def _behind(trace: Trace, entry: Entry, publisher: Publisher) -> list[Fault]:
+async def _probe_backends(trace: Trace, entry: IngressHost, publisher: Publisher) -> list[Fault]:
     """Have the host of each container behind a published port probe it."""
 
     def port_closed(fault: Fault, open_ports: list[int]) -> Fault:
         remedy = f"if the container uses another port, publish that one; otherwise {fault.remedy}"
         if (service := publisher.service) is not None:
             ports = publisher.service_port, publisher.port, open_ports
-            remedy = backends.with_mapping(trace.cluster, fault, service, *ports).remedy
+            remedy = backends.add_port_mapping_hint(trace.cluster, fault, service, *ports).remedy
         return replace(fault, detail=f"{entry.mapping}, but {fault.detail}", remedy=remedy)
 
     fault = await backends.first_fault(trace, publisher.endpoints, publisher.port, port_closed)
@@ -224,17 +249,17 @@ def _no_backend(trace: Trace, service: Service) -> Fault:
     if trace.context.services.backends(service_id(service.network, service.name)):
         inspect = shell.meshctl("service", "inspect", backends.full_name(trace.cluster, service))
         return Fault(Cause.BACKENDS, what, remedy=inspect)
-    return backends.missing(trace.cluster, service, what)
+    return backends.no_backends_fault(trace.cluster, service, what)
 
 
-async def _watch(trace: Trace, path: Path, server: End) -> Path:
+async def _trace_external_client(trace: Trace, path: Path, server: End) -> Path:
     """Have the publishing host trace an outside client's packets for WATCH_S, and survey the way back."""
     cluster = trace.cluster
     host = path.target.host
     hosts = relay.Hosts(trace.cluster, [path.target.host])
-    inward = replace(collect.question(cluster, path, None, watch=True), handshake=True)
+    inward = replace(collect.build_evidence_request(cluster, path, None, watch=True), handshake=True)
     network = cluster.endpoints[bytes.fromhex(server.id)].network
-    back = evidence.Question((replace(server, host=host), path.source), network.hex(), inward.watch)
+    back = evidence.EvidenceRequest((replace(server, host=host), path.source), network.hex(), inward.watch)
 
     counted = Survey()
     deadline = trio.current_time() + WATCH_S
@@ -247,23 +272,27 @@ async def _watch(trace: Trace, path: Path, server: End) -> Path:
         await trio.sleep(PAUSE_S)
     seen = (await hosts.ask(evidence.END, inward, required=True)).get(host)
     if not began or seen is None:
-        return replace(path, facts={host: Silence("it cannot trace packets", TRACE_AGAIN)} | hosts.silent)
-    marks = evidence.with_marks(back, host, {"out_bare": seen.get("back_bare", Seen())}).marks
+        return replace(
+            path, facts={host: NoAnswerReason("it cannot trace packets", TRACE_AGAIN)} | hosts.silent
+        )
+    marks = evidence.with_observed_fwmarks(back, host, {"out_bare": seen.get("back_bare", Seen())}).marks
     survey = (await hosts.ask(evidence.EXAMINE, replace(back, watch="", marks=marks))).get(host)
     survey = replace(survey or counted, counters=counted.counters, legacy=counted.legacy)
-    return replace(path, facts={host: Facts(seen=seen, survey=survey)})
+    return replace(path, facts={host: HostEvidence(seen=seen, survey=survey)})
 
 
-def _arrival(path: Path) -> Iterator[Finding]:
+def _client_arrival_findings(path: Path) -> Iterator[Finding]:
     """Say whether an outside client's packets arrived. Yield a summary last if it completed a handshake."""
     client = path.source.ip
     port = path.port
-    place = Place(path.target.host_name)
+    place = FaultLocation(path.target.host_name)
     seen, answers, acks = (path.seen(path.target, flow) for flow in ("out_bare", "back_bare", "acknowledged"))
     route = (survey := path.survey(path.target)).routes.get("out")
-    misrouted = best(causes.bad_route(place, route, survey)) if route else None
+    misrouted = most_likely_fault(causes.bad_route(place, route, survey)) if route else None
     if route is not None and route.kind == "unicast" and not misrouted:
-        yield Passed("route", f"the route back to {client} leads {causes.way(route)}", place.host)
+        yield PassedCheck(
+            "route", f"the route back to {client} leads {causes.describe_route(route)}", place.host
+        )
     if not seen.stages and not seen.dropped:
         yield from [misrouted.step("warn")] if misrouted else ()
         detail = (
@@ -273,12 +302,12 @@ def _arrival(path: Path) -> Iterator[Finding]:
         remedy = "connect while the trace runs; if you did, check the firewalls and NAT in front of the host"
         yield Fault(Cause.ARRIVAL, detail, place.host, remedy)
         return
-    yield Passed("arrival", f"connections from {client} to port {port} arrive", place.host)
+    yield PassedCheck("arrival", f"connections from {client} to port {port} arrive", place.host)
     if "leaves" in answers.stages and acks != Seen() and not (seen.dropped or answers.dropped):
         yield Summary(f"{client} reaches {path.target.ip} port {port}: it completed a handshake")
 
 
-def _unexplained(trace: Trace, entry: Entry, path: Path, servers: list[End]) -> Fault:
+def _unknown_cause_fault(trace: Trace, entry: IngressHost, path: Path, servers: list[End]) -> Fault:
     """Describe a failed connection for which the target host's evidence shows no cause."""
     host = entry.host.host_name
     client = entry.client
@@ -292,8 +321,8 @@ def _unexplained(trace: Trace, entry: Entry, path: Path, servers: list[End]) -> 
     before = seen.headers.get("arrives")
     after = seen.headers.get("leaves")
     if entry.publisher is None and before and after and before[1] != after[1]:
-        return _forwarded_by_others(Place(host), seen, symptom, path.port)
-    if isinstance(facts := path.facts.get(entry.host.host), Silence):
+        return _forwarded_by_others(FaultLocation(host), seen, symptom, path.port)
+    if isinstance(facts := path.facts.get(entry.host.host), NoAnswerReason):
         last = f"{host} could not be asked ({facts.why})"
         remedy = facts.remedy
     elif not client:
@@ -330,7 +359,7 @@ def _unexplained(trace: Trace, entry: Entry, path: Path, servers: list[End]) -> 
     return Fault(Cause.PORT, f"{symptom}: {entry.mapping}; {last}", host, remedy)
 
 
-def _forwarded_by_others(place: Place, seen: Seen, symptom: str, port: int) -> Fault:
+def _forwarded_by_others(place: FaultLocation, seen: Seen, symptom: str, port: int) -> Fault:
     """Report where another program, such as Docker, forwards the probes for a port that it publishes."""
     docker = seen.changed_by is not None and seen.changed_by.chain == "DOCKER"
     _, address, inner = seen.headers["leaves"]

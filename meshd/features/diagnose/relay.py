@@ -15,10 +15,10 @@ from meshd import shell
 from meshd.core.plan.tunnel import SITE
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, MeshdError
-from meshd.features.diagnose.evidence import Question, checked
-from meshd.features.diagnose.facts import LOSS_MIN, Answer, HexId, Silence
+from meshd.features.diagnose.evidence import EvidenceRequest, validate_request
+from meshd.features.diagnose.facts import LOSS_MIN, Answer, HexId, NoAnswerReason
 from meshd.features.diagnose.known import CONNECT_S, connect
-from meshd.features.diagnose.path import AWAY, restart_if_hung
+from meshd.features.diagnose.path import AWAY, hung_daemon_advice
 from meshd.features.diagnose.sites import lost_relay, stream_address
 from meshd.features.hosts import queries
 from meshd.model import HostId
@@ -38,15 +38,15 @@ SILENT = ("silent", "unreachable")
 RelayedName = Literal["", "path-begin", "path-look", "path-end", "path-examine"]
 
 
-class Relayed(msgspec.Struct, frozen=True):
+class RelayedQuery(msgspec.Struct, frozen=True):
     """A request to pass the query ``name`` on to ``host``. If ``name`` is "", only test the connection."""
 
     host: HexId
     name: RelayedName = ""
-    question: Question | None = None
+    question: EvidenceRequest | None = None
 
 
-RELAY = Query("path-relay", Relayed, msgspec.Raw)  # the answer is that of the relayed query
+RELAY = Query("path-relay", RelayedQuery, msgspec.Raw)  # the answer is that of the relayed query
 
 
 class Hosts:
@@ -55,7 +55,7 @@ class Hosts:
     def __init__(self, cluster: Cluster, hosts: Iterable[str]) -> None:
         self._cluster = cluster
         self._hosts = [*dict.fromkeys(hosts)]
-        self.silent: dict[str, Silence] = {}
+        self.silent: dict[str, NoAnswerReason] = {}
         """The hosts that do not answer, and are not asked again."""
         self.through: dict[str, HostId] = {}
         """For each host that cannot be reached directly: the host that relays queries to it."""
@@ -64,8 +64,8 @@ class Hosts:
 
     async def ask(
         self,
-        query: Query[Question, T],
-        asked: Question | Mapping[str, Question],
+        query: Query[EvidenceRequest, T],
+        asked: EvidenceRequest | Mapping[str, EvidenceRequest],
         *,
         required: bool = False,
         measure_loss: bool = False,
@@ -79,26 +79,26 @@ class Hosts:
         found: dict[str, T] = {}
 
         async def one(host: str) -> None:
-            question = asked if isinstance(asked, Question) else asked[host]
+            question = asked if isinstance(asked, EvidenceRequest) else asked[host]
             try:
                 found[host] = await self._query(host, query, question)
             except MeshdError as error:
-                direct = isinstance(error, queries.Unanswered) and host not in self.through
+                direct = isinstance(error, queries.NoReplyError) and host not in self.through
                 if direct and await self._loses_packets(host, ATTEMPTS_IF_SILENT, LOSS_MIN):
-                    self.silent[host] = Silence(error.what, "repair the packet loss, and try again")
+                    self.silent[host] = NoAnswerReason(error.what, "repair the packet loss, and try again")
                     return
                 if not required:
                     return
                 id_ = bytes.fromhex(host)
-                closed = None if host in self.through else await _closed(cluster, id_)
+                closed = None if host in self.through else await _explain_connect_failure(cluster, id_)
                 if closed is not None and await self._find_relay(host):
                     await one(host)
                 elif closed is None and direct:
-                    self.silent[host] = _hung(cluster, id_)
+                    self.silent[host] = _describe_hung_daemon(cluster, id_)
                 elif closed is not None and closed.timed_out:
                     self.silent[host] = await _explain_timeout(cluster, id_, closed)
                 else:
-                    self.silent[host] = closed or Silence(error.what, error.hint)
+                    self.silent[host] = closed or NoAnswerReason(error.what, error.hint)
 
         async with trio.open_nursery() as nursery:
             for host in self._hosts:
@@ -133,12 +133,12 @@ class Hosts:
             self.connections_lost = len(lost), attempts
         return self.connections_lost is not None
 
-    async def _query(self, host: str, query: Query[Question, T], question: Question) -> T:
+    async def _query(self, host: str, query: Query[EvidenceRequest, T], question: EvidenceRequest) -> T:
         if host not in self.through:
             return await queries.ask(self._cluster, bytes.fromhex(host), query, question)
-        relayed = Relayed(host, cast("RelayedName", query.name), question)
+        relayed = RelayedQuery(host, cast("RelayedName", query.name), question)
         return await queries.ask(
-            self._cluster, self.through[host], Query(RELAY.name, Relayed, query.answer), relayed
+            self._cluster, self.through[host], Query(RELAY.name, RelayedQuery, query.answer), relayed
         )
 
     async def _find_relay(self, host: str) -> bool:
@@ -147,7 +147,9 @@ class Hosts:
 
         async def ask(third: HostId) -> None:
             with suppress(MeshdError):
-                if await queries.ask(cluster, third, Query(RELAY.name, Relayed, bool), Relayed(host)):
+                if await queries.ask(
+                    cluster, third, Query(RELAY.name, RelayedQuery, bool), RelayedQuery(host)
+                ):
                     self.through.setdefault(host, third)
                     nursery.cancel_scope.cancel()
 
@@ -159,18 +161,20 @@ class Hosts:
         return host in self.through
 
 
-async def answer(cluster: Cluster, asked: Relayed) -> msgspec.Raw:
+async def answer(cluster: Cluster, asked: RelayedQuery) -> msgspec.Raw:
     """Pass a query about a path on to another member, and return its answer. Raises MeshdError."""
     host = bytes.fromhex(asked.host)
     if not asked.name:
-        reached = host in cluster.members and await _closed(cluster, host) is None
+        reached = host in cluster.members and await _explain_connect_failure(cluster, host) is None
         return msgspec.Raw(msgspec.json.encode(reached))
     if asked.question is None:
         raise BadRequest("the question is not understood")
-    return await queries.ask(cluster, host, Query(asked.name, Question, msgspec.Raw), checked(asked.question))
+    return await queries.ask(
+        cluster, host, Query(asked.name, EvidenceRequest, msgspec.Raw), validate_request(asked.question)
+    )
 
 
-async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
+async def _explain_connect_failure(cluster: Cluster, host: HostId) -> NoAnswerReason | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
     address = stream_address(cluster.node, host)
     name = cluster.host_name(host)
@@ -182,15 +186,17 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
             f"{address} refuses connections: either no daemon runs on {name}, "
             "or it listens on another address or port, or a firewall rejects them"
         )
-        return Silence(why, f"on {name}: systemctl start meshd; if it is running already: {back}", True)
+        return NoAnswerReason(
+            why, f"on {name}: systemctl start meshd; if it is running already: {back}", True
+        )
     if answer in SILENT and (relay := lost_relay(cluster, host)):
         why = (
             f"{name} was reached through the relay {relay}, which is down or has left; {name} may be running"
         )
-        return Silence(why, f"start {relay}, or add another host that both sides reach")
+        return NoAnswerReason(why, f"start {relay}, or add another host that both sides reach")
     if answer in SILENT and address.packed.startswith(SITE):  # there is no port that the user could open
         why = f"{name} is off or cut off: it does not answer inside the tunnel"
-        return Silence(
+        return NoAnswerReason(
             why, f"see that {name} runs and is online; then, on {name}: meshctl status", timed_out=True
         )
     if answer in SILENT:
@@ -198,11 +204,11 @@ async def _closed(cluster: Cluster, host: HostId) -> Silence | None:
             f"see that {name} runs, and open UDP and TCP port {address.port} between the hosts; "
             f"to check its own routes and firewall, on {name}: {back}"
         )
-        return Silence(f"{name} is off or cut off: {address} does not answer", remedy, timed_out=True)
+        return NoAnswerReason(f"{name} is off or cut off: {address} does not answer", remedy, timed_out=True)
     return None
 
 
-async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> Silence:
+async def _explain_timeout(cluster: Cluster, host: HostId, closed: NoAnswerReason) -> NoAnswerReason:
     """Refine ``closed``, a timeout of ``host``, by testing its other ports and a few other hosts."""
     members = sorted(cluster.members.values(), key=lambda each: each.state != State.ALIVE)
     peers = [each.id for each in members if str(each.state) not in AWAY and each.id not in cluster.forgotten]
@@ -210,7 +216,7 @@ async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> S
     silent: list[HostId] = []
 
     async def test(other: HostId) -> None:
-        if (found := await _closed(cluster, other)) is not None and found.timed_out:
+        if (found := await _explain_connect_failure(cluster, other)) is not None and found.timed_out:
             silent.append(other)
 
     async with trio.open_nursery() as nursery:
@@ -227,10 +233,10 @@ async def _explain_timeout(cluster: Cluster, host: HostId, closed: Silence) -> S
     names = ", ".join([name, *map(cluster.host_name, others)])
     why = f"none of the hosts tried ({names}) answers {me}, so the fault is probably {here}"
     remedy = f"test this host from another one, on {name}: {shell.meshctl('ping', me)}"
-    return Silence(why, remedy, timed_out=True, isolated=True)
+    return NoAnswerReason(why, remedy, timed_out=True, isolated=True)
 
 
-async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
+async def _only_port_blocked(cluster: Cluster, host: HostId) -> NoAnswerReason | None:
     """Test whether a host that is silent on its gossip port answers on another TCP port, or over UDP.
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
@@ -253,20 +259,20 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> Silence | None:
                 f"open UDP port {ports} between the hosts, and TCP port {address.port} in {name}'s own "
                 f"firewall; on {name}: meshctl status"
             )
-            return Silence(why, remedy, True)
+            return NoAnswerReason(why, remedy, True)
         why = f"{address} does not answer over TCP, although {name}'s gossip arrives: a firewall may drop TCP"
         # Not ``timed_out``, which allows for a frozen daemon: this one still gossips.
-        return Silence(why, f"open TCP port {address.port} {there}", host_runs=True)
+        return NoAnswerReason(why, f"open TCP port {address.port} {there}", host_runs=True)
     why = (
         f"{address} does not answer, although that address answers on another port: "
         f"{name} seems to be up, and a firewall probably drops port {address.port}, "
         "unless meshd there is frozen and its listen queue is full"
     )
-    remedy = f"open UDP and TCP port {address.port} {there}; to check meshd, {restart_if_hung(name)}"
-    return Silence(why, remedy, host_runs=True, timed_out=True)
+    remedy = f"open UDP and TCP port {address.port} {there}; to check meshd, {hung_daemon_advice(name)}"
+    return NoAnswerReason(why, remedy, host_runs=True, timed_out=True)
 
 
-def _hung(tables: Tables, host: HostId) -> Silence:
+def _describe_hung_daemon(tables: Tables, host: HostId) -> NoAnswerReason:
     """Describe a host whose daemon accepts TCP connections but does not answer queries."""
     name = tables.host_name(host)
     why = (
@@ -276,4 +282,4 @@ def _hung(tables: Tables, host: HostId) -> Silence:
         "or the network may drop large packets"
     )
     remedy = f"upgrade meshd on {name} if it is older; otherwise check the path MTU"
-    return Silence(why, f"{remedy}, and {restart_if_hung(name)}", True)
+    return NoAnswerReason(why, f"{remedy}, and {hung_daemon_advice(name)}", True)

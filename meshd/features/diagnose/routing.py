@@ -41,7 +41,7 @@ class Packet(NamedTuple):
     mark: int = 0
 
 
-def look_up(
+def look_up_route(
     ip: Any, link: Netlink, packet: Packet, addresses: Iterable[tuple[int, IPv4Interface | IPv6Interface]]
 ) -> Route:
     """Return how the packet is routed. ``addresses`` has the namespace's addresses with their ifindex."""
@@ -49,9 +49,9 @@ def look_up(
     ping = socket.IPPROTO_ICMP if destination.version == 4 else socket.IPPROTO_ICMPV6
     packet = packet._replace(protocol=packet.protocol or ping)
     try:
-        found = _accepted(ip, link, packet)
+        found = _describe_matching_route(ip, link, packet)
     except KernelError as error:
-        found = _rejected(ip, link, packet, error.errno) or Route(
+        found = _find_rejecting_route(ip, link, packet, error.errno) or Route(
             packet.destination, "none" if error.errno == errno.ENETUNREACH else "refused"
         )
     connected = [
@@ -63,38 +63,38 @@ def look_up(
     return msgspec.structs.replace(found, subnet=str(address.network), subnet_device=name_of(index))
 
 
-def _accepted(ip: Any, link: Netlink, packet: Packet) -> Route:
+def _describe_matching_route(ip: Any, link: Netlink, packet: Packet) -> Route:
     """Describe the route of a packet. Raises KernelError if the kernel rejects the packet."""
     flags = hostroutes.RTM_F_FIB_MATCH | (0 if ":" in packet.destination else hostroutes.RTM_F_LOOKUP_TABLE)
-    resolved = _get(link, packet, 0)
-    entry = _get(link, packet, flags)
+    resolved = _query_kernel_route(link, packet, 0)
+    entry = _query_kernel_route(link, packet, flags)
     table = entry.get("RTA_TABLE")
     index = resolved.get("RTA_OIF") or 0
     gateway = resolved.get("RTA_GATEWAY")
-    rules = () if table in (MAIN, LOCAL) else _rules(ip, packet)
+    rules = () if table in (MAIN, LOCAL) else _matching_rules(ip, packet)
     rule = next((_priority(each) for each in rules if each.get("FRA_TABLE") == table), None)
     kind = "local" if resolved["type"] == RTN_LOCAL else "unicast"
-    state, mac = _neighbour(ip, gateway or packet.destination, index)
+    state, mac = _neighbour_state_and_mac(ip, gateway or packet.destination, index)
     return Route(
         packet.destination, kind, name_of(index), gateway or "", _prefix(entry), table, rule,
         neighbour=state, neighbour_mac=mac, mtu=entry.get(("RTA_METRICS", "RTAX_MTU")) or 0,
     )  # fmt: skip
 
 
-def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
+def _find_rejecting_route(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
     """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
     kind = REJECT_BY_ERRNO.get(error)
     routes = []
     if kind is not None:
         request = frames.request(RTM_GETROUTE, 0, hostroutes.header(_family(packet), kind=kind))
         routes = [
-            _decoded(chunk[start:end])
+            _decode_route_message(chunk[start:end])
             for chunk in link.dump(request, settled=False)
             for message, _, start, end in frames.split(chunk)
             if message == hostroutes.RTM_NEWROUTE
         ]
     covering = [each for each in routes if ip_address(packet.destination) in ip_network(_prefix(each))]
-    for rule in _rules(ip, packet):
+    for rule in _matching_rules(ip, packet):
         if rule["action"] in REJECTS:
             return Route(packet.destination, REJECTS[rule["action"]], rule=_priority(rule))
         table = rule.get("FRA_TABLE")
@@ -106,7 +106,7 @@ def _rejected(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | Non
     return None
 
 
-def _get(link: Netlink, packet: Packet, flags: int) -> Any:
+def _query_kernel_route(link: Netlink, packet: Packet, flags: int) -> Any:
     destination = ip_address(packet.destination)
     bits = destination.max_prefixlen
     body = hostroutes.header(_family(packet), bits, source_bits=bits if packet.source else 0, flags=flags)
@@ -121,10 +121,10 @@ def _get(link: Netlink, packet: Packet, flags: int) -> Any:
     (answer,) = link.get([frames.request(RTM_GETROUTE, 0, body)])
     if isinstance(answer, KernelError):
         raise answer
-    return _decoded(answer)
+    return _decode_route_message(answer)
 
 
-def _decoded(message: bytes) -> Any:
+def _decode_route_message(message: bytes) -> Any:
     from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
     route = rtmsg(message)
@@ -132,13 +132,15 @@ def _decoded(message: bytes) -> Any:
     return route
 
 
-def _rules(ip: Any, packet: Packet) -> list[Any]:
+def _matching_rules(ip: Any, packet: Packet) -> list[Any]:
     """Return the routing rules that select a packet, in order."""
     rules = ip.get_rules(family=_family(packet))
-    return [rule for rule in rules if _selects(rule, packet) != bool(rule["flags"] & FIB_RULE_INVERT)]
+    return [
+        rule for rule in rules if _rule_matches_packet(rule, packet) != bool(rule["flags"] & FIB_RULE_INVERT)
+    ]
 
 
-def _selects(rule: Any, packet: Packet) -> bool:
+def _rule_matches_packet(rule: Any, packet: Packet) -> bool:
     for attribute, length, address in (
         ("FRA_DST", rule["dst_len"], packet.destination),
         ("FRA_SRC", rule["src_len"], packet.source),
@@ -158,7 +160,7 @@ def _selects(rule: Any, packet: Packet) -> bool:
     )
 
 
-def _neighbour(ip: Any, address: str, index: int) -> tuple[str, str]:
+def _neighbour_state_and_mac(ip: Any, address: str, index: int) -> tuple[str, str]:
     """Return a neighbour entry's state ("learned", "permanent", "failed", or "" if absent) and its MAC."""
     from pyroute2 import NetlinkError
 

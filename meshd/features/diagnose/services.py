@@ -10,9 +10,22 @@ from meshd.core.state.readiness import Health
 from meshd.errors import BadRequest
 from meshd.features.diagnose import backends, collect, paused, sites
 from meshd.features.diagnose.facts import Step
-from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, Passed, Summary, best
-from meshd.features.diagnose.path import examine, listens_only, not_tried, slight_loss
-from meshd.features.diagnose.targets import Trace, end_of
+from meshd.features.diagnose.faults import (
+    Cause,
+    Certainty,
+    Fault,
+    Finding,
+    PassedCheck,
+    Summary,
+    most_likely_fault,
+)
+from meshd.features.diagnose.path import (
+    check_container_path,
+    describe_open_ports,
+    no_probe_sent_step,
+    slight_loss_warnings,
+)
+from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
 from meshd.features.services.health import probe, required
 from meshd.features.services.model import spec
 from meshd.features.services.model.table import Backend
@@ -32,39 +45,41 @@ async def diagnose(trace: Trace, service: Service) -> list[Finding]:
         raise BadRequest("the UDP ports of a service cannot be traced", "trace one of its backends")
     cluster = trace.cluster
     reply = trace.request.reply
-    failures = await required.failures(cluster, service, trace.backends[:LISTED_MAX])
+    failures = await required.fetch_failure_reasons(cluster, service, trace.backends[:LISTED_MAX])
     found: list[Finding] = [*_backend_steps(trace, failures)]
     if trace.port and trace.port not in trace.tcp_ports:
         inspect = shell.meshctl("service", "inspect", backends.full_name(cluster, service))
         what = f"service {service.name} has no TCP port {trace.port}"
         return [*found, Fault(Cause.PORT, what, remedy=inspect)]
     if not active(trace):
-        return [*found, await _none_ready(trace, service, failures)]
-    fault = None if reply is not None and reply.well else await _search(trace, service)
-    return [*found, *_outcome(trace, service, fault)]
+        return [*found, await _no_ready_backend_fault(trace, service, failures)]
+    fault = None if reply is not None and reply.well else await _find_path_fault(trace, service)
+    return [*found, *_probe_result_findings(trace, service, fault)]
 
 
-async def _search(trace: Trace, service: Service) -> Fault | None:
+async def _find_path_fault(trace: Trace, service: Service) -> Fault | None:
     """Follow the probes through the source's host, and then examine the paths to the backends."""
     cluster = trace.cluster
-    path = collect.probed(trace)
+    path = collect.describe_probe_path(trace)
     to = trace.tcp_ports.get(trace.port, 0)
     if path.container(trace.source).routes:  # a list of sockets alone has no routes
         ips = (text_ip(ip) for each in active(trace) for ip in each.ips)
-        path = replace(collect.translated(path, ips, to), reply=None)
-        fault = best(examine(await collect.with_evidence(cluster, path, trace.network)))
+        path = replace(collect.with_dnat_target(path, ips, to), reply=None)
+        fault = most_likely_fault(
+            check_container_path(await collect.with_evidence(cluster, path, trace.network))
+        )
         if fault is not None and fault.certainty is Certainty.SEEN:
             return fault
 
     def port_closed(fault: Fault, open_ports: list[int]) -> Fault:
-        return backends.with_mapping(cluster, fault, service, trace.port, to, open_ports)
+        return backends.add_port_mapping_hint(cluster, fault, service, trace.port, to, open_ports)
 
     return await backends.first_fault(
         trace, [each.id for each in active(trace)], to, port_closed, from_source=True
     )
 
 
-def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Finding]:
+def _probe_result_findings(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Finding]:
     source = trace.source
     reply = trace.request.reply
     port = trace.port
@@ -76,14 +91,14 @@ def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Fi
             udp = next(iter(spec.port_maps(service.ports))).target
             arguments = (active(trace)[0].id.hex()[:12], "--port", udp, "--udp")
         remote = source.host != trace.cluster.me.hex()
-        step = not_tried(source, *arguments, inconclusive=remote and fault is not None)
+        step = no_probe_sent_step(source, *arguments, inconclusive=remote and fault is not None)
         if not (port or fault):
             step = replace(step, detail="not tried: only a backend's UDP port can be tested")
         yield from filter(None, [fault, step])
         yield Summary(f"nothing wrong was found up to {there}")
     elif reply.well:
-        yield from slight_loss(reply.lost, reply.sent)
-        yield Passed("reply", f"a backend answers {source.name}", source.host_name)
+        yield from slight_loss_warnings(reply.lost, reply.sent)
+        yield PassedCheck("reply", f"a backend answers {source.name}", source.host_name)
         yield Summary(f"{source.name} reaches {there}")
     elif fault is None:
         what = (
@@ -101,12 +116,12 @@ def _outcome(trace: Trace, service: Service, fault: Fault | None) -> Iterator[Fi
         yield fault
 
 
-async def _none_ready(trace: Trace, service: Service, failures: dict[EndpointId, str]) -> Fault:
+async def _no_ready_backend_fault(trace: Trace, service: Service, failures: dict[EndpointId, str]) -> Fault:
     """Report that a service has no ready backend. ``failures`` says why their health checks fail."""
     cluster = trace.cluster
     to = trace.tcp_ports.get(trace.port, 0)
     if not trace.backends:
-        return backends.missing(cluster, service, f"service {service.name} has no backend")
+        return backends.no_backends_fault(cluster, service, f"service {service.name} has no backend")
     if any(each.active for each in trace.backends):
         version = "IPv6" if trace.family == 16 else "IPv4"
         what = f"no backend of service {service.name} passes the health check over {version}"
@@ -118,29 +133,31 @@ async def _none_ready(trace: Trace, service: Service, failures: dict[EndpointId,
     what = f"no backend of service {service.name} is ready"
     look = shell.meshctl("trace", trace.source.id[:12], id_, *(("--port", to) if to else ()))
     remedy = f"examine {name}, as root on {host}: {look}"
-    in_docker = _failing_in_docker(trace.backends)
+    in_docker = _docker_unhealthy_backend(trace.backends)
     refused = probe.connect_failure(to, errno.ECONNREFUSED)
     if backend.endpoint.draining:
         remedy = shell.meshctl("endpoint", "undrain", id_)
     elif all(failures.get(each.id) == refused for each in trace.backends[:LISTED_MAX]):
         what = f"the health check's connections to that port are refused, so {what}"
         inside = trace.request.inside.get(backend.id.hex())
-        ports = inside.open_ports(end_of(cluster, backend.id, trace.family).ip) if inside else []
+        ports = (
+            inside.open_ports(endpoint_as_path_end(cluster, backend.id, trace.family).ip) if inside else []
+        )
         ports = [] if to in ports else ports
-        what += f": {name} {listens_only(ports)}" if ports else ""
+        what += f": {name} {describe_open_ports(ports)}" if ports else ""
         remedy = remedy if inside else f"examine {name}, as root on {host}: {trace.command}"
         fault = Fault(Cause.BACKENDS, what, remedy=remedy)
-        return backends.with_mapping(cluster, fault, service, trace.port, to, ports)
+        return backends.add_port_mapping_hint(cluster, fault, service, trace.port, to, ports)
     elif failure := failures.get(backend.id):
         what += f": {name} fails the health check {service.check} ({failure})"
         update = shell.meshctl("service", "update", backends.full_name(cluster, service), "--check", "CHECK")
         remedy = f"if the check is wrong: {update}; otherwise {remedy}"
     elif in_docker is not None:
-        remedy = await paused.read_health_log(cluster, in_docker)
+        remedy = await paused.health_log_advice(cluster, in_docker)
     return Fault(Cause.BACKENDS, what, remedy=remedy)
 
 
-def _failing_in_docker(among: Sequence[Backend]) -> Backend | None:
+def _docker_unhealthy_backend(among: Sequence[Backend]) -> Backend | None:
     """Return a backend that fails Docker's health check, unless the operator has drained another."""
     failing = (each for each in among if each.endpoint.health == Health.UNHEALTHY)
     return None if any(each.endpoint.draining for each in among) else next(failing, None)

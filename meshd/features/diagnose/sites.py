@@ -22,7 +22,7 @@ RELAYS_ASKED_S = 2.0
 
 
 class RouteFacts(NamedTuple):
-    """The fields of facts.Facts that describe the path between two hosts."""
+    """The fields of facts.HostEvidence that describe the path between two hosts."""
 
     route: str = ""
     relay: str = ""
@@ -66,10 +66,10 @@ def route(cluster: Cluster, host: HostId) -> RouteFacts:
     return RouteFacts(sentence, relay, direct, translated)
 
 
-async def obstacles(cluster: Cluster, host: HostId, network: NetworkId) -> list[Step]:
+async def relay_path_problems(cluster: Cluster, host: HostId, network: NetworkId) -> list[Step]:
     """Return the reasons why no relay leads to a host, or why a network cannot use the path to it."""
     if plain := reachability.plain_overlay_alarm(cluster, network, [host]):
-        return [_step(cluster, plain)]
+        return [_alarm_as_step(cluster, plain)]
     # If a direct path has broken, its fault is the better diagnosis.
     if not reachability.has_no_path(cluster, host) or route(cluster, host).direct:
         return []
@@ -84,20 +84,24 @@ async def obstacles(cluster: Cluster, host: HostId, network: NetworkId) -> list[
     certain = cluster.members[host].cut_off or cluster.alarms.is_active(reachability.NO_PATH)
     if not certain and cluster.node.routes.reach(host).kind != "none":
         return []
-    return [_step(cluster, reachability.no_path_alarm(cluster, [host], in_diagnosis=True))]
+    return [_alarm_as_step(cluster, reachability.no_path_alarm(cluster, [host], in_diagnosis=True))]
 
 
-def handler(cluster: Cluster) -> Handler:
+def relay_status_handler(cluster: Cluster) -> Handler:
     """Return the handler that tells another host why this one cannot relay."""
 
     async def answer(_: None) -> list[Step]:
         down = [each for each in encryption.health(cluster) if each.kind is encryption.TUNNEL_DOWN]
-        return [_step(cluster, each) for each in (*down, await firewalls.examine(cluster)) if each]
+        return [
+            _alarm_as_step(cluster, each)
+            for each in (*down, await firewalls.relay_firewall_alarm(cluster))
+            if each
+        ]
 
     return RELAYING.answered_by(answer)
 
 
-def _step(tables: Tables, alarm: Alarm) -> Step:
+def _alarm_as_step(tables: Tables, alarm: Alarm) -> Step:
     name = tables.host_name(tables.me)
     advice = alarm.advice if alarm.host else f"on {name}, {alarm.advice}"
     return Step(Cause.RELAY, "wrong", alarm.summary, name, advice, alarm.remedy)

@@ -11,12 +11,12 @@ from meshd.features.hosts import queries
 from meshd.model import HostId, NetworkId
 from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import SWITCH, Call, Query, Route
+from meshd.system.http.route import SWITCH, QueryParameter, RequestContext, Route
 
 RECENT_S = 3600
 RECENT_HOSTS_MAX = 8
 RECENT_WAIT_S = 1.0
-RECENT = Query("recent", "1 covers only the last hour, and asks at most eight other hosts.", SWITCH)
+RECENT = QueryParameter("recent", "1 covers only the last hour, and asks at most eight other hosts.", SWITCH)
 
 
 class StoppedContainer(msgspec.Struct, frozen=True):
@@ -59,14 +59,14 @@ class LastRun(msgspec.Struct, frozen=True):
         return bool(self.docker_name)
 
 
-class Question(msgspec.Struct, frozen=True):
+class StoppedContainersQuery(msgspec.Struct, frozen=True):
     """Asks for the stopped containers or, with ``names``, for all former ones that had one of those."""
 
     names: tuple[str, ...] = ()
     within_s: int = 0  # if not 0, omit containers that stopped longer ago
 
 
-LAST_RUNS = query.Query("last-runs", Question, list[LastRun], timeout_s=2.0)
+LAST_RUNS = query.Query("last-runs", StoppedContainersQuery, list[LastRun], timeout_s=2.0)
 
 
 def names_of(container: StoppedContainer) -> set[str]:
@@ -77,7 +77,7 @@ def names_of(container: StoppedContainer) -> set[str]:
 
 
 async def last_runs(
-    cluster: Cluster, question: Question, hosts: Iterable[HostId] = ()
+    cluster: Cluster, question: StoppedContainersQuery, hosts: Iterable[HostId] = ()
 ) -> tuple[list[LastRun], list[str]]:
     """Ask ``hosts``, or else all hosts. Return the runs, most recent first, and the warnings."""
     alive = {*cluster.alive()}
@@ -88,7 +88,9 @@ async def last_runs(
                 return await queries.ask(cluster, host, LAST_RUNS, question)
         raise Unavailable(f"host {cluster.host_name(host)} does not answer")
 
-    answers, errors = await queries.gather({*(hosts or cluster.members)} - cluster.gone(), ask)
+    answers, errors = await queries.run_queries_concurrently(
+        {*(hosts or cluster.members)} - cluster.gone(), ask
+    )
     runs = [run for answer in answers.values() for run in answer]
     runs.sort(key=lambda run: (-(run.container.stopped_at or 0), run.container.host, run.container.name))
     return runs, sorted(f"stopped containers may be missing: {error}" for error in errors.values())
@@ -96,17 +98,19 @@ async def last_runs(
 
 async def collect(cluster: Cluster) -> StoppedContainers:
     """List the stopped containers of all hosts."""
-    runs, warnings = await last_runs(cluster, Question())
+    runs, warnings = await last_runs(cluster, StoppedContainersQuery())
     return StoppedContainers(warnings, [run.container for run in runs])
 
 
-async def _list_stopped(cluster: Cluster, removals: Mapping[HostId, float], call: Call) -> StoppedContainers:
+async def _list_stopped(
+    cluster: Cluster, removals: Mapping[HostId, float], call: RequestContext
+) -> StoppedContainers:
     """List the Docker containers that have stopped and were not removed, on all hosts."""
     if not call.switch("recent"):
         return await collect(cluster)
     latest = sorted(removals, key=removals.__getitem__)[-RECENT_HOSTS_MAX:]
     hosts = [host for host in latest if cluster.clock.now() - removals[host] < RECENT_S]
-    runs, warnings = await last_runs(cluster, Question(within_s=RECENT_S), [cluster.me, *hosts])
+    runs, warnings = await last_runs(cluster, StoppedContainersQuery(within_s=RECENT_S), [cluster.me, *hosts])
     return StoppedContainers(warnings, [run.container for run in runs])
 
 

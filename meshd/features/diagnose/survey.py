@@ -43,7 +43,7 @@ SETTINGS = (
 Addresses = list[tuple[int, IPv4Interface | IPv6Interface]]
 
 
-class Counters(NamedTuple):
+class DropCounters(NamedTuple):
     """The namespace's counts of dropped packets."""
 
     errors: dict[str, int]
@@ -51,34 +51,36 @@ class Counters(NamedTuple):
     qdiscs: dict[tuple[int, str, str], int]  # packets dropped by each qdisc, by (ifindex, kind, parent)
 
 
-def read_counters() -> Counters:
+def read_counters() -> DropCounters:
     """Read the counts of dropped packets."""
     with iproute.connect() as ip:
-        return _counters(ip)
+        return _read_drop_counters(ip)
 
 
-def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], before: Counters) -> Survey:
+def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], before: DropCounters) -> Survey:
     """Describe ``devices``, the routes of ``packets``, and the drop counters that rose since ``before``.
 
     The result uses the same keys as the arguments, and omits missing devices. A device with the key "port ID"
     is the host's end of a veth; the container's end is added as "interface ID".
     """
     with iproute.connect() as ip, closing(netlink.Netlink()) as link:
-        after = _counters(ip)
+        after = _read_drop_counters(ip)
         held = _addresses(link)
         drops = {key: count - before.qdiscs.get(key, count) for key, count in after.qdiscs.items()}
-        routes = _routes(ip, link, packets, held)
+        routes = _look_up_routes(ip, link, packets, held)
         if "out" in routes:
             devices = {"uplink": routes["out"].device, **devices}
         found = {}
         for role, name in devices.items():
             if name and (seen := _link(ip, ifname=name)) is not None:
-                found[role] = _device(seen, held, drops)
+                found[role] = _describe_device(seen, held, drops)
                 nsid = seen.get("IFLA_LINK_NETNSID")
                 if role.startswith("port ") and nsid is not None:
                     far = _link(ip, index=seen.get("IFLA_LINK"), if_netnsid=nsid)
                     if far is not None:
-                        found[role.replace("port", "interface")] = _device(far, _addresses(link, nsid), {})
+                        found[role.replace("port", "interface")] = _describe_device(
+                            far, _addresses(link, nsid), {}
+                        )
     rules = {rule: count - before.legacy.get(rule, count) for rule, count in after.legacy.items()}
     errors = {name: count - before.errors.get(name, count) for name, count in after.errors.items()}
     return Survey(
@@ -86,12 +88,12 @@ def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], be
         routes,
         counters={name: count for name, count in errors.items() if count > 0},
         legacy=tuple(Rule(*rule) for rule in sorted(rules, key=lambda each: -rules[each]) if rules[rule] > 0),
-        settings=dict(_settings()),
+        settings=dict(_read_sysctls()),
         addresses=tuple(dict.fromkeys(str(address.ip) for _, address in held)),
     )
 
 
-def _routes(
+def _look_up_routes(
     ip: Any, link: netlink.Netlink, packets: Mapping[str, routing.Packet], held: Addresses
 ) -> dict[str, Route]:
     routes: dict[str, Route] = {}
@@ -104,22 +106,22 @@ def _routes(
         own = any(str(address.ip) == packet.source for _, address in held)
         asked = packet._replace(arrives_on=arrives_on, source=packet.source if arrives_on or own else "")
         with suppress(OSError):  # the input interface is gone
-            routes[traffic] = routing.look_up(ip, link, asked, held)
+            routes[traffic] = routing.look_up_route(ip, link, asked, held)
     return routes
 
 
-def _counters(ip: Any) -> Counters:
+def _read_drop_counters(ip: Any) -> DropCounters:
     qdiscs = {}
     for each in ip.get_qdiscs():
         kind = each.get("TCA_KIND")
         statistics = each.get("TCA_STATS")
         if statistics and each["parent"] in (TC_H_ROOT, TC_H_INGRESS):
             qdiscs[each["index"], kind, "root" if each["parent"] == TC_H_ROOT else kind] = statistics["drop"]
-    errors = {name: count for name, count in _statistics() if ERRORS.fullmatch(name)}
-    return Counters(errors, legacy.drop_counts(), qdiscs)
+    errors = {name: count for name, count in _read_nstat_counters() if ERRORS.fullmatch(name)}
+    return DropCounters(errors, legacy.drop_counts(), qdiscs)
 
 
-def _statistics() -> Iterator[tuple[str, int]]:
+def _read_nstat_counters() -> Iterator[tuple[str, int]]:
     """Yield the kernel's network counters, named as nstat(8) names them."""
     for file in ("snmp", "netstat"):  # these files alternate a line of counter names and a line of values
         with suppress(OSError):
@@ -134,7 +136,7 @@ def _statistics() -> Iterator[tuple[str, int]]:
             yield from zip(words[::2], map(int, words[1::2]), strict=False)
 
 
-def _settings() -> Iterator[tuple[str, int]]:
+def _read_sysctls() -> Iterator[tuple[str, int]]:
     for name in SETTINGS:
         with suppress(OSError, ValueError):
             yield name, int(Path("/proc/sys", *name.split(".")).read_text())
@@ -159,7 +161,7 @@ def _link(ip: Any, **selector: object) -> Any:
         return None
 
 
-def _device(link: Any, held: Addresses, drops: Mapping[tuple[int, str, str], int]) -> Device:
+def _describe_device(link: Any, held: Addresses, drops: Mapping[tuple[int, str, str], int]) -> Device:
     index = link["index"]
     flags = link["flags"]
     is_port = link.get(("IFLA_LINKINFO", "IFLA_INFO_SLAVE_KIND")) == "bridge"

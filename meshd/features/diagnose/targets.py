@@ -19,12 +19,12 @@ from meshd.core.state.networks import vips
 from meshd.core.swim.members import State
 from meshd.errors import Conflict, NotFound
 from meshd.features.diagnose import absent
-from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.facts import End, Seen, Survey
 from meshd.features.diagnose.faults import Cause, Fault
 from meshd.features.diagnose.path import AWAY
 from meshd.features.diagnose.requests import TraceRequest
-from meshd.features.dns.zone import contains
+from meshd.features.dns.zone import network_contains_ip
 from meshd.features.services import lancheck
 from meshd.features.services.model import lanholders, spec
 from meshd.features.services.model.table import Backend
@@ -51,7 +51,7 @@ NAMED_MAX = 4
 class Trace(NamedTuple):
     """A request with its resolved ends."""
 
-    context: Context
+    context: TraceContext
     request: TraceRequest
     source: End
     target: End
@@ -86,7 +86,7 @@ class Trace(NamedTuple):
     def sender(self) -> End:
         """The source, with the address from which its container sent the probes."""
         sent = self.request.inside.get(self.source.id, Survey()).seen.get("out", Seen()).headers.get("sent")
-        return replace(self.source, ip=sent[0]) if sent and packed(sent[0]) else self.source
+        return replace(self.source, ip=sent[0]) if sent and parse_packed_address(sent[0]) else self.source
 
     @property
     def command(self) -> str:
@@ -95,7 +95,7 @@ class Trace(NamedTuple):
         return shell.meshctl("trace", source, self.request.target, "--port", self.port)
 
 
-async def resolve(context: Context, request: TraceRequest, *, any_replica: bool = False) -> Trace:
+async def resolve(context: TraceContext, request: TraceRequest, *, any_replica: bool = False) -> Trace:
     """Resolve both ends. Raises NotFound, Conflict.
 
     If a name is ambiguous, prefer endpoints that share a network, then local ones. With ``any_replica``, a
@@ -103,59 +103,65 @@ async def resolve(context: Context, request: TraceRequest, *, any_replica: bool 
     """
     cluster = context.cluster
     text = request.target
-    ip = packed(request.target)
+    ip = parse_packed_address(request.target)
     on = context.cluster.endpoints
     sources = await endpoints_named(cluster, request.source)
     named = await endpoints_named(cluster, text)
     # Endpoints may be removed during each await.
     networks = frozenset(on[id_].network for id_ in named).union(_services_named(context, text))
-    sources = await absent.of_one_project(context, request, _live(cluster, sources), networks)
-    if ip is None and (sources := _live(cluster, sources)):
-        await _check_not_stopped(context, text, sources, _live(cluster, named))
-    sources = _live(cluster, sources)
-    named = _live(cluster, named)
+    sources = await absent.sources_in_intended_project(
+        context, request, _existing_endpoint_ids(cluster, sources), networks
+    )
+    if ip is None and (sources := _existing_endpoint_ids(cluster, sources)):
+        await _check_not_stopped(context, text, sources, _existing_endpoint_ids(cluster, named))
+    sources = _existing_endpoint_ids(cluster, sources)
+    named = _existing_endpoint_ids(cluster, named)
     if not sources:
-        return await _from_outside(context, request)
-    if service := _service(context, request, sources, named):
+        return await _resolve_external_source(context, request)
+    if service := _resolve_service_target(context, request, sources, named):
         return service
     shared = {on[id_].network for id_ in sources} & {on[id_].network for id_ in named}
     sources, targets = ([id_ for id_ in ids if on[id_].network in shared] or ids for ids in (sources, named))
-    from_id = _source(cluster, request.source, sources, ip)
+    from_id = _choose_source_endpoint(cluster, request.source, sources, ip)
     source = on[from_id]
-    project = compose.origin(source.labels).project
-    targets, named = (compose.meaning(project, {}, _labels(cluster, ids))[1] for ids in (targets, named))
+    project = compose.identity_from_labels(source.labels).project
+    targets, named = (
+        compose.resolve_short_name(project, {}, _labels(cluster, ids))[1] for ids in (targets, named)
+    )
     if targets:
         beside = [id_ for id_ in targets if on[id_].network == source.network and id_ != from_id]
-        preferred = _local_first(cluster, beside or targets)
+        preferred = _prefer_local_replicas(cluster, beside or targets)
         replicas = beside and all(_has_name(on[id_], text) for id_ in preferred)
-        to_id = min(preferred) if replicas and any_replica else only(cluster, text, preferred)
-        ends = pair(cluster, from_id, to_id, ip)
+        to_id = (
+            min(preferred) if replicas and any_replica else require_single_endpoint(cluster, text, preferred)
+        )
+        ends = path_ends_for_endpoints(cluster, from_id, to_id, ip)
         return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
     if ip is None:
-        raise _unknown_target(cluster, end_of(cluster, from_id), text)
-    ends = end_of(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
-    return Trace(context, request, *ends, source.network, _barred_outside(cluster, from_id, ip))
+        raise _unknown_target(cluster, endpoint_as_path_end(cluster, from_id), text)
+    ends = endpoint_as_path_end(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
+    return Trace(context, request, *ends, source.network, _external_access_fault(cluster, from_id, ip))
 
 
-def _live(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
+def _existing_endpoint_ids(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
     return [id_ for id_ in ids if id_ in tables.endpoints]
 
 
 async def _check_not_stopped(
-    context: Context, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+    context: TraceContext, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
 ) -> None:
     """Raise NotFound if a name means a stopped container, unless the source's own service has the name."""
     on = context.cluster.endpoints
     services = _services_named(context, name)
-    project = compose.origin(on[sources[0]].labels).project
+    project = compose.identity_from_labels(on[sources[0]].labels).project
     ids = [services[on[id_].network] for id_ in sources if on[id_].network in services]
     if all("/" not in name and context.services.is_foreign(id_, project) for id_ in ids):
-        await absent.check_target(context, name, sources, named, is_service=bool(ids))
+        await absent.check_target_running(context, name, sources, named, is_service=bool(ids))
 
 
-def _services_named(context: Context, text: str) -> dict[NetworkId, bytes]:
+def _services_named(context: TraceContext, text: str) -> dict[NetworkId, bytes]:
     """Return the ids of the services with an address, NAME or NETWORK/NAME, by network."""
-    ip = packed(text)
+    ip = parse_packed_address(text)
     shown = context.cluster.networks.display_name
     network, _, name = text.rpartition("/")
     return {
@@ -169,44 +175,45 @@ def _labels(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId,
     return [(id_, tables.endpoints[id_].labels) for id_ in ids]
 
 
-def _service(
-    context: Context, request: TraceRequest, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+def _resolve_service_target(
+    context: TraceContext, request: TraceRequest, sources: Sequence[EndpointId], named: Sequence[EndpointId]
 ) -> Trace | None:
     """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
     cluster = context.cluster
     table = context.services
-    ip = packed(request.target)
+    ip = parse_packed_address(request.target)
     ids = _services_named(context, request.target)
     if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
         return None
-    source = cluster.endpoints[from_id := _source(cluster, request.source, sources, None)]
+    source = cluster.endpoints[from_id := _choose_source_endpoint(cluster, request.source, sources, None)]
     service = table[id_ := ids[source.network]]
     rivals = [each for each in named if cluster.endpoints[each].network == source.network]
-    project = compose.origin(source.labels).project
+    project = compose.identity_from_labels(source.labels).project
     foreign = not (ip or "/" in request.target) and table.is_foreign(id_, project)
-    if not compose.meaning(project, {id_: foreign}, _labels(cluster, rivals)).services:
+    if not compose.resolve_short_name(project, {id_: foreign}, _labels(cluster, rivals)).services:
         return None
     ip = ip or next((a for a in service.ips for b in source.ips if len(a) == len(b)), service.ips[0])
     backends = sorted(table.backends(id_), key=attrgetter("active", "endpoint.name", "endpoint.host"))
-    ends = end_of(cluster, from_id, len(ip)), End(service.name, text_ip(ip))
+    ends = endpoint_as_path_end(cluster, from_id, len(ip)), End(service.name, text_ip(ip))
     return Trace(context, request, *ends, source.network, service=service, backends=backends)
 
 
-async def _from_outside(context: Context, request: TraceRequest) -> Trace:
+async def _resolve_external_source(context: TraceContext, request: TraceRequest) -> Trace:
     """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
     cluster = context.cluster
-    client = packed(request.source)
-    ip = packed(request.target)
+    client = parse_packed_address(request.source)
+    ip = parse_packed_address(request.target)
     name = text_ip(client) if client else request.source
     is_inside = not client or any(
-        is_ours(each) and contains(each, client) for each in cluster.networks.values()
+        meshd_assigns_all_addresses(each) and network_contains_ip(each, client)
+        for each in cluster.networks.values()
     )
-    if is_inside and (runs := await absent.runs_of(cluster, name)):
-        raise absent.not_running(cluster, name, runs[0])
-    removed = _removed(cluster.events, name)
+    if is_inside and (runs := await absent.last_runs_by_name(cluster, name)):
+        raise absent.not_running_error(cluster, name, runs[0])
+    removed = _removed_endpoint_hint(cluster.events, name)
     if client and ip and len(client) == len(ip) and not removed:
         source, target = (End(text_ip(each), text_ip(each)) for each in (client, ip))
-        if len(hosts := await hosts_at(context, target.ip)) == 1:
+        if len(hosts := await hosts_with_address(context, target.ip)) == 1:
             target = replace(target, host=hosts[0].hex(), host_name=cluster.host_name(hosts[0]))
             return Trace(context, request, source, target)
     hint = "meshctl endpoint ls lists them"
@@ -223,23 +230,29 @@ def host_addresses(tables: Tables, host: HostId) -> list[str]:
     return [text_ip(facts.vtep), member.address.host]
 
 
-def lan_address(context: Context, address: str) -> bytes | None:
+def lan_address(context: TraceContext, address: str) -> bytes | None:
     """Return an address in packed form if it is a service's LAN address, and otherwise None."""
-    return packed(address) if address in lancheck.in_use(context.services.values()) else None
+    return (
+        parse_packed_address(address)
+        if address in lancheck.lan_addresses_in_use(context.services.values())
+        else None
+    )
 
 
-async def hosts_at(context: Context, address: str, *, ask: bool = True) -> list[HostId]:
+async def hosts_with_address(context: TraceContext, address: str, *, ask: bool = True) -> list[HostId]:
     """Return the hosts that have an address. With ``ask``, also find one on which a service is published."""
     cluster = context.cluster
     if (ip := lan_address(context, address)) is not None:
         holder = lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
         return [] if holder is None else [holder]
     hosts = [host for host in cluster.members if address in host_addresses(cluster, host)]
-    return hosts or (await hostports.hosts_with(cluster, context.served, address) if ask else [])
+    return hosts or (await hostports.hosts_with_address(cluster, context.served, address) if ask else [])
 
 
 def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
-    hint = _removed(cluster.events, text) or "meshctl endpoint ls lists them; or give an address"
+    hint = (
+        _removed_endpoint_hint(cluster.events, text) or "meshctl endpoint ls lists them; or give an address"
+    )
     if "." in text and source.host != cluster.me.hex():
         hint += f". A DNS name is resolved only as root on {source.host_name}: "
         hint += shell.meshctl("trace", source.name, text[:253])
@@ -257,7 +270,7 @@ def same_container(tables: Tables, one: str, other: str) -> bool:
     return first.netns_cookie == second.netns_cookie
 
 
-def _removed(events: EventBus, text: str) -> str:
+def _removed_endpoint_hint(events: EventBus, text: str) -> str:
     """Return a hint about the last removed endpoint with this name or address, or "" if no event has one.
 
     This covers endpoints without a last run: those of `meshctl attach`, and of hosts that do not answer.
@@ -280,7 +293,7 @@ def _failed_host(tables: Tables) -> str:
     return next(map(tables.host_name, failed), "")
 
 
-def unless_unheard(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
+def add_missing_record_caveat(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
     """Qualify the finding that an endpoint does not exist, if this host may only lack its record."""
     if not (name := _failed_host(tables)):
         return what, remedy
@@ -290,15 +303,19 @@ def unless_unheard(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
     )
 
 
-def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | None) -> EndpointId:
+def _choose_source_endpoint(
+    tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | None
+) -> EndpointId:
     """Choose the source among the endpoints that ``text`` names. Raises Conflict.
 
     If they all belong to one local container, choose an endpoint from which it can reach the address ``ip``.
     """
-    found = _local_first(tables, found)
+    found = _prefer_local_replicas(tables, found)
     first = tables.attachments.get(found[0])
     if first is None or not tables.attachments.in_same_namespace(first) >= {*found}:
-        return min(found) if "/" in text else only(tables, text, found)  # any replica of PROJECT/SERVICE
+        return (
+            min(found) if "/" in text else require_single_endpoint(tables, text, found)
+        )  # any replica of PROJECT/SERVICE
 
     def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
         endpoint = tables.endpoints[id_]
@@ -306,14 +323,14 @@ def _source(tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | 
         has_family = ip is None or any(len(each) == len(ip) for each in endpoint.ips)
         if network is None:
             return True, True, True, ""
-        return not (ip and contains(network, ip)), not has_family, network.internal, network.name
+        return not (ip and network_contains_ip(network, ip)), not has_family, network.internal, network.name
 
     return min(found, key=rank)
 
 
 async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
     """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
-    ip = packed(text)
+    ip = parse_packed_address(text)
     start = text.lower()
     by_id: list[EndpointId] = []
     named: list[EndpointId] = []
@@ -326,7 +343,7 @@ async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
         if not number % SEARCHED_AT_ONCE:
             await trio.lowlevel.checkpoint()
     found = by_id or named or (by_prefix if len(start) >= ID_PREFIX_MIN_CHARS else [])
-    return _live(tables, found)  # some may have gone meanwhile
+    return _existing_endpoint_ids(tables, found)  # some may have gone meanwhile
 
 
 def _has_name(endpoint: Endpoint, text: str) -> bool:
@@ -334,15 +351,15 @@ def _has_name(endpoint: Endpoint, text: str) -> bool:
     project, slash, name = text.rpartition("/")
     if name != endpoint.name and name not in endpoint.aliases:
         return False
-    return not slash or project == compose.origin(endpoint.labels).project
+    return not slash or project == compose.identity_from_labels(endpoint.labels).project
 
 
-def _local_first(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
+def _prefer_local_replicas(tables: Tables, replicas: Sequence[EndpointId]) -> Sequence[EndpointId]:
     """Of several endpoints with the same name, return those on this host, or all if none is here."""
     return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
 
 
-def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
+def require_single_endpoint(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
     """Return the only endpoint in ``found``. Raises NotFound, Conflict."""
     if not found:
         hint = "meshctl members and meshctl endpoint ls list them"
@@ -356,7 +373,7 @@ def only(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
     return found[0]
 
 
-def packed(text: str) -> bytes | None:
+def parse_packed_address(text: str) -> bytes | None:
     """Return ``text`` as a packed address, or None if it is not an address."""
     try:
         return ip_address(text).packed
@@ -364,25 +381,27 @@ def packed(text: str) -> bytes | None:
         return None
 
 
-def pair(tables: Tables, source: EndpointId, target: EndpointId, ip: bytes | None = None) -> tuple[End, End]:
+def path_ends_for_endpoints(
+    tables: Tables, source: EndpointId, target: EndpointId, ip: bytes | None = None
+) -> tuple[End, End]:
     """Describe two endpoints using a common address family, or the family of ``ip`` if given."""
     common = {*map(len, tables.endpoints[source].ips)} & {*map(len, tables.endpoints[target].ips)}
     family = len(ip) if ip is not None else min(common, default=4)
-    return end_of(tables, source, family), end_of(tables, target, family)
+    return endpoint_as_path_end(tables, source, family), endpoint_as_path_end(tables, target, family)
 
 
-def end_of(tables: Tables, id_: EndpointId, family: int = 0) -> End:
+def endpoint_as_path_end(tables: Tables, id_: EndpointId, family: int = 0) -> End:
     """Describe an endpoint as one end of a path.
 
     ``family`` is the length in bytes (4 or 16) of the address to use. By default, the first address is used.
     """
     endpoint = tables.endpoints[id_]
     ip = min(endpoint.ips, key=lambda each: len(each) != family, default=b"")
-    end = replace(host_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
+    end = replace(host_as_path_end(tables, endpoint.host), name=endpoint.name or id_.hex()[:8])
     return replace(end, ip=text_ip(ip) if ip else "", id=id_.hex(), mac=endpoint.mac.hex(":"))
 
 
-def host_end(tables: Tables, host: HostId) -> End:
+def host_as_path_end(tables: Tables, host: HostId) -> End:
     """Describe a host itself, rather than one of its endpoints, as one end of a path."""
     member = tables.members.get(host)
     name = tables.host_name(host)
@@ -409,7 +428,7 @@ def barred(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | No
     return None
 
 
-def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | None:
+def _external_access_fault(tables: Tables, source: EndpointId, ip: bytes) -> Fault | None:
     """Return a fault if ``source`` cannot reach ``ip``, which is not an endpoint's."""
     endpoint = tables.endpoints[source]
     network = tables.networks.get(endpoint.network)
@@ -420,12 +439,14 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | No
         return Fault(
             Cause.RULES, what, "", f"attach {endpoint.name} to a network with an IPv{address.version} subnet"
         )
-    if network is None or ip in vips.packed(network):  # any endpoint may have taken a virtual address
+    if network is None or ip in vips.packed_vips(network):  # any endpoint may have taken a virtual address
         return None
-    for subnet in network.subnets if is_ours(network) else ():
+    for subnet in network.subnets if meshd_assigns_all_addresses(network) else ():
         if address in ip_network(subnet.cidr) and str(address) != subnet.gateway:
             listing = shell.meshctl("endpoint", "ls", "--network", name)
-            what, remedy = unless_unheard(tables, f"no endpoint on {name} has the address {address}", listing)
+            what, remedy = add_missing_record_caveat(
+                tables, f"no endpoint on {name} has the address {address}", listing
+            )
             return Fault(Cause.RULES, what, "", remedy)
     if network.internal:
         what = f"network {name} is internal: nothing leaves it"
@@ -433,6 +454,6 @@ def _barred_outside(tables: Tables, source: EndpointId, ip: bytes) -> Fault | No
     return None
 
 
-def is_ours(network: Network | None) -> bool:
+def meshd_assigns_all_addresses(network: Network | None) -> bool:
     """Return whether meshd assigns all of a network's addresses, unlike on a LAN with other machines."""
     return network is not None and network.driver in BRIDGED_DRIVERS

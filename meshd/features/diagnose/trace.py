@@ -31,36 +31,40 @@ from meshd.features.diagnose import (
     stopped,
     targets,
 )
-from meshd.features.diagnose.context import Context
+from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.facts import Path, Verdict
-from meshd.features.diagnose.faults import Cause, Fault, Finding, Passed, Summary, best
-from meshd.features.diagnose.path import examine, outcome
+from meshd.features.diagnose.faults import Cause, Fault, Finding, PassedCheck, Summary, most_likely_fault
+from meshd.features.diagnose.path import check_container_path, outcome
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.targets import Trace
-from meshd.features.policy.explain.kubeservices import Call
+from meshd.features.policy.explain.kubeservices import ServiceCall
 
 
-async def diagnose(context: Context, request: TraceRequest) -> Verdict:
+async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     """Diagnose the path between two ends. Raises NotFound, Conflict, BadRequest."""
-    if request.lookup is not None and targets.packed(request.target) is None:
+    if request.lookup is not None and targets.parse_packed_address(request.target) is None:
         raise BadRequest("to: with a lookup, this must be the resolver's address")
     trace = await targets.resolve(context, request)
     if request.lookup is not None:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
-    if blocked := clients.confinement(trace) or await _stopped_target(trace):
-        return faults.verdict([*_ends(trace), blocked])
+    if blocked := clients.client_restriction_fault(trace) or await _stopped_target(trace):
+        return faults.verdict([*_source_and_target_findings(trace), blocked])
     answered = request.reply is not None and request.reply.answer == "answered"
-    entry = await published.locate(trace, ask=not answered)
-    call = None if entry and entry.publisher else await kubeservices.locate(trace)
-    if isinstance(call, Call):
-        return faults.verdict([*_ends(trace), *await kubeservices.diagnose(trace, call)])
-    found = [*_ends(trace), *lanaddress.diagnose(trace, answered=answered)]
+    entry = await published.find_ingress_host(trace, ask=not answered)
+    call = None if entry and entry.publisher else await kubeservices.find_service_call(trace)
+    if isinstance(call, ServiceCall):
+        return faults.verdict(
+            [*_source_and_target_findings(trace), *await kubeservices.diagnose(trace, call)]
+        )
+    found = [*_source_and_target_findings(trace), *lanaddress.diagnose(trace, answered=answered)]
     # If the target may be a Service, the policies' verdicts on its address mean nothing.
     found += [call] if call else await policy.diagnose(trace)
-    found += [] if best(found) else await _follow(trace, entry, answered=answered)
+    found += [] if most_likely_fault(found) else await _examine_paths(trace, entry, answered=answered)
     behind = entry.publisher.endpoints if entry and entry.publisher else []
     behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
-    return faults.verdict(await paused.review(trace, behind, await clients.review(trace, found)))
+    return faults.verdict(
+        await paused.add_paused_findings(trace, behind, await clients.adjust_client_findings(trace, found))
+    )
 
 
 async def _stopped_target(trace: Trace) -> Fault | None:
@@ -71,37 +75,39 @@ async def _stopped_target(trace: Trace) -> Fault | None:
         cause = Cause.BACKENDS
         symptom = f"service {service.name} has no backend"
         runs, _ = await stopped.last_runs(
-            cluster, stopped.Question(() if service.selector else (service.name,))
+            cluster, stopped.StoppedContainersQuery(() if service.selector else (service.name,))
         )
         runs = [run for run in runs if run.exists and labels.matches(run.labels, service.selector)]
     elif trace.barred is not None and not trace.target.id:
         cause = Cause.RULES
         symptom = trace.barred.detail
-        runs = await absent.runs_of(cluster, trace.target.ip)
+        runs = await absent.last_runs_by_name(cluster, trace.target.ip)
     else:
         return None
     for run in runs:
         if run.network == trace.network:
-            what, remedy = absent.describe(cluster, run)
+            what, remedy = absent.describe_last_run(cluster, run)
             return Fault(cause, f"{symptom}: {what}", run.container.host, remedy)
     return None
 
 
-def _ends(trace: Trace) -> Iterator[Finding]:
+def _source_and_target_findings(trace: Trace) -> Iterator[Finding]:
     source = trace.source
     target = trace.target
     service = trace.service
     if trace.network is None:
-        yield Passed("from", f"{source.ip}, which is not an endpoint")
+        yield PassedCheck("from", f"{source.ip}, which is not an endpoint")
     else:
         network = trace.cluster.networks.display_name(trace.network)
-        yield Passed("from", f"{source.name} ({source.ip}) on {network}", source.host_name)
+        yield PassedCheck("from", f"{source.name} ({source.ip}) on {network}", source.host_name)
     called = target.ip if target.name == target.ip else f"{target.name} ({target.ip})"
     called = f"service {called}, {', '.join(service.ports)}" if service else called
-    yield Passed("to", called, target.host_name)
+    yield PassedCheck("to", called, target.host_name)
 
 
-async def _follow(trace: Trace, entry: published.Entry | None, *, answered: bool) -> list[Finding]:
+async def _examine_paths(
+    trace: Trace, entry: published.IngressHost | None, *, answered: bool
+) -> list[Finding]:
     """Examine the paths that the packets take, in their order."""
     if trace.barred is not None:
         return [trace.barred]
@@ -112,20 +118,26 @@ async def _follow(trace: Trace, entry: published.Entry | None, *, answered: bool
             hint = "for a client outside the cluster, give a published TCP port with --port"
             raise NotFound(f"no endpoint {trace.source.ip!r}", hint)
         return await published.diagnose(trace, entry)
-    path = replace(collect.probed(trace), onward=entry is not None and not answered)
-    found = examine(path := await _from_source(trace, path))
-    if entry is not None and path.onward and not best(found):
+    path = replace(collect.describe_probe_path(trace), onward=entry is not None and not answered)
+    found = check_container_path(path := await _collect_probe_evidence(trace, path))
+    if entry is not None and path.onward and not most_likely_fault(found):
         found += await published.diagnose(trace, entry)
-        if best(found) and path.reply is not None:
+        if most_likely_fault(found) and path.reply is not None:
             return found
     found += published.untested_backends(entry) if entry is not None and answered else ()
     found += [*outcome(path, found)]
-    if entry and entry.publisher and entry.client and not best(found) and isinstance(found[-1], Summary):
-        found.append(published.limits(trace, entry, found[-1]))
+    if (
+        entry
+        and entry.publisher
+        and entry.client
+        and not most_likely_fault(found)
+        and isinstance(found[-1], Summary)
+    ):
+        found.append(published.add_single_source_caveat(trace, entry, found[-1]))
     return found
 
 
-async def _from_source(trace: Trace, path: Path) -> Path:
+async def _collect_probe_evidence(trace: Trace, path: Path) -> Path:
     """Collect the evidence about the probes, which may reach the host through a network such as Docker's.
 
     If they leave the container through an endpoint, or without reaching the host, the path starts at the

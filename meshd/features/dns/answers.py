@@ -34,10 +34,10 @@ def read(reply: bytes) -> Resolution | None:
         flags, questions, count = _HEADER.unpack_from(reply)
         if flags & (message.RESPONSE | message.OPCODE | message.RCODE) != message.RESPONSE or questions != 1:
             return None
-        name, at = _name(reply, _HEADER.size)
+        name, at = _parse_name(reply, _HEADER.size)
         at += 4
         for _ in range(count):
-            owner, at = _name(reply, at)
+            owner, at = _parse_name(reply, at)
             kind, class_, ttl, length = _RECORD.unpack_from(reply, at)
             start = at + _RECORD.size
             at = at + _RECORD.size + length
@@ -45,7 +45,7 @@ def read(reply: bytes) -> Resolution | None:
             if at > len(reply):
                 return None
             if class_ == message.IN and kind == CNAME:
-                targets[owner] = _name(reply, start)[0], ttl
+                targets[owner] = _parse_name(reply, start)[0], ttl
             elif class_ == message.IN and _ADDRESS_BYTES.get(kind) == length:
                 addresses.setdefault(owner, {})[reply[start:at]] = ttl
     except (IndexError, ValueError, struct.error):
@@ -58,7 +58,7 @@ def read(reply: bytes) -> Resolution | None:
     return Resolution(name, aliases, addresses.get(last, {}))
 
 
-def _name(packet: bytes, at: int) -> tuple[str, int]:
+def _parse_name(packet: bytes, at: int) -> tuple[str, int]:
     """Return the name at an offset, and the offset behind it. Raises IndexError, ValueError."""
     labels = []
     end = 0

@@ -21,20 +21,20 @@ async def ask(servers: Sequence[str], request: bytes, *, tcp: bool) -> bytes | N
             trio.socket.socket(family, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as sock,
         ):
             await sock.connect(socket_address(server))
-            reply = await (_over_tcp if tcp else _over_udp)(sock, request)
+            reply = await (_query_over_tcp if tcp else _query_over_udp)(sock, request)
             if len(reply) >= 4 and reply[3] & message.RCODE not in FAILED:
                 return reply
     return None
 
 
-async def _over_udp(sock: trio.socket.SocketType, request: bytes) -> bytes:
+async def _query_over_udp(sock: trio.socket.SocketType, request: bytes) -> bytes:
     await sock.send(request)
     while (reply := await sock.recv(message.MESSAGE_MAX_BYTES))[:2] != request[:2]:
         pass
     return reply
 
 
-async def _over_tcp(sock: trio.socket.SocketType, request: bytes) -> bytes:
+async def _query_over_tcp(sock: trio.socket.SocketType, request: bytes) -> bytes:
     stream = trio.SocketStream(sock)
     with contextlib.suppress(trio.BrokenResourceError):
         await stream.send_all(with_length_prefix(request))

@@ -9,19 +9,19 @@ import trio
 from meshd.core.plan.firewall import isolates_ports
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.state import compose, pods
-from meshd.core.state.compose import Meaning
+from meshd.core.state.compose import ShortNameMatches
 from meshd.core.state.names import Names
 from meshd.core.state.networks.lan import LAN_DRIVERS
-from meshd.core.state.readiness import Reach
+from meshd.core.state.readiness import RemoteReachability
 from meshd.core.swim.members import State
 from meshd.features.dns import message
 from meshd.features.dns.message import Answer, Question, Reply
 from meshd.features.dns.projectnames import ProjectNames
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.resolvconf import HostResolvers
-from meshd.features.dns.snapshot import NetworkNames, Snapshot, View
-from meshd.features.dns.watch import Watch
-from meshd.features.dns.zone import Client, ServiceNames, Zone, contains
+from meshd.features.dns.snapshot import ContainerView, NetworkNames, Snapshot
+from meshd.features.dns.watch import LookupWatcher
+from meshd.features.dns.zone import Client, ServiceNames, Zone, network_contains_ip
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 
@@ -36,7 +36,7 @@ RECENT_MAX = 128  # how many of a container's questions a snapshot answers
 SNAPSHOT_PAUSE_S, SNAPSHOT_BYTES_PER_S = 0.2, 100_000
 
 
-class Proxied(Protocol):
+class ProxiedContainer(Protocol):
     """A container whose queries a proxy receives."""
 
     endpoints: frozenset[EndpointId]
@@ -72,7 +72,7 @@ class Directory:
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
         self.askers: set[str] = set()  # the addresses of the clients that have sent a query
-        self.watch_of: Callable[[str | frozenset[EndpointId]], Watch | None] = lambda _: None
+        self.watch_of: Callable[[str | frozenset[EndpointId]], LookupWatcher | None] = lambda _: None
         """Finds the watch on a container, given its address or its endpoints. Policy replaces this."""
 
     def changed(self, id_: EndpointId, before: Endpoint | None) -> None:
@@ -91,7 +91,7 @@ class Directory:
         self._broken = paths
         self.forget()
 
-    def set_off(self, hosts: Set[HostId]) -> None:
+    def set_shut_down_hosts(self, hosts: Set[HostId]) -> None:
         """Set the hosts that have shut down, which answers treat like failed ones."""
         self._off = frozenset(hosts)
         self.forget()
@@ -104,7 +104,7 @@ class Directory:
         self._cached_bytes = 0
         self.outdated.set()
 
-    def remember(self, container: Proxied, question: Question) -> None:
+    def remember(self, container: ProxiedContainer, question: Question) -> None:
         """Include the reply to a container's question in the following snapshots."""
         if question not in container.recent:
             self.outdated.set()
@@ -112,7 +112,7 @@ class Directory:
         if len(container.recent) > RECENT_MAX:
             del container.recent[next(iter(container.recent))]
 
-    async def snapshots(self, containers: Mapping[str, Proxied]) -> AsyncGenerator[str, None]:
+    async def snapshots(self, containers: Mapping[str, ProxiedContainer]) -> AsyncGenerator[str, None]:
         """Yield a ``Snapshot`` as JSON, and another after each change. ``containers`` may change too."""
         while True:
             self.outdated, snapshot = trio.Event(), Snapshot(static=[*self._static_names])
@@ -121,13 +121,15 @@ class Directory:
                     snapshot.views[key] = self._view(client._replace(internal=False), container)
                     for id_ in client.networks:
                         if id_.hex() not in snapshot.networks:
-                            snapshot.networks[id_.hex()] = self._names_on(id_)
+                            snapshot.networks[id_.hex()] = self._names_on_network(id_)
                 await trio.lowlevel.checkpoint()
             yield (text := msgspec.json.encode(snapshot).decode())
             await trio.sleep(SNAPSHOT_PAUSE_S + len(text) / SNAPSHOT_BYTES_PER_S)
             await self.outdated.wait()
 
-    def reply_in(self, container: Proxied, client: Client, question: Question, *, tcp: bool) -> Reply | None:
+    def reply_for_container(
+        self, container: ProxiedContainer, client: Client, question: Question, *, tcp: bool
+    ) -> Reply | None:
         """Like ``reply_to``, but keep a resolver from finding a stopped container in a search domain."""
         for domain in (container.search or self._resolvers.search) if client.reserved else ():
             short = question.name.removesuffix(f".{domain}")
@@ -140,13 +142,15 @@ class Directory:
         """Return whether a short name is the cluster's, but leads to no address now."""
         return self._current_zone().is_vacant(name, client)
 
-    def _view(self, client: Client, container: Proxied) -> View:
-        replies = ((each, self.reply_in(container, client, each, tcp=False)) for each in container.recent)
+    def _view(self, client: Client, container: ProxiedContainer) -> ContainerView:
+        replies = (
+            (each, self.reply_for_container(container, client, each, tcp=False)) for each in container.recent
+        )
         vacant = [name for _, name in client.reserved if self.is_vacant(client, name)]
         packed = [(question, reply.pack(bytes(2))) for question, reply in replies if reply]
-        return View([id_.hex() for id_ in client.networks], client.search, packed, vacant)
+        return ContainerView([id_.hex() for id_ in client.networks], client.search, packed, vacant)
 
-    def _names_on(self, id_: NetworkId) -> NetworkNames:
+    def _names_on_network(self, id_: NetworkId) -> NetworkNames:
         network = self._cluster.networks[id_]
         services = self._services.on(id_) if self._services else []
         subnets = [each.cidr for each in network.subnets]
@@ -222,7 +226,7 @@ class Directory:
         if self._zone is None:
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
             static = self._static_names
-            reach = Reach(failed | self._off, self._broken)
+            reach = RemoteReachability(failed | self._off, self._broken)
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 
@@ -230,17 +234,17 @@ class Directory:
         """Return the client at a source address, or None if it is neither this host nor a local container."""
         if source not in self._clients:
             self._count_cached_bytes(0)
-            self._clients[source] = self._identify(source)
+            self._clients[source] = self._identify_client(source)
         return self._clients[source]
 
     def container(self, ids: frozenset[EndpointId]) -> Client | None:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
             self._count_cached_bytes(0)
-            self._clients[ids] = self.client_with(ids & self._cluster.attachments.keys(), ())
+            self._clients[ids] = self.client_for_endpoints(ids & self._cluster.attachments.keys(), ())
         return self._clients[ids]
 
-    def _identify(self, source: str) -> Client | None:
+    def _identify_client(self, source: str) -> Client | None:
         cluster = self._cluster
         if source in HOST_SOURCES:
             return Client(tuple(sorted(cluster.networks)))
@@ -252,9 +256,13 @@ class Directory:
         ]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
-        return self.client_with(ids, (id_ for id_ in local if contains(cluster.networks[id_], ip)))
+        return self.client_for_endpoints(
+            ids, (id_ for id_ in local if network_contains_ip(cluster.networks[id_], ip))
+        )
 
-    def client_with(self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]) -> Client | None:
+    def client_for_endpoints(
+        self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]
+    ) -> Client | None:
         """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
         cluster = self._cluster
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
@@ -264,14 +272,14 @@ class Directory:
             return None
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
         local = (cluster.attachments[id_] for id_ in ids if id_ in cluster.attachments)
-        searches = not namespace and all(map(self._searches_first, local))
+        searches = not namespace and all(map(self._tries_search_domains_first, local))
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
-        project = max((compose.origin(each.labels).project for each in endpoints), default="")
+        project = max((compose.identity_from_labels(each.labels).project for each in endpoints), default="")
         internal = all(cluster.networks[id_].internal for id_ in networks)
         reserved = frozenset(name for each in endpoints for name in self.projects.reserved_for(each.labels))
         return Client(networks, internal, namespace, search, project, reserved)
 
-    def _searches_first(self, attachment: Attachment) -> bool:
+    def _tries_search_domains_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""
         if attachment.owner.startswith("docker/"):
             # Docker gives containers ndots:0 (bare name first), unless the host's resolv.conf sets ndots.
@@ -291,18 +299,18 @@ class Directory:
                 (id_ in client.networks and not isolates_ports(network))
                 or server in [subnet.gateway for subnet in network.subnets]
                 for id_ in self._local_networks()
-                if contains(network := self._cluster.networks[id_], ip)
+                if network_contains_ip(network := self._cluster.networks[id_], ip)
             )
         return self._reachable[source, server]
 
-    def meaning(self, client: Client, name: str) -> Meaning[NetworkId, Endpoint]:
+    def meaning(self, client: Client, name: str) -> ShortNameMatches[NetworkId, Endpoint]:
         """Return the networks whose service a short name stands for, or else the endpoints."""
         return self._current_zone().meaning(name, client.networks, client)
 
     def is_on_network(self, address: str) -> bool:
         """Return whether an address is on a bridge or overlay network that this host's containers use."""
         ip = Address(address.partition("%")[0], 0).packed
-        return any(contains(self._cluster.networks[id_], ip) for id_ in self._local_networks())
+        return any(network_contains_ip(self._cluster.networks[id_], ip) for id_ in self._local_networks())
 
     def _local_networks(self) -> list[NetworkId]:
         """Return the networks that have an endpoint on this host, except LAN networks such as macvlan."""

@@ -6,8 +6,8 @@ from typing import ClassVar
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
-from meshd.features.apply.section import Run, Section
-from meshd.features.base import Editable, Feature, Metric
+from meshd.features.apply.section import ManifestRunState, Section
+from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.routes import ROUTES
 from meshd.features.dns.server import Resolver
@@ -23,7 +23,7 @@ class DnsFeature(Feature):
 
     routes = ROUTES
     editable: ClassVar = {
-        Kind.RECORD: Editable(lambda body, _: f"static name {body.name} ({text_ip(body.ip)})")
+        Kind.RECORD: EditableRecordKind(lambda body, _: f"static name {body.name} ({text_ip(body.ip)})")
     }
 
     def __init__(self, cluster: Cluster) -> None:
@@ -49,7 +49,7 @@ class DnsFeature(Feature):
     )
 
     @on_demand
-    async def manifest(self, run: Run) -> Section:
+    async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for static names in `apply` and `export`."""
         from meshd.features.dns.manifest import DnsSection
 

@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator
 
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Run, Section, Stage, Steps
-from meshd.features.apply.tables import Source, Table
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
+from meshd.features.apply.tables import SourceFile, Table
 from meshd.features.dns import records
-from meshd.features.dns.records import RecordRequest, StaticNames, read_address, read_name
+from meshd.features.dns.records import RecordRequest, StaticNames, parse_address, parse_name
 from meshd.model import text_ip
 from meshd.system.agent.cluster import Cluster
 
@@ -16,18 +16,18 @@ class DnsSection(Section):
 
     keys = ("dns",)
 
-    def __init__(self, run: Run, cluster: Cluster, static_names: StaticNames) -> None:
+    def __init__(self, run: ManifestRunState, cluster: Cluster, static_names: StaticNames) -> None:
         self._run = run
         self._cluster = cluster
         self._static_names = static_names
 
     def read(self, top: Table) -> None:
-        self._wanted = set(_read(top.table("dns"), ""))
+        self._wanted = set(_parse_dns_table(top.table("dns"), ""))
 
     def load(self) -> None:
         self._present = dict(self._static_names)
 
-    async def compare(self, source: Source) -> None:
+    async def compare(self, source: SourceFile) -> None:
         names = {name for name, _ in self._wanted}
         present = {(name, ip) for name, ips in self._present.items() for ip in ips}
         self._add = sorted(self._wanted - present)
@@ -46,19 +46,19 @@ class DnsSection(Section):
         for name, ip in self._remove:
             await records.remove(self._cluster, name, text_ip(ip))
 
-    def export(self, output: Output) -> None:
+    def export(self, output: TomlWriter) -> None:
         for name, ips in sorted(self._present.items()):
             output.assign(("dns",), {name: sorted(map(text_ip, ips))})
 
 
-def _read(table: Table, prefix: str) -> Iterator[tuple[str, bytes]]:
+def _parse_dns_table(table: Table, prefix: str) -> Iterator[tuple[str, bytes]]:
     for key, value in table.values.items():
         if isinstance(value, dict) and value:  # TOML reads printer.lan without quotes as nested tables
-            yield from _read(table.table(key), f"{prefix}{key}.")
+            yield from _parse_dns_table(table.table(key), f"{prefix}{key}.")
             continue
         addresses = table.texts(key)
         if not addresses:
             raise table.error("the name has no address", "add one, or delete the name", key)
         with table.source.at(*table.place, key):
-            found = [(read_name(prefix + key), read_address(address)) for address in addresses]
+            found = [(parse_name(prefix + key), parse_address(address)) for address in addresses]
         yield from found

@@ -167,7 +167,7 @@ def _reply_flags(asked: int, code: int) -> int:
     return RESPONSE | RECURSION_AVAILABLE | echoed | code & RCODE
 
 
-def reversed_address(name: str) -> bytes | None:
+def address_from_ptr_name(name: str) -> bytes | None:
     """Return the packed address in a name below in-addr.arpa or ip6.arpa, or None for other names."""
     labels = name.split(".")
     if labels[-2:] == ["in-addr", "arpa"] and len(labels) == 6:

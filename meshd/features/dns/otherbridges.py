@@ -26,7 +26,7 @@ REST, REST_MAX_S = 2, 0.1
 """Between scans of the devices, pause REST times as long as the last scan took, up to REST_MAX_S."""
 
 
-class OtherBridges:
+class DockerBridgeWatcher:
     """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
 
     def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
@@ -43,11 +43,11 @@ class OtherBridges:
         while True:
             self._changed = trio.Event()
             if self._addresses():
-                await self._follow()
+                await self._watch_link_events()
             else:
                 await self._changed.wait()
 
-    async def _follow(self) -> None:
+    async def _watch_link_events(self) -> None:
         try:
             with netlink.open_socket(netlink.NETLINK_ROUTE, 1 << 16) as events:
                 events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, RTNLGRP_LINK)

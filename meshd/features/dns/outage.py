@@ -33,7 +33,7 @@ async def watch(cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence
     failed = 0
     asked_at = 0.0
     while True:
-        await trio.sleep_until(wakeups.after(PERIOD_S))
+        await trio.sleep_until(wakeups.aligned_deadline_after(PERIOD_S))
         asked = relay.asked
         answered = relay.answered
         servers = resolvers()
@@ -42,7 +42,7 @@ async def watch(cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence
         if answered or not servers or trio.current_time() - asked_at > IDLE_S:
             failed = 0
         elif asked:  # in the first period, the answers may merely not have arrived yet
-            failed = 0 if failed and await any_answers(servers) else failed + 1
+            failed = 0 if failed and await any_server_answers(servers) else failed + 1
         alarm = ALARM(
             f"containers cannot resolve outside names: this host's resolvers fail ({', '.join(servers)})",
             "repair them (meshctl trace CONTAINER DNS_NAME looks for the cause), "
@@ -52,7 +52,7 @@ async def watch(cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence
         cluster.alarms.update(ALARM, alarm if failed >= PERIODS_MIN else None)
 
 
-async def any_answers(servers: Sequence[str]) -> bool:
+async def any_server_answers(servers: Sequence[str]) -> bool:
     """Return whether one of ``servers`` answers a query for the root zone without an error."""
 
     async def ask(server: str) -> None:

@@ -50,7 +50,7 @@ class ProjectNames:
 
     def reserved_for(self, labels: Labels) -> set[compose.Reserved]:
         """Return the names that belong to the project of a container with these labels."""
-        if not (project := compose.origin(labels).project):
+        if not (project := compose.identity_from_labels(labels).project):
             return set()
         services = to_mapping(labels).get(compose.SERVICES, "").split(":")
         services += [stopped for owner, stopped in self._containers.values() if owner == project]
@@ -60,7 +60,11 @@ class ProjectNames:
         """Remember the names of a changed endpoint."""
         before = change.former if isinstance(change.former, Endpoint) else None
         endpoint = change.body if isinstance(change.body, Endpoint) else before
-        if endpoint is None or not (origin := compose.origin(endpoint.labels)).project or origin.one_off:
+        if (
+            endpoint is None
+            or not (origin := compose.identity_from_labels(endpoint.labels)).project
+            or origin.one_off
+        ):
             return
         if endpoint.host == self._me:
             self._local.add(origin.project)
@@ -93,7 +97,7 @@ class ProjectNames:
             self._unsaved.set()
         self._changed()
 
-    async def keep_saved(self) -> None:
+    async def save_on_change(self) -> None:
         """Write the names to disk after each change."""
         while True:
             await self._unsaved.wait()

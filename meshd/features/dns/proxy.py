@@ -42,7 +42,7 @@ class Container(Protocol):
         """Open a "udp" or "tcp" socket to Docker's resolver, or a "probe" socket. Raises OSError."""
 
 
-class Watched(Protocol):
+class DeferredReplyHandler(Protocol):
     """Answers the queries whose replies must wait: for another feature (watch.py), or for the daemon."""
 
     def wants(self, request: bytes) -> bool:
@@ -61,14 +61,14 @@ class Proxy:
         listeners: list[Socket],
         connections: FairSlots[trio.CancelScope],
         answered: Callable[[], None],
-        watched: Watched | None = None,
+        watched: DeferredReplyHandler | None = None,
     ) -> None:
         self._watched = watched
         self._container = container
         self._connections = connections
         self._answered = answered
         self._udp, self._tcp = listeners
-        self._docker: _Exchange | None = None
+        self._docker: _DockerUdpForwarder | None = None
         self._opening = trio.Lock()  # held while ``_docker`` is being replaced
         self._prober: Any = None
         self._stopping = False
@@ -83,7 +83,7 @@ class Proxy:
             nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(self._tcp)])
             nursery.start_soon(self._serve_udp, lingering)
             try:
-                await self._keep_beating()
+                await self._send_heartbeats()
             finally:
                 self._stopping, lingering.deadline = True, trio.current_time() + LINGER_S
                 trio.lowlevel.notify_closing(self._udp)  # interrupts only the wait for a query
@@ -99,10 +99,10 @@ class Proxy:
                     await trio.sleep(0.01)
                 scope.cancel()
 
-    async def _keep_beating(self) -> NoReturn:
+    async def _send_heartbeats(self) -> NoReturn:
         while True:
             await self.beat()
-            await trio.sleep_until(wakeups.after(BEAT_S))
+            await trio.sleep_until(wakeups.aligned_deadline_after(BEAT_S))
 
     @property
     def docker_refuses(self) -> bool:
@@ -143,7 +143,12 @@ class Proxy:
             await self._respond(reply, peer)
 
     async def _answer_watched(
-        self, watched: Watched, request: bytes, ours: bytes | None, peer: Any, nursery: trio.Nursery
+        self,
+        watched: DeferredReplyHandler,
+        request: bytes,
+        ours: bytes | None,
+        peer: Any,
+        nursery: trio.Nursery,
     ) -> None:
         """Answer a watched UDP query. It holds a socket on the host, so it takes a connection's slot."""
         key = self._container.key
@@ -158,11 +163,11 @@ class Proxy:
             self._forward_to_docker(request, peer, nursery) if found is None else self._respond(found, peer)
         )
 
-    async def _exchange(self, nursery: trio.Nursery) -> "_Exchange":
+    async def _exchange(self, nursery: trio.Nursery) -> "_DockerUdpForwarder":
         if self._docker is None or self._docker.is_closed():
             async with self._opening:
                 if self._docker is None or self._docker.is_closed():
-                    exchange = _Exchange(await self._container.socket("udp"), self._respond)
+                    exchange = _DockerUdpForwarder(await self._container.socket("udp"), self._respond)
                     await nursery.start(exchange.run)
                     self._docker = exchange
         return self._docker
@@ -208,7 +213,7 @@ class Proxy:
             return await tcp.receive_message(docker)
 
 
-class _Exchange:
+class _DockerUdpForwarder:
     """Passes UDP queries to Docker's resolver on one socket, and its replies to ``respond``.
 
     The socket is closed at the first error. A restarted Docker listens on another port, and conntrack would

@@ -31,12 +31,14 @@ async def add(cluster: Cluster, request: RecordRequest) -> tuple[str, bool]:
 
     Raises BadRequest, Unavailable (disk).
     """
-    name = read_name(request.name)
-    ip = read_address(request.address)
-    item = cluster.store.get(Kind.RECORD, _id(name, ip))
+    name = parse_name(request.name)
+    ip = parse_address(request.address)
+    item = cluster.store.get(Kind.RECORD, _record_id(name, ip))
     new = item is None or item.dead
     if new or cluster.may_miss_edits:
-        await cluster.writer.commit([_next(cluster, item, DnsRecord(name=name, ip=ip), dead=False)])
+        await cluster.writer.commit(
+            [_next_record_version(cluster, item, DnsRecord(name=name, ip=ip), dead=False)]
+        )
     return name, new
 
 
@@ -45,21 +47,25 @@ async def remove(cluster: Cluster, said: str, address: str | None = None) -> Non
 
     Raises BadRequest, NotFound, Unavailable (disk).
     """
-    name = read_name(said)
-    ip = None if address is None else read_address(address)
+    name = parse_name(said)
+    ip = None if address is None else parse_address(address)
     of_name = [
         (item, item.body)
         for item in cluster.store.live(Kind.RECORD)
         if isinstance(item.body, DnsRecord) and item.body.name == name
     ]
-    meant = [_next(cluster, item, body, dead=True) for item, body in of_name if ip in (None, body.ip)]
+    meant = [
+        _next_record_version(cluster, item, body, dead=True)
+        for item, body in of_name
+        if ip in (None, body.ip)
+    ]
     if not meant:
         what = f"the name {name} has no address {address}" if of_name else f"there is no static name {name}"
         raise NotFound(what, "meshctl dns ls lists them")
     await cluster.writer.commit(meant)
 
 
-def read_name(text: str) -> str:
+def parse_name(text: str) -> str:
     """Validate a name, and return it in lower case without the cluster's domain. Raises BadRequest."""
     name = text.lower().rstrip(".").removesuffix(f".{DOMAIN}")
     if len(name) > NAME_MAX or not all(map(LABEL.fullmatch, name.split("."))):
@@ -70,7 +76,7 @@ def read_name(text: str) -> str:
     return name
 
 
-def read_address(text: str) -> bytes:
+def parse_address(text: str) -> bytes:
     """Parse an address and return it packed. Raises BadRequest."""
     try:
         return ipaddress.ip_address(text).packed
@@ -78,13 +84,15 @@ def read_address(text: str) -> bytes:
         raise BadRequest(f"address: {text[:80]!r} is neither an IPv4 nor an IPv6 address") from None
 
 
-def _id(name: str, ip: bytes) -> bytes:
+def _record_id(name: str, ip: bytes) -> bytes:
     return hashlib.blake2b(ip + name.encode(), digest_size=ID_BYTES, person=b"meshd record").digest()
 
 
-def _next(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
-    version = edits.update(before, cluster.me, cluster.clock.wall_ms())
-    return edits.with_ancestry(before, Item(Kind.RECORD, _id(record.name, record.ip), version, record, dead))
+def _next_record_version(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
+    version = edits.edit_version(before, cluster.me, cluster.clock.wall_ms())
+    return edits.with_ancestry(
+        before, Item(Kind.RECORD, _record_id(record.name, record.ip), version, record, dead)
+    )
 
 
 class StaticNames(dict[str, tuple[bytes, ...]]):

@@ -27,7 +27,7 @@ from meshd.core.plan.reserved_numbers import (
     UNREACHABLE_PRIORITY,
 )
 from meshd.core.plan.rulesets import Ruleset
-from meshd.system.kernel.firewall.nameserver import OtherPort
+from meshd.system.kernel.firewall.nameserver import ForeignBridgePort
 
 ALIVE_S = 6
 """How long the redirect lasts after a heartbeat: shorter than glibc's 10 s timeout.
@@ -118,32 +118,32 @@ class Redirect(Ruleset):
     def __init__(self) -> None:
         super().__init__("names", _SETS, {"inet": _CHAINS}, from_records=False)
         self.labels = Ruleset("dnsports", _PORT_SETS, {"bridge": _PORT_CHAINS}, from_records=False)
-        self._ports: Mapping[OtherPort, Sequence[bytes]] = {}
+        self._ports: Mapping[ForeignBridgePort, Sequence[bytes]] = {}
         self._started = False
 
-    def set_ports(self, ports: Mapping[OtherPort, Sequence[bytes]]) -> None:
+    def set_ports(self, ports: Mapping[ForeignBridgePort, Sequence[bytes]]) -> None:
         """Also redirect DNS queries from these bridge ports, which are containers' veths on other bridges.
 
         ``ports`` gives each container's meshd addresses, which replace the source address of its queries.
         """
         self._ports = ports
         if self._started:
-            self._put_ports(ports)
+            self._update_port_elements(ports)
 
     def start(self, resolvers: Iterable[str]) -> None:
         """Redirect the queries that are addressed to these resolvers, or to meshd's name server itself."""
         addresses = map(ip_address, (*resolvers, *NAME_SERVERS))
         self.put("resolvers", {self.key(f"resolvers{ip.version}", ip.packed): b"" for ip in addresses})
         self._started = True
-        self._put_ports(self._ports)
+        self._update_port_elements(self._ports)
 
     def stop(self) -> None:
         """Remove the nftables table, so that containers' queries go directly to their resolvers."""
         self.put("resolvers", {})
         self._started = False
-        self._put_ports({})
+        self._update_port_elements({})
 
-    def _put_ports(self, ports: Mapping[OtherPort, Sequence[bytes]]) -> None:
+    def _update_port_elements(self, ports: Mapping[ForeignBridgePort, Sequence[bytes]]) -> None:
         labels: Elements = {}
         sources: Elements = {}
         for port, ips in ports.items():

@@ -112,7 +112,7 @@ class Relay:
         if self._shares.admit(peer[0], query, now):
             if route.flow is not None:
                 self._joinable[peer] = query
-            self._ask_next(query, now)
+            self._try_next_server(query, now)
         else:
             self._refused["open-queries"] += 1
             respond(message.error(packet, message.SERVFAIL))
@@ -125,7 +125,7 @@ class Relay:
             except OSError:
                 # The socket is already closed if its query was dropped to make room for a newer query.
                 if sock.fileno() in self._waiting:
-                    self._fail(*self._waiting[sock.fileno()])
+                    self._handle_server_failure(*self._waiting[sock.fileno()])
         for query, reply in self._replies:
             query.respond(reply)
         self._unsent = []
@@ -158,14 +158,14 @@ class Relay:
             now = trio.current_time()
             for query in {query for _, query in self._waiting.values() if query.due <= now}:
                 if query.servers:
-                    self._ask_next(query, now)
+                    self._try_next_server(query, now)
                 else:
                     self._finish(query, query.failure)
             self.flush()
             if not self._waiting:
                 self._busy = trio.Event()
 
-    def _ask_next(self, query: _Query, now: float) -> None:
+    def _try_next_server(self, query: _Query, now: float) -> None:
         """Send the query to the next upstream server. If all servers have failed, tell the client."""
         while query.servers:
             try:
@@ -202,13 +202,13 @@ class Relay:
                     self._finish(query, b"")
                 return bool(query.ids)
             query.failure = reply if len(reply) <= message.EDNS_MAX_BYTES else query.failure
-        self._fail(sock, query)
+        self._handle_server_failure(sock, query)
         return False
 
-    def _fail(self, sock: _socket.socket, query: _Query) -> None:
+    def _handle_server_failure(self, sock: _socket.socket, query: _Query) -> None:
         query.sockets.remove(sock)
         self._close(sock)
-        self._ask_next(query, trio.current_time())
+        self._try_next_server(query, trio.current_time())
 
     def _evict(self, query: _Query) -> None:
         self._refused["open-queries"] += len(query.ids)

@@ -14,15 +14,15 @@ _SERVERS = [Prefix.host(ip_address(server).packed) for server in NAME_SERVERS]
 
 def route_set() -> RouteSet:
     """Create the set for the rules. After a restart, they stay until the name server has started."""
-    return RouteSet(_owns, from_records=False)
+    return RouteSet(_is_dns_reply_rule, from_records=False)
 
 
-def wanted(networks: Iterable[Network]) -> list[RoutingRule]:
+def desired_rules(networks: Iterable[Network]) -> list[RoutingRule]:
     """Return the rules if a network needs them. Any rule slows the host's route lookups until it reboots."""
     if all(map(has_default_route, networks)):
         return []
     return [RoutingRule(server.version, NAME_TABLE, source=server) for server in _SERVERS]
 
 
-def _owns(entry: Entry) -> bool:
+def _is_dns_reply_rule(entry: Entry) -> bool:
     return isinstance(entry, RoutingRule) and entry.table == NAME_TABLE and entry.source in _SERVERS

@@ -40,30 +40,37 @@ class HostResolvers:
 
     def refresh(self, run_dir: Path, upstream: Sequence[str]) -> bool:
         """Reread the host's resolv.conf and those of its stub resolvers. Return whether anything changed."""
-        texts = [*map(_read, (RESOLV_CONF, *BEHIND)), *(f"nameserver {each}" for each in upstream)]
+        texts = [
+            *map(_read_text_or_empty, (RESOLV_CONF, *BEHIND)),
+            *(f"nameserver {each}" for each in upstream),
+        ]
         if texts == self._texts:
             return False
         self._texts = texts
-        known = "\n".join([*texts, self._history() or _read(run_dir / HISTORY)])
-        self.own = servers(_values(texts[0], "nameserver"))
-        self.redirected = [*filter(_is_routable, servers(_values(known, "nameserver")))][:REMEMBERED_MAX]
-        self.current = [*filter(_is_routable, servers(_values("\n".join(texts), "nameserver")))]
-        domains = (each.strip(".").lower() for each in _values(known, "search", "domain"))
+        known = "\n".join([*texts, self._history_file_text() or _read_text_or_empty(run_dir / HISTORY)])
+        self.own = parse_server_addresses(_keyword_values(texts[0], "nameserver"))
+        self.redirected = [
+            *filter(_is_routable, parse_server_addresses(_keyword_values(known, "nameserver")))
+        ][:REMEMBERED_MAX]
+        self.current = [
+            *filter(_is_routable, parse_server_addresses(_keyword_values("\n".join(texts), "nameserver")))
+        ]
+        domains = (each.strip(".").lower() for each in _keyword_values(known, "search", "domain"))
         self.search = [*dict.fromkeys(filter(None, domains))][:REMEMBERED_MAX]
-        options = _values(texts[0], "options")
+        options = _keyword_values(texts[0], "options")
         self.sets_ndots = any(each.startswith("ndots:") and each != "ndots:0" for each in options)
         try:
-            files.write(run_dir / HISTORY, self._history())
+            files.write(run_dir / HISTORY, self._history_file_text())
         except StateError as error:
             log.warning("earlier resolvers will be forgotten at a restart", error=error.what)
         return True
 
-    def _history(self) -> str:
+    def _history_file_text(self) -> str:
         lines = [f"nameserver {each}\n" for each in self.redirected]
         return "".join([*lines, *(f"search {each}\n" for each in self.search)])
 
 
-def servers(words: Iterable[str]) -> list[str]:
+def parse_server_addresses(words: Iterable[str]) -> list[str]:
     """Return the DNS servers' addresses in ``words``, in canonical form and without duplicates.
 
     Invalid addresses and those of meshd's name server are skipped. The C library parses the addresses, so
@@ -87,14 +94,14 @@ def _is_routable(server: str) -> bool:
     return not (ip.is_loopback or ip.is_unspecified or ip.is_multicast or on_link)
 
 
-def _values(text: str, *keywords: str) -> list[str]:
+def _keyword_values(text: str, *keywords: str) -> list[str]:
     """Return the words that follow one of ``keywords`` in a resolv.conf."""
     lines = (line.replace(";", "#").partition("#")[0].split() for line in text.splitlines())
     chosen = (words for words in lines if words and words[0] in keywords)
     return [word for words in chosen for word in (words[1:2] if words[0] == "nameserver" else words[1:])]
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     if not os.access(path, os.F_OK):  # most hosts lack two of the files, and an exception costs more
         return ""
     try:

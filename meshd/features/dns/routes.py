@@ -6,9 +6,9 @@ from meshd.features.dns import records
 from meshd.features.dns.records import StaticNames
 from meshd.model import text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import REMOVED, Call, CreateResult, Query, RemovedShape, Route
+from meshd.system.http.route import REMOVED, CreateResult, QueryParameter, RemovedShape, RequestContext, Route
 
-ADDRESS = Query("address", "Remove only this address.")
+ADDRESS = QueryParameter("address", "Remove only this address.")
 
 
 class RecordShape(msgspec.Struct, frozen=True):
@@ -18,24 +18,24 @@ class RecordShape(msgspec.Struct, frozen=True):
     addresses: list[str]
 
 
-def _show(static_names: StaticNames, name: str) -> RecordShape:
+def _describe_record(static_names: StaticNames, name: str) -> RecordShape:
     return RecordShape(name, sorted(map(text_ip, static_names.get(name, ()))))
 
 
-async def _list_dns_records(static_names: StaticNames, call: Call) -> list[RecordShape]:
+async def _list_dns_records(static_names: StaticNames, call: RequestContext) -> list[RecordShape]:
     """List the static DNS records."""
-    return [_show(static_names, name) for name in sorted(static_names)]
+    return [_describe_record(static_names, name) for name in sorted(static_names)]
 
 
 async def _add_dns_record(
-    cluster: Cluster, static_names: StaticNames, call: Call, body: records.RecordRequest
+    cluster: Cluster, static_names: StaticNames, call: RequestContext, body: records.RecordRequest
 ) -> CreateResult[RecordShape]:
     """Add an address to a static DNS record."""
     name, new = await records.add(cluster, body)
-    return CreateResult(_show(static_names, name), new)
+    return CreateResult(_describe_record(static_names, name), new)
 
 
-async def _remove_dns_record(cluster: Cluster, call: Call) -> RemovedShape:
+async def _remove_dns_record(cluster: Cluster, call: RequestContext) -> RemovedShape:
     """Remove a static DNS record, or one of its addresses."""
     await records.remove(cluster, call.path_value, call.request.query.get("address"))
     return REMOVED

@@ -21,11 +21,11 @@ from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.features.dns import outage, replyrules
 from meshd.features.dns.directory import Directory
-from meshd.features.dns.otherbridges import OtherBridges
+from meshd.features.dns.otherbridges import DockerBridgeWatcher
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.redirect import Redirect
 from meshd.features.dns.relay import Route
-from meshd.features.dns.resolvconf import HostResolvers, servers
+from meshd.features.dns.resolvconf import HostResolvers, parse_server_addresses
 from meshd.features.dns.tcp import TcpServer
 from meshd.features.dns.udp import UdpServer
 from meshd.model import Address, EndpointId
@@ -71,7 +71,7 @@ class Resolver:
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
         self.redirect = Redirect()
         self.reply_rules = replyrules.route_set()
-        self.other_bridges = OtherBridges(cluster, self.redirect)
+        self.other_bridges = DockerBridgeWatcher(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
         # Finds the proxy in a Docker container. The Docker feature replaces this function.
@@ -130,7 +130,7 @@ class Resolver:
 
     def refused(self) -> dict[str, int]:
         """Return how many queries and connections were refused or dropped, by reason."""
-        overflows = self._udp.overflows() if self._udp is not None else 0
+        overflows = self._udp.dropped_query_count() if self._udp is not None else 0
         return {**self._refused, "queue-full": self._refused["queue-full"] + overflows}
 
     async def run(self, passed: Sequence[socket.socket]) -> None:
@@ -153,29 +153,29 @@ class Resolver:
     async def _serve(self, sockets: Sequence[socket.socket], flows: Flows) -> None:
         udp = sorted((sock for sock in sockets if sock.type == socket.SOCK_DGRAM), key=lambda s: s.family)
         tcp = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
-        self._refresh()
+        self._reload_host_resolvers()
         await self.directory.load()
         # The limits below leave half of the file descriptors for other work.
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
         connections = connections_max()
-        router = functools.partial(self._route, flows)
+        router = functools.partial(self._choose_upstream, flows)
         self._udp = UdpServer(self.directory, router, open_queries, self.queries, self._refused)
         streams = TcpServer(self.directory, router, connections, self.queries, self._refused)
         self.started.set()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.directory.follow)
-            nursery.start_soon(self.directory.projects.keep_saved)
-            nursery.start_soon(self._keep_redirect)
+            nursery.start_soon(self.directory.projects.save_on_change)
+            nursery.start_soon(self._maintain_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
             nursery.start_soon(outage.watch, self._cluster, self._udp.relay, lambda: self.upstream_for(""))
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
             for sock in udp[:1]:
-                nursery.start_soon(self._beat, sock.family, sock.getsockname()[0])
+                nursery.start_soon(self._send_heartbeats, sock.family, sock.getsockname()[0])
 
-    def _route(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
+    def _choose_upstream(self, flows: Flows, protocol: int, local: Any, peer: Any) -> Route:
         """Choose the upstream servers to relay a query to, when meshd has no answer of its own."""
         flow = flows.find(protocol, local, peer)
         if flow is None or flow.server not in self.redirected:  # the query was addressed to meshd
@@ -187,12 +187,12 @@ class Resolver:
         self._refused["isolated"] += 1
         return Route([], flow)
 
-    def _refresh(self) -> bool:
+    def _reload_host_resolvers(self) -> bool:
         """Read the host's resolvers. Return whether they have changed."""
         settings = self._cluster.settings
         changed = self._resolvers.refresh(self._run_dir, settings.dns.upstream)
         if changed:
-            self._upstream = servers(settings.dns.upstream)
+            self._upstream = parse_server_addresses(settings.dns.upstream)
             self.directory.forget()
             for listener in self.listeners:
                 listener(self.redirected)
@@ -203,12 +203,12 @@ class Resolver:
         cluster = self._cluster
         return not (cluster.attachments or cluster.kept) and cluster.activity.is_quiet
 
-    async def _keep_redirect(self) -> None:
+    async def _maintain_redirect(self) -> None:
         cluster = self._cluster
         reported = self.refused()
         while not self._stopping:
             self._check_now = trio.Event()
-            check_at = wakeups.after(UNUSED_CHECK_S if self._is_unused() else CHECK_S)
+            check_at = wakeups.aligned_deadline_after(UNUSED_CHECK_S if self._is_unused() else CHECK_S)
             try:
                 await self._start_redirect()
                 cluster.alarms.clear(ALARM)
@@ -221,20 +221,20 @@ class Resolver:
             with trio.move_on_at(check_at):
                 await self._check_now.wait()
 
-    async def _beat(self, family: int, address: str) -> None:
+    async def _send_heartbeats(self, family: int, address: str) -> None:
         """Send the heartbeat that keeps the redirect active (redirect.py), and follow resolv.conf."""
         while True:
             if self._is_unused():
-                with trio.move_on_at(wakeups.after(BEAT_S)):
-                    await self._cluster.activity.while_quiet()  # an attach ends this before it returns
-                if not self._stopping and (self._refresh() or not self._is_unused()):
+                with trio.move_on_at(wakeups.aligned_deadline_after(BEAT_S)):
+                    await self._cluster.activity.wait_for_activity()  # an attach ends this before it returns
+                if not self._stopping and (self._reload_host_resolvers() or not self._is_unused()):
                     self.check_redirect()
                 continue
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
                 sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
                 sock.sendto(b"", (address, 53))  # raises PermissionError when the redirect's rule takes it
-            await trio.sleep_until(wakeups.after(BEAT_S))
-            if not self._stopping and self._refresh():
+            await trio.sleep_until(wakeups.aligned_deadline_after(BEAT_S))
+            if not self._stopping and self._reload_host_resolvers():
                 self.check_redirect()
 
     async def _start_redirect(self) -> None:
@@ -250,7 +250,7 @@ class Resolver:
             raise
         await self.other_bridges.refresh()  # a firewall change may now block queries from Docker's bridges
         if not self._stopping:
-            self.reply_rules.put(None, replyrules.wanted(cluster.networks.values()))
+            self.reply_rules.put(None, replyrules.desired_rules(cluster.networks.values()))
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()
         if repaired:

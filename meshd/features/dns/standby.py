@@ -45,7 +45,7 @@ class Namespace(Protocol):
         """Return whether the container has stopped."""
 
 
-class Standby:
+class StandbyDnsServer:
     """Serves the container ``key``. ``is_local`` says whether the container's own resolver knows a name."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Standby:
                 nursery.start_soon(proxy.run)
                 while not self._namespace.is_stale():
                     await proxy.beat()
-                    reply = await self._ask(self._probe, HOLD_S)
+                    reply = await self._query_as_container(self._probe, HOLD_S)
                     if reply and reply != message.error(self._probe, message.REFUSED):
                         self._replaced.set()
                         await trio.sleep(DRAIN_S)
@@ -115,12 +115,12 @@ class Standby:
             patience = HOLD_LOCAL_S if has_replica else HOLD_S
             with trio.move_on_at(min(self._until, trio.current_time() + patience)):
                 await self._replaced.wait()
-        reply = await self._ask(request, DRAIN_S) if self._replaced.is_set() else None
+        reply = await self._query_as_container(request, DRAIN_S) if self._replaced.is_set() else None
         if reply and not (tcp and _is_truncated(reply)):
             return reply
         return None if has_replica else message.error(request, message.SERVFAIL)
 
-    async def _ask(self, request: bytes, seconds: float) -> bytes | None:
+    async def _query_as_container(self, request: bytes, seconds: float) -> bytes | None:
         """Send a query as the container would, and return the reply if one arrives in time."""
         with trio.move_on_after(seconds), contextlib.suppress(OSError), await self.socket("probe") as sock:
             await sock.connect(DOCKER)

@@ -23,7 +23,7 @@ from meshd.features.dns import message
 from meshd.features.dns.directory import Directory
 from meshd.features.dns.pacing import Pacer
 from meshd.features.dns.relay import Relay, Router
-from meshd.features.dns.watch import Watch
+from meshd.features.dns.watch import LookupWatcher
 
 QUERY_MAX_BYTES = 4096
 QUEUES_MAX = 64  # limit on per-client sockets; to open another, meshd closes the least recently used
@@ -63,9 +63,9 @@ class UdpServer:
         """
         self._stopping = True
         while self._queues and not self._epoll.closed:
-            self._close_queue(next(iter(self._queues)))
+            self._close_client_socket(next(iter(self._queues)))
 
-    def overflows(self) -> int:
+    def dropped_query_count(self) -> int:
         """Return how many queries the kernel has dropped from the sockets that are open now."""
         return sum(_drop_count(sock) for sock, _, _ in self._sockets.values())
 
@@ -114,7 +114,7 @@ class UdpServer:
                 most -= 3  # an uncached query is slower, so it counts as four against the batch limit
                 unknown.append((packet, peer))
         self._queries["answered"] += len(answers)
-        relayed = [each for each in unknown if not self._answer(local, *each, answers)]
+        relayed = [each for each in unknown if not self._answer_locally(local, *each, answers)]
         for answer in answers:
             try:
                 sock.sendto(*answer)
@@ -123,14 +123,14 @@ class UdpServer:
         if listening and not self._stopping:
             for source in {peer[0] for _, peer in (*answers, *relayed)}:
                 if source not in self._queues and self._directory.client(source):
-                    self._open_queue(sock, local, source)
+                    self._open_client_socket(sock, local, source)
         if relayed:
             self._queries["relayed"] += len(relayed)
             self._relay_all(local, relayed)
             if client:
                 self._pacer.relayed(sock, len(relayed), _drop_count(sock))
 
-    def _answer(self, local: Any, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
+    def _answer_locally(self, local: Any, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
         """Handle a DNS packet locally if possible. Return False if it must be relayed upstream instead.
 
         meshd's reply, if any, is appended to ``answers``. Non-queries and unknown clients' packets are
@@ -172,7 +172,7 @@ class UdpServer:
                 relay.start(peer, packet, route, functools.partial(respond, local, peer), now)
         relay.flush()
 
-    def _reply_when_admitted(self, watch: Watch, local: Any, peer: Any, reply: bytes) -> None:
+    def _reply_when_admitted(self, watch: LookupWatcher, local: Any, peer: Any, reply: bytes) -> None:
         """Send a reply once the watch has admitted it."""
 
         async def release() -> None:
@@ -195,10 +195,10 @@ class UdpServer:
         except OSError:
             return  # the client is gone
 
-    def _open_queue(self, listener: socket.socket, local: Any, client: str) -> None:
+    def _open_client_socket(self, listener: socket.socket, local: Any, client: str) -> None:
         """Give a client a socket of its own. If that fails, the client stays on the listening socket."""
         if len(self._queues) >= QUEUES_MAX:
-            self._close_queue(next(iter(self._queues)))
+            self._close_client_socket(next(iter(self._queues)))
         with contextlib.suppress(OSError), contextlib.ExitStack() as on_error:
             sock = on_error.enter_context(socket.socket(listener.family, socket.SOCK_DGRAM))
             sock.setblocking(False)
@@ -213,7 +213,7 @@ class UdpServer:
             self._queues[client] = sock
             on_error.pop_all()
 
-    def _close_queue(self, client: str) -> None:
+    def _close_client_socket(self, client: str) -> None:
         fd = self._queues[client].fileno()
         with contextlib.suppress(OSError):
             # Connect the socket to a UDP port that the client does not use. New queries then no longer match

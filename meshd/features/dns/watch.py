@@ -3,7 +3,7 @@
 from typing import Protocol
 
 
-class Watch(Protocol):
+class LookupWatcher(Protocol):
     """Watches the lookups of one container."""
 
     def wants(self, request: bytes) -> bool:

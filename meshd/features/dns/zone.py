@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from meshd.core.state import pods, readiness
-from meshd.core.state.compose import Meaning, Reserved, is_reserved, meaning
+from meshd.core.state.compose import Reserved, ShortNameMatches, is_reserved, resolve_short_name
 from meshd.core.state.labels import Labels
-from meshd.core.state.names import Names, parents_of
+from meshd.core.state.names import Names, parent_domains
 from meshd.features.dns import message
 from meshd.features.dns.message import NOERROR, NXDOMAIN, Answer
 from meshd.model import Endpoint, EndpointId, Network, NetworkId
@@ -82,7 +82,7 @@ class Zone:
     endpoints: Mapping[EndpointId, Endpoint]
     networks: Mapping[NetworkId, Network]
     records: Mapping[str, Collection[bytes]]  # the addresses of each name added with `meshctl dns add`
-    reach: readiness.Reach
+    reach: readiness.RemoteReachability
     services: ServiceNames | None = None
 
     def answer(self, name: str, kind: int, client: Client) -> Answer | None:
@@ -92,7 +92,7 @@ class Zone:
         if name == DOMAIN or name.endswith(_SUFFIX):
             # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
-            asker = self._for_full_name(short, client)
+            asker = self._client_for_full_name(short, client)
             code = NOERROR if self._exists(short, asker) else NXDOMAIN
             records = self._addresses(short, kind, asker) if kind in _ADDRESS_BYTES else None
             if kind == message.SRV:
@@ -114,7 +114,7 @@ class Zone:
             return _answer(NOERROR if known else NXDOMAIN, [])
         return None
 
-    def _for_full_name(self, name: str, client: Client) -> Client:
+    def _client_for_full_name(self, name: str, client: Client) -> Client:
         """Remove the client's project: a full name means the same in all, unless it lists replicas."""
         anybody = client._replace(project="", reserved=frozenset())
         (label, _, rest) = name.partition(".")
@@ -160,7 +160,7 @@ class Zone:
             having, holders = self.meaning(name, networks, client)
             if having and self.services:
                 return [ip for network in having for ip in self.services.addresses(network, name)]
-            best = readiness.replicas(holders, self.networks, self.reach)
+            best = readiness.select_dns_replicas(holders, self.networks, self.reach)
             if best or is_reserved(name, networks, client.reserved):
                 return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
         label, _, short = name.partition(".")
@@ -168,24 +168,29 @@ class Zone:
             if any(self._suffix(each) == f".{short}" and self.names.named(each, label) for each in networks):
                 return None  # this is NAME.NETWORK of a container called "tasks"
             return self._replica_addresses(label, short, networks, client)
-        return self._one_replica(label, short, networks) if _BACKEND_LABEL.fullmatch(label) else None
+        return (
+            self._single_replica_addresses(label, short, networks)
+            if _BACKEND_LABEL.fullmatch(label)
+            else None
+        )
 
     def _is_in_use(self, name: str, networks: Collection[NetworkId], client: Client) -> bool:
         """Return whether a service, an endpoint or the client's project has this name.
 
-        Every relayed query asks this, and ``meaning`` would take several times as long to find nothing.
+        Every relayed query asks this, and ``resolve_short_name`` would take several times as long to find
+        nothing.
         """
         for network in networks:
             if self.services and self.services.addresses(network, name):
                 return True
-            for candidate in pods.candidates(name, client.namespace):
+            for candidate in pods.candidate_endpoint_names(name, client.namespace):
                 if self.names.named(network, candidate):
                     return True
         return bool(client.reserved) and is_reserved(name, networks, client.reserved)
 
     def meaning(
         self, name: str, networks: Collection[NetworkId], client: Client
-    ) -> Meaning[NetworkId, Endpoint]:
+    ) -> ShortNameMatches[NetworkId, Endpoint]:
         """Return the networks whose service a name stands for, or else the endpoints that it stands for."""
         services = {
             network: self.services.is_foreign(network, name, client.project)
@@ -194,10 +199,12 @@ class Zone:
         }
 
         def containers() -> Iterator[tuple[Endpoint, Labels]]:  # searched only if no service has priority
-            yield from ((each, each.labels) for each in self._named(name, networks, client.namespace))
+            yield from (
+                (each, each.labels) for each in self._endpoints_named(name, networks, client.namespace)
+            )
 
         reserved = is_reserved(name, networks, client.reserved)
-        return meaning(client.project, services, containers(), reserved=reserved)
+        return resolve_short_name(client.project, services, containers(), reserved=reserved)
 
     def _backends(self, name: str, networks: Collection[NetworkId]) -> Iterator[readiness.Backend]:
         for network in networks:
@@ -213,17 +220,19 @@ class Zone:
             return [ip for each in self._backends(name, having) for ip in each.ips]
         if having:
             backends = ((each.endpoint, each.endpoint.labels) for each in self._backends(name, having))
-            holders = meaning(client.project, {}, backends).containers
+            holders = resolve_short_name(client.project, {}, backends).containers
         elif "." in name or not (holders or is_reserved(name, networks, client.reserved)):
             return None  # an alias example.org must not hide tasks.example.org
-        running = [each for each in holders if each.link != readiness.Link.GONE]
+        running = [each for each in holders if each.link != readiness.InterfaceState.GONE]
         alive = [each for each in running if each.host not in self.reach.failed]
         return [ip for each in alive or running for ip in each.ips]
 
-    def _one_replica(self, label: str, name: str, networks: Collection[NetworkId]) -> list[bytes] | None:
+    def _single_replica_addresses(
+        self, label: str, name: str, networks: Collection[NetworkId]
+    ) -> list[bytes] | None:
         """Return the addresses of ADDRESS.NAME, which SRV and PTR records point to."""
         backends = (each for each in self._backends(name, networks) if _backend_label(each.endpoint) == label)
-        named = (each for each in self._named(name, networks, "") if _backend_label(each) == label)
+        named = (each for each in self._endpoints_named(name, networks, "") if _backend_label(each) == label)
         ips = [ip for each in backends for ip in each.ips or each.endpoint.ips]
         return ips or [ip for each in named for ip in each.ips] or None
 
@@ -254,8 +263,8 @@ class Zone:
                     records += [_SRV.pack(0, 1, port) + target for port in sorted(ports)]
         return [message.pack_record(message.SRV, TTL_S, data) for data in records] if exists else None
 
-    def _named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[Endpoint]:
-        for candidate in pods.candidates(name, namespace):
+    def _endpoints_named(self, name: str, networks: Collection[NetworkId], namespace: str) -> list[Endpoint]:
+        for candidate in pods.candidate_endpoint_names(name, namespace):
             if found := [id_ for network in networks for id_ in self.names.named(network, candidate)]:
                 return [self.endpoints[id_] for id_ in found if id_ in self.endpoints]
         return []
@@ -268,22 +277,22 @@ class Zone:
             return True
         return any(
             self._suffix(network).endswith(f".{name}")
-            or self.names.is_parent(network, name)
-            or self.names.is_parent(network, name.removesuffix(self._suffix(network)))
+            or self.names.has_subdomains(network, name)
+            or self.names.has_subdomains(network, name.removesuffix(self._suffix(network)))
             for network in client.networks
         )
 
     @functools.cached_property
     def _record_names(self) -> set[str]:
-        return {each for name in self.records for each in (name, *parents_of(name))}
+        return {each for name in self.records for each in (name, *parent_domains(name))}
 
     def _suffix(self, network: NetworkId) -> str:
         return f".{self.networks[network].name.lower()}"
 
     def _ptr_records(self, name: str, client: Client) -> list[bytes] | None:
         """Return a reverse name's PTR records, or None if its address is outside the client's networks."""
-        ip = message.reversed_address(name)
-        networks = [id_ for id_ in client.networks if ip and contains(self.networks[id_], ip)]
+        ip = message.address_from_ptr_name(name)
+        networks = [id_ for id_ in client.networks if ip and network_contains_ip(self.networks[id_], ip)]
         if ip is None or not networks:
             return None
         records = []
@@ -305,7 +314,7 @@ class Zone:
         return f"{_backend_label(endpoint)}.{endpoint.name}" if shared else endpoint.name
 
 
-def answer_with(kind: int, ips: Collection[bytes]) -> Answer:
+def answer_with_addresses(kind: int, ips: Collection[bytes]) -> Answer:
     """Answer a query for a short name that has these addresses, and no other records."""
     return _answer(NOERROR, _address_records(kind, ips))
 
@@ -331,7 +340,7 @@ def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
 _prefix = functools.lru_cache(4096)(ipaddress.ip_network)
 
 
-def contains(network: Network, ip: bytes) -> bool:
+def network_contains_ip(network: Network, ip: bytes) -> bool:
     """Return whether a packed address lies in one of a network's subnets."""
     address = ipaddress.ip_address(ip)
     return any(address in _prefix(subnet.cidr) for subnet in network.subnets)

@@ -19,7 +19,7 @@ A container that restarts with the same address gets the same endpoint id.
 """
 
 
-class Abandoned:
+class UnfinishedAttachTracker:
     """Tracks, for each endpoint, whether its veth's container end has left the host's namespace."""
 
     def __init__(self, ctx: EndpointContext) -> None:

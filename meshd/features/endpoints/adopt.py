@@ -25,7 +25,7 @@ from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.adoption_alarms import ADOPTING, report_outcome, report_waiting
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach, release
-from meshd.features.endpoints.records import item_of
+from meshd.features.endpoints.records import endpoint_record
 from meshd.features.endpoints.takeover import take_over
 from meshd.features.networks import networks
 from meshd.features.networks.adopted import adopt_networks
@@ -38,7 +38,7 @@ log = structlog.get_logger()
 ID_START = names.NAME_HEX // 2  # bytes of an id that appear in a device's name
 
 
-def without_attachment(tables: Tables) -> list[EndpointId]:
+def endpoints_without_attachment(tables: Tables) -> list[EndpointId]:
     """List the endpoints that a record places on this host, but that have no attachment here."""
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
@@ -47,11 +47,11 @@ def adoption_pending(tables: Tables, adoption: Adoption) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
     on = (each.network for each in adoption.waiting.values())
     return any(id_ not in tables.kept or id_ in tables.networks for id_ in on) or bool(
-        without_attachment(tables)
+        endpoints_without_attachment(tables)
     )
 
 
-async def at_start(ctx: EndpointContext) -> None:
+async def adopt_at_startup(ctx: EndpointContext) -> None:
     """Find running containers without a record, and adopt those that need no information from peers.
 
     Call before the reconciler starts. Raises KernelError, or Unavailable on a disk error, in which case
@@ -67,12 +67,12 @@ async def at_start(ctx: EndpointContext) -> None:
     ]
     if not strange and not any(_is_unknown_bridge(cluster, link) for link in links.values()):
         return
-    await _read(cluster, ctx.adoption, strange)
+    await _read_kernel_state(cluster, ctx.adoption, strange)
     try:
         await _adopt_ready(ctx, in_sync=False)
     finally:
-        records = _records(cluster, ctx.adoption)
-        if not all(_has_ended(records.get(device)) for device in ctx.adoption.waiting):
+        records = _records_by_device(cluster, ctx.adoption)
+        if not all(_is_tombstone(records.get(device)) for device in ctx.adoption.waiting):
             report_waiting(cluster.alarms)
 
 
@@ -81,7 +81,7 @@ def _is_unknown_bridge(tables: Tables, link: Link) -> bool:
     return network is not None and link.name == names.bridge(network) and network not in tables.claims
 
 
-async def _read(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
+async def _read_kernel_state(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
     """Read the networks and running endpoints from the kernel.
 
     ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
@@ -94,9 +94,11 @@ async def _read(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) ->
     running = recovered.running_endpoints(ours, cluster.mark, far_ends, dump.devices)
     adoption.waiting = {each.device: each for each in running}
     if adoption.may_be_old:
-        adoption.outdated = {item.id: item.version for _, item in _candidates(cluster, adoption) if item.dead}
-    adoption.networks = recovered.networks(ours, cluster.mark, cluster.me, cluster.clock.wall_ms())
-    tunnelled = {name for name, link in ours.links.items() if recovered.is_tunnelled(link)}
+        adoption.outdated = {
+            item.id: item.version for _, item in _matching_records(cluster, adoption) if item.dead
+        }
+    adoption.networks = recovered.rebuild_networks(ours, cluster.mark, cluster.me, cluster.clock.wall_ms())
+    tunnelled = {name for name, link in ours.links.items() if recovered.is_encrypted_vxlan(link)}
     adoption.encrypted = {each.network for each in running if names.vxlan(each.network) in tunnelled}
     adoption.knew_others = recovered.had_peers(ours, (facts.vtep for facts in cluster.hosts.values()))
 
@@ -120,7 +122,7 @@ async def adopt(ctx: EndpointContext) -> None:
     report_outcome(cluster, ctx.adoption)
 
 
-def adopt_no_more(cluster: Cluster, adoption: Adoption) -> None:
+def stop_adoption(cluster: Cluster, adoption: Adoption) -> None:
     """Stop adoption as this host leaves, and let the devices of networks without a record be deleted."""
     adoption.waiting.clear()
     cluster.keep((), encrypted=False)
@@ -138,19 +140,19 @@ async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
         cluster, ctx.address_ctx.grant_requests, adoption.networks, alone=alone
     )
     adoption.networks = {}
-    await _drop_ended(cluster, ctx.adoption)
+    await _drop_exited_containers(cluster, ctx.adoption)
     due = []
     for each in [*adoption.waiting.values()]:
         network = cluster.networks.get(each.network)
         if network is not None and (in_sync or alone or network.driver == "bridge"):
             if not _lacks_subnet(network, each):
                 due.append(each)
-        elif any(_has_ended(cluster.store.get(kind, each.network)) for kind in networks.KINDS):
+        elif any(_is_tombstone(cluster.store.get(kind, each.network)) for kind in networks.KINDS):
             adoption.lost_state = True
             del adoption.waiting[each.device]
     if due:
-        await _release_ended(ctx)
-        records = _records(cluster, ctx.adoption)
+        await _release_deviceless_endpoints(ctx)
+        records = _records_by_device(cluster, ctx.adoption)
         for each in due:
             await take_over(cluster, ctx.adoption, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
@@ -166,11 +168,11 @@ def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
     )
 
 
-def _has_ended(item: Item | None) -> bool:
+def _is_tombstone(item: Item | None) -> bool:
     return item is not None and item.dead
 
 
-async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
+async def _drop_exited_containers(cluster: Cluster, adoption: Adoption) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
@@ -186,10 +188,10 @@ async def _drop_ended(cluster: Cluster, adoption: Adoption) -> None:
             del waiting[each.device]
 
 
-async def _release_ended(ctx: EndpointContext) -> None:
+async def _release_deviceless_endpoints(ctx: EndpointContext) -> None:
     """Release endpoints whose device is gone, so that their addresses and ports do not block an adoption."""
     cluster = ctx.cluster
-    ends = {id_: (names.veth(id_), 0) for id_ in without_attachment(cluster)}
+    ends = {id_: (names.veth(id_), 0) for id_ in endpoints_without_attachment(cluster)}
     for id_, at in cluster.attachments.items():
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, dict(ends.values()))
@@ -201,7 +203,7 @@ async def _release_ended(ctx: EndpointContext) -> None:
     )
 
 
-def _candidates(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]]:
+def _matching_records(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]]:
     """Yield (device name, record) for each record or tombstone that matches an endpoint awaiting adoption."""
     devices = {(each.network, each.id[:ID_START]): each.device for each in adoption.waiting.values()}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
@@ -212,11 +214,11 @@ def _candidates(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]
                     yield device, item
 
 
-def _records(tables: Tables, adoption: Adoption) -> dict[str, Item]:
+def _records_by_device(tables: Tables, adoption: Adoption) -> dict[str, Item]:
     """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
     found = dict[str, Item]()
     outdated = adoption.outdated
-    for device, item in _candidates(tables, adoption):
+    for device, item in _matching_records(tables, adoption):
         if outdated.get(item.id) != item.version and (device not in found or not item.dead):
             found[device] = item
     return found
@@ -226,7 +228,7 @@ async def _resolve_unattached(ctx: EndpointContext) -> None:
     """Adopt or release this host's endpoints that have a record from a peer, but no attachment here."""
     cluster = ctx.cluster
     ask = cluster.reconciler.in_kernel_thread
-    for id_ in without_attachment(cluster):
+    for id_ in endpoints_without_attachment(cluster):
         there = await ask(cluster.kernel.links_exist, [names.veth(id_)])
         body = cluster.endpoints.get(id_)
         # Without a network record the driver is unknown: the endpoint may be a macvlan, which has no veth.
@@ -235,7 +237,7 @@ async def _resolve_unattached(ctx: EndpointContext) -> None:
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
-            await take_over(cluster, ctx.adoption, found, item_of(cluster, id_))
+            await take_over(cluster, ctx.adoption, found, endpoint_record(cluster, id_))
             continue
         await originals.copy_original(cluster, id_)
         log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))

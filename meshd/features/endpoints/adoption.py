@@ -31,6 +31,6 @@ class Adoption:
         self.inherited: dict[EndpointId, Attachment] = {}
         """The attachments that were in the state at start-up."""
 
-    def waits_on(self, parent: str) -> bool:
+    def has_pending_on_parent(self, parent: str) -> bool:
         """Return whether a macvlan or ipvlan that awaits adoption has this parent."""
         return any(each.parent == parent for each in self.waiting.values())

@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
 from meshd.core.plan.publish import Publication, stored_form
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.errors import NotFound
 from meshd.features.endpoints import publish
-from meshd.features.endpoints.records import next_version, own_item
+from meshd.features.endpoints.records import local_endpoint_record, next_version
 from meshd.features.networks import networks
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.system.agent.cluster import Cluster
 
 
-async def attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+async def update_attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
     """Change fields of a local endpoint's attachment, unless it is detached. Raises Unavailable (disk)."""
     if (before := cluster.attachments.get(endpoint_id)) is None or replace(before, **fields) == before:
         return
@@ -28,7 +28,7 @@ async def attachment(cluster: Cluster, endpoint_id: EndpointId, **fields: object
 
 
 async def publish_ports(
-    cluster: Cluster, served: Served, endpoint_id: EndpointId, published: tuple[Publication, ...]
+    cluster: Cluster, served: ServiceIndex, endpoint_id: EndpointId, published: tuple[Publication, ...]
 ) -> None:
     """Replace a local endpoint's published ports, and wait until the firewall is updated.
 
@@ -39,18 +39,18 @@ async def publish_ports(
     endpoint = cluster.endpoints.get(endpoint_id)
     if endpoint is not None and endpoint.published == texts:
         return
-    await _amend(cluster, endpoint_id, published=())
+    await _update_fields(cluster, endpoint_id, published=())
     if published and endpoint is not None:
         network = networks.by_id(cluster, endpoint.network)
-        with publish.reserved(cluster, served, published, endpoint_id):
+        with publish.reserve_ports(cluster, served, published, endpoint_id):
             await publish.check(cluster, network, published)
-            await _amend(cluster, endpoint_id, published=texts)
+            await _update_fields(cluster, endpoint_id, published=texts)
     await cluster.reconciler.settled()
     for op, error in cluster.reconciler.failures().items():
         of_all = isinstance(op, ops.PutElement) and not op.device
         if published and (of_all or isinstance(op, ops.SetFirewall)):
             with trio.CancelScope(shield=True):
-                await _amend(cluster, endpoint_id, published=())
+                await _update_fields(cluster, endpoint_id, published=())
             raise error
 
 
@@ -65,7 +65,7 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
             await locks.enter_async_context(cluster.locks.endpoint_lock(endpoint_id))
         changed = []
         for endpoint_id, published in ports.items():
-            item = own_item(cluster, endpoint_id)
+            item = local_endpoint_record(cluster, endpoint_id)
             if item is None or not isinstance(item.body, Endpoint):
                 return
             texts = tuple(map(str, stored_form(published)))
@@ -82,12 +82,12 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
     Raises NotFound, or Unavailable on a disk error.
     """
     async with cluster.locks.endpoint_lock(endpoint_id):
-        item = own_item(cluster, endpoint_id)
+        item = local_endpoint_record(cluster, endpoint_id)
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
         if (changed := change(item.body)) != item.body:
             await cluster.writer.commit([next_version(cluster, item, changed)])
 
 
-async def _amend(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
+async def _update_fields(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
     await update(cluster, endpoint_id, lambda endpoint: replace(endpoint, **fields))

@@ -25,15 +25,20 @@ from meshd.core.state.networks.lan import LAN_DRIVERS, is_routed, with_article
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.features.addresses import former, per_family, space
 from meshd.features.addresses.former import FormerAddresses
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import firstsync, hostaccess, inherited, lan, publish
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import release
 from meshd.features.endpoints.kernel_errors import delete_link, device_of, failures_of, with_explanation
 from meshd.features.endpoints.limits import check_ports
 from meshd.features.endpoints.reattach import matching_endpoint, renew_device
-from meshd.features.endpoints.records import first_item, fresh_endpoint_id, has_device, item_of
-from meshd.features.endpoints.request import Attached, CheckedRequest
+from meshd.features.endpoints.records import (
+    endpoint_record,
+    fresh_endpoint_id,
+    has_device,
+    new_endpoint_record,
+)
+from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import encryption, networks, twins
 from meshd.features.networks.removal import keep_if_in_use
 from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
@@ -46,7 +51,7 @@ log = structlog.get_logger("meshd.attach")
 OTHER_MAC = "choose another MAC address, or omit --mac"
 
 
-async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
+async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> AttachedEndpoint:
     """Attach a namespace to a network, or return the existing endpoint if it matches the request.
 
     Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
@@ -61,7 +66,7 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
     async with cluster.locks.interface_lock(place):
         await twins.wait_for_isolations(cluster, request.network)
         network = networks.resolve(cluster, request.network)
-        await inherited.refresh(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
+        await inherited.refresh_from_parent(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
         for there in cluster.attachments.at(cluster.boot_id, place):
             if there in cluster.endpoints:
                 found = matching_endpoint(cluster, there, network, wanted)
@@ -72,7 +77,7 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
                 )
         facts = networks.facts(network)
         networks.check_takes_endpoints(cluster, facts)
-        await firstsync.wait(cluster, network)
+        await firstsync.wait_until_attach_allowed(cluster, network)
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
         if wanted.allow and facts.driver not in allowed.DRIVERS:
@@ -82,11 +87,11 @@ async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> Attached:
             return await _create(ctx, network, wanted)
         except BaseException:
             if facts.host_access:
-                cluster.tasks.background(hostaccess.keep, ctx, network)
+                cluster.tasks.background(hostaccess.reconcile_endpoint, ctx, network)
             raise
 
 
-class _Reserved(NamedTuple):
+class _ReservedResources(NamedTuple):
     """The resources reserved for a new endpoint."""
 
     id: EndpointId
@@ -96,7 +101,7 @@ class _Reserved(NamedTuple):
     warnings: tuple[str, ...]
 
 
-async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -> Attached:
+async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -> AttachedEndpoint:
     """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
@@ -104,15 +109,15 @@ async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -
         new = _build_records(cluster, network, wanted, reserved)
         where = reserved.where
         try:
-            await hostaccess.keep(ctx, network)
+            await hostaccess.reconcile_endpoint(ctx, network)
             async with cluster.locks.endpoint_lock(new.id):
-                if item_of(cluster, new.id) is not None:
+                if endpoint_record(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
                     await delete_link(cluster, new.attachment.host_if)
                 if where is None:
-                    await _program(cluster, new, wanted.request.netns.pid)
+                    await _create_devices_and_records(cluster, new, wanted.request.netns.pid)
                 else:
-                    await lan.create(cluster, new, where, partial(_records, cluster, new))
+                    await lan.create(cluster, new, where, partial(_build_store_items, cluster, new))
         except BaseException:
             if new.id not in cluster.endpoints:
                 cluster.usage.unreserve(new.id)
@@ -126,13 +131,13 @@ async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -
             await _check_programmed(cluster, ctx.former_addresses, new)
         if wanted.caller:
             cluster.locks.callers[new.id] = wanted.caller
-    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
+    space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return new
 
 
 async def _reserve(
     ctx: EndpointContext, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
-) -> _Reserved:
+) -> _ReservedResources:
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     cluster = ctx.cluster
     facts = networks.facts(network)
@@ -140,7 +145,9 @@ async def _reserve(
     earlier = wanted.reserved
     id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
-    until_recorded.enter_context(publish.reserved(cluster, ctx.address_ctx.served, wanted.published, id_))
+    until_recorded.enter_context(
+        publish.reserve_ports(cluster, ctx.address_ctx.served, wanted.published, id_)
+    )
     warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
     ips = layout.parse_requested(wanted.request.ips)
@@ -150,7 +157,7 @@ async def _reserve(
         _check_mac(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
-    to = Recipient(ctx.address_ctx, network, layout, id_)
+    to = AddressRecipient(ctx.address_ctx, network, layout, id_)
     if facts.driver in LAN_DRIVERS:
         where = await until_recorded.enter_async_context(
             lan.choose_parent(cluster, ctx.adoption, network, mac)
@@ -166,11 +173,11 @@ async def _reserve(
     else:
         allotted = await allot(ips)
         is_chosen = bool(ips)
-    if is_chosen and (former_id := _former_id(cluster, network, allotted)) is not None:
+    if is_chosen and (former_id := _reusable_endpoint_id(cluster, network, allotted)) is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
         cluster.usage.transfer_reservation(id_, former_id)
         id_ = former_id
-    return _Reserved(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
+    return _ReservedResources(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
 
 
 def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
@@ -187,7 +194,7 @@ def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
         raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
-def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointId | None:
+def _reusable_endpoint_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
     An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
@@ -208,7 +215,9 @@ def _former_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointI
     return last.id
 
 
-def _build_records(cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _Reserved) -> Attached:
+def _build_records(
+    cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _ReservedResources
+) -> AttachedEndpoint:
     request = wanted.request
     id_ = reserved.id
     where = reserved.where
@@ -248,11 +257,13 @@ def _build_records(cluster: Cluster, network: Item, wanted: CheckedRequest, rese
     if where is not None:
         endpoint = inherited.with_parent_values(endpoint, facts, where.parent)
         if is_routed(facts):
-            warnings += tuple(lanroutes.advice(where.parent.name, endpoint.next_hops, endpoint.ips))
-    return Attached(id_, endpoint, attachment, network, warnings=warnings)
+            warnings += tuple(
+                lanroutes.lan_routing_advice(where.parent.name, endpoint.next_hops, endpoint.ips)
+            )
+    return AttachedEndpoint(id_, endpoint, attachment, network, warnings=warnings)
 
 
-async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
+async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, pid: int) -> None:
     """Create the veth pair and the endpoint's other kernel objects, then write its records.
 
     The attach fails if the kernel rejects any object, because the endpoint would have no connectivity. If
@@ -272,10 +283,10 @@ async def _program(cluster: Cluster, new: Attached, pid: int) -> None:
                     if pid and device_of(op) == attachment.host_if:
                         raise _veth_peer_error(new, peer, error)
                     raise await with_explanation(cluster, new.network, op, error)
-                await cluster.writer.commit(_records(cluster, new))
+                await cluster.writer.commit(_build_store_items(cluster, new))
                 return
         except _NameTaken:
-            if tried or not await clear_strays(cluster, pid, peer.peer):
+            if tried or not await delete_leftover_interface(cluster, pid, peer.peer):
                 raise
 
 
@@ -283,7 +294,7 @@ class _NameTaken(Conflict):
     """The caller's namespace already has an interface with the requested name."""
 
 
-def _veth_peer_error(new: Attached, peer: PeerSpec, error: KernelError) -> MeshdError:
+def _veth_peer_error(new: AttachedEndpoint, peer: PeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
     # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
     # the container. Otherwise it is that of the veth's host end.
@@ -296,7 +307,7 @@ def _veth_peer_error(new: Attached, peer: PeerSpec, error: KernelError) -> Meshd
     return error
 
 
-async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
+async def delete_leftover_interface(cluster: Cluster, pid: int, ifname: str) -> bool:
     """Delete the interface ``ifname`` in the namespace of ``pid`` if a crash during an attach left it there.
 
     Returns whether anything was deleted. The caller retries its attach at once, whereas the reconciler of a
@@ -310,7 +321,9 @@ async def clear_strays(cluster: Cluster, pid: int, ifname: str) -> bool:
     return bool(strays)
 
 
-async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses, new: Attached) -> None:
+async def _check_programmed(
+    cluster: Cluster, former_addresses: FormerAddresses, new: AttachedEndpoint
+) -> None:
     """Wait for the kernel changes that follow from the endpoint's records.
 
     If the kernel rejects any of them, removes the endpoint and raises KernelError.
@@ -323,7 +336,7 @@ async def _check_programmed(cluster: Cluster, former_addresses: FormerAddresses,
             raise await with_explanation(cluster, new.network, op, error)
 
 
-def _records(cluster: Cluster, new: Attached) -> list[Item]:
+def _build_store_items(cluster: Cluster, new: AttachedEndpoint) -> list[Item]:
     """Build the records of a new endpoint.
 
     Raises Conflict if, since the attach began, the network was removed or another host attached an endpoint
@@ -332,8 +345,8 @@ def _records(cluster: Cluster, new: Attached) -> list[Item]:
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
-    if (there := item_of(cluster, new.id)) is not None and not there.dead:
+    if (there := endpoint_record(cluster, new.id)) is not None and not there.dead:
         where = cluster.host_name(cluster.endpoints[new.id].host)
         raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
-    endpoint = first_item(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
+    endpoint = new_endpoint_record(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
     return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

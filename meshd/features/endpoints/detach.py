@@ -21,7 +21,7 @@ from meshd.features.addresses.former import FormerAddresses
 from meshd.features.endpoints import lan
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.kernel_errors import delete_link
-from meshd.features.endpoints.records import next_version, own_item
+from meshd.features.endpoints.records import local_endpoint_record, next_version
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key, Kind, Released, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -70,7 +70,7 @@ async def detach_all(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -
         await _release_and_delete(ctx, some)
 
 
-async def detach_all_ahead(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
+async def detach_all_nowait(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
     for some in _batches(ctx.cluster, endpoint_ids):
         await _detach_in_background(ctx.cluster.tasks, partial(_release_and_delete, ctx, some))
@@ -100,7 +100,9 @@ async def _release_and_delete(
         for id_ in sorted(plugged):
             await locks.enter_async_context(cluster.locks.endpoint_lock(id_))
         # While we waited for the locks, another task may have detached an endpoint, and even reused its id.
-        mine = {id_: at for id_, at in plugged.items() if _is_same(cluster.attachments.get(id_), at)}
+        mine = {
+            id_: at for id_, at in plugged.items() if _is_same_attachment(cluster.attachments.get(id_), at)
+        }
         if not mine:
             return False
         gone = await release(cluster, ctx.former_addresses, [*mine])
@@ -117,12 +119,12 @@ async def _release_and_delete(
     return gone
 
 
-def _is_same(now: Attachment | None, before: Attachment) -> bool:
+def _is_same_attachment(now: Attachment | None, before: Attachment) -> bool:
     """Return whether an attachment is unchanged, except that its container may have been identified."""
     return now is not None and msgspec.structs.replace(now, container=before.container) == before
 
 
-async def detach_ahead(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
+async def detach_nowait(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
     """Like ``detach``, but return as soon as the tombstone is on disk.
 
     The kernel takes 20-40 ms to delete a link. If the daemon exits first, the reconciler deletes the link
@@ -164,7 +166,11 @@ async def release(
     cluster: Cluster, former_addresses: FormerAddresses, endpoint_ids: Sequence[EndpointId]
 ) -> bool:
     """Write the tombstones of local endpoints in one journal entry. Return False if none was live."""
-    ended = [item for endpoint_id in endpoint_ids if (item := own_item(cluster, endpoint_id)) is not None]
+    ended = [
+        item
+        for endpoint_id in endpoint_ids
+        if (item := local_endpoint_record(cluster, endpoint_id)) is not None
+    ]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
         tombstones = [_tombstone(cluster, item) for item in ended]
@@ -173,7 +179,7 @@ async def release(
             [*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)]
         )
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
-    while again := [item for old in ended if (item := own_item(cluster, old.id)) is not None]:
+    while again := [item for old in ended if (item := local_endpoint_record(cluster, old.id)) is not None]:
         await cluster.writer.commit([_tombstone(cluster, item) for item in again])
     return bool(ended)
 
@@ -206,7 +212,7 @@ async def release_vanished(ctx: EndpointContext, endpoint_ids: Iterable[Endpoint
             log.info("endpoint released: its link is gone", endpoint=text_id(endpoint_id), name=endpoint.name)
 
 
-async def release_other_boots(cluster: Cluster, former_addresses: FormerAddresses) -> int:
+async def release_from_earlier_boots(cluster: Cluster, former_addresses: FormerAddresses) -> int:
     """Release endpoints from earlier boots, whose namespaces are gone, and count them. Call once at start."""
     left = [e for e, attachment in cluster.attachments.items() if attachment.boot_id != cluster.boot_id]
     if left:

@@ -13,24 +13,24 @@ from meshd.features.addresses.former import FormerAddresses
 from meshd.features.base import Feature
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import hostaccess, inherited, reserved, staleflows, views
-from meshd.features.endpoints.abandoned import Abandoned
+from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
 from meshd.features.endpoints.adopt import adopt, adoption_pending
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.adoption_alarms import report_deleted_devices
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import release_vanished
 from meshd.features.endpoints.limits import NeighbourWatch
-from meshd.features.endpoints.orphans import PARENT_GONE, Orphans
+from meshd.features.endpoints.orphans import PARENT_GONE, OrphanedEndpointReporter
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.endpoints.routes import ROUTES
 from meshd.features.endpoints.shadowed import SHADOWED, shadowed_sockets_alarm
-from meshd.features.endpoints.voided import Voided
+from meshd.features.endpoints.voided import DroppedEndpointRecords
 from meshd.features.networks.removal import on_endpoint_gone
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
-from meshd.system.agent.reports import DevicesCutOff
+from meshd.system.agent.reports import OrphanDevicesDeleted
 from meshd.system.agent.tables import Tables
 
 
@@ -52,7 +52,7 @@ class EndpointsFeature(Feature):
         self.adoption = Adoption()
         self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
         self.propagation = Propagation(cluster)
-        self.voided = Voided(cluster)
+        self.voided = DroppedEndpointRecords(cluster)
         self.stale_flows = staleflows.StaleFlows(cluster, address_ctx.served)
         self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
 
@@ -61,8 +61,8 @@ class EndpointsFeature(Feature):
         cluster = self.cluster
         adoption = self.adoption
         propagation = self.propagation
-        abandoned = Abandoned(self.ctx)
-        orphans = Orphans(self.ctx)
+        abandoned = UnfinishedAttachTracker(self.ctx)
+        orphans = OrphanedEndpointReporter(self.ctx)
 
         def alarm_raised(alarm: Alarm) -> None:
             adoption.lost_state |= alarm.kind is ROLLED_BACK
@@ -71,7 +71,7 @@ class EndpointsFeature(Feature):
             if any(
                 isinstance(each, Network) and is_kubernetes(each) for each in (change.body, change.former)
             ):
-                cluster.tasks.background(hostaccess.follow, self.ctx, change.key.id)
+                cluster.tasks.background(hostaccess.handle_network_change, self.ctx, change.key.id)
 
         def endpoint_changed(change: Change) -> None:
             self.stale_flows.changed(change)
@@ -87,7 +87,7 @@ class EndpointsFeature(Feature):
         async def recover() -> None:
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
             # adoption would treat those records as lost.
-            await self.voided.revive()
+            await self.voided.rewrite_records()
             await adopt(self.ctx)
 
         yield Hooks(
@@ -99,7 +99,9 @@ class EndpointsFeature(Feature):
             },
             on_event={
                 Alarm: alarm_raised,
-                DevicesCutOff: lambda event: report_deleted_devices(cluster.alarms, adoption, event.devices),
+                OrphanDevicesDeleted: lambda event: report_deleted_devices(
+                    cluster.alarms, adoption, event.devices
+                ),
             },
             on_message={
                 RowsAsk: cluster.tasks.in_background(propagation.handle_request),
@@ -114,7 +116,7 @@ class EndpointsFeature(Feature):
                 Job(abandoned.release, polls=lambda: abandoned.is_waiting),
                 Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
                 Job(check_orphans, polls=lambda: cluster.reconciler.orphans()),
-                Job(partial(inherited.refresh_all, cluster)),
+                Job(partial(inherited.refresh_all_from_parents, cluster)),
                 Job(
                     lambda: reserved.expire(cluster, adoption, cluster.clock.now()),
                     polls=lambda: cluster.locks.reserved,
@@ -123,7 +125,7 @@ class EndpointsFeature(Feature):
                 Job(cluster.writer.collect_tombstones),
                 Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
                 Job(check_sockets, every_s=UNDERLAY_CHECK_S),
-                Job(partial(hostaccess.keep_all, self.ctx)),
+                Job(partial(hostaccess.reconcile_all_endpoints, self.ctx)),
             ],
         )
 
@@ -138,4 +140,4 @@ async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
     await on_endpoint_gone(cluster, network)
     item = cluster.store.get(Kind.NETWORK, network)
     if item is not None and not item.dead:
-        cluster.tasks.background(hostaccess.keep, ctx, item)
+        cluster.tasks.background(hostaccess.reconcile_endpoint, ctx, item)

@@ -19,7 +19,7 @@ AFTER_REBOOT_S = 10.0
 STEP_S = 0.02
 
 
-async def wait(cluster: Cluster, network: Item) -> None:
+async def wait_until_attach_allowed(cluster: Cluster, network: Item) -> None:
     """Wait until this host may attach an endpoint to ``network``.
 
     Raises Unavailable if this host is new and cannot get the cluster's records. A rebooted host waits
@@ -27,18 +27,18 @@ async def wait(cluster: Cluster, network: Item) -> None:
     """
     if networks.is_local(network):
         return
-    if not cluster.node.freshness.incomplete:
-        await _after_reboot(cluster)
+    if not cluster.node.freshness.lacks_initial_sync:
+        await _wait_after_reboot(cluster)
     elif networks.facts(network).creator != cluster.me:
-        await _first_sync(cluster.node, networks.facts(network).name)
+        await _wait_for_first_sync(cluster.node, networks.facts(network).name)
 
 
-async def _first_sync(node: Node, network: str) -> None:
+async def _wait_for_first_sync(node: Node, network: str) -> None:
     with trio.move_on_after(FIRST_SYNC_S):
         # The node syncs by itself: when it meets a peer, and again while their digests differ.
-        while node.freshness.incomplete and any(each.state != State.FAILED for each in node.others()):  # noqa: ASYNC110
+        while node.freshness.lacks_initial_sync and any(each.state != State.FAILED for each in node.others()):  # noqa: ASYNC110
             await trio.sleep(STEP_S)
-    if node.freshness.incomplete and node.others():
+    if node.freshness.lacks_initial_sync and node.others():
         raise Unavailable(
             "this host has not received all of the cluster's records yet, so it may lack the policy of "
             f"{network}; nothing was attached",
@@ -46,9 +46,9 @@ async def _first_sync(node: Node, network: str) -> None:
         )
 
 
-async def _after_reboot(cluster: Cluster) -> None:
+async def _wait_after_reboot(cluster: Cluster) -> None:
     with trio.move_on_after(AFTER_REBOOT_S):
         while cluster.node.agreed_at == -math.inf:
-            awaited = await peer_waits.awaited_for_freshness(cluster)
+            awaited = await peer_waits.members_to_confirm_state(cluster)
             if cluster.node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
                 return

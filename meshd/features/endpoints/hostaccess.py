@@ -23,12 +23,17 @@ from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import MeshdError
 from meshd.features.addresses import per_family
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import inherited, lan
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import release
-from meshd.features.endpoints.records import first_item, fresh_endpoint_id, item_of, next_version
+from meshd.features.endpoints.records import (
+    endpoint_record,
+    fresh_endpoint_id,
+    new_endpoint_record,
+    next_version,
+)
 from meshd.features.networks import encryption, networks
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
 from meshd.system.agent.cluster import Cluster
@@ -37,7 +42,7 @@ from meshd.system.agent.tables import Tables
 _UNFIT = re.compile(r"[^A-Za-z0-9_.-]")
 
 
-async def keep(ctx: EndpointContext, network: Item) -> None:
+async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
     """Create or release this host's --host-access endpoint on a network, as needed.
 
     Raises Unavailable if there is no free address, or on a disk error.
@@ -59,15 +64,15 @@ async def keep(ctx: EndpointContext, network: Item) -> None:
             if networks.facts(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
                 await lan.delete_unused_vlans(cluster, ctx.adoption)
-        elif mine is not None and cluster.endpoints[mine].ifname != _device(network):
-            await _rename(cluster, network, mine)
+        elif mine is not None and cluster.endpoints[mine].ifname != _device_name(network):
+            await _migrate_device_name(cluster, network, mine)
 
 
-async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
+async def handle_network_change(ctx: EndpointContext, network_id: NetworkId) -> None:
     """Create or release this host's --host-access endpoint after a network's record has changed."""
     cluster = ctx.cluster
     if network_id in cluster.networks:
-        await keep(ctx, networks.by_id(cluster, network_id))
+        await reconcile_endpoint(ctx, networks.by_id(cluster, network_id))
         return
     async with cluster.locks.host_access_lock(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
@@ -76,7 +81,7 @@ async def follow(ctx: EndpointContext, network_id: NetworkId) -> None:
             await release(cluster, ctx.former_addresses, [mine])
 
 
-async def keep_all(ctx: EndpointContext) -> None:
+async def reconcile_all_endpoints(ctx: EndpointContext) -> None:
     """Create or release this host's --host-access endpoint on every network, as needed.
 
     If that fails for a network, the others are still handled, and the first error is then raised.
@@ -87,7 +92,7 @@ async def keep_all(ctx: EndpointContext) -> None:
     removed = cluster.endpoints.networks_of(cluster.me) - cluster.networks.keys()
     for network_id in (*with_access, *removed):
         try:
-            await follow(ctx, network_id)
+            await handle_network_change(ctx, network_id)
         except MeshdError as error:
             refused.append(error)
     if refused:
@@ -103,13 +108,13 @@ async def resume_after_boot(cluster: Cluster) -> None:
         endpoint = cluster.endpoints.get(id_)
         attachment = cluster.attachments[id_]
         if endpoint and attachment.boot_id != cluster.boot_id and _is_permanent(cluster, endpoint.network):
-            endpoint = msgspec.structs.replace(endpoint, name=own_name(cluster))
-            await _rewrite(
+            endpoint = msgspec.structs.replace(endpoint, name=host_endpoint_name(cluster))
+            await _rewrite_records(
                 cluster, id_, endpoint, msgspec.structs.replace(attachment, boot_id=cluster.boot_id)
             )
 
 
-def left_to_drain(tables: Tables) -> int:
+def count_undrained_endpoints(tables: Tables) -> int:
     """Count the local endpoints that must be detached before this host is drained.
 
     Endpoints that connect the host itself to a Kubernetes network do not count.
@@ -133,19 +138,21 @@ def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId)
     )
 
 
-async def _rename(cluster: Cluster, network: Item, id_: EndpointId) -> None:
+async def _migrate_device_name(cluster: Cluster, network: Item, id_: EndpointId) -> None:
     """Write the current name of the --host-access device to records that an earlier version created.
 
     The reconciler then renames the device.
     """
-    name = _device(network)
+    name = _device_name(network)
     endpoint = msgspec.structs.replace(cluster.endpoints[id_], ifname=name)
     attachment = msgspec.structs.replace(cluster.attachments[id_], ifname=name, peer_if=name)
-    await _rewrite(cluster, id_, endpoint, attachment)
+    await _rewrite_records(cluster, id_, endpoint, attachment)
 
 
-async def _rewrite(cluster: Cluster, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> None:
-    records = (item_of(cluster, id_), endpoint), (cluster.store.get(Kind.ATTACHMENT, id_), attachment)
+async def _rewrite_records(
+    cluster: Cluster, id_: EndpointId, endpoint: Endpoint, attachment: Attachment
+) -> None:
+    records = (endpoint_record(cluster, id_), endpoint), (cluster.store.get(Kind.ATTACHMENT, id_), attachment)
     await cluster.writer.commit(
         [next_version(cluster, item, body) for item, body in records if item and item.body != body]
     )
@@ -162,34 +169,36 @@ def _local_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | N
     return mine, others or cluster.locks.is_attaching(network_id)
 
 
-def own_name(tables: Tables) -> str:
+def host_endpoint_name(tables: Tables) -> str:
     """Return the name that this host's --host-access endpoints get, which is based on the host's name."""
     return _UNFIT.sub("-", tables.bare_name(tables.me))
 
 
-def _device(network: Item) -> str:
+def _device_name(network: Item) -> str:
     on_the_lan = networks.facts(network).driver in LAN_DRIVERS
     return names.shim(network.id) if on_the_lan else names.host(network.id)
 
 
 async def _create(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
-    to = Recipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
+    to = AddressRecipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
     if networks.facts(network).driver not in LAN_DRIVERS:
-        await _write(to, await per_family.allocate(to))
+        await _write_endpoint_records(to, await per_family.allocate(to))
         return
     async with lan.choose_parent(ctx.cluster, ctx.adoption, network, None) as where:
-        await _write(to, await lan.claim(to, (), where.parent), where.parent)
+        await _write_endpoint_records(to, await lan.claim(to, (), where.parent), where.parent)
 
 
-async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = None) -> None:
+async def _write_endpoint_records(
+    to: AddressRecipient, allotted: Allocation, parent: Parent | None = None
+) -> None:
     cluster = to.cluster
     network = to.network
     id_ = to.endpoint
-    name = _device(network)
+    name = _device_name(network)
     now = cluster.clock.wall_ms()
     mac = names.endpoint_mac(id_)
-    host = own_name(cluster)
+    host = host_endpoint_name(cluster)
     endpoint = Endpoint(
         network.id, cluster.me, host, allotted.index, allotted.ips, mac, ifname=name, created_ms=now
     )
@@ -197,7 +206,7 @@ async def _write(to: Recipient, allotted: Allocation, parent: Parent | None = No
     if parent is not None:
         endpoint = inherited.with_parent_values(endpoint, networks.facts(network), parent)
         attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
-    item = first_item(cluster, id_, endpoint, local=False)
+    item = new_endpoint_record(cluster, id_, endpoint, local=False)
     try:
         await cluster.writer.commit([item, Item(Kind.ATTACHMENT, id_, item.version, attachment)])
     except BaseException:

@@ -33,15 +33,15 @@ def next_hops(network: Network, parent: Parent) -> tuple[str, ...]:
     return (*v4[:NEXT_HOPS_PER_FAMILY], *v6[:NEXT_HOPS_PER_FAMILY])
 
 
-async def refresh_all(cluster: Cluster) -> None:
+async def refresh_all_from_parents(cluster: Cluster) -> None:
     """Update the records of all local endpoints that inherit their parent interface's MAC and addresses."""
     for network_id in [*cluster.endpoints.networks_of(cluster.me)]:
         network = cluster.networks.get(network_id)
         if network is not None and shares_parents_mac(network):
-            await refresh(cluster, [*cluster.endpoints.at(network_id, cluster.me)])
+            await refresh_from_parent(cluster, [*cluster.endpoints.at(network_id, cluster.me)])
 
 
-async def refresh(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
+async def refresh_from_parent(cluster: Cluster, endpoint_ids: Iterable[EndpointId]) -> None:
     """Rewrite the records of local endpoints whose parent interface has a new MAC or new addresses.
 
     Raises KernelError, or Unavailable on a disk error.

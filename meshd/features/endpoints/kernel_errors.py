@@ -51,7 +51,7 @@ def device_of(op: ops.Op) -> str | None:
 async def with_explanation(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
     if device_of(op) == names.vxlan(network.id):
-        return await vxlans.explain(cluster, networks.facts(network), error)
+        return await vxlans.explain_vxlan_error(cluster, networks.facts(network), error)
     # EACCES means that IPv6 is disabled on the device (Linux: net/ipv6/addrconf.c, addrconf_add_dev).
     if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:
         return KernelError(error.what, IPV6_OFF_HINT, errno=error.errno)

@@ -18,7 +18,7 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.host import parents
-from meshd.core.plan.host.parents import OtherNetwork, Parent, ParentRequest
+from meshd.core.plan.host.parents import NetworkSharingParent, Parent, ParentRequest
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import (
@@ -31,10 +31,10 @@ from meshd.core.state.networks.lan import (
 )
 from meshd.errors import BadRequest, Conflict, InUse, MeshdError
 from meshd.features.addresses import per_family
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.kernel_errors import delete_link
-from meshd.features.endpoints.request import Attached
+from meshd.features.endpoints.request import AttachedEndpoint
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, EndpointId, Item, Network, NetworkId, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
@@ -79,11 +79,11 @@ async def choose_parent(
         what = f"mac: endpoints of {with_article(facts.driver)} network in mode {mode_of(facts)}"
         raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
     async with cluster.locks.parent_lock:
-        parent = await _parent(cluster, network)
+        parent = await _ensure_parent(cluster, network)
         cluster.locks.parents[parent.name] += 1
     try:
         await _check_mode(cluster, facts, parent)
-        async with _link_local(cluster, parent, facts) as ready:
+        async with _parent_with_link_local(cluster, parent, facts) as ready:
             warnings = [*parents.warnings(ready, facts)]
             for line in warnings:
                 log.warning("parent", network=facts.name, warning=line)
@@ -99,22 +99,24 @@ async def choose_parent(
     cluster.locks.parents[parent.name] -= 1
 
 
-async def _parent(cluster: Cluster, network: Item) -> Parent:
+async def _ensure_parent(cluster: Cluster, network: Item) -> Parent:
     """Read and check the parent interface, first creating it if it is a missing VLAN sub-interface."""
     facts = networks.facts(network)
-    parent = await _read(cluster, parent_of(facts))
+    parent = await _read_parent(cluster, parent_of(facts))
     vlan = vlan_of(parent.name) if parent.missing else None
     if vlan is not None:
-        carrier = await _read(cluster, vlan[0])
-        parents.check_carrier(carrier, facts.name, parent.name)
+        carrier = await _read_parent(cluster, vlan[0])
+        parents.check_vlan_parent(carrier, facts.name, parent.name)
         await _create_vlan(cluster, network.id, parent.name, carrier, vlan[1])
     try:
         if vlan is not None:
-            parent = await _read(cluster, parent.name)
+            parent = await _read_parent(cluster, parent.name)
         lost = cluster.reconciler.orphans().keys()
         using = await _network_ids_on_parent(cluster, parent.name, but=lost)
         others = [
-            OtherNetwork(o.name, o.driver, mode_of(o)) for user, o in using.items() if user != network.id
+            NetworkSharingParent(o.name, o.driver, mode_of(o))
+            for user, o in using.items()
+            if user != network.id
         ]
         try:
             parents.check(ParentRequest(facts, parent, others, network.id in using))
@@ -159,20 +161,20 @@ async def _wait_until_gone(find: Callable[[], Awaitable[T | None]]) -> T | None:
 
 
 @asynccontextmanager
-async def _link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
+async def _parent_with_link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
     """Yield the parent once it has the link-local address that is needed to probe for IPv6 addresses.
 
     The VLAN sub-interfaces that meshd creates have no address, so that the host cannot be reached through
     them. They get a temporary link-local address until the ``with`` block ends.
     """
     if not has_ipv6(facts) or not _is_own_vlan(cluster, parent):
-        yield await _wait_until_solicitable(cluster, parent, facts)
+        yield await _wait_for_ipv6_ready(cluster, parent, facts)
         return
     kernel = cluster.reconciler.in_kernel_thread
     ip = LINK_LOCAL + cluster.entropy(8)
     try:
         await kernel(cluster.kernel.lan.add_link_local, parent.index, ip)
-        seen = await _read(cluster, parent.name)
+        seen = await _read_parent(cluster, parent.name)
         yield parent if seen.missing else seen
     finally:
         with trio.CancelScope(shield=True):
@@ -183,7 +185,7 @@ def _is_own_vlan(tables: Tables, device: Parent) -> bool:
     return device.kind == "vlan" and names.alias_network(device.alias, tables.mark) is not None
 
 
-async def _wait_until_solicitable(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
+async def _wait_for_ipv6_ready(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
     """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
 
     A NIC that has just come up cannot send neighbour solicitations yet.
@@ -191,14 +193,14 @@ async def _wait_until_solicitable(cluster: Cluster, parent: Parent, facts: Netwo
     with trio.move_on_after(SOLICITS_WAIT_S):
         while parent.solicits == "soon" and has_ipv6(facts):
             await trio.sleep(PROBE_POLL_S)
-            seen = await _read(cluster, parent.name)
+            seen = await _read_parent(cluster, parent.name)
             if seen.missing:
                 break
             parent = seen
     return parent
 
 
-async def _read(cluster: Cluster, name: str | None) -> Parent:
+async def _read_parent(cluster: Cluster, name: str | None) -> Parent:
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
 
 
@@ -220,14 +222,14 @@ async def _network_ids_on_parent(
             continue
         here = cluster.endpoints.at(network_id, cluster.me)
         if _share_endpoint(here, noted, but) or (
-            _share_endpoint(here, unnoted, but) and await _named_or_default(cluster, other) == parent
+            _share_endpoint(here, unnoted, but) and await _parent_interface_name(cluster, other) == parent
         ):
             found[network_id] = other
     return found
 
 
 async def claim(
-    to: Recipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False
+    to: AddressRecipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False
 ) -> Allocation:
     """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
@@ -303,19 +305,19 @@ def _share_endpoint(here: Set[EndpointId], there: Set[EndpointId], but: Set[Endp
     return bool((here & there) - but) if but else not here.isdisjoint(there)
 
 
-async def _named_or_default(cluster: Cluster, network: Network) -> str:
+async def _parent_interface_name(cluster: Cluster, network: Network) -> str:
     """Return the name of a network's configured parent interface, or else of this host's default parent.
 
     This is needed for attachments from earlier versions, which did not record the parent.
     """
     try:
-        return parent_of(network) or (await _read(cluster, None)).name
+        return parent_of(network) or (await _read_parent(cluster, None)).name
     except MeshdError:
         return ""
 
 
 async def create(
-    cluster: Cluster, endpoint: Attached, where: ChosenParent, records: Callable[[], Sequence[Item]]
+    cluster: Cluster, endpoint: AttachedEndpoint, where: ChosenParent, records: Callable[[], Sequence[Item]]
 ) -> None:
     """Create the endpoint's device, then write its records. If the write fails, delete the device.
 
@@ -360,9 +362,9 @@ async def restore_vlans(cluster: Cluster) -> None:
             continue
         async with cluster.locks.parent_lock:
             try:
-                if not (await _read(cluster, parent)).missing:
+                if not (await _read_parent(cluster, parent)).missing:
                     continue
-                carrier = await _read(cluster, vlan[0])
+                carrier = await _read_parent(cluster, vlan[0])
                 if carrier.missing or not carrier.up:
                     continue
                 await _create_vlan(cluster, network_id, parent, carrier, vlan[1])
@@ -390,10 +392,10 @@ async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
         try:
             found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.vlans, cluster.mark)
             for name in found:
-                wanted = cluster.locks.parents[name] or adoption.waits_on(name)
+                wanted = cluster.locks.parents[name] or adoption.has_pending_on_parent(name)
                 if wanted or await _network_ids_on_parent(cluster, name):
                     continue
-                device = await _read(cluster, name)
+                device = await _read_parent(cluster, name)
                 addresses = map(ipaddress.ip_interface, device.addresses)
                 addressed = any(each.version == 4 or not each.is_link_local for each in addresses)
                 if device.missing or device.master or addressed:

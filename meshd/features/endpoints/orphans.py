@@ -22,7 +22,7 @@ PARENT_GONE = AlarmKind("parent-gone", check="networks")
 NAMED_MAX = 5  # endpoints listed in one line of `status`
 
 
-class Orphans:
+class OrphanedEndpointReporter:
     """Reports, once each, the endpoints whose device was deleted together with its parent interface."""
 
     def __init__(self, ctx: EndpointContext) -> None:

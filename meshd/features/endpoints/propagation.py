@@ -45,7 +45,7 @@ def unreachable_hosts(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     ]
 
 
-class _Wait(NamedTuple):
+class _PendingPropagation(NamedTuple):
     """One pending wait for an endpoint to be programmed."""
 
     awaited: RowsTold  # the expected acknowledgement
@@ -58,7 +58,7 @@ class Propagation:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._waits: list[_Wait] = []
+        self._waits: list[_PendingPropagation] = []
 
     async def wait(self, endpoint: EndpointId, patience_s: float = WAIT_S) -> list[HostId]:
         """Wait until all hosts have acknowledged the endpoint, or no further host does for ``patience_s``.
@@ -77,12 +77,14 @@ class Propagation:
             cluster.endpoints.count_by_host(cluster.endpoints[endpoint].network) if item is not None else ()
         )
         silent = {host for host in cluster.alive() if host in users and host != cluster.me}
-        wait = _Wait(RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Semaphore(0))
+        wait = _PendingPropagation(
+            RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Semaphore(0)
+        )
         self._waits.append(wait)
         try:
             await self._ask(item, silent)
             with trio.move_on_after(patience_s) as patience:
-                await self._until_port_passes(endpoint)
+                await self._wait_until_port_forwards(endpoint)
                 while silent:
                     with trio.move_on_after(RETRY_S * max(1, len(silent) / RETRY_HOSTS)) as lull:
                         await wait.answered.acquire()
@@ -103,7 +105,7 @@ class Propagation:
                 self._cluster.peers.send(host, [News((item,)), RowsAsk(item.id, item.seq)])
                 await trio.lowlevel.checkpoint()
 
-    async def _until_port_passes(self, endpoint: EndpointId) -> None:
+    async def _wait_until_port_forwards(self, endpoint: EndpointId) -> None:
         cluster = self._cluster
         network = cluster.endpoints[endpoint].network
         port = cluster.attachments[endpoint].host_if

@@ -27,7 +27,7 @@ from meshd.core.plan.publish import (
     parse_all,
     stored_form,
 )
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import BadRequest, Conflict, InUse, Unavailable
 from meshd.features.networks import networks
@@ -105,32 +105,35 @@ async def check(
     if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
     tunnel = _vxlan_listener(cluster.settings)
-    if _in_the_way(tunnel, _index(wanted)):
-        what = f"{_port(tunnel)} reserved for overlay network traffic"
+    if _listener_conflicts(tunnel, _build_port_index(wanted)):
+        what = f"{_port_message_prefix(tunnel)} reserved for overlay network traffic"
         raise BadRequest(what, "choose another host port")
     ask = cluster.reconciler.in_kernel_thread
     warnings = _missing_address_warnings(cluster, wanted, await ask(cluster.kernel.local_addresses))
-    index = _index(wanted)
+    index = _build_port_index(wanted)
     taken = [
         listener
         for listener in await ask(cluster.kernel.listeners)
-        if listener.inode not in own_sockets and _in_the_way(listener, index)
+        if listener.inode not in own_sockets and _listener_conflicts(listener, index)
     ]
     for listener in taken[:1]:
         where = text_ip(listener.address) if listener.address else "every address"
-        what = f"{_port(listener)} taken by a socket of uid {listener.uid} on {where}"
+        what = f"{_port_message_prefix(listener)} taken by a socket of uid {listener.uid} on {where}"
         hint = "choose another host port, or stop that service (find it with ss -lntup)"
         raise PortsInUse(what, hint, [one.inode for one in taken])
     for other in await ask(cluster.kernel.published_elsewhere):
-        if _in_the_way(other, index):
-            what = f"{_port(other)} in use by another cluster's daemon here (table inet {other.table})"
+        if _listener_conflicts(other, index):
+            what = (
+                f"{_port_message_prefix(other)} in use by another cluster's "
+                f"daemon here (table inet {other.table})"
+            )
             raise Conflict(what, "choose another host port, or detach that cluster's endpoint")
     for warning in warnings:
         log.warning(warning)
     return warnings
 
 
-def _port(taken: Listener | ForeignPort) -> str:
+def _port_message_prefix(taken: Listener | ForeignPort) -> str:
     return f"published: port {taken.port}/{PROTOCOL_NAMES[taken.protocol]} of this host is"
 
 
@@ -158,7 +161,7 @@ def _missing_address_warnings(
     )
 
 
-class Choice(NamedTuple):
+class DynamicPortRequest(NamedTuple):
     """A request to publish one container port on any free host port in a range."""
 
     wanted: Publication  # the port mapping to publish; its host port is the first one of the range
@@ -166,16 +169,19 @@ class Choice(NamedTuple):
     anywhere: bool  # start at a random port, so that a recently released port is unlikely to be reused
 
 
-async def choose(
-    cluster: Cluster, served: Served, wanted: Iterable[Choice], fixed: Iterable[Publication] = ()
+async def choose_host_ports(
+    cluster: Cluster,
+    served: ServiceIndex,
+    wanted: Iterable[DynamicPortRequest],
+    fixed: Iterable[Publication] = (),
 ) -> tuple[Publication, ...]:
     """Choose a free host port for each of ``wanted``, and return the endpoint's list of published ports.
 
     The list includes ``fixed``, the mappings whose host port is already given.
 
     If all ports of a range are taken, the first is chosen anyway, so that the later conflict check reports
-    who holds it. But if the request was for a random port (``Choice.anywhere``), this raises Unavailable.
-    Raises BadRequest if there are too many ports.
+    who holds it. But if the request was for a random port (``DynamicPortRequest.anywhere``), this raises
+    Unavailable. Raises BadRequest if there are too many ports.
     """
     ask = cluster.reconciler.in_kernel_thread
     others: dict[int, list[Listener | ForeignPort]] = {}
@@ -186,7 +192,7 @@ async def choose(
     for each in found + await ask(cluster.kernel.published_elsewhere):
         others.setdefault(each.port, []).append(each)
     chosen = [*await _merge_ranges(fixed)]
-    taken = _index(chosen)
+    taken = _build_port_index(chosen)
     begin = int.from_bytes(cluster.entropy(4), "big")
     for number, choice in enumerate(wanted, 1):
         if number % READ_AT_ONCE == 0:
@@ -196,7 +202,7 @@ async def choose(
             port = choice.wanted.first + ((begin if choice.anywhere else 0) + step) % count
             one = msgspec.structs.replace(choice.wanted, first=port)
             if (
-                not any(_occupies(other, one) for other in others.get(port, ()))
+                not any(_listener_occupies_port(other, one) for other in others.get(port, ()))
                 and next(taken.clashing(one), None) is None
                 and next(cluster.locks.publishing.clashing(one), None) is None
                 and next(cluster.published.clashing(one), None) is None
@@ -215,7 +221,7 @@ async def choose(
     return stored_form(merge_adjacent(chosen))
 
 
-def _index(publications: Iterable[Publication]) -> PortIndex[None]:
+def _build_port_index(publications: Iterable[Publication]) -> PortIndex[None]:
     index: PortIndex[None] = PortIndex()
     for one in publications:
         index.add(None, one)
@@ -227,11 +233,11 @@ def _vxlan_listener(settings: Settings) -> Listener:
     return Listener(PROTOCOLS["udp"], (4, 6), None, settings.vxlan.port, 0)
 
 
-def _in_the_way(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
-    return any(_occupies(listener, one) for one in wanted.at(listener.protocol, listener.port))
+def _listener_conflicts(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
+    return any(_listener_occupies_port(listener, one) for one in wanted.at(listener.protocol, listener.port))
 
 
-def _occupies(listener: Listener | ForeignPort, one: Publication) -> bool:
+def _listener_occupies_port(listener: Listener | ForeignPort, one: Publication) -> bool:
     if listener.protocol != one.protocol or not one.first <= listener.port < one.first + one.count:
         return False
     if not set(listener.families) & set(one.families()):
@@ -240,8 +246,8 @@ def _occupies(listener: Listener | ForeignPort, one: Publication) -> bool:
 
 
 @contextmanager
-def reserved(
-    cluster: Cluster, served: Served, wanted: Sequence[Publication], endpoint: EndpointId
+def reserve_ports(
+    cluster: Cluster, served: ServiceIndex, wanted: Sequence[Publication], endpoint: EndpointId
 ) -> Iterator[None]:
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing

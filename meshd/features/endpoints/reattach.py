@@ -11,8 +11,8 @@ from meshd.core.state.addresses.layout import Layout
 from meshd.errors import Conflict, InUse
 from meshd.features.endpoints import inherited, lan
 from meshd.features.endpoints.adoption import Adoption
-from meshd.features.endpoints.records import next_version, own_item
-from meshd.features.endpoints.request import Attached, CheckedRequest
+from meshd.features.endpoints.records import local_endpoint_record, next_version
+from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import networks
 from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
@@ -20,7 +20,9 @@ from meshd.system.agent.eventlog import endpoint_fields
 from meshd.system.agent.tables import Tables
 
 
-def matching_endpoint(tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest) -> Attached:
+def matching_endpoint(
+    tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest
+) -> AttachedEndpoint:
     """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
     endpoint = tables.endpoints[there]
     attachment = tables.attachments[there]
@@ -52,7 +54,7 @@ def matching_endpoint(tables: Tables, there: EndpointId, network: Item, wanted: 
     if differing:
         what = f"{here} already attached to network {request.network}: {'; '.join(differing)}"
         raise InUse(what, "detach it first to change these settings", [there])
-    return Attached(there, endpoint, attachment, network, created=False)
+    return AttachedEndpoint(there, endpoint, attachment, network, created=False)
 
 
 def _join_addresses(ips: Iterable[bytes]) -> str:
@@ -63,7 +65,7 @@ def _join_sorted(words: Iterable[str]) -> str:
     return ", ".join(sorted(set(words)))
 
 
-async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) -> Attached:
+async def renew_device(cluster: Cluster, adoption: Adoption, found: AttachedEndpoint) -> AttachedEndpoint:
     """Recreate an endpoint's device that was deleted with its parent interface (plan/host/orphans.py).
 
     The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
@@ -76,7 +78,7 @@ async def renew_device(cluster: Cluster, adoption: Adoption, found: Attached) ->
             found.attachment, parent=where.parent.name, parent_index=where.parent.index
         )
         before = cluster.store.get(Kind.ATTACHMENT, id_)
-        item = own_item(cluster, id_)
+        item = local_endpoint_record(cluster, id_)
         if before is None or item is None:
             raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
         current = cluster.endpoints[id_]

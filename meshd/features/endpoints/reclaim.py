@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
 from meshd import shell
-from meshd.core.state.addresses.allocation import Full
+from meshd.core.state.addresses.allocation import AddressesExhausted
 from meshd.core.swim.members import State
 from meshd.errors import InUse
 from meshd.features.endpoints.context import EndpointContext
@@ -32,11 +32,11 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
     while True:
         try:
             return await attempt()
-        except (InUse, Full) as error:
+        except (InUse, AddressesExhausted) as error:
             if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
                 continue
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
-            ended = await with_dead_container(cluster, holders)
+            ended = await endpoints_of_dead_containers(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
                     error.hint += _forget_hint(cluster, holders)
@@ -56,7 +56,7 @@ def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     return ""
 
 
-async def with_dead_container(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:
+async def endpoints_of_dead_containers(cluster: Cluster, holders: Iterable[EndpointId]) -> set[EndpointId]:
     """Return the local endpoints among ``holders`` whose containers are gone. Raises KernelError."""
     there = {
         id_: attachment

@@ -8,20 +8,20 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 
-def item_of(tables: Tables, endpoint_id: EndpointId) -> Item | None:
+def endpoint_record(tables: Tables, endpoint_id: EndpointId) -> Item | None:
     """Return an endpoint's record or tombstone, whether cluster-wide or host-local."""
     found = tables.store.get(Kind.ENDPOINT, endpoint_id)
     return found if found is not None else tables.store.get(Kind.LOCAL_ENDPOINT, endpoint_id)
 
 
-def own_item(tables: Tables, endpoint_id: EndpointId) -> Item | None:
+def local_endpoint_record(tables: Tables, endpoint_id: EndpointId) -> Item | None:
     """Return an endpoint's record, or None if the endpoint is deleted, unknown or on another host."""
-    item = item_of(tables, endpoint_id)
+    item = endpoint_record(tables, endpoint_id)
     is_own = item is not None and isinstance(item.body, Endpoint) and item.body.host == tables.me
     return item if is_own else None
 
 
-def first_item(
+def new_endpoint_record(
     cluster: Cluster,
     endpoint_id: EndpointId,
     endpoint: Endpoint,
@@ -34,7 +34,7 @@ def first_item(
     ``local`` is true if the network exists only on this host. ``since`` is the record's lowest incarnation,
     by default the time of the endpoint's creation.
     """
-    former = item_of(cluster, endpoint_id)
+    former = endpoint_record(cluster, endpoint_id)
     since = endpoint.created_ms if since is None else since
     if former is not None:
         since = max(since, former.version.incarnation + 1)  # outrank the tombstone regardless of clocks

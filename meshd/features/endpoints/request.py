@@ -15,7 +15,7 @@ from meshd.core.state.networks import allowed
 from meshd.errors import BadRequest
 from meshd.features.endpoints import publish
 from meshd.model import Attachment, ContainerRef, Endpoint, EndpointId, FormerAddress, Item
-from meshd.system.agent.locks import Reserved
+from meshd.system.agent.locks import ReservedAddresses
 
 EndpointName = Annotated[
     str,
@@ -90,7 +90,7 @@ class CheckedRequest(NamedTuple):
     # Inodes of the sockets that the runtime has bound to reserve the published ports. These sockets do not
     # count as port conflicts.
     own_sockets: Set[int] = frozenset()
-    reserved: Reserved | None = None  # set if Docker has reserved the requested addresses beforehand
+    reserved: ReservedAddresses | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()
     labels_pending: bool = False  # true until Docker has reported the container's own labels
     requester: Requester = Requester()
@@ -98,7 +98,7 @@ class CheckedRequest(NamedTuple):
     pod_labels: tuple[str, ...] = ()  # the keys of the ``labels`` that were copied from that pod
 
 
-class Attached(NamedTuple):
+class AttachedEndpoint(NamedTuple):
     """A local endpoint, with everything the caller needs to configure its interface."""
 
     id: EndpointId

@@ -13,7 +13,7 @@ from meshd.core.state.addresses.layout import Layout, Prefix
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.features.addresses import former, per_family, space
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import lan
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.context import EndpointContext
@@ -22,7 +22,7 @@ from meshd.features.endpoints.request import Requester
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.locks import Locks, Reserved
+from meshd.system.agent.locks import Locks, ReservedAddresses
 
 RESERVED_S = 60.0
 """The lifetime of a reservation. Docker requests the endpoint within milliseconds, unless it is killed."""
@@ -36,7 +36,7 @@ async def reserve(
     within: Prefix | None = None,
     container: str = "",
     identify: Callable[[], Awaitable[Requester]] | None = None,
-) -> Reserved:
+) -> ReservedAddresses:
     """Reserve an address of the subnet's family.
 
     The address is ``want`` if given, else a former address of the container that ``identify`` returns, else
@@ -55,7 +55,7 @@ async def reserve(
     facts = networks.facts(network)
     networks.check_takes_endpoints(cluster, facts)
     requester = await identify() if identify is not None and want is None else Requester()
-    to = Recipient(
+    to = AddressRecipient(
         ctx.address_ctx,
         network,
         _single_family_layout(Layout.of(network), subnet),
@@ -67,23 +67,25 @@ async def reserve(
             async with lan.choose_parent(cluster, ctx.adoption, network, None) as where:
                 return await lan.claim(to, wanted, where.parent, alone=True)
         if within is not None and not wanted:
-            return await per_family.allocate_within(to, within)
+            return await per_family.allocate_in_range(to, within)
         return await per_family.allocate(to, wanted, alone=True)
 
-    formers = [each for each in requester.formers if _satisfies(each.ips, subnet, within)]
+    formers = [each for each in requester.formers if _has_suitable_address(each.ips, subnet, within)]
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
         recovered = await former.recover(to, formers, allot)
         allotted = recovered or await allot(() if want is None else (want,))
     until = cluster.clock.now() + RESERVED_S
     families = frozenset((subnet.version,))
     named = want is not None or recovered is not None
-    made = Reserved(network.id, to.endpoint, allotted, until, families, named, container, requester.container)
+    made = ReservedAddresses(
+        network.id, to.endpoint, allotted, until, families, named, container, requester.container
+    )
     cluster.locks.reserved[to.endpoint] = made
-    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
+    space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return made
 
 
-def _satisfies(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
+def _has_suitable_address(ips: Collection[bytes], subnet: Prefix, within: Prefix | None) -> bool:
     """Return whether one of ``ips`` can answer a request for an address of the subnet's family."""
     addresses = map(ipaddress.ip_address, ips)
     return any(ip.version == subnet.version and (within is None or ip in within) for ip in addresses)
@@ -98,7 +100,7 @@ def _single_family_layout(layout: Layout, subnet: Prefix) -> Layout:
 
 def _half_claimed_reservation(
     locks: Locks, network: NetworkId, subnet: Prefix, want: bytes | None, within: Prefix | None
-) -> Reserved | None:
+) -> ReservedAddresses | None:
     """Find the newest dual-stack reservation from which Docker has so far requested only one address.
 
     The address that Docker has not requested yet must be of the same IP family as ``subnet``.
@@ -118,7 +120,7 @@ def _half_claimed_reservation(
     return found[-1] if found else None
 
 
-def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[Reserved]:
+def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[ReservedAddresses]:
     """Return the reservations that have one of these addresses."""
     return [
         reserved
@@ -127,7 +129,9 @@ def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[Reser
     ]
 
 
-async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> Reserved | None:
+async def pop_reservation(
+    ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]
+) -> ReservedAddresses | None:
     """Remove and return the reservation for an endpoint that is now being created.
 
     The addresses remain allocated. If the IPv4 and the IPv6 address were reserved separately, the two
@@ -146,7 +150,7 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
     mine = frozenset(reserved.endpoint for reserved in found)
     try:
         allotted = await per_family.allocate(
-            Recipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
+            AddressRecipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
         )
     except BaseException:
         free(cluster, ctx.adoption, network.id, first.endpoint)
@@ -159,7 +163,7 @@ async def take(ctx: EndpointContext, network: Item, ips: tuple[bytes, ...]) -> R
     )
 
 
-def drop(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
+def release_address(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
     """Free an address, if it is reserved."""
     for reserved in find(cluster.locks, network, (ip,)):
         del cluster.locks.reserved[reserved.endpoint]

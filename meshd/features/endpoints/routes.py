@@ -12,7 +12,7 @@ from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach, find
 from meshd.features.endpoints.propagation import Propagation, unreachable_hosts
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.features.endpoints.request import Attached, AttachRequest, check
+from meshd.features.endpoints.request import AttachedEndpoint, AttachRequest, check
 from meshd.features.endpoints.steps import NamespaceState, StepShape, steps_for
 from meshd.features.endpoints.views import AttachedShape, EndpointShape, Listings, ReachedShape
 from meshd.features.networks import networks
@@ -22,33 +22,33 @@ from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Response
 from meshd.system.http.route import (
     REMOVED,
-    Call,
-    Content,
     CreateResult,
-    Query,
+    QueryParameter,
     RemovedShape,
+    RequestContext,
+    ResponseContent,
     Route,
     hosts_named,
 )
 
 U64_DIGITS = 20
 ENDPOINT_FILTERS = (
-    Query("network", "Only endpoints on the network with this name or id."),
-    Query("host", "Only endpoints on the host with this name or id."),
-    Query("netns_cookie", "Only this host's endpoints in the namespace with this SO_NETNS_COOKIE."),
-    Query("boot_id", "The boot id to which netns_cookie belongs. The default is the current one."),
+    QueryParameter("network", "Only endpoints on the network with this name or id."),
+    QueryParameter("host", "Only endpoints on the host with this name or id."),
+    QueryParameter("netns_cookie", "Only this host's endpoints in the namespace with this SO_NETNS_COOKIE."),
+    QueryParameter("boot_id", "The boot id to which netns_cookie belongs. The default is the current one."),
 )
 
 
-async def _remove_network(ctx: EndpointContext, call: Call) -> RemovedShape:
+async def _remove_network(ctx: EndpointContext, call: RequestContext) -> RemovedShape:
     """Remove a network that has no endpoints."""
     await reclaim_and_retry(ctx, lambda: remove_network(ctx.cluster, call.path_value))
     return REMOVED
 
 
 async def _list_endpoints(
-    tables: Tables, listings: Listings, call: Call
-) -> Annotated[Response, Content(list[EndpointShape])]:
+    tables: Tables, listings: Listings, call: RequestContext
+) -> Annotated[Response, ResponseContent(list[EndpointShape])]:
     """List the endpoints of all hosts."""
     query = call.request.query
     cookie = query.get("netns_cookie")
@@ -57,7 +57,7 @@ async def _list_endpoints(
     name = query.get("network")
     host = query.get("host")
     wanted = views.EndpointFilter(
-        network=None if name is None else networks.of_endpoints(tables, name),
+        network=None if name is None else networks.endpoint_network_id(tables, name),
         hosts=None if host is None else frozenset(hosts_named(tables, host)),
         netns_cookie=None if cookie is None else int(cookie),
         boot_id=query.get("boot_id"),
@@ -66,7 +66,7 @@ async def _list_endpoints(
 
 
 async def _attach(
-    ctx: EndpointContext, resolver: Resolver, call: Call, body: AttachRequest
+    ctx: EndpointContext, resolver: Resolver, call: RequestContext, body: AttachRequest
 ) -> CreateResult[AttachedShape]:
     """Create an endpoint for a network namespace on this host.
 
@@ -83,7 +83,7 @@ async def _attach(
 
 
 async def _get_steps(
-    cluster: Cluster, resolver: Resolver, call: Call, body: NamespaceState
+    cluster: Cluster, resolver: Resolver, call: RequestContext, body: NamespaceState
 ) -> list[StepShape]:
     """Return the netlink messages that configure a local endpoint's interface. Nothing is changed.
 
@@ -94,17 +94,19 @@ async def _get_steps(
     if id_ not in cluster.attachments:
         raise NotFound(f"endpoint {id_.hex()} is on another host")
     endpoint = cluster.endpoints[id_]
-    found = Attached(id_, endpoint, cluster.attachments[id_], networks.by_id(cluster, endpoint.network))
+    found = AttachedEndpoint(
+        id_, endpoint, cluster.attachments[id_], networks.by_id(cluster, endpoint.network)
+    )
     return steps_for(views.EndpointView(cluster, resolver).attached(found).plumb, body)
 
 
-async def _get_endpoint(cluster: Cluster, resolver: Resolver, call: Call) -> EndpointShape:
+async def _get_endpoint(cluster: Cluster, resolver: Resolver, call: RequestContext) -> EndpointShape:
     """Get an endpoint."""
     endpoint_id = find(cluster, call.path_value)
     return views.EndpointView(cluster, resolver).show(endpoint_id, cluster.endpoints[endpoint_id])
 
 
-async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: Call) -> ReachedShape:
+async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: RequestContext) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
     endpoint = find(tables, call.path_value)
     names = tables.host_name
@@ -113,7 +115,7 @@ async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: Cal
     return ReachedShape([*map(names, await propagation.wait(endpoint))], unreachable)
 
 
-async def _detach(ctx: EndpointContext, call: Call) -> RemovedShape:
+async def _detach(ctx: EndpointContext, call: RequestContext) -> RemovedShape:
     """Remove an endpoint of this host.
 
     If it does not exist, the request succeeds with `removed` false."""

@@ -8,7 +8,7 @@ table, so addresses are collected for a periodic job, unless one is assigned aga
 from typing import NamedTuple
 
 from meshd.core.plan.changes.stale_flows import FlowChanges
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.addresses.singles import occupied_indices
 from meshd.core.state.store import Change
 from meshd.model import Endpoint, EndpointId
@@ -26,7 +26,7 @@ class _Interface(NamedTuple):
 class StaleFlows:
     """The released addresses that may still have conntrack entries on this host."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
         self._served = served
         self._released: dict[bytes, _Interface] = {}  # each address's former holder
@@ -42,15 +42,15 @@ class StaleFlows:
             and isinstance(after, Endpoint)
             and before.created_ms == after.created_ms
         )
-        if isinstance(before, Endpoint) and not is_same and self._is_seen_here(change, before):
+        if isinstance(before, Endpoint) and not is_same and self._may_have_local_flows(change, before):
             self._released |= dict.fromkeys(before.ips, _Interface(id_, before.mac, before.created_ms))
             # The record of the address's next holder may have overtaken the tombstone.
             for network, index in occupied_indices(before):
                 for holder in self._cluster.usage.of(network).holders.get(index, ()):
-                    self._assigned(holder)
-        self._assigned(id_)
+                    self._flush_if_address_reused(holder)
+        self._flush_if_address_reused(id_)
 
-    def _assigned(self, id_: EndpointId) -> None:
+    def _flush_if_address_reused(self, id_: EndpointId) -> None:
         """Delete entries at once if an endpoint has a released address."""
         if (endpoint := self._cluster.endpoints.get(id_)) is None:
             return
@@ -62,7 +62,7 @@ class StaleFlows:
             else:
                 self._cluster.tasks.background(self.delete)
 
-    def _is_seen_here(self, change: Change, ended: Endpoint) -> bool:
+    def _may_have_local_flows(self, change: Change, ended: Endpoint) -> bool:
         """Return whether an endpoint has really ended, and this host may have carried its packets."""
         cluster = self._cluster
         if change.item is None and change.key.id in cluster.attachments:

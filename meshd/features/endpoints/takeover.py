@@ -10,7 +10,7 @@ from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.originals import former_identities
-from meshd.features.endpoints.records import first_item
+from meshd.features.endpoints.records import new_endpoint_record
 from meshd.features.networks import networks
 from meshd.model import MOVED, Item, Kind, Version, text_id
 from meshd.system.agent.cluster import Cluster
@@ -33,7 +33,9 @@ async def take_over(
         return
     before = cluster.store.get(Kind.ATTACHMENT, item.id)
     version = Version(before.version.incarnation + 1 if before else 0, 0, cluster.me)
-    plugged = Item(Kind.ATTACHMENT, item.id, version, recovered.attachment(found, item.id, cluster.boot_id))
+    plugged = Item(
+        Kind.ATTACHMENT, item.id, version, recovered.rebuild_attachment(found, item.id, cluster.boot_id)
+    )
     await cluster.writer.commit([plugged] if item is record else [item, plugged])
     # The rebuilt record lacks Docker's ids, so Docker's DeleteEndpoint cannot name it. Instead, mark the
     # endpoint so that abandoned.py releases it once Docker has moved its device back to the host.
@@ -55,13 +57,13 @@ def _rebuild_record(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     if body is None or any(endpoints_with_address(cluster, network, ip) for ip in body.ips):
         return None
     if found.own:
-        body = msgspec.structs.replace(body, name=hostaccess.own_name(cluster))
+        body = msgspec.structs.replace(body, name=hostaccess.host_endpoint_name(cluster))
     # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
     # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
     since = now if former_identities(cluster) else 0
     id_ = recovered.endpoint_id(found)
     local = networks.is_local(network)
-    return first_item(cluster, id_, body, local=local, since=since)
+    return new_endpoint_record(cluster, id_, body, local=local, since=since)
 
 
 def _with_own_host(cluster: Cluster, record: Item) -> Item | None:

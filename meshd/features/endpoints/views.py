@@ -17,7 +17,7 @@ from meshd.errors import NotFound
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import interface
 from meshd.features.endpoints.interface import PlumbShape
-from meshd.features.endpoints.request import Attached
+from meshd.features.endpoints.request import AttachedEndpoint
 from meshd.features.networks import networks
 from meshd.model import (
     ID_BYTES,
@@ -105,7 +105,9 @@ class EndpointView:
     def show(self, endpoint_id: EndpointId, endpoint: Endpoint) -> EndpointShape:
         """Describe one endpoint."""
         host, host_id, failed = self._hosts.get(endpoint.host) or self._host(endpoint.host)
-        network, network_id = self._networks.get(endpoint.network) or self._network(endpoint.network)
+        network, network_id = self._networks.get(endpoint.network) or self._network_name_and_id(
+            endpoint.network
+        )
         why = self._orphans.get(endpoint_id, failed)
         attachment = self._cluster.attachments.get(endpoint_id)
         runtime, runtime_id = ("", "") if attachment is None else _runtime(attachment)
@@ -128,18 +130,18 @@ class EndpointView:
             [] if attachment is None else list(attachment.allow),
             labels.to_mapping(endpoint.labels) if endpoint.labels else {},
             endpoint.labels_pending,
-            *readiness.overall(endpoint),
+            *readiness.overall_readiness(endpoint),
         )
 
     def order(self, endpoint_id: EndpointId, endpoint: Endpoint) -> bytes:
         """Return the sort key (network, name, id), as bytes because they compare faster than tuples."""
-        network, _ = self._networks.get(endpoint.network) or self._network(endpoint.network)
+        network, _ = self._networks.get(endpoint.network) or self._network_name_and_id(endpoint.network)
         return f"{network}\0{endpoint.name}\0".encode() + endpoint_id
 
-    def attached(self, found: Attached) -> AttachedShape:
+    def attached(self, found: AttachedEndpoint) -> AttachedShape:
         """Describe a local endpoint, with instructions for configuring its interface."""
         shown = msgspec.structs.asdict(self.show(found.id, found.endpoint))
-        return AttachedShape(**shown, plumb=self._plumb(found))
+        return AttachedShape(**shown, plumb=self._interface_config(found))
 
     def _host(self, host: HostId) -> tuple[str, str, str]:
         member = self._cluster.members.get(host)
@@ -148,7 +150,7 @@ class EndpointView:
         found = self._hosts[host] = self._cluster.bare_name(host), text_id(host), why
         return found
 
-    def _network(self, network: NetworkId) -> tuple[str, str]:
+    def _network_name_and_id(self, network: NetworkId) -> tuple[str, str]:
         id_ = text_id(network)
         found = self._networks[network] = self._cluster.networks.display_name(network) or id_, id_
         return found
@@ -162,9 +164,9 @@ class EndpointView:
             except NotFound:
                 return [f"{text_ip(ip)}/{len(ip) * 8}" for ip in endpoint.ips]
             layout = self._layouts[endpoint.network] = Layout.of(item)
-        return [f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in endpoint.ips]
+        return [f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in endpoint.ips]
 
-    def _plumb(self, found: Attached) -> PlumbShape:
+    def _interface_config(self, found: AttachedEndpoint) -> PlumbShape:
         body = networks.facts(found.network)
         endpoint = found.endpoint
         return PlumbShape(
@@ -182,7 +184,7 @@ class EndpointView:
             link_local=interface.link_local_address(body, endpoint),
         )
 
-    def _source_routes(self, found: Attached) -> Iterator[Way]:
+    def _source_routes(self, found: AttachedEndpoint) -> Iterator[Way]:
         """Yield the source routing for each address in a namespace, those of ``found`` first."""
         attachments = self._cluster.attachments
         attachment = found.attachment
@@ -251,12 +253,12 @@ async def endpoints(cluster: Cluster, resolver: Resolver, wanted: EndpointFilter
     view = EndpointView(cluster, resolver)
     there = cluster.endpoints
     runs: list[list[bytes]] = []
-    for ids in _slices([*wanted.select(cluster)], SORTED_AT_ONCE):
+    for ids in _key_batches([*wanted.select(cluster)], SORTED_AT_ONCE):
         runs.append(sorted([view.order(id_, one) for id_ in ids if (one := there.get(id_)) is not None]))
         await trio.lowlevel.checkpoint()
     text = io.BytesIO()  # BytesIO, because getvalue() returns the large result without copying it
     text.write(b"[")
-    for keys in _slices(heapq.merge(*runs), LISTED_AT_ONCE):
+    for keys in _key_batches(heapq.merge(*runs), LISTED_AT_ONCE):
         ids = [key[-ID_BYTES:] for key in keys]
         if shown := [view.show(id_, one) for id_ in ids if (one := there.get(id_)) is not None]:
             text.write(b"," if text.tell() > 1 else b"")
@@ -266,7 +268,7 @@ async def endpoints(cluster: Cluster, resolver: Resolver, wanted: EndpointFilter
     return text.getvalue()
 
 
-def _slices(keys: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
+def _key_batches(keys: Iterable[bytes], size: int) -> Iterator[list[bytes]]:
     left = iter(keys)
     while some := [*itertools.islice(left, size)]:
         yield some

@@ -23,7 +23,7 @@ TARGETS_AT_ONCE = 200  # endpoints described before yielding to the event loop
 REST = 4.0
 
 
-class Documents:
+class FeedRenderer:
     """Builds the document that a request asks for, from the cluster's current records."""
 
     def __init__(
@@ -33,7 +33,7 @@ class Documents:
         self._cluster = cluster
         self._table = table
         self._host_names = host_names
-        self._builders = {"traefik": self._traefik, "prometheus": self._prometheus}
+        self._builders = {"traefik": self._render_traefik, "prometheus": self._render_prometheus}
         self._turns = {feed: trio.Lock() for feed in self._builders}
         self._next_at = dict.fromkeys(self._builders, float("-inf"))
 
@@ -84,25 +84,27 @@ class Documents:
             yield
             self._next_at[feed] = trio.current_time() + REST * (time.thread_time() - before)
 
-    async def _traefik(self, networks: Collection[NetworkId]) -> bytes:
+    async def _render_traefik(self, networks: Collection[NetworkId]) -> bytes:
         return msgspec.json.encode(self._host_names.configuration(networks))
 
-    async def _prometheus(self, networks: Collection[NetworkId]) -> bytes:
+    async def _render_prometheus(self, networks: Collection[NetworkId]) -> bytes:
         endpoints = self._cluster.endpoints
         parts = list[bytes]()
         ids = [id_ for network in sorted(networks) for id_ in endpoints.on(network)]
         for start in range(0, len(ids), TARGETS_AT_ONCE):
             if groups := [
-                self._group(id_) for id_ in ids[start : start + TARGETS_AT_ONCE] if id_ in endpoints
+                self._prometheus_target_group(id_)
+                for id_ in ids[start : start + TARGETS_AT_ONCE]
+                if id_ in endpoints
             ]:
                 parts += [b",", msgspec.json.encode(groups)[1:-1]]
             await trio.lowlevel.checkpoint()
         return b"".join([b"[", *parts[1:], b"]"])  # copy only once: 100,000 endpoints take about 50 MB
 
-    def _group(self, id_: EndpointId) -> prometheus.TargetGroup:
+    def _prometheus_target_group(self, id_: EndpointId) -> prometheus.TargetGroup:
         cluster = self._cluster
         table = self._table
         endpoint = cluster.endpoints[id_]
-        services = [table[service].name for service in table.selecting(id_)]
+        services = [table[service].name for service in table.services_with_backend(id_)]
         network = cluster.networks.display_name(endpoint.network) or ""
         return prometheus.target_group(id_, endpoint, network, cluster.host_name(endpoint.host), services)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from meshd.alarms import Alarm, AlarmKind
 from meshd.features.base import Feature
 from meshd.features.dns.server import Resolver
-from meshd.features.feeds.documents import Documents
-from meshd.features.feeds.guard import Guard
+from meshd.features.feeds.documents import FeedRenderer
+from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.features.feeds.listener import Listener
 from meshd.features.feeds.traefik import HostNames
 from meshd.features.hosts.reload import Reloaded
@@ -26,13 +26,13 @@ class FeedsFeature(Feature):
         self.service_table = service_table
         self.resolver = resolver
         self.host_names = HostNames(service_table)
-        self.documents = Documents(cluster, resolver, service_table, self.host_names)
+        self.documents = FeedRenderer(cluster, resolver, service_table, self.host_names)
 
     def hooks(self) -> Iterator[Hooks]:
         """Run the listener, and report host names that several services claim."""
         cluster = self.cluster
         table = self.service_table
-        guard = Guard(os.geteuid())
+        guard = FeedPortFirewall(os.geteuid())
         listener = Listener(cluster, self.resolver, self.documents, guard)
 
         def conflict() -> Alarm | None:

@@ -31,7 +31,7 @@ _CHAINS = """\
 """
 
 
-class Guard(Ruleset):
+class FeedPortFirewall(Ruleset):
     """Opens the feeds' port to containers, for answers from the user ``uid`` only."""
 
     def __init__(self, uid: int) -> None:

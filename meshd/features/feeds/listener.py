@@ -16,8 +16,8 @@ from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.plan.names import FEED_PORT, NAME_SERVERS
 from meshd.features.dns.server import Resolver
-from meshd.features.feeds.documents import Documents
-from meshd.features.feeds.guard import Guard
+from meshd.features.feeds.documents import FeedRenderer
+from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.model import Address
 from meshd.system.agent import sockets
 from meshd.system.agent.cluster import Cluster
@@ -34,7 +34,9 @@ RETRY_S = 5.0  # how often meshd tries again to bind the port
 class Listener:
     """Opens and closes the feeds' port, following the settings."""
 
-    def __init__(self, cluster: Cluster, resolver: Resolver, documents: Documents, guard: Guard) -> None:
+    def __init__(
+        self, cluster: Cluster, resolver: Resolver, documents: FeedRenderer, guard: FeedPortFirewall
+    ) -> None:
         self._resolver = resolver
         self._cluster = cluster
         self._documents = documents
@@ -42,13 +44,13 @@ class Listener:
         self._current = trio.CancelScope()  # cancelled when the port is to be opened or closed
         self._open = False
 
-    def _wanted(self) -> bool:
+    def _is_any_feed_enabled(self) -> bool:
         feeds = self._cluster.settings.feeds
         return feeds.traefik or feeds.prometheus
 
     def settings_changed(self) -> None:
         """Open or close the port if the settings ask for it."""
-        if self._wanted() != self._open:
+        if self._is_any_feed_enabled() != self._open:
             self._current.cancel()
 
     async def run(self) -> None:
@@ -56,7 +58,7 @@ class Listener:
         # Until the name server has loaded the endpoints, it may know only some of a client's networks.
         await self._resolver.started.wait()
         while True:
-            self._current, self._open = trio.CancelScope(), self._wanted()
+            self._current, self._open = trio.CancelScope(), self._is_any_feed_enabled()
             self._guard.set_open(wanted=self._open)
             with self._current:
                 if self._open:
@@ -76,7 +78,11 @@ class Listener:
             else:
                 self._cluster.alarms.clear(PORT_TAKEN)
                 server = Server(
-                    self._handle, lambda _: True, peer_of=_peer, body_max_bytes=0, connections=CONNECTIONS
+                    self._handle,
+                    lambda _: True,
+                    peer_of=_peer_from_address,
+                    body_max_bytes=0,
+                    connections=CONNECTIONS,
                 )
                 await server.serve(listeners)
         await trio.sleep(RETRY_S)
@@ -85,7 +91,7 @@ class Listener:
         return await self._documents.answer(str(ip_address(request.peer.uid)), request)
 
 
-def _peer(sock: socket.socket) -> Peer:
+def _peer_from_address(sock: socket.socket) -> Peer:
     """Use a client's address as its user id, so that the server limits the connections of each address."""
     return Peer(uid=int(ip_address(sock.getpeername()[0])), gid=0, pid=0)
 

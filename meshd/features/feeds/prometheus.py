@@ -44,7 +44,7 @@ def target_group(
         "ipv6": next((ip for ip in ips if ":" in ip), ""),
         "aliases": _comma_wrapped(endpoint.aliases),
         "services": _comma_wrapped(services),
-        "readiness": readiness.overall(endpoint).state,
+        "readiness": readiness.overall_readiness(endpoint).state,
     }
     for key, value in own.items():
         meta.setdefault(f"label_{_NOT_IN_NAMES.sub('_', key)}", value)

@@ -30,7 +30,11 @@ class HostNames:
     def _changed(self, id_: ServiceId) -> None:
         service = self._table.get(id_)
         # Validate the names again: another host wrote the record, and they become part of Traefik's rules.
-        names = [*filter(spec.is_host_name, service.https)] if service and spec.check_port(service) else []
+        names = (
+            [*filter(spec.is_host_name, service.https)]
+            if service and spec.default_health_check_port(service)
+            else []
+        )
         if names:
             self._names[id_] = names
         else:
@@ -49,9 +53,9 @@ class HostNames:
     def conflicts(self, networks: Collection[NetworkId]) -> Iterator[tuple[str, ServiceId, ServiceId]]:
         """Yield each contested host name, with the service that gets its requests and one that does not."""
         for name, (owner, *others) in self.claims(networks).items():
-            yield from ((name, owner, other) for other in others if not self._are_twins(owner, other))
+            yield from ((name, owner, other) for other in others if not self._may_share_label(owner, other))
 
-    def _are_twins(self, *ids: ServiceId) -> bool:
+    def _may_share_label(self, *ids: ServiceId) -> bool:
         """Return whether two services may come from one label, on containers that are on two networks."""
         table = self._table
         one, other = ({(b.endpoint.host, b.endpoint.name) for b in table.backends(id_)} for id_ in ids)
@@ -74,7 +78,7 @@ class HostNames:
                     "middlewares": [SHARED],
                     "service": key,
                 }
-            services[key] = {"loadBalancer": {"servers": self._servers(id_), "serversTransport": SHARED}}
+            services[key] = {"loadBalancer": {"servers": self._backend_urls(id_), "serversTransport": SHARED}}
         # Traefik rejects an empty table, and ignores an empty configuration. The shared parts are therefore
         # always present, or the last route could never be removed.
         shared = {
@@ -83,7 +87,7 @@ class HostNames:
         }
         return {"http": shared | ({"routers": routers, "services": services} if routers else {})}
 
-    def _servers(self, id_: ServiceId) -> list[dict[str, str]]:
-        port = spec.check_port(self._table[id_]) or 0
+    def _backend_urls(self, id_: ServiceId) -> list[dict[str, str]]:
+        port = spec.default_health_check_port(self._table[id_]) or 0
         backends = self._table.backends(id_)
         return [{"url": f"http://{Address(text_ip(ip), port)}"} for each in backends for ip in each.ips[:1]]

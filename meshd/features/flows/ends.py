@@ -35,7 +35,9 @@ class End(NamedTuple):
 _SOME_HOST = End(Party("host", "any host"), frozenset())
 
 
-def container_end(party: Party, origin: compose.Origin, known_as: Iterable[str], *, expand: bool) -> End:
+def container_end(
+    party: Party, origin: compose.ComposeIdentity, known_as: Iterable[str], *, expand: bool
+) -> End:
     """Describe a container. Unless ``expand`` is set, it takes the name of its Compose service."""
     found = [party.name, *known_as]
     argument = party.name
@@ -53,7 +55,7 @@ def container_end(party: Party, origin: compose.Origin, known_as: Iterable[str],
 def stopped_end(container: StoppedContainer, *, expand: bool) -> End:
     """Describe a stopped container."""
     party = Party("endpoint", container.name, container.network, hosts=(container.host,), stopped=True)
-    origin = compose.Origin(container.project, container.service, one_off=False)
+    origin = compose.ComposeIdentity(container.project, container.service, one_off=False)
     return container_end(party, origin, [*container.aliases, *container.ips], expand=expand)
 
 
@@ -94,7 +96,7 @@ class Ends:
                 self._publishers[endpoint.host].append(id_)
         for id_, service in self._services.items():
             self._holders |= {(service.network, ip): id_ for ip in service.ips}
-            self._lan_addresses.update(lanspec.packed(service.lan_addresses))
+            self._lan_addresses.update(lanspec.packed_addresses(service.lan_addresses))
             if service.published:
                 self._published_backends |= self._backends[id_]
         # Hosts at different sites may have the same address, and then it means this host.
@@ -110,7 +112,7 @@ class Ends:
         for each in stopped:
             self._stopped |= {(each.network, ip): stopped_end(each, expand=self.expand) for ip in each.ips}
 
-    def everyone(self) -> Iterator[End]:
+    def all_ends(self) -> Iterator[End]:
         """Yield all hosts, services, endpoints and stopped containers."""
         yield from self._stopped.values()
         yield from map(self._describe, (*self._host_names, *self._services, *self.endpoints))
@@ -143,7 +145,7 @@ class Ends:
             return _SOME_HOST
         return self.at(id_, ip)
 
-    def published_at(self, ip: bytes, protocol: str, port: int) -> tuple[End, int] | None:
+    def published_port_target(self, ip: bytes, protocol: str, port: int) -> tuple[End, int] | None:
         """Return the endpoint or service behind a port of a host's address or a LAN address, and its port."""
         host = self._host_at.get(ip, b"")
         for id_ in self._publishers.get(host, ()):
@@ -177,14 +179,14 @@ class Ends:
 
     def _describe(self, id_: bytes) -> End:
         if id_ in self._services:
-            return self._service(id_)
+            return self._describe_service(id_)
         if id_ in self.endpoints:
-            return self._endpoint(id_)
+            return self._describe_endpoint(id_)
         name = self._host_names.get(id_, text_id(id_)[:8])
         addresses = [text_ip(ip) for ip, host in self._host_at.items() if host == id_]
         return End(Party("host", name, hosts=(name,)), frozenset([name.lower(), *addresses]), id=id_)
 
-    def _endpoint(self, id_: EndpointId) -> End:
+    def _describe_endpoint(self, id_: EndpointId) -> End:
         endpoint = self.endpoints[id_]
         host = self.of(endpoint.host)
         if endpoint.ifname == names.host(endpoint.network):
@@ -194,14 +196,14 @@ class Ends:
         network = self.network_names.get(endpoint.network, "")
         end = container_end(
             Party(kind, endpoint.name or ids[0], network, hosts=host.party.hosts),
-            compose.origin(endpoint.labels),
+            compose.identity_from_labels(endpoint.labels),
             [*endpoint.aliases, *map(text_ip, endpoint.ips), *ids],
             expand=self.expand,
         )
         argument = ids[1] if end.argument.lower() in self._ambiguous else end.argument
         return end._replace(argument=argument, id=id_, tracked=endpoint.network in self._subnets)
 
-    def _service(self, id_: ServiceId) -> End:
+    def _describe_service(self, id_: ServiceId) -> End:
         """Describe a service. A filter for one of its backends selects it too."""
         service = self._services[id_]
         backends = [*map(self.of, self._backends[id_])]

@@ -11,7 +11,7 @@ from meshd.features.policy.context import PolicyContext
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
@@ -24,7 +24,7 @@ async def _routes() -> Sequence[Route]:
 class FlowsFeature(Feature):
     """Reports the connections that the policy's nftables table tracks."""
 
-    routes = (Deferred(("/v1/flows",), _routes),)
+    routes = (DeferredHandlers(("/v1/flows",), _routes),)
 
     def __init__(self, policy_ctx: PolicyContext, recorder: Recorder) -> None:
         self.cluster = policy_ctx.cluster
@@ -34,7 +34,7 @@ class FlowsFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries."""
-        yield Hooks(queries=[Deferred(("flows",), self._handlers)])
+        yield Hooks(queries=[DeferredHandlers(("flows",), self._handlers)])
 
     @on_demand
     async def _handlers(self) -> list[Handler]:

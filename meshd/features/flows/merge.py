@@ -5,38 +5,40 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from meshd.features.flows.shapes import STATES, Called, FlowTotal, Party, Row
+from meshd.features.flows.shapes import STATES, Called, FlowTotal, HostFlowRow, Party
 
 FLOWS_MAX = 5000  # in one host's report, and in the whole list
 CUT = f"the list is cut at {FLOWS_MAX:,} flows: choose a network, project or endpoint to see the others"
 
 
-def added(rows: Iterable[Row], *, expand: bool) -> list[Row]:
+def aggregate_rows(rows: Iterable[HostFlowRow], *, expand: bool) -> list[HostFlowRow]:
     """Add up the rows with the same caller, callee and port. ``expand`` keeps namesakes' hosts apart."""
-    found: dict[Hashable, Row] = {}
+    found: dict[Hashable, HostFlowRow] = {}
     for row in rows:
         flow = row.flow
-        ends = _identity(flow.source, expand), _identity(flow.destination, expand)
+        ends = _grouping_key(flow.source, expand), _grouping_key(flow.destination, expand)
         key = flow.network, ends, flow.port, flow.via, row.masqueraded, bool(row.reached_as)
         if before := found.get(key):
-            found[key] = Row(_sum(before.flow, flow), row.masqueraded, before.reached_as | row.reached_as)
+            found[key] = HostFlowRow(
+                _add_flow_totals(before.flow, flow), row.masqueraded, before.reached_as | row.reached_as
+            )
         else:
             found[key] = row
     return [*found.values()]
 
 
-def _identity(party: Party, expand: bool) -> Party:
+def _grouping_key(party: Party, expand: bool) -> Party:
     return party if expand and party.kind != "service" else replace(party, hosts=())
 
 
-def _sum(one: FlowTotal, other: FlowTotal) -> FlowTotal:
+def _add_flow_totals(one: FlowTotal, other: FlowTotal) -> FlowTotal:
     """Add ``other`` to a flow. The state and the commands are those of the worse one."""
     worse = min(one, other, key=lambda each: STATES.index(each.state))
     traced = worse if worse.trace else one
     return replace(
         one,
-        source=_on_both(one.source, other.source),
-        destination=_on_both(one.destination, other.destination),
+        source=_merge_party_hosts(one.source, other.source),
+        destination=_merge_party_hosts(one.destination, other.destination),
         state=worse.state,
         open=one.open + other.open,
         closed=one.closed + other.closed,
@@ -48,18 +50,20 @@ def _sum(one: FlowTotal, other: FlowTotal) -> FlowTotal:
     )
 
 
-def _on_both(one: Party, other: Party) -> Party:
+def _merge_party_hosts(one: Party, other: Party) -> Party:
     return replace(one, hosts=tuple(sorted({*one.hosts, *other.hosts})))
 
 
-def cut(rows: list[Row]) -> list[str]:
+def cut(rows: list[HostFlowRow]) -> list[str]:
     """Shorten ``rows`` to FLOWS_MAX, and return a warning if any were dropped.
 
     Flows within the cluster are kept first, so that a port scan or a crawler cannot displace them.
     """
     if len(rows) <= FLOWS_MAX:
         return []
-    ranks: dict[tuple[bool, int], list[Row]] = defaultdict(list)  # sorting them all would stall the gossip
+    ranks: dict[tuple[bool, int], list[HostFlowRow]] = defaultdict(
+        list
+    )  # sorting them all would stall the gossip
     for row in rows:
         outside = "outside" in (row.flow.source.kind, row.flow.destination.kind)
         ranks[outside, STATES.index(row.flow.state)].append(row)
@@ -67,8 +71,8 @@ def cut(rows: list[Row]) -> list[str]:
     return [CUT]
 
 
-def merged(
-    rows: Iterable[Row], stopped: Mapping[tuple[str, str], Party], *, expand: bool
+def merge_host_rows(
+    rows: Iterable[HostFlowRow], stopped: Mapping[tuple[str, str], Party], *, expand: bool
 ) -> tuple[list[FlowTotal], list[str]]:
     """Join all hosts' rows, and return the flows and warnings.
 
@@ -80,23 +84,23 @@ def merged(
 
     flows = _with_denials_at_callers([*_without_masqueraded([*rows])], expand)
     flows = (replace(each, source=named(each.source), destination=named(each.destination)) for each in flows)
-    found = added(map(Row, flows), expand=expand)
+    found = aggregate_rows(map(HostFlowRow, flows), expand=expand)
     warnings = cut(found)
-    return sorted((row.flow for row in found), key=_order), warnings
+    return sorted((row.flow for row in found), key=_flow_sort_key), warnings
 
 
-def _order(flow: FlowTotal) -> tuple[object, ...]:
+def _flow_sort_key(flow: FlowTotal) -> tuple[object, ...]:
     urgency = STATES.index(flow.state), not (flow.destination.stopped or flow.destination.kind == "unknown")
     ends = flow.source.name, flow.destination.name
     return urgency, flow.network, ends, len(flow.port), flow.port, flow.via, flow.source.hosts
 
 
-def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
+def _without_masqueraded(rows: list[HostFlowRow]) -> Iterator[HostFlowRow]:
     """Take containers' calls to published ports out of the rows that attribute them to their host."""
     calls: dict[tuple[str, Called], FlowTotal] = {}
     for flow in (row.flow for row in rows if row.masqueraded):
         key = flow.source.hosts[0], flow.destination.called(flow.port)
-        calls[key] = _sum(calls[key], flow) if key in calls else flow
+        calls[key] = _add_flow_totals(calls[key], flow) if key in calls else flow
     for row in rows:
         flow = row.flow
         for called in row.reached_as if flow.source.kind == "host" else ():
@@ -104,8 +108,8 @@ def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
             if theirs := calls.get(key):
                 shared = min(flow.open, theirs.open)
                 calls[key] = replace(theirs, open=theirs.open - shared)
-                closed = _excess(flow.closed, theirs.closed)
-                unanswered = _excess(flow.unanswered, theirs.unanswered)
+                closed = _unexplained_count(flow.closed, theirs.closed)
+                unanswered = _unexplained_count(flow.unanswered, theirs.unanswered)
                 state = "ok" if flow.state == "unanswered" and not unanswered else flow.state
                 flow = replace(
                     flow, open=flow.open - shared, closed=closed, unanswered=unanswered, state=state
@@ -114,20 +118,20 @@ def _without_masqueraded(rows: list[Row]) -> Iterator[Row]:
             yield replace(row, flow=flow)
 
 
-def _excess(seen: int, explained: int) -> int:
+def _unexplained_count(seen: int, explained: int) -> int:
     """Subtract counts of short connections. A small remainder is noise, as hosts read at different times."""
     return seen - explained if seen > 2 * explained else 0
 
 
-def _with_denials_at_callers(rows: list[Row], expand: bool) -> Iterator[FlowTotal]:
+def _with_denials_at_callers(rows: list[HostFlowRow], expand: bool) -> Iterator[FlowTotal]:
     """Move a backend's denials to each service or published port by which the caller has called it."""
     calls: dict[tuple[Party, Called], list[FlowTotal]] = defaultdict(list)
     for flow in (row.flow for row in rows if row.flow.connections):
-        calls[_identity(flow.source, expand), flow.destination.called(flow.port)].append(flow)
+        calls[_grouping_key(flow.source, expand), flow.destination.called(flow.port)].append(flow)
         yield flow
     for row in (row for row in rows if not row.flow.connections):
         denial = row.flow
-        caller = _identity(row.flow.source, expand)
+        caller = _grouping_key(row.flow.source, expand)
         ways = sorted(row.reached_as | {denial.destination.called(denial.port)})
         for call in [each for way in ways for each in calls.get((caller, way), ())] or [denial]:
             callee = (

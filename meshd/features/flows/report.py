@@ -18,13 +18,13 @@ from meshd.core.state import compose
 from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows import merge, tracked
 from meshd.features.flows.ends import End, Ends, container_end
-from meshd.features.flows.shapes import FlowTotal, Party, Row
-from meshd.features.flows.tracked import LOOK_BACK, NO_CONNECTIONS, Calls, Counts
+from meshd.features.flows.shapes import FlowTotal, HostFlowRow, Party
+from meshd.features.flows.tracked import LOOK_BACK, NO_CONNECTIONS, ConnectionGroup, Counts
 from meshd.features.policy.audit import denied, history
 from meshd.features.policy.audit.denied import DeniedFlow
 from meshd.features.policy.audit.recorder import Recorder
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.model.peers import Role
+from meshd.features.policy.model.peers import PeerRole
 from meshd.features.policy.model.selectors import Ports, protocol_name
 from meshd.features.policy.nftables.tracking import OPEN_RATE
 from meshd.model import HOST_NETNS, Address, EndpointId, NetworkId, text_ip
@@ -35,41 +35,44 @@ _OTHERS = End(Party("outside", "other addresses"), frozenset())
 _NAME_SERVERS = {ip_address(each).packed for each in names.NAME_SERVERS}
 
 
-class Question(msgspec.Struct, frozen=True):
+class FlowQuery(msgspec.Struct, frozen=True):
     """The flows to report. Either end of a flow may match each filter."""
 
     filters: dict[str, str] = {}  # the keys are "network", "project" and "endpoint"
     expand: bool = False
     stopped: list[StoppedContainer] = []  # the stopped containers that a filter selects
 
-    def matched_by(self, end: End) -> set[str]:
+    def matching_filters(self, end: End) -> set[str]:
         """Return the filters that select an end."""
         has = {"network": [end.party.network], "project": [end.party.project], "endpoint": end.names}
         return {name for name, value in self.filters.items() if value in has.get(name, ())}
 
     def wants(self, one: End, other: End) -> bool:
         """Return whether to report the flows between two ends."""
-        return not self.filters or self.matched_by(one) | self.matched_by(other) == self.filters.keys()
+        return (
+            not self.filters
+            or self.matching_filters(one) | self.matching_filters(other) == self.filters.keys()
+        )
 
 
-class Report(msgspec.Struct, frozen=True):
+class HostFlowReport(msgspec.Struct, frozen=True):
     """One host's answer."""
 
-    rows: list[Row]
+    rows: list[HostFlowRow]
     cut: bool
     warnings: list[str]
     matched: set[str]  # the filters that select anything that this host knows, with or without flows
 
 
-QUERY = Query("flows", Question, Report)
+QUERY = Query("flows", FlowQuery, HostFlowReport)
 
 
 async def answer(
-    ctx: PolicyContext, recorder: Recorder, limiter: trio.CapacityLimiter, question: Question
-) -> Report:
+    ctx: PolicyContext, recorder: Recorder, limiter: trio.CapacityLimiter, question: FlowQuery
+) -> HostFlowReport:
     """Report this host's flows. Raises KernelError."""
     cluster = ctx.cluster
-    denials = await denied.recent(ctx, recorder, LOOK_BACK.denied)
+    denials = await denied.recent_denied_flows(ctx, recorder, LOOK_BACK.denied)
     devices = {
         tracked.device_key(each.host_if): id_
         for id_, each in cluster.attachments.items()
@@ -79,7 +82,7 @@ async def answer(
         and cluster.endpoints[id_].network in cluster.networks
     }
     reporter = _Reporter(Ends(cluster, ctx.service_table, expand=question.expand), devices, question)
-    reading = tracked.Reading(f"{names.table(cluster.settings.vxlan.port)}_policy")
+    reading = tracked.TrackingSetReader(f"{names.table(cluster.settings.vxlan.port)}_policy")
     return await trio.to_thread.run_sync(
         reporter.report, reading, denials, limiter=limiter, abandon_on_cancel=True
     )
@@ -88,27 +91,33 @@ async def answer(
 class _Reporter:
     """Builds one report, in a thread."""
 
-    def __init__(self, ends: Ends, devices: Mapping[bytes, EndpointId], question: Question) -> None:
+    def __init__(self, ends: Ends, devices: Mapping[bytes, EndpointId], question: FlowQuery) -> None:
         self._ends = ends
         self._devices = devices
         self._question = question
 
-    def report(self, reading: tracked.Reading, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Report:
+    def report(
+        self, reading: tracked.TrackingSetReader, denials: Iterable[tuple[history.Flow, DeniedFlow]]
+    ) -> HostFlowReport:
         ends = self._ends
         question = self._question
         ends.index(question.stopped)
-        counted = reading.count(self._routed_from) if self._devices else {}
+        counted = reading.count(self._routed_source_address) if self._devices else {}
         totals = {calls: counts for calls, counts in counted.items() if calls.device in self._devices}
-        rows = merge.added([*self._connections(totals), *self._denied(denials)], expand=question.expand)
+        rows = merge.aggregate_rows(
+            [*self._connections(totals), *self._denied_flow_rows(denials)], expand=question.expand
+        )
         matched: set[str] = set()
-        for end in ends.everyone():
-            matched |= question.matched_by(end)
+        for end in ends.all_ends():
+            matched |= question.matching_filters(end)
             if matched == question.filters.keys():
                 break
         warnings = [*self._warnings(reading, totals), *merge.cut(rows)]
-        return Report(rows, reading.cut or merge.CUT in warnings, warnings, matched)
+        return HostFlowReport(rows, reading.cut or merge.CUT in warnings, warnings, matched)
 
-    def _warnings(self, reading: tracked.Reading, totals: Mapping[Calls, Counts]) -> Iterator[str]:
+    def _warnings(
+        self, reading: tracked.TrackingSetReader, totals: Mapping[ConnectionGroup, Counts]
+    ) -> Iterator[str]:
         ends = self._ends
         question = self._question
         host = ends.of(ends.me).party.name
@@ -129,24 +138,24 @@ class _Reporter:
                 if end.party.network and not end.tracked and question.wants(end, end):
                     yield f"connections on the {driver} network {end.party.network} are not visible to meshd"
 
-    def _routed_from(self, device: bytes, peer: bytes) -> bytes:
+    def _routed_source_address(self, device: bytes, peer: bytes) -> bytes:
         endpoint = self._ends.endpoints.get(self._devices.get(device, b""))
         if endpoint is None or peer in _NAME_SERVERS or self._ends.is_on(endpoint.network, peer):
             return b""
         return next((ip for ip in endpoint.ips if len(ip) == len(peer)), b"")
 
-    def _connections(self, totals: Mapping[Calls, Counts]) -> Iterator[Row]:
+    def _connections(self, totals: Mapping[ConnectionGroup, Counts]) -> Iterator[HostFlowRow]:
         """Describe the connections that this host is to count."""
-        named: Counter[Calls] = Counter()
-        others: dict[Calls, Counts] = {}
+        named: Counter[ConnectionGroup] = Counter()
+        others: dict[ConnectionGroup, Counts] = {}
         for calls, counts in sorted(totals.items(), key=lambda each: -sum(each[1].values())):
             if (calls.backend[0] if calls.backend else calls.peer) in _NAME_SERVERS:
                 continue
             own = self._ends.of(self._devices[calls.device])
-            peer, port, via = self._peer(own.id, calls)
+            peer, port, via = self._resolve_peer(own.id, calls)
             # A filter for this host must select the calls that it masquerades, or they would pass as its own.
             callers = (
-                [own, self._ends.of(self._ends.me)] if calls.outgoing and _is_indirect(peer, via) else [own]
+                [own, self._ends.of(self._ends.me)] if calls.outgoing and _may_cross_nat(peer, via) else [own]
             )
             is_wanted = any(self._question.wants(each, peer) for each in callers)
             if (peer.tracked and not calls.outgoing) or not is_wanted:
@@ -160,23 +169,25 @@ class _Reporter:
                     others[group] = {outcome: count + before[outcome] for outcome, count in counts.items()}
                     continue
             if any(counts.values()):
-                yield self._row(calls, counts, peer, port, via)
+                yield self._build_flow_row(calls, counts, peer, port, via)
         for group, counts in others.items():
-            yield self._row(group, counts, _OTHERS, group.port, "")
+            yield self._build_flow_row(group, counts, _OTHERS, group.port, "")
 
-    def _peer(self, own: EndpointId, calls: Calls) -> tuple[End, int, str]:
+    def _resolve_peer(self, own: EndpointId, calls: ConnectionGroup) -> tuple[End, int, str]:
         """Return the other end, the server's port, and what was called if it only leads there."""
         ends = self._ends
         network = self._ends.endpoints[own].network
         if not calls.outgoing:
             return ends.caller_at(own, calls.peer), calls.port, ""
         peer = ends.at(network, calls.peer)
-        behind = ends.published_at(calls.peer, protocol_name(calls.protocol), calls.port)
+        behind = ends.published_port_target(calls.peer, protocol_name(calls.protocol), calls.port)
         if not behind and calls.backend:
             behind = ends.at(network, calls.backend[0]), calls.backend[1]
         return (*behind, str(Address(peer.party.name, calls.port))) if behind else (peer, calls.port, "")
 
-    def _row(self, calls: Calls, counts: Counts, peer: End, port: int, via: str) -> Row:
+    def _build_flow_row(
+        self, calls: ConnectionGroup, counts: Counts, peer: End, port: int, via: str
+    ) -> HostFlowRow:
         own = self._ends.of(self._devices[calls.device])
         protocol = protocol_name(calls.protocol)
         caller, callee = (own, peer) if calls.outgoing else (peer, own)
@@ -185,21 +196,23 @@ class _Reporter:
             "unanswered" if counts["unanswered"] else "ok" if protocol == "tcp" else "sent",
             counts["open"], counts["closed"], counts["unanswered"],
         )  # fmt: skip
-        indirect = _is_indirect(peer, via)
+        indirect = _may_cross_nat(peer, via)
         if calls.outgoing:
             target = text_ip(calls.peer) if indirect else peer.argument
-            flow = _with_trace(flow, own, target, protocol, calls.port)
-            return Row(flow, masqueraded=indirect and not calls.keeps_source)
-        return Row(
+            flow = _with_trace_command(flow, own, target, protocol, calls.port)
+            return HostFlowRow(flow, masqueraded=indirect and not calls.keeps_source)
+        return HostFlowRow(
             flow, reached_as=frozenset(self._ends.reached_as(own.id, protocol, port) if indirect else ())
         )
 
-    def _denied(self, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Iterator[Row]:
+    def _denied_flow_rows(self, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Iterator[HostFlowRow]:
         ends = self._ends
         for flow, shown in denials:
             if flow.group or flow.network not in ends.networks:
                 continue
-            caller, callee = (self._recorded(flow.network, each) for each in (flow.source, flow.destination))
+            caller, callee = (
+                self._denied_flow_end(flow.network, each) for each in (flow.source, flow.destination)
+            )
             if not self._question.wants(caller, callee):
                 continue
             total = FlowTotal(
@@ -207,29 +220,33 @@ class _Reporter:
                 state="audit" if flow.audit else "denied", denied_packets=shown.packets, remedy=shown.remedy,
             )  # fmt: skip
             target = callee.argument or (text_ip(flow.destination.ip) if flow.destination.ip else "")
-            total = _with_trace(total, caller, target, flow.protocol, flow.port)
+            total = _with_trace_command(total, caller, target, flow.protocol, flow.port)
             if callee.id in ends.endpoints:
-                yield Row(total, reached_as=frozenset(ends.reached_as(callee.id, flow.protocol, flow.port)))
+                yield HostFlowRow(
+                    total, reached_as=frozenset(ends.reached_as(callee.id, flow.protocol, flow.port))
+                )
             else:
-                yield Row(total)
+                yield HostFlowRow(total)
 
-    def _recorded(self, network: NetworkId, end: history.End) -> End:
+    def _denied_flow_end(self, network: NetworkId, end: history.End) -> End:
         """Describe an end of a denied flow. Its address may have passed to another endpoint since."""
         now = self._ends.at(network, end.ip) if end.ip and any(end.ip) else None
-        if now and (end.role is not Role.ENDPOINT or end.name.lower() in now.names):
+        if now and (end.role is not PeerRole.ENDPOINT or end.name.lower() in now.names):
             return now
-        if end.role is not Role.ENDPOINT:
-            return self._ends.of(self._ends.me) if end.role is Role.HOST else _OTHERS
+        if end.role is not PeerRole.ENDPOINT:
+            return self._ends.of(self._ends.me) if end.role is PeerRole.HOST else _OTHERS
         party = Party("endpoint", end.name, self._ends.network_names[network])
-        return container_end(party, compose.origin(end.labels), (), expand=self._question.expand)
+        return container_end(
+            party, compose.identity_from_labels(end.labels), (), expand=self._question.expand
+        )
 
 
-def _is_indirect(peer: End, via: str) -> bool:
+def _may_cross_nat(peer: End, via: str) -> bool:
     """Return whether NAT may make the two ends of a connection see different addresses."""
     return bool(via) or peer.party.kind == "host"
 
 
-def _with_trace(flow: FlowTotal, caller: End, target: str, protocol: str, port: int) -> FlowTotal:
+def _with_trace_command(flow: FlowTotal, caller: End, target: str, protocol: str, port: int) -> FlowTotal:
     """Add the command that diagnoses a flow, if its caller is a running endpoint."""
     if not (caller.tracked and caller.id and target):
         return flow

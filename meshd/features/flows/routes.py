@@ -11,24 +11,26 @@ from meshd.errors import BadRequest, NotFound
 from meshd.features.diagnose import stopped
 from meshd.features.flows import merge
 from meshd.features.flows.ends import stopped_end
-from meshd.features.flows.report import QUERY, Question
+from meshd.features.flows.report import QUERY, FlowQuery
 from meshd.features.flows.shapes import Flows
 from meshd.features.flows.tracked import LOOK_BACK
 from meshd.features.hosts import queries
 from meshd.features.networks import networks
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import QUOTED_MAX_CHARS, SWITCH, Call, Query, Route
+from meshd.system.http.route import QUOTED_MAX_CHARS, SWITCH, QueryParameter, RequestContext, Route
 
 STOPPED_MAX = 50  # the stopped containers in a query, which must fit into one message
 PARAMETERS = (
-    Query("network", "Only flows with an end on this network."),
-    Query("project", "Only flows with an end in this Compose project or Kubernetes namespace."),
-    Query("endpoint", "Only flows from or to this endpoint, Compose service, service, host or address."),
-    Query("expand", "1 lists each replica and each outside address separately.", SWITCH),
+    QueryParameter("network", "Only flows with an end on this network."),
+    QueryParameter("project", "Only flows with an end in this Compose project or Kubernetes namespace."),
+    QueryParameter(
+        "endpoint", "Only flows from or to this endpoint, Compose service, service, host or address."
+    ),
+    QueryParameter("expand", "1 lists each replica and each outside address separately.", SWITCH),
 )
 
 
-async def _list_flows(cluster: Cluster, call: Call) -> Flows:
+async def _list_flows(cluster: Cluster, call: RequestContext) -> Flows:
     """List the connections of all hosts' endpoints by caller, callee and port."""
     filters, valid = _filters(cluster, call)
     hosts = {cluster.me, *cluster.members} - cluster.gone()
@@ -36,10 +38,10 @@ async def _list_flows(cluster: Cluster, call: Call) -> Flows:
         queries.check_survey_size(
             cluster.alive(), "unfiltered flows", "select some with --network, --project or --endpoint"
         )
-    question = Question(filters, expand := call.switch("expand"))
+    question = FlowQuery(filters, expand := call.switch("expand"))
     ended = [(each, stopped_end(each, expand=expand)) for each in (await stopped.collect(cluster)).containers]
     question = replace(
-        question, stopped=[each for each, end in ended if question.matched_by(end)][:STOPPED_MAX]
+        question, stopped=[each for each, end in ended if question.matching_filters(end)][:STOPPED_MAX]
     )
     answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
     reports = [answers[host] for host in sorted(answers)]
@@ -55,7 +57,7 @@ async def _list_flows(cluster: Cluster, call: Call) -> Flows:
         warnings.add(f"the hosts that answered have {what}")
     rows = [row for each in reports for row in each.rows]
     former = {(each.network, ip): end.party for each, end in reversed(ended) for ip in each.ips}
-    flows, cut = await trio.to_thread.run_sync(partial(merge.merged, rows, former, expand=expand))
+    flows, cut = await trio.to_thread.run_sync(partial(merge.merge_host_rows, rows, former, expand=expand))
     warnings.update(cut, *(each.warnings for each in reports))
     is_cut = bool(cut) or any(each.cut for each in reports)
     now = cluster.clock.wall_ms() / 1000
@@ -65,7 +67,7 @@ async def _list_flows(cluster: Cluster, call: Call) -> Flows:
     return Flows(now, LOOK_BACK, is_cut, sorted(warnings), flows, missed)
 
 
-def _filters(cluster: Cluster, call: Call) -> tuple[dict[str, str], set[str]]:
+def _filters(cluster: Cluster, call: RequestContext) -> tuple[dict[str, str], set[str]]:
     """Return the filters in the form that hosts compare, and those that are valid even without a match."""
     filters = {name: value for name, value in call.request.query.items() if name != "expand"}
     valid = set()

@@ -94,7 +94,7 @@ class Flows(msgspec.Struct, frozen=True):
     stopped: list[StoppedContainer]
 
 
-class Row(msgspec.Struct, frozen=True):
+class HostFlowRow(msgspec.Struct, frozen=True):
     """A flow as one host sees it, with the details that identify the same flow in another host's report."""
 
     flow: FlowTotal

@@ -32,7 +32,7 @@ NO_CONNECTIONS: Counts = {"open": 0, "closed": 0, "unanswered": 0}
 _Entry = tuple[bytes, bytes, int, int, int]  # bridge port, peer's address, protocol, own port, peer's port
 
 
-class Calls(NamedTuple):
+class ConnectionGroup(NamedTuple):
     """The connections between a local endpoint and one address that have the same server port."""
 
     device: bytes  # the endpoint's bridge port, as ``device_key`` returns it
@@ -49,11 +49,11 @@ def device_key(name: str) -> bytes:
     return name.encode().ljust(IFNAME_BYTES, b"\0")
 
 
-class _TooManyError(Exception):
+class _DumpLimitError(Exception):
     """Ends the dump of a set."""
 
 
-class Reading:
+class TrackingSetReader:
     """One reading of an nftables table's sets."""
 
     def __init__(self, table: str) -> None:
@@ -61,23 +61,27 @@ class Reading:
         self.found = False  # whether the table exists
         self.cut = False  # whether a set had more than ENTRIES_MAX entries
 
-    def count(self, routed_from: Callable[[bytes, bytes], bytes]) -> dict[Calls, Counts]:
+    def count(self, routed_from: Callable[[bytes, bytes], bytes]) -> dict[ConnectionGroup, Counts]:
         """Count the connections. Raises KernelError.
 
         ``routed_from`` takes a bridge port and a called address. It returns the caller's address if the call
         leaves the network, so that the host may redirect it, and otherwise b"".
         """
         began = time.monotonic()
-        attempts = {way: self._entries(f"brief_{way}") for way in (IN, OUT)}
-        half_closed = self._entries(f"half_{IN}") | self._entries(f"half_{OUT}")
-        outcomes = {way: dict(self._answered(way, attempts[way], half_closed)) for way in (IN, OUT)}
+        attempts = {way: self._read_set_entries(f"brief_{way}") for way in (IN, OUT)}
+        half_closed = self._read_set_entries(f"half_{IN}") | self._read_set_entries(f"half_{OUT}")
+        outcomes = {
+            way: dict(self._flows_except_tcp_attempts(way, attempts[way], half_closed)) for way in (IN, OUT)
+        }
         for way, waiting in attempts.items():
             if waiting:
                 youngest_s = BRIEF_S - max(waiting.values()) + time.monotonic() - began
                 time.sleep(max(0.0, HANDSHAKE_S - youngest_s))
-                outcomes[way].update((entry, "unanswered") for entry in self._unanswered(way, waiting))
-        totals: dict[Calls, Counts] = defaultdict(NO_CONNECTIONS.copy)
-        for calls, outcome in _take_routed(outcomes[OUT], routed_from):
+                outcomes[way].update(
+                    (entry, "unanswered") for entry in self._unanswered_attempts(way, waiting)
+                )
+        totals: dict[ConnectionGroup, Counts] = defaultdict(NO_CONNECTIONS.copy)
+        for calls, outcome in _pop_routed_connections(outcomes[OUT], routed_from):
             totals[calls][outcome] += 1
         for way, entries in outcomes.items():
             counts = Counter(
@@ -85,16 +89,16 @@ class Reading:
                 for (device, peer, protocol, own_port, peer_port), outcome in entries.items()
             )
             for (device, peer, protocol, port, outcome), count in counts.items():
-                totals[Calls(device, way == OUT, peer, protocol, port)][outcome] += count
+                totals[ConnectionGroup(device, way == OUT, peer, protocol, port)][outcome] += count
         return totals
 
-    def _answered(
+    def _flows_except_tcp_attempts(
         self, way: str, attempts: dict[_Entry, float], half_closed: dict[_Entry, float]
     ) -> Iterator[tuple[_Entry, Outcome]]:
         """Yield all flows except TCP connection attempts, and remove them from ``attempts``."""
         # Connections move from ``open`` to ``closed``, so this order misses none.
-        opened = self._entries(f"open_{way}")
-        closed = self._entries(f"closed_{way}")
+        opened = self._read_set_entries(f"open_{way}")
+        closed = self._read_set_entries(f"closed_{way}")
         yield from ((entry, "closed") for entry in closed)
         for entry, left_s in opened.items():
             timeout_s = IDLE_S if left_s > HALF_CLOSED_S else HALF_CLOSED_S if left_s > LINGER_S else LINGER_S
@@ -103,7 +107,9 @@ class Reading:
                     yield entry, "open"
             elif timeout_s - max(left_s, half_closed.get(entry, 0)) <= LOOK_BACK.tcp:
                 yield entry, "closed"
-        for entry, left_s in (self._entries(f"flows_{way}") | self._entries(f"others_{way}")).items():
+        for entry, left_s in (
+            self._read_set_entries(f"flows_{way}") | self._read_set_entries(f"others_{way}")
+        ).items():
             if FLOW_S - left_s <= LOOK_BACK.datagrams:
                 yield entry, "open"
         for entry in [*attempts]:
@@ -112,24 +118,24 @@ class Reading:
             if entry[2] != IPPROTO_TCP or entry in opened or entry in closed:
                 del attempts[entry]
 
-    def _unanswered(self, way: str, attempts: dict[_Entry, float]) -> list[_Entry]:
+    def _unanswered_attempts(self, way: str, attempts: dict[_Entry, float]) -> list[_Entry]:
         """Return the attempts that are still waiting, and are in no set of answered connections.
 
         An entry also stays in ``brief`` after a reset, or if its ports were used before. The other sets are
         read again because the dump of a changing set skips entries.
         """
         began = time.monotonic()
-        waiting = self._entries(f"brief_{way}")
+        waiting = self._read_set_entries(f"brief_{way}")
         silent = [entry for entry in attempts if entry in waiting]
         for name in (f"closed_{way}", "reused", f"open_{way}"):
-            answered = self._entries(name) if silent else {}
+            answered = self._read_set_entries(name) if silent else {}
             if len(answered) > ENTRIES_MAX and not name.startswith("open"):
                 return []
             silent = [entry for entry in silent if entry not in answered]
         took_s = time.monotonic() - began  # an entry may have expired from the other sets meanwhile
         return [entry for entry in silent if waiting[entry] > took_s]
 
-    def _entries(self, name: str) -> dict[_Entry, float]:
+    def _read_set_entries(self, name: str) -> dict[_Entry, float]:
         """Return the entries of a set in both IP versions, with the seconds until they expire."""
         found: dict[_Entry, float] = {}
         implied = IPPROTO_UDP if name.startswith("flows") else IPPROTO_TCP
@@ -148,14 +154,14 @@ class Reading:
         def take(chunk: bytes) -> None:
             found.update(nftelements.parse_lifetimes(chunk))
             if len(found) > ENTRIES_MAX:
-                raise _TooManyError
+                raise _DumpLimitError
 
         with failures.as_kernel_error("the tracked connections"):
             link = netlink.Netlink(netlink.NETLINK_NETFILTER)
         try:
             link.dump_once(nftelements.dump_request(FAMILY, self._table, PREFIX + name), take)
             self.found = True
-        except _TooManyError:
+        except _DumpLimitError:
             self.cut = True
         except KernelError as error:
             if error.errno != errno.ENOENT:  # the sets for IPv6 exist only where it is used
@@ -165,9 +171,9 @@ class Reading:
         return found
 
 
-def _take_routed(
+def _pop_routed_connections(
     outgoing: dict[_Entry, Outcome], routed_from: Callable[[bytes, bytes], bytes]
-) -> Iterator[tuple[Calls, Outcome]]:
+) -> Iterator[tuple[ConnectionGroup, Outcome]]:
     """Remove the connections that this host routes from ``outgoing``, and yield them as conntrack sees them.
 
     After DNAT, as for a Kubernetes Service, the sets may have two entries, or one that misses the replies.
@@ -178,7 +184,9 @@ def _take_routed(
         return
     with contextlib.closing(Conntrack()) as conntrack:
         for nat, own_port, is_established in conntrack.between(devices.keys()):
-            calls = Calls(device := devices[nat.src, nat.dst], True, nat.dst, nat.protocol, nat.dport)
+            calls = ConnectionGroup(
+                device := devices[nat.src, nat.dst], True, nat.dst, nat.protocol, nat.dport
+            )
             outcome = outgoing.pop((device, nat.dst, nat.protocol, own_port, nat.dport), None)
             if nat.is_redirected:
                 calls = calls._replace(

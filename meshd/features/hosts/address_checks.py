@@ -13,10 +13,10 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.internet import is_public
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
-from meshd.features.hosts.peers import accepting_tcp
+from meshd.features.hosts.peers import hosts_accepting_tcp
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.servers import servers_of
+from meshd.system.agent.servers import members_called_through_nat
 
 T = TypeVar("T", bound=Hashable)
 
@@ -41,7 +41,7 @@ def mixed_families_alarm(me: Member, others: Iterable[Member]) -> Alarm | None:
     here, there = ("IPv4", "IPv6") if len(me.facts.address) == 4 else ("IPv6", "IPv4")
     return FAMILIES(
         f"this host has an {here} address and cannot reach these hosts, which have {there} addresses: "
-        f"{_names(apart)}",
+        f"{_format_members(apart)}",
         "set [gossip] bind to the same address family on all hosts, then run where you changed it",
         remedy="systemctl restart meshd",
     )
@@ -70,20 +70,21 @@ def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, 
         there = text_ip(seen[astray[0].id])
         summary = (
             f"NAT changes this host's address: it advertises {text_ip(me.facts.address)}, "
-            f"but is seen at {there} by {_names(astray)}"
+            f"but is seen at {there} by {_format_members(astray)}"
         )
         hint = f'if those hosts can reach this host at {there}, set [gossip] advertise = "{there}", then'
         alarms.append(TCP_ONLY(summary, hint, remedy="meshctl reload"))
     if heard:
         summary = (
-            f"UDP datagrams to {_names(heard)} are not answered, "
+            f"UDP datagrams to {_format_members(heard)} are not answered, "
             "although TCP works and incoming datagrams arrive: "
             "this host's outgoing UDP traffic is being lost"
         )
         alarms.append(TCP_ONLY(summary, "check the firewalls on both hosts and between them"))
     if unheard:
         summary = (
-            f"UDP datagrams to {_names(unheard)} are not answered and none have arrived from there since, "
+            f"UDP datagrams to {_format_members(unheard)} are not answered "
+            "and none have arrived from there since, "
             "although TCP works"
         )
         alarms.append(TCP_ONLY(summary, "check that the firewalls allow UDP in both directions"))
@@ -140,7 +141,7 @@ class NatDetector:
         )
 
 
-class SharedAddresses:
+class DuplicateAddressDetector:
     """Detects underlay addresses that two hosts use at the same time."""
 
     def __init__(self) -> None:
@@ -162,8 +163,8 @@ class SharedAddresses:
         mine = at.pop(me.facts.address, [])
         both = [ip for ip, members in at.items() if sum(_heard_since(m, self._looked) for m in members) > 1]
         self._looked = now
-        found = [_names(at[ip]) for ip in self._by_turns.check(both, now) if len(at.get(ip, ())) > 1]
-        found += self._taken(mine, others, settled=settled)
+        found = [_format_members(at[ip]) for ip in self._by_turns.check(both, now) if len(at.get(ip, ())) > 1]
+        found += self._peers_using_own_address(mine, others, settled=settled)
         if not found:
             return None
         return SHARED(
@@ -172,7 +173,9 @@ class SharedAddresses:
             f"give each host its own address; if a host is permanently off: {shell.forget()}",
         )
 
-    def _taken(self, mine: Collection[Member], others: Collection[Member], *, settled: bool) -> list[str]:
+    def _peers_using_own_address(
+        self, mine: Collection[Member], others: Collection[Member], *, settled: bool
+    ) -> list[str]:
         """Name the peers that began to advertise this host's own address while this host was running."""
         claims = {member.id: (member.incarnation, member.facts.address) for member in others}
         if self._claims is not None:
@@ -180,7 +183,7 @@ class SharedAddresses:
         self._claims = claims if settled else None
         self._after_me &= {member.id for member in mine}
         began = [member for member in mine if member.id in self._after_me]
-        return [f"this host and {_names(began)}"] if began else []
+        return [f"this host and {_format_members(began)}"] if began else []
 
 
 def _heard_since(member: Member, since: float | None) -> bool:
@@ -188,7 +191,7 @@ def _heard_since(member: Member, since: float | None) -> bool:
     return member.last_seen is not None and since is not None and member.last_seen > since
 
 
-def _names(members: Iterable[Member]) -> str:
+def _format_members(members: Iterable[Member]) -> str:
     names = sorted(f"{m.facts.name} ({text_id(m.id)[:8]} at {text_ip(m.facts.address)})" for m in members)
     return text_first(names, PEERS_NAMED_MAX)
 
@@ -197,7 +200,7 @@ class AddressChecks:
     """Runs all of this module's periodic checks."""
 
     def __init__(self) -> None:
-        self._shared = SharedAddresses()
+        self._shared = DuplicateAddressDetector()
         self._translated = NatDetector()
         self._forwarded: set[HostId] = set()  # the hidden peers that could advertise their public address
 
@@ -213,7 +216,7 @@ class AddressChecks:
             for peer in peers
             if needs_advertise(cluster, peer)
         }
-        self._forwarded = await accepting_tcp(wanted, CONNECT_S) if wanted else set()
+        self._forwarded = await hosts_accepting_tcp(wanted, CONNECT_S) if wanted else set()
 
     def check(self, cluster: Cluster, heard: Mapping[HostId, Address], *, settled: bool) -> None:
         """Raise or clear the alarms about shared addresses, NAT and mixed IP versions.
@@ -254,7 +257,7 @@ def needs_advertise(cluster: Cluster, peer: Member) -> bool:
     seen_at = cluster.node.routes.topology.seen_at
     if not peer.facts.hidden or not seen_at.get(peer.id) or [*seen_at.values()].count(seen_at[peer.id]) > 1:
         return False
-    if servers_of(cluster):
+    if members_called_through_nat(cluster):
         return False
     shared = map(cluster.networks.get, cluster.networks_in_use() & {*cluster.endpoints.networks_of(peer.id)})
     return any(each is not None and each.driver == "overlay" and not is_encrypted(each) for each in shared)

@@ -15,7 +15,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.state.internet import is_public
 from meshd.core.wire import keys
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.errors import ConfigError
 from meshd.features.hosts.duplicate_id import reset_instructions
 from meshd.features.hosts.joincheck import NAT_REFUSED
@@ -34,10 +34,10 @@ REJOIN = "get a new token with `meshctl token` on a member, then run here"
 JOIN = "meshctl join TOKEN"
 # Earlier versions of `meshctl join` recognise these messages by their first words.
 TOKENS = {
-    Answer.USED_UP: "the token is single-use, and another host has already joined with it",
-    Answer.EXPIRED: "the token has expired",
-    Answer.REVOKED: "the token was revoked",
-    Answer.OUTDATED: "the token is older than the cluster's latest key rotation or expulsion",
+    KeyRequestStatus.USED_UP: "the token is single-use, and another host has already joined with it",
+    KeyRequestStatus.EXPIRED: "the token has expired",
+    KeyRequestStatus.REVOKED: "the token was revoked",
+    KeyRequestStatus.OUTDATED: "the token is older than the cluster's latest key rotation or expulsion",
 }
 OTHER_OPERATOR = "the cluster's key is signed by an operator's key that this host does not trust"
 
@@ -98,12 +98,12 @@ def _refusal_alarm(cluster: Cluster) -> Alarm | None:
     says = (
         f"{cluster.host_name(host)} says" if host else "the token was refused: the host that issued it says"
     )
-    if answer == Answer.NOT_ADMITTED:
+    if answer == KeyRequestStatus.NOT_ADMITTED:
         return _rejoin_alarm(
             f"{says} that this host is not admitted: it was not listed at the latest expulsion"
         )
     return REFUSED(
-        f"{says} that this host was {'expelled' if answer == Answer.EXPELLED else 'forgotten'}",
+        f"{says} that this host was {'expelled' if answer == KeyRequestStatus.EXPELLED else 'forgotten'}",
         f"to rejoin as a new host, {REJOIN}",
         remedy=f"{reset_instructions(cluster.settings)}; {JOIN}",
     )

@@ -47,7 +47,7 @@ _PAYLOAD = b"meshd: are checksums right?"
 Way = tuple[HostId, int]
 
 
-class Offload:
+class ChecksumOffloadTester:
     """Tests checksum offload towards each host in turn. ``devices`` are the underlay's NICs, if known."""
 
     def __init__(self) -> None:
@@ -60,8 +60,8 @@ class Offload:
         while True:
             await self.check_next_host(cluster, is_answered)
             if not self._found:
-                await cluster.activity.while_quiet()
-            await trio.sleep_until(wakeups.after(OFFLOAD_PERIOD_S))
+                await cluster.activity.wait_for_activity()
+            await trio.sleep_until(wakeups.aligned_deadline_after(OFFLOAD_PERIOD_S))
 
     async def check_next_host(
         self, cluster: Cluster, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
@@ -112,14 +112,14 @@ def _paths_to_test(tables: Tables) -> Iterator[tuple[Way, tuple[bytes, bytes]]]:
     for id_, network in tables.networks.items():
         if network.driver != "overlay" or not network.host_access:
             continue
-        mine = _own_addresses(tables, id_, tables.me)
+        mine = _host_access_addresses(tables, id_, tables.me)
         for host in sorted(alive & tables.endpoints.count_by_host(id_).keys()) if mine else ():
-            theirs = _own_addresses(tables, id_, host)
+            theirs = _host_access_addresses(tables, id_, host)
             for family in mine.keys() & theirs.keys():
                 yield (host, family), (mine[family], theirs[family])
 
 
-def _own_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int, bytes]:
+def _host_access_addresses(tables: Tables, network: NetworkId, host: HostId) -> dict[int, bytes]:
     """Return the addresses of a host's --host-access endpoint on a network, keyed by length in bytes."""
     for id_ in tables.endpoints.at(network, host):
         endpoint = tables.endpoints[id_]

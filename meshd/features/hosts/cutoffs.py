@@ -11,14 +11,19 @@ from meshd.model import text_first
 from meshd.system.agent.cluster import Cluster
 
 
-def predict(cluster: Cluster, wanted: Settings) -> list[str]:
+def connectivity_loss_warnings(cluster: Cluster, wanted: Settings) -> list[str]:
     """Return a warning for each setting in ``wanted`` that endangers a network in use."""
     peers = [cluster.members[host] for host in cluster.alive() if host != cluster.me]
-    checks = _advertise, _relay, _ip_versions, _vxlan_port
+    checks = (
+        _advertise_change_warnings,
+        _relay_change_warnings,
+        _ip_version_change_warnings,
+        _vxlan_port_change_warnings,
+    )
     return [warning for check in checks for warning in check(cluster, wanted, peers)]
 
 
-def _advertise(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+def _advertise_change_warnings(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
     new = wanted.gossip.advertise
     own = cluster.members[cluster.me].address.host
     if new == cluster.settings.gossip.advertise or (new or cluster.bound.host) == own:
@@ -26,16 +31,16 @@ def _advertise(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Itera
     direct = [peer for peer in peers if peer.id not in cluster.node.routes.topology.indirect]
     if new is None:
         outside = [peer for peer in direct if is_public(peer.facts.address)]
-        if cut := _shared(cluster, outside, only_plain=True):
+        if cut := _describe_shared_overlays(cluster, outside, only_plain=True):
             yield f"removing gossip.advertise may cut off {cut}: only encrypted networks cross NAT without it"
-    elif cut := _shared(cluster, direct, only_plain=True):
+    elif cut := _describe_shared_overlays(cluster, direct, only_plain=True):
         yield (
             f"gossip.advertise may cut off {cut}, because all hosts then send to {new} instead of {own}; to "
             f"let a host at another site join, undo the setting and run: meshctl token --address {new}"
         )
 
 
-def _relay(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+def _relay_change_warnings(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
     if wanted.wireguard.relay or not cluster.settings.wireguard.relay:
         return
     users = {peer.id for peer in peers if cluster.me in peer.facts.relays}
@@ -48,12 +53,13 @@ def _relay(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[
     )
     if names and not spare:
         yield (
-            f"wireguard.relay may cut off {_networks(names)} between {cluster.host_names(users)}, because no "
+            f"wireguard.relay may cut off {_format_network_names(names)} between "
+            f"{cluster.host_names(users)}, because no "
             "other relay is known; keep relay = true until another host that they all reach has joined"
         )
 
 
-def _ip_versions(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+def _ip_version_change_warnings(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
     def versions(settings: Settings) -> set[int]:
         bind = settings.gossip.bind
         second = settings.gossip.second_bind
@@ -61,7 +67,7 @@ def _ip_versions(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Ite
         return {ip_address(each).version for each in (main, second) if each}
 
     for lost in versions(cluster.settings) - versions(wanted):
-        if cut := _shared(
+        if cut := _describe_shared_overlays(
             cluster, (peer for peer in peers if ip_address(peer.facts.address).version == lost)
         ):
             yield (
@@ -70,16 +76,16 @@ def _ip_versions(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Ite
             )
 
 
-def _vxlan_port(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
+def _vxlan_port_change_warnings(cluster: Cluster, wanted: Settings, peers: list[Member]) -> Iterator[str]:
     port = wanted.vxlan.port
     others = (
         peer for peer in peers if peer.id in cluster.hosts and cluster.hosts[peer.id].vxlan_port != port
     )
-    if port != cluster.settings.vxlan.port and (cut := _shared(cluster, others)):
+    if port != cluster.settings.vxlan.port and (cut := _describe_shared_overlays(cluster, others)):
         yield f"a restart will cut off {cut}, because vxlan.port differs there; use one port on all hosts"
 
 
-def _shared(cluster: Cluster, peers: Iterable[Member], *, only_plain: bool = False) -> str:
+def _describe_shared_overlays(cluster: Cluster, peers: Iterable[Member], *, only_plain: bool = False) -> str:
     """Name the overlays that this host shares with any of ``peers``, and those peers. Return "" for none."""
     ids = {peer.id for peer in peers}
     names = []
@@ -91,8 +97,12 @@ def _shared(cluster: Cluster, peers: Iterable[Member], *, only_plain: bool = Fal
         if there := ids & cluster.endpoints.hosts_on(id_):
             names.append(network.name)
             hosts |= there
-    return f"{_networks(sorted(names))} between this host and {cluster.host_names(hosts)}" if names else ""
+    return (
+        f"{_format_network_names(sorted(names))} between this host and {cluster.host_names(hosts)}"
+        if names
+        else ""
+    )
 
 
-def _networks(names: list[str]) -> str:
+def _format_network_names(names: list[str]) -> str:
     return f"{'networks' if names[1:] else 'network'} {text_first(names, PEERS_NAMED_MAX)}"

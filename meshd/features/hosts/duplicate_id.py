@@ -18,7 +18,7 @@ from meshd.config import DATAGRAM_MAX_BYTES, Settings
 from meshd.core.swim.events import Cloned
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.keys import Keyring
-from meshd.core.wire.opened import Greeted
+from meshd.core.wire.opened import HandshakeCompleted
 from meshd.core.wire.seal import Sealer
 from meshd.errors import StateError
 from meshd.features.hosts.own_record import CLONED
@@ -50,7 +50,7 @@ def handle_duplicate(cluster: Cluster, event: Cloned) -> None:
     where = text_ip(event.facts.address)
     state = cluster.settings.host.state_dir
     if event.yields:
-        cluster.tasks.spawn(stop_as_copy, state, where)
+        cluster.tasks.spawn(stop_as_duplicate, state, where)
         return
     cluster.alarms.report(
         CLONED(
@@ -69,7 +69,7 @@ def reset_instructions(settings: Settings) -> str:
     return f"systemctl stop meshd; {remove}; systemctl start meshd"
 
 
-async def stop_as_copy(state_dir: str, where: str) -> None:
+async def stop_as_duplicate(state_dir: str, where: str) -> None:
     """Stop this daemon, because it is a copy of the daemon at the address ``where``.
 
     At its next start, this daemon gets a new identity.
@@ -98,6 +98,6 @@ async def duplicate_answers(udp: socket.socket, me: HostId, ring: Keyring, there
                 with suppress(OSError, WireError):
                     datagram, source = udp.recvfrom(DATAGRAM_MAX_BYTES + 1)
                     found = sealer.open(datagram, Address(*source[:2]), trio.current_time())
-                    if isinstance(found, Greeted) and found.host == me:
+                    if isinstance(found, HandshakeCompleted) and found.host == me:
                         return True
     return False

@@ -34,7 +34,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     """Return every setting, in the order of configs/meshd.toml. Raises ConfigError for an invalid file."""
     path = str(cluster.source)
     try:
-        wanted, said = await in_thread(_read, cluster.source)
+        wanted, said = await in_thread(_read_config_file, cluster.source)
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running = msgspec.to_builtins(cluster.settings)
@@ -58,7 +58,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     return settings
 
 
-def _read(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
+def _read_config_file(source: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the file's settings with and without defaults. Raises ConfigError."""
     text = files.read_config_text(source)
     return msgspec.to_builtins(config.parse(text, str(source))), toml.read(text, str(source))

@@ -21,7 +21,7 @@ from meshd.core.wire.hostkeys import expulsion_text, verify_signature
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.hosts import ringkeys
 from meshd.features.hosts.leave import Handed, commit_removal, transferred
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.system.agent.cluster import Cluster
 
@@ -75,7 +75,7 @@ class ExpelRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     roll_signature: Hex = ""
 
 
-def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
+def draft_expulsion(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     """Draft an expulsion for the operator to sign. Raises NotFound, Conflict.
 
     ``without`` names further hosts to leave off the roll (the list of hosts that stay).
@@ -93,7 +93,7 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
     if (roll := records.build_roll(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
         item = rolls.roll_item(roll, cluster.me)
         packed = encode_item(item)
-        roll_text = rolls.text(cluster.cluster_id, member.id, item.id)
+        roll_text = rolls.text_to_sign(cluster.cluster_id, member.id, item.id)
     elif others:
         raise Conflict(
             "the cluster is too large to leave hosts out; nothing was changed", "expel them one by one"
@@ -111,7 +111,7 @@ def draft(cluster: Cluster, host: str, without: Sequence[str] = ()) -> Draft:
 def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()) -> list[Staying]:
     """List the hosts that get the new ring key, in the order in which they joined."""
     found = []
-    for member in records.staying(cluster.node, expelled, without):
+    for member in records.members_after_expulsion(cluster.node, expelled, without):
         joined = None
         through = ""
         token = ""
@@ -125,7 +125,9 @@ def staying(cluster: Cluster, expelled: HostId, without: Collection[HostId] = ()
     return sorted(found, key=lambda each: (each.joined or 0, each.name, each.id))
 
 
-async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) -> tuple[Member, list[Handed]]:
+async def expel(
+    cluster: Cluster, ring_file: KeyringFile, request: ExpelRequest
+) -> tuple[Member, list[Handed]]:
     """Expel a host and rotate the ring key. Return the host and the new owners of its address blocks.
 
     Expelling a host again has an effect only if the new roll (the list of hosts that stay) excludes more
@@ -146,13 +148,15 @@ async def expel(cluster: Cluster, ring_file: RingFile, request: ExpelRequest) ->
         ringkeys.check_up_to_date(cluster.node)
     if not request.leave_out:
         off_the_roll = () if roll is None else cluster.members.keys() - rolls.RollIndex(roll).hosts.keys()
-        ringkeys.check_all_follow(cluster, without={member.id, *off_the_roll})
-    items = records.records(node, member.id, request.number, signature, roll, cluster.clock.wall_ms())
+        ringkeys.check_members_can_rotate(cluster, without={member.id, *off_the_roll})
+    items = records.build_expulsion_records(
+        node, member.id, request.number, signature, roll, cluster.clock.wall_ms()
+    )
     handed = await commit_removal(cluster, member, items)
     # A host may create a ring key only if it has the records of all expulsions. If this host lacks some, a
     # periodic job rotates the key later.
-    if node.ring.can_make(node.authority):
-        await ringkeys.change(cluster, ring_file)
+    if node.ring.can_create_key(node.authority):
+        await ringkeys.create_ring_key(cluster, ring_file)
     return member, handed
 
 
@@ -162,7 +166,9 @@ def _is_roll_redundant(node: Node, earlier: bytes, roll: Roll) -> bool:
     It is redundant if the roll with the id ``earlier`` is stored, and the new roll excludes no further host.
     """
     listed = rolls.RollIndex(roll).hosts
-    return earlier in node.authority.rolls and all(each.id in listed for each in records.remaining(node))
+    return earlier in node.authority.rolls and all(
+        each.id in listed for each in records.current_members(node)
+    )
 
 
 def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
@@ -173,7 +179,7 @@ def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
         roll = None
         signature = b""
     if isinstance(roll, Roll) and roll.expelled == host:
-        text = rolls.text(cluster.cluster_id, host, rolls.roll_id(roll))
+        text = rolls.text_to_sign(cluster.cluster_id, host, rolls.roll_id(roll))
         if verify_signature(cluster.operator, signature, text):
             return msgspec.structs.replace(roll, signature=signature)
     raise BadRequest("roll: this is not a roll that the operator signed for this host; nothing was changed")

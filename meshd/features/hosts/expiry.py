@@ -2,7 +2,7 @@
 
 import structlog
 
-from meshd.core.plan.expiry import failed_since, long_failed
+from meshd.core.plan.expiry import host_failure_times, long_failed_hosts
 from meshd.core.swim.members import State
 from meshd.model import HostId, text_id
 from meshd.system.agent.cluster import Cluster
@@ -10,7 +10,7 @@ from meshd.system.agent.cluster import Cluster
 log = structlog.get_logger()
 
 
-class Expiry:
+class FailedHostExpiry:
     """Tracks how long each host has been failed."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -26,9 +26,9 @@ class Expiry:
         cluster = self._cluster
         now = cluster.clock.now()
         failed = [member.id for member in cluster.members.values() if member.state == State.FAILED]
-        self.failed_since = failed_since(self.failed_since, failed, now)
+        self.failed_since = host_failure_times(self.failed_since, failed, now)
         age_s = cluster.settings.gossip.failed_rows_age_h * 3600
-        old = long_failed(self.failed_since, now, age_s, others_alive=len(cluster.alive()) > 1)
+        old = long_failed_hosts(self.failed_since, now, age_s, others_alive=len(cluster.alive()) > 1)
         if old == cluster.aged:
             return
         for host in sorted(old - cluster.aged):

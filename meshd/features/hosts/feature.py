@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from meshd.core import node
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.base import Feature
@@ -22,25 +22,25 @@ from meshd.features.hosts import (
     ringkeys,
 )
 from meshd.features.hosts.address_checks import AddressChecks
-from meshd.features.hosts.checksums import Offload
-from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.checksums import ChecksumOffloadTester
+from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.exposure import EXPOSED, exposure_alarm, secret_files
-from meshd.features.hosts.mtuwatch import NARROWEST, MtuWatch, narrowest
-from meshd.features.hosts.narrowpaths import NarrowPaths
+from meshd.features.hosts.mtuwatch import NARROWEST, MtuWatch, smallest_path_mtu
+from meshd.features.hosts.narrowpaths import PathMtuAdjuster
 from meshd.features.hosts.own_record import OwnRecord
-from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
 from meshd.features.hosts.reload import Reloaded, reload
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.monitor.prober import Prober
 from meshd.model import Forgotten, HostFacts, Kind
 from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job, Update
+from meshd.system.agent.hooks import Hooks, Job, RecordUpdate
 from meshd.system.agent.reports import DevicesChanged
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 RESOURCES = (
     "/v1/settings", "/v1/reload", "/v1/drain", "/v1/undrain", "/v1/leave", "/v1/members", "/v1/forget",
@@ -62,22 +62,27 @@ async def _routes() -> Sequence[Route]:
 class HostsFeature(Feature):
     """Manages this host's membership of the cluster."""
 
-    routes = (Deferred(RESOURCES, _routes),)
+    routes = (DeferredHandlers(RESOURCES, _routes),)
 
     def __init__(
-        self, cluster: Cluster, seeds: Seeds, endpoint_ctx: EndpointContext, prober: Prober, served: Served
+        self,
+        cluster: Cluster,
+        seeds: Seeds,
+        endpoint_ctx: EndpointContext,
+        prober: Prober,
+        served: ServiceIndex,
     ) -> None:
         self.cluster = cluster
         self.seeds = seeds
         self.endpoint_ctx = endpoint_ctx
         self.prober = prober
         self.mtu_watch = MtuWatch()
-        self.offload = Offload()
+        self.offload = ChecksumOffloadTester()
         self.own_record = OwnRecord(cluster)
-        self.own_address = OwnAddress(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
-        self.ring_file = RingFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
-        self.expiry = Expiry(cluster)
-        self.narrow_paths = NarrowPaths(cluster, served)
+        self.own_address = OwnAddressWatch(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
+        self.ring_file = KeyringFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
+        self.expiry = FailedHostExpiry(cluster)
+        self.narrow_paths = PathMtuAdjuster(cluster, served)
 
     async def reload(self) -> Reloaded:
         """Reload the configuration file. Raises MeshdError, in which case nothing has changed."""
@@ -95,12 +100,12 @@ class HostsFeature(Feature):
         def forgotten(change: Change) -> None:
             if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
                 cluster.tasks.background(
-                    leave.end_forgotten, cluster, self.endpoint_ctx.adoption, change.body
+                    leave.stop_after_removal, cluster, self.endpoint_ctx.adoption, change.body
                 )
             elif change.body is not None and cluster.node.in_sync(cluster.clock.now()):
-                cluster.tasks.background(leave.take_over, cluster)
+                cluster.tasks.background(leave.take_over_inherited_blocks, cluster)
 
-        def host_changed(update: Update) -> None:
+        def host_changed(update: RecordUpdate) -> None:
             if update.sender is not None and update.key.id == cluster.me:
                 cluster.tasks.background(own_record.republish_if_stale)
             if not cluster.operator and isinstance(update.body, HostFacts) and update.body.operator:
@@ -113,13 +118,13 @@ class HostsFeature(Feature):
         def batch_s() -> float:
             return len(cluster.members) * BATCH_S_PER_MEMBER
 
-        check_expiry = cluster.tasks.batched(expiry.check, batch_s)
+        check_expiry = cluster.tasks.batching_handler(expiry.check, batch_s)
 
         def member_changed(event: object) -> None:
             check_expiry(event)
             recheck_admission(event)
 
-        def ring_changed(event: node.RingChanged) -> None:
+        def ring_changed(event: node.KeyringChanged) -> None:
             cluster.tasks.background(self.ring_file.save, cluster)
             recheck_admission(event)
             # If a rotation leaves only one ring key, a host was expelled. That host may still have a TCP
@@ -139,10 +144,12 @@ class HostsFeature(Feature):
         yield Hooks(
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},
             on_event={
-                node.PathChanged: cluster.tasks.batched(partial(self.mtu_watch.check, cluster), batch_s),
-                node.RingChanged: ring_changed,
-                node.JoinAsked: cluster.tasks.in_background(partial(invitations.admit, cluster)),
-                node.Refused: lambda _: admission_checks.update_alarm(cluster),
+                node.PathMtuChanged: cluster.tasks.batching_handler(
+                    partial(self.mtu_watch.check, cluster), batch_s
+                ),
+                node.KeyringChanged: ring_changed,
+                node.JoinRequested: cluster.tasks.in_background(partial(invitations.admit, cluster)),
+                node.RingKeyRefused: lambda _: admission_checks.update_alarm(cluster),
                 swim.Cloned: partial(duplicate_id.handle_duplicate, cluster),
                 swim.MemberAlive: member_changed,
                 swim.MemberFailed: member_changed,
@@ -182,26 +189,26 @@ class HostsFeature(Feature):
                 Job(own_record.republish_if_stale),
                 Job(partial(self.ring_file.save, cluster)),
                 Job(
-                    partial(ringkeys.change_if_due, cluster, self.ring_file),
+                    partial(ringkeys.rotate_if_exposed, cluster, self.ring_file),
                     polls=lambda: cluster.node.authority.expelled,
                 ),
-                Job(partial(operators.drop_former, cluster, self.own_record)),
+                Job(partial(operators.drop_former_keys, cluster, self.own_record)),
                 Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
-                Job(partial(leave.take_over, cluster), needs_sync=True),
-                Job(partial(leave.hand_back, cluster), needs_sync=True),
+                Job(partial(leave.take_over_inherited_blocks, cluster), needs_sync=True),
+                Job(partial(leave.return_inherited_blocks, cluster), needs_sync=True),
                 Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 Job(
-                    partial(leave.name_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
+                    partial(leave.appoint_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
                     needs_sync=True,
                 ),
                 Job(expiry.check, polls=lambda: expiry.failed_since),
                 Job(partial(self.mtu_watch.check, cluster)),
             ],
             queries=[
-                invitations.LIST.answered_by(partial(invitations.issued_here, cluster)),
-                invitations.REVOKE.answered_by(partial(invitations.revoke_here, cluster)),
+                invitations.LIST.answered_by(partial(invitations.list_local_tokens, cluster)),
+                invitations.REVOKE.answered_by(partial(invitations.revoke_local_token, cluster)),
                 paths.QUERY.answered_by(partial(paths.own_measurements, cluster, self.prober)),
-                NARROWEST.answered_by(partial(narrowest, cluster)),
+                NARROWEST.answered_by(partial(smallest_path_mtu, cluster)),
             ],
         )
         yield Hooks(
@@ -210,7 +217,7 @@ class HostsFeature(Feature):
                 Kind.SERVICE: self.narrow_paths.service_changed,
             },
             on_event={
-                node.PathChanged: self.narrow_paths.path_changed,
+                node.PathMtuChanged: self.narrow_paths.path_changed,
                 node.TopologyChanged: self.narrow_paths.topology_changed,
                 DevicesChanged: self.narrow_paths.device_changed,
             },

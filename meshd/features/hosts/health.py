@@ -40,7 +40,7 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     if trouble := cluster.gossip.trouble():
         found.append(_send_error_alarm(cluster, trouble))
     found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
-    for error in _refusals(cluster.reconciler):
+    for error in _kernel_errors(cluster.reconciler):
         # A feature's own alarm may quote the error already.
         if isinstance(error, MissingOptionError) and not any(error.what in each.summary for each in found):
             found.append(error.alarm)
@@ -49,13 +49,16 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     return found
 
 
-def _refusals(reconciler: Reconciler) -> list[KernelError | None]:
+def _kernel_errors(reconciler: Reconciler) -> list[KernelError | None]:
     return [*reconciler.failures().values(), *(ruleset.error for ruleset in reconciler.rulesets())]
 
 
 def is_repairable(reconciler: Reconciler) -> bool:
     """Return False if the kernel or nft does not support one of the objects that count as missing."""
-    errors = [*reconciler.failures().values(), *(r.error for r in reconciler.rulesets() if not r.given_up)]
+    errors = [
+        *reconciler.failures().values(),
+        *(r.error for r in reconciler.rulesets() if not r.is_skipped_as_unsupported),
+    ]
     return not any(error and error.errno == errno.EOPNOTSUPP for error in errors)
 
 
@@ -96,10 +99,10 @@ async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
         line = status_line(cluster, mtu_watch)
         if line != sent and notify(line):
             sent = line
-        await trio.sleep_until(wakeups.after(STATUS_S))
+        await trio.sleep_until(wakeups.aligned_deadline_after(STATUS_S))
         if line == sent:
-            with trio.move_on_at(wakeups.after(QUIET_STATUS_S)):
-                await cluster.activity.while_quiet()
+            with trio.move_on_at(wakeups.aligned_deadline_after(QUIET_STATUS_S)):
+                await cluster.activity.wait_for_activity()
 
 
 def check_disk(cluster: Cluster) -> None:

@@ -13,10 +13,10 @@ import msgspec
 import structlog
 import trio
 
-from meshd.core.node import JoinAsked, Node
-from meshd.core.node.gate import NotCurrent, invitation, next_token_record, token_id
+from meshd.core.node import JoinRequested, Node
+from meshd.core.node.gate import RingKeyOutdated, next_token_record, token_id, token_record_body
 from meshd.core.swim.members import State
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.core.wire.keys import SECRET_BYTES, RingKey
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.hosts import queries
@@ -33,10 +33,10 @@ LONGEST_S = 366 * 24 * 3600
 NAMED_MAX = 5
 STATES = {
     None: "valid",
-    Answer.USED_UP: "used",
-    Answer.EXPIRED: "expired",
-    Answer.REVOKED: "revoked",
-    Answer.OUTDATED: "outdated",
+    KeyRequestStatus.USED_UP: "used",
+    KeyRequestStatus.EXPIRED: "expired",
+    KeyRequestStatus.REVOKED: "revoked",
+    KeyRequestStatus.OUTDATED: "outdated",
 }
 _one_at_a_time = trio.Lock()  # held from reading a token's record until its next version is written
 
@@ -75,7 +75,7 @@ LIST = Query("tokens", NoneType, list[ListedToken])
 REVOKE = Query("revoke-token", str, list[ListedToken])  # the request is a token's id
 
 
-async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
+async def create_token(cluster: Cluster, request: InviteRequest) -> RingKey:
     """Create a single-use or expiring token, and return its key. Raises BadRequest, Unavailable (disk)."""
     if not (request.once or request.expires_s):
         raise BadRequest("once or expires_s is missing", "for the shared token: GET /v1/token")
@@ -94,8 +94,10 @@ async def invite(cluster: Cluster, request: InviteRequest) -> RingKey:
 
 
 def _expired_long_ago(node: Node, item: Item, now_ms: int) -> bool:
-    ended = node.gate.why_token_invalid(invitation(item), now_ms)
-    ended_ms = invitation(item).expires_ms if ended == Answer.EXPIRED else item.version.counter
+    ended = node.gate.why_token_invalid(token_record_body(item), now_ms)
+    ended_ms = (
+        token_record_body(item).expires_ms if ended == KeyRequestStatus.EXPIRED else item.version.counter
+    )
     return ended is not None and ended_ms < now_ms - REMEMBERED_MS
 
 
@@ -105,17 +107,17 @@ async def bind_old_tokens(cluster: Cluster) -> None:
     Call at start. Raises Unavailable (disk).
     """
     async with _one_at_a_time:
-        if bound := cluster.node.gate.bind_earlier_tokens():
+        if bound := cluster.node.gate.bind_legacy_tokens():
             await cluster.writer.commit(bound)
 
 
-async def admit(cluster: Cluster, event: JoinAsked) -> None:
+async def admit(cluster: Cluster, event: JoinRequested) -> None:
     """Answer a host that presents a token, after recording its admission. Raises Unavailable (disk)."""
     gate = cluster.node.gate
     async with _one_at_a_time:
-        if (applicant := gate.applicant(event.datagram, cluster.clock.now())) is None:
+        if (applicant := gate.identify_applicant(event.datagram, cluster.clock.now())) is None:
             return
-        with contextlib.suppress(NotCurrent):  # the joining host will repeat its request
+        with contextlib.suppress(RingKeyOutdated):  # the joining host will repeat its request
             if records := gate.admission_records(applicant, cluster.clock.wall_ms()):
                 await cluster.writer.commit(records)
             refusal = gate.applicant_refusal(applicant, cluster.clock.wall_ms())
@@ -127,22 +129,22 @@ async def admit(cluster: Cluster, event: JoinAsked) -> None:
             cluster.gossip.pump()
 
 
-async def listed(cluster: Cluster) -> Tokens:
+async def list_tokens(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
     found, unanswered = await _ask_all(cluster, LIST, None)
-    shared = ListedToken(_shared_id(cluster.node), "shared", STATES[None], "", None, None, [])
+    shared = ListedToken(_shared_token_id(cluster.node), "shared", STATES[None], "", None, None, [])
     return Tokens([shared, *sorted(found, key=lambda each: (each.created or 0, each.id))], unanswered)
 
 
 async def revoke(cluster: Cluster, id_: str) -> ListedToken:
     """Revoke a token, whichever host created it. Raises NotFound, Conflict, Unavailable."""
-    if id_ == _shared_id(cluster.node):
+    if id_ == _shared_token_id(cluster.node):
         raise Conflict(
             "the shared token contains the ring key and stays valid until that key is rotated; "
             "nothing was changed",
             "to invalidate this token and all others: meshctl key rotate",
         )
-    if found := await revoke_here(cluster, id_):
+    if found := await revoke_local_token(cluster, id_):
         return found[0]
     found, unanswered = await _ask_all(cluster, REVOKE, id_)
     if found:
@@ -156,7 +158,7 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
     raise NotFound(f"no token {id_[:64]!r}", "meshctl token ls lists them")
 
 
-def _shared_id(node: Node) -> str:
+def _shared_token_id(node: Node) -> str:
     return token_id(node.gate.shared_token(node.ring.key))
 
 
@@ -171,7 +173,7 @@ async def _ask_all(
 
 
 def _describe_token(cluster: Cluster, item: Item) -> ListedToken:
-    body = invitation(item)
+    body = token_record_body(item)
     return ListedToken(
         id=token_id(item),
         kind="once" if body.once else "expiring",
@@ -183,7 +185,7 @@ def _describe_token(cluster: Cluster, item: Item) -> ListedToken:
     )
 
 
-async def revoke_here(cluster: Cluster, id_: str) -> list[ListedToken]:
+async def revoke_local_token(cluster: Cluster, id_: str) -> list[ListedToken]:
     """Revoke a token and return it, if this host has issued it. Raises Unavailable (disk)."""
     async with _one_at_a_time:
         now_ms = cluster.clock.wall_ms()
@@ -195,6 +197,6 @@ async def revoke_here(cluster: Cluster, id_: str) -> list[ListedToken]:
     return [_describe_token(cluster, item) for item in revoked]
 
 
-async def issued_here(cluster: Cluster, _: None) -> list[ListedToken]:
+async def list_local_tokens(cluster: Cluster, _: None) -> list[ListedToken]:
     """Answer another host's query for the tokens that this host has issued."""
     return [_describe_token(cluster, item) for item in cluster.store.live(Kind.INVITATION)]

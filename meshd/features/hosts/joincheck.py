@@ -31,7 +31,7 @@ async def may_join(cluster: Cluster, peer: HostId, address: Address) -> bool:
     With [gossip] advertise it always may: the operator vouches for that address, and `status` reports a wrong
     one.
     """
-    if _is_newcomer(cluster) and not await _check(cluster, peer, address):
+    if _is_newcomer(cluster) and not await _check_nat_before_join(cluster, peer, address):
         await trio.sleep(RETRY_S)
         return False
     cluster.alarms.clear(NAT_REFUSED)
@@ -43,7 +43,7 @@ def _is_newcomer(cluster: Cluster) -> bool:
     return alone and cluster.settings.gossip.advertise is None
 
 
-async def _check(cluster: Cluster, peer: HostId, address: Address) -> bool:
+async def _check_nat_before_join(cluster: Cluster, peer: HostId, address: Address) -> bool:
     """Mark this host as hidden if it is behind NAT, or return False if it must not join yet."""
     streams = cluster.peers.streams
     own = cluster.members[cluster.me].facts.address
@@ -54,23 +54,23 @@ async def _check(cluster: Cluster, peer: HostId, address: Address) -> bool:
     if facts is None or not seen or (seen == own and not facts.hidden):
         return True
     try:
-        members = await _members(streams, peer, address)
+        members = await _fetch_peer_members(streams, peer, address)
     except FAILURES:
         return False
     # The peer may be behind the same router, or be reached through another address than the members use.
     if facts.hidden or Address.unpack(facts.address, facts.port) != address:
-        peer, seen = await _ask_witness(streams, members) or (peer, seen)
+        peer, seen = await _query_observed_address(streams, members) or (peer, seen)
     if seen == own or not _is_newcomer(cluster):
         return True
     if old := [member for member in members if CAPABILITY not in member.facts.features]:
-        cluster.alarms.report(_refusal(own, seen, old))
+        cluster.alarms.report(_upgrade_needed_alarm(own, seen, old))
         return False
     cluster.node.seen_before_joining(peer, seen, cluster.clock.now())
     cluster.gossip.pump()
     return True
 
 
-async def _members(streams: Streams, peer: HostId, address: Address) -> list[Member]:
+async def _fetch_peer_members(streams: Streams, peer: HostId, address: Address) -> list[Member]:
     """Return the members that ``peer`` knows, except those that have left or were forgotten."""
     items = await streams.read_records(peer, address, (Kind.MEMBER, Kind.FORGOTTEN))
     forgotten = {item.id for item in items if item.kind == Kind.FORGOTTEN and not item.dead}
@@ -82,7 +82,7 @@ async def _members(streams: Streams, peer: HostId, address: Address) -> list[Mem
     return [member for member in members if member.state is not State.LEFT]
 
 
-async def _ask_witness(streams: Streams, members: Sequence[Member]) -> tuple[HostId, bytes] | None:
+async def _query_observed_address(streams: Streams, members: Sequence[Member]) -> tuple[HostId, bytes] | None:
     """Return a member that is not behind NAT, and the packed address at which it sees this host."""
     for member in [m for m in members if m.state is State.ALIVE and not m.facts.hidden][:WITNESSES]:
         with suppress(*FAILURES):
@@ -92,7 +92,7 @@ async def _ask_witness(streams: Streams, members: Sequence[Member]) -> tuple[Hos
     return None
 
 
-def _refusal(own: bytes, seen: bytes, old: Sequence[Member]) -> Alarm:
+def _upgrade_needed_alarm(own: bytes, seen: bytes, old: Sequence[Member]) -> Alarm:
     names = text_first(old, PEERS_NAMED_MAX, capabilities.member_text)
     hint = "upgrade meshd there, and this host joins by itself"
     if any(member.state is State.FAILED for member in old):

@@ -1,8 +1,8 @@
 """Removes a host from the cluster permanently, and transfers its address blocks.
 
 A running host leaves by itself (``leave``). If a host is off for good, an operator says so (``forget``), and
-its successors take its blocks (``take_over``). state/addresses/successors.py chooses the successors, and
-node/takeover.py decides when they may take the blocks.
+its successors take its blocks (``take_over_inherited_blocks``). state/addresses/successors.py chooses the
+successors, and node/takeover.py decides when they may take the blocks.
 """
 
 import time
@@ -26,13 +26,13 @@ from meshd.core.state.addresses.successors import (
     line_of_succession,
     successor_of_forgotten,
     successor_of_leaving,
-    transfers,
+    transfer_grants,
 )
 from meshd.core.state.lookup import matching_hosts
 from meshd.core.swim.members import Member, State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
-from meshd.features.addresses.split import creator, write_root
-from meshd.features.endpoints.adopt import adopt_no_more
+from meshd.features.addresses.split import network_creator, write_root_grant
+from meshd.features.endpoints.adopt import stop_adoption
 from meshd.features.endpoints.adoption import Adoption
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach_all
@@ -90,9 +90,9 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         cluster.alarms.suspend_allocation("this host is leaving the cluster")
         try:
             await _wait_for_attaches(cluster.locks)
-            adopt_no_more(cluster, endpoint_ctx.adoption)
+            stop_adoption(cluster, endpoint_ctx.adoption)
             await detach_all(endpoint_ctx, [*cluster.attachments])
-            handed = await transfer(cluster, endpoint_ctx.address_ctx.grant_requests)
+            handed = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
         except BaseException:
             cluster.alarms.resume_allocation()
             raise
@@ -130,14 +130,14 @@ def _announce_and_stop(cluster: Cluster) -> None:
     cluster.left.set()
 
 
-async def end_forgotten(cluster: Cluster, adoption: Adoption, forgotten: Forgotten) -> None:
+async def stop_after_removal(cluster: Cluster, adoption: Adoption, forgotten: Forgotten) -> None:
     """Stop this daemon after learning that an operator has forgotten this host.
 
     The daemon first waits until it is in sync with its peers, because only then may the reconciler delete
     meshd's kernel objects.
     """
     cluster.alarms.report(FORGOTTEN(removal_message(forgotten)))
-    adopt_no_more(cluster, adoption)
+    stop_adoption(cluster, adoption)
     with trio.move_on_after(FORGOTTEN_LINGER_S):
         while not cluster.node.in_sync(cluster.clock.now()):  # noqa: ASYNC110 - changes with each probe
             await trio.sleep(LEAVE_ASK_S)
@@ -146,14 +146,14 @@ async def end_forgotten(cluster: Cluster, adoption: Adoption, forgotten: Forgott
     _announce_and_stop(cluster)
 
 
-async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
+async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
     """Transfer all of this host's address blocks to its successors.
 
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
     alive = [host for host in grant_recipients(cluster) if host != cluster.me]
-    if alive and (await peer_waits.awaited_for_freshness(cluster) or cluster.alarms.state_in_doubt):
+    if alive and (await peer_waits.members_to_confirm_state(cluster) or cluster.alarms.state_in_doubt):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
         alive = []
 
@@ -161,19 +161,21 @@ async def transfer(cluster: Cluster, grant_requests: GrantRequests) -> Farewell:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
     before = _earlier_transfers(cluster)
-    await _write_roots(cluster, {cluster.me})
-    grants = transfers(cluster.grants, _networks(cluster), cluster.me, successor)
+    await _write_root_grants(cluster, {cluster.me})
+    grants = transfer_grants(cluster.grants, _grant_network_ids(cluster), cluster.me, successor)
     if grants:
         await cluster.writer.commit(grants)
     asked: dict[HostId, list[Item]] = {}
     for item in [*before, *grants]:
-        for host in {*line_of_succession(cluster.grants, item.id), _grant(item).owner} & {*alive}:
+        for host in {*line_of_succession(cluster.grants, item.id), _grant_body(item).owner} & {*alive}:
             asked.setdefault(host, []).append(item)
     silent = await grant_requests.held_by(asked, LEAVE_CONFIRM_S)
-    return Farewell(_describe_grants(cluster, map(_grant, grants)), sorted(map(cluster.host_name, silent)))
+    return Farewell(
+        _describe_grants(cluster, map(_grant_body, grants)), sorted(map(cluster.host_name, silent))
+    )
 
 
-async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
+async def _write_root_grants(cluster: Cluster, creators: Collection[HostId]) -> None:
     """Write the initial grant of single addresses for each network that one of ``creators`` created.
 
     Single addresses are allocated on their own, not as an IPv4 and IPv6 pair (state/addresses/singles.py). A
@@ -181,8 +183,8 @@ async def _write_roots(cluster: Cluster, creators: Collection[HostId]) -> None:
     a grant records.
     """
     for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
-        if creator(cluster, item.id) in creators:
-            await write_root(cluster, item.id)
+        if network_creator(cluster, item.id) in creators:
+            await write_root_grant(cluster, item.id)
 
 
 def _earlier_transfers(tables: Tables) -> list[Item]:
@@ -193,7 +195,7 @@ def _earlier_transfers(tables: Tables) -> list[Item]:
     """
     given = [
         block.grant
-        for network in _networks(tables)
+        for network in _grant_network_ids(tables)
         if not tables.grants.owned(network, tables.me)
         for _, block in tables.grants.blocks(network)
     ]
@@ -245,10 +247,12 @@ async def commit_removal(cluster: Cluster, member: Member, records: Sequence[Ite
     Raises Unavailable (disk).
     """
     book = cluster.grants
-    networks = _networks(cluster)
+    networks = _grant_network_ids(cluster)
     forgotten = cluster.forgotten
     earlier = [
-        host for host in sorted(forgotten) if takeover.inherited(book, networks, host, member.id, forgotten)
+        host
+        for host in sorted(forgotten)
+        if takeover.inheritance_grants(book, networks, host, member.id, forgotten)
     ]
     await cluster.writer.commit(records)
     return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
@@ -261,32 +265,34 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     """
     book = tables.grants
     forgotten = tables.forgotten
-    due = transfers(book, _networks(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten))
-    return _describe_grants(tables, map(_grant, due)) + _taken_over(tables, giver)
+    due = transfer_grants(
+        book, _grant_network_ids(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten)
+    )
+    return _describe_grants(tables, map(_grant_body, due)) + _blocks_inherited_from(tables, giver)
 
 
 def awaited_members(cluster: Cluster) -> list[str]:
     """Name the failed members that must return before any host may take over a forgotten host's addresses."""
-    networks = _networks(cluster)
+    networks = _grant_network_ids(cluster)
     pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
     return peer_waits.failed_member_names(cluster) if pending else []
 
 
-async def take_over(cluster: Cluster) -> None:
+async def take_over_inherited_blocks(cluster: Cluster) -> None:
     """Take over the address blocks that this host inherits from forgotten hosts. Raises Unavailable (disk).
 
     Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
     alarm = None
     if cluster.forgotten and not cluster.alarms.allocation_stopped:
-        await _write_roots(cluster, cluster.forgotten)
-        due = partial(takeover.due, cluster.node, cluster.grants)
-        if due(_networks(cluster)):
-            if await peer_waits.awaited_for_takeover(cluster):
+        await _write_root_grants(cluster, cluster.forgotten)
+        due = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
+        if due(_grant_network_ids(cluster)):
+            if await peer_waits.members_blocking_takeover(cluster):
                 alarm = _takeover_alarm(peer_waits.failed_member_names(cluster))
             elif not cluster.alarms.allocation_stopped:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
-                await cluster.writer.commit(due(_networks(cluster)))
+                await cluster.writer.commit(due(_grant_network_ids(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
@@ -301,7 +307,7 @@ def _takeover_alarm(hosts: Sequence[str]) -> Alarm | None:
     )
 
 
-async def hand_back(cluster: Cluster) -> None:
+async def return_inherited_blocks(cluster: Cluster) -> None:
     """Give back address blocks that this host took over from a forgotten host, if the `forget` was undone.
 
     A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
@@ -309,7 +315,7 @@ async def hand_back(cluster: Cluster) -> None:
     """
     if cluster.alarms.allocation_stopped or not cluster.grants.provisional:
         return
-    grants, marks = takeover.withdrawn(cluster.node, cluster.grants, _networks(cluster))
+    grants, marks = takeover.undo_invalid_takeovers(cluster.node, cluster.grants, _grant_network_ids(cluster))
     for grant in grants:
         # Record the grant before the commit, so that no attach uses the address block meanwhile.
         cluster.grants.add(grant)
@@ -317,7 +323,7 @@ async def hand_back(cluster: Cluster) -> None:
         await cluster.writer.commit(grants, marks)
 
 
-async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> None:
+async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) -> None:
     """Appoint successors (hosts that inherit a forgotten host's addresses) where a network has too few.
 
     Only the host that owns a network's first address appoints that network's successors.
@@ -336,12 +342,14 @@ async def name_successors(cluster: Cluster, grant_requests: GrantRequests) -> No
             else appointment_grant(book, network, cluster.me, hosts, gone)
         )
 
-    for network in _networks(cluster):
+    for network in _grant_network_ids(cluster):
         while (item := due(network)) is not None:
             known = book.uncontested_grants(network)
             if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _unconfirming_hosts(cluster, grant_requests, _grant(item).successors, known):
+            if silent := await _unconfirming_hosts(
+                cluster, grant_requests, _grant_body(item).successors, known
+            ):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
@@ -365,16 +373,16 @@ async def _unconfirming_hosts(
     return set()
 
 
-def _taken_over(tables: Tables, host: HostId) -> list[Handed]:
+def _blocks_inherited_from(tables: Tables, host: HostId) -> list[Handed]:
     mine = [
         tables.grants.grant(block.grant)
-        for network in _networks(tables)
+        for network in _grant_network_ids(tables)
         for block in tables.grants.owned(network, tables.me)
     ]
     return _describe_grants(tables, [grant for grant in mine if grant is not None and grant.donor == host])
 
 
-def _networks(tables: Tables) -> list[bytes]:
+def _grant_network_ids(tables: Tables) -> list[bytes]:
     """Return the ids under which grants are filed.
 
     Each network has two: its own id for address blocks, and a derived id for addresses that are owned singly
@@ -437,7 +445,7 @@ def _describe_grant(tables: Tables, grant: Grant) -> Handed:
     return Handed(name, block, tables.host_name(grant.owner), away)
 
 
-def _grant(item: Item) -> Grant:
+def _grant_body(item: Item) -> Grant:
     if not isinstance(item.body, Grant):
         raise TypeError("not a grant")
     return item.body

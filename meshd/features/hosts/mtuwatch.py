@@ -9,7 +9,7 @@ import trio
 
 from meshd.alarms import AlarmKind
 from meshd.config import MTU_HOSTS_NAMED
-from meshd.core.state.pathcheck import Mismatch, mismatches
+from meshd.core.state.pathcheck import MtuMismatch, find_mtu_mismatches
 from meshd.features.hosts import queries
 from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
@@ -41,7 +41,7 @@ async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> in
     return cluster.node.known_path_mtu(host)
 
 
-async def narrowest(cluster: Cluster, asker: HostId) -> int:
+async def smallest_path_mtu(cluster: Cluster, asker: HostId) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
     # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
     back = await measure(cluster, asker, restart=False)
@@ -52,7 +52,9 @@ class MtuWatch:
     """Tracks the paths whose MTU is currently too small."""
 
     def __init__(self) -> None:
-        self._found: dict[Mismatch, Mismatch] = {}  # the keys lack the text, in which the advice may change
+        self._found: dict[
+            MtuMismatch, MtuMismatch
+        ] = {}  # the keys lack the text, in which the advice may change
         # The smallest path MTU that the other ends of narrow paths have reported, or 0. A path is often
         # narrower in one direction, and the advised MTU must fit both.
         self._elsewhere = 0
@@ -65,7 +67,7 @@ class MtuWatch:
         name = cluster.host_name
         whole_only = {host for host, path in cluster.node.paths.items() if path.fragments is False}
         indirect = cluster.node.routes.topology.indirect
-        wrong = mismatches(
+        wrong = find_mtu_mismatches(
             cluster.me,
             alive,
             cluster.hosts,
@@ -82,11 +84,11 @@ class MtuWatch:
         for key, each in found.items():
             if key not in before:
                 log.warning("alarm", kind="mtu-mismatch", text=each.text)
-                cluster.events.publish("mtu-mismatch", **_fields(each))
+                cluster.events.publish("mtu-mismatch", **_mismatch_event_fields(each))
         for key, each in before.items():
             if key not in found:
                 log.info("mended", kind="mtu-mismatch", text=each.text)
-                cluster.events.publish("mtu-mended", **_fields(each))
+                cluster.events.publish("mtu-mended", **_mismatch_event_fields(each))
         needed = max((each.needed for each in wrong if each.kind == "narrow"), default=0)
         if not needed:
             self._elsewhere = 0
@@ -97,9 +99,9 @@ class MtuWatch:
         else:
             self._ask_at = now + (ASK_EVERY_S if self._ask_at else ASK_AGAIN_S)
             narrow = sorted((host for host in paths if paths[host] < needed), key=paths.__getitem__)
-            cluster.tasks.background(self._ask, cluster, narrow[:MTU_HOSTS_NAMED])
+            cluster.tasks.background(self._query_peer_mtus, cluster, narrow[:MTU_HOSTS_NAMED])
 
-    async def _ask(self, cluster: Cluster, hosts: list[HostId]) -> None:
+    async def _query_peer_mtus(self, cluster: Cluster, hosts: list[HostId]) -> None:
         told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)
         self._elsewhere = min(filter(None, told.values()), default=0)
         self.check(cluster)
@@ -111,6 +113,6 @@ class MtuWatch:
         return [each.text for each in self._found.values()][:MTU_HOSTS_NAMED] + rest
 
 
-def _fields(found: Mismatch) -> dict[str, object]:
+def _mismatch_event_fields(found: MtuMismatch) -> dict[str, object]:
     sizes = {"carried": found.carried, "needed": found.needed}
     return {"mismatch": found.kind, "hosts": list(found.hosts), **sizes, "text": found.text}

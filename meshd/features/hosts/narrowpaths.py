@@ -19,20 +19,20 @@ from contextlib import closing
 import structlog
 import trio
 
-from meshd.core.node import PathChanged, TopologyChanged
+from meshd.core.node import PathMtuChanged, TopologyChanged
 from meshd.core.plan import clamp, names, tunnel
 from meshd.core.plan.kerneloptions import MISSING, MissingOptionError
-from meshd.core.plan.narrowroutes import NarrowRoutes
+from meshd.core.plan.narrowroutes import PathMtuRoutes
 from meshd.core.plan.objects import Finding, Route
-from meshd.core.plan.service_devices import Served
-from meshd.core.state.networks.encrypted import is_encrypted, overlay_needs, tunnel_room
-from meshd.core.state.pathcheck import Limit, limit_of, relayed_limit
+from meshd.core.plan.service_devices import ServiceIndex
+from meshd.core.state.networks.encrypted import is_encrypted, max_tunnel_packet_size, required_underlay_mtu
+from meshd.core.state.pathcheck import PathMtuLimit, direct_path_limit, relayed_limit
 from meshd.errors import KernelError
 from meshd.features.hosts.pathlimits import PathLimits
 from meshd.model import HostId, NetworkId, Service
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Update
+from meshd.system.agent.hooks import RecordUpdate
 from meshd.system.agent.reports import DevicesChanged
 from meshd.system.kernel.firewall import nflog
 
@@ -45,14 +45,14 @@ PAUSE_S = 1.0  # the minimum time between rounds in a large cluster, unless an I
 PEERS_PER_ROUND = 32  # the other peers wait for their turn, so a round costs the same in a large cluster
 
 
-class NarrowPaths:
+class PathMtuAdjuster:
     """Keeps the tunnels' MTUs and the clamping rules in line with the measured paths."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
         self._limits = PathLimits(cluster, served)
         self.ruleset = self._limits.ruleset
-        self.routes = NarrowRoutes(cluster.settings.vxlan.port)
+        self.routes = PathMtuRoutes(cluster.settings.vxlan.port)
         self._wake = trio.Event()
         self._turns: deque[HostId] = deque()  # the peers whose learned path MTU is read next
         self._learned: dict[HostId, int] = {}  # the kernel's path MTUs that are too small for a network
@@ -69,7 +69,7 @@ class NarrowPaths:
         self._hears_errors = False
         self._ended = False
 
-    def path_changed(self, event: PathChanged) -> None:
+    def path_changed(self, event: PathMtuChanged) -> None:
         """Start a round now if a path has become narrower than this host's interface, or was narrow."""
         cluster = self._cluster
         path = cluster.node.paths.get(event.peer)
@@ -87,7 +87,7 @@ class NarrowPaths:
             self.routes.tunnels.recheck()
             self._wake.set()
 
-    def endpoint_changed(self, update: Update) -> None:
+    def endpoint_changed(self, update: RecordUpdate) -> None:
         """Clamp a new endpoint behind a narrow path before its first connection."""
         if self._limits.limits:
             self._limits.update(update.key.id)
@@ -95,7 +95,7 @@ class NarrowPaths:
         if endpoint is not None and endpoint.host == self._cluster.me and endpoint.network not in self._used:
             self._wake.set()
 
-    def service_changed(self, update: Update) -> None:
+    def service_changed(self, update: RecordUpdate) -> None:
         """Start a round now if a published service may bring a network into use."""
         service = update.body
         if isinstance(service, Service) and service.published and service.network not in self._used:
@@ -108,7 +108,7 @@ class NarrowPaths:
             self._wake = trio.Event()
             try:
                 if not inherited:
-                    await self._inherit()
+                    await self._adopt_existing_mtus()
                     inherited = True
                 await self.look()
                 self._cluster.alarms.clear(MISSING)
@@ -117,18 +117,18 @@ class NarrowPaths:
             except KernelError as error:
                 log.warning("tunnel MTU not adjusted", error=error.what, seldom=True)
             earliest = trio.current_time() + PAUSE_S
-            with trio.move_on_at(wakeups.after(self._round_s())):
+            with trio.move_on_at(wakeups.aligned_deadline_after(self._round_interval_s())):
                 await self._wake.wait()
             if len(self._cluster.node.paths) > PEERS_PER_ROUND:
-                await self._pause(earliest)
+                await self._wait_for_next_round(earliest)
 
-    def _round_s(self) -> float:
+    def _round_interval_s(self) -> float:
         if self._learned.keys() - self._mtus.keys():
             return MEASURING_S
         is_idle = self._hears_errors and not (self._programmed or self._limits.limits)
         return QUIET_S if is_idle and self._cluster.activity.is_quiet else ROUND_S
 
-    async def _pause(self, until: float) -> None:
+    async def _wait_for_next_round(self, until: float) -> None:
         """Let path changes accumulate, because each round visits every path. An ICMP error ends the pause."""
         with trio.move_on_at(until):
             while not self._reported and not (self._stale_sockets and self._mtus):
@@ -154,8 +154,8 @@ class NarrowPaths:
     def received(self, errors: Iterable[bytes]) -> None:
         """Note ICMP errors that say that a packet was too large. Each starts with its IP header."""
         me = self._cluster.me
-        peers = {ip: host for host, ip in self._underlay(self._cluster.hosts).items()}
-        for sender, destination in map(_addresses, errors):
+        peers = {ip: host for host, ip in self._underlay_addresses(self._cluster.hosts).items()}
+        for sender, destination in map(_icmp_error_addresses, errors):
             if sender == destination and peers.get(sender, me) == me:
                 self._stale_sockets = True
                 if self._mtus:
@@ -170,15 +170,17 @@ class NarrowPaths:
         self._mtus = {}
         self._limits.replace({})
         try:
-            await self._program(b"", 0)
+            await self._write_routes_and_filters(b"", 0)
         except KernelError as error:
             log.warning("tunnel routes not deleted", error=error.what)
 
-    async def _inherit(self) -> None:
+    async def _adopt_existing_mtus(self) -> None:
         """Keep the MTUs that an earlier daemon has set, until the paths are measured again."""
         cluster = self._cluster
         held = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.held)
-        self._mtus = {host: held[ip] for host, ip in self._underlay(cluster.hosts).items() if ip in held}
+        self._mtus = {
+            host: held[ip] for host, ip in self._underlay_addresses(cluster.hosts).items() if ip in held
+        }
         if self._mtus:
             inside = await cluster.reconciler.in_kernel_thread(cluster.kernel.tunnel_routes.limited)
             self._whole_only = {host for host in self._mtus if tunnel.address(cluster.mark, host) in inside}
@@ -189,11 +191,11 @@ class NarrowPaths:
         self._used = cluster.networks_in_use()
         if (mine := cluster.hosts.get(cluster.me)) is None:
             return
-        needed = max(self._needs(mine.vtep).values(), default=0)
+        needed = max(self._encapsulated_sizes(mine.vtep).values(), default=0)
         reported = self._reported
         self._reported = {}
-        await self._read_learned(mine.vtep, needed, reported)
-        needs = self._needs(mine.vtep)
+        await self._read_kernel_path_mtus(mine.vtep, needed, reported)
+        needs = self._encapsulated_sizes(mine.vtep)
         paths = cluster.node.paths
         if self._ended:
             return
@@ -202,12 +204,12 @@ class NarrowPaths:
             holds = reported.get(host) or host in self._mtus or not cluster.node.measuring(host)
             if path.mtu < needed or (host in self._learned and holds):
                 mtus[host] = path.mtu
-        self._mtus = {host: mtus[host] for host in self._underlay(mtus)}
+        self._mtus = {host: mtus[host] for host in self._underlay_addresses(mtus)}
         tested = {host: paths[host].fragments for host in self._mtus if host in paths}
         self._whole_only |= {host for host, carried in tested.items() if carried is False}
         self._whole_only = {host for host in self._whole_only if host in self._mtus and not tested.get(host)}
         limits = {
-            (host, id_): limit_of(
+            (host, id_): direct_path_limit(
                 cluster.networks[id_], mine.vtep, mtu, fragments=host not in self._whole_only
             )
             for host, mtu in self._mtus.items()
@@ -218,9 +220,9 @@ class NarrowPaths:
         if any(limit.encrypted and needs[id_] > mine.underlay_mtu for (_, id_), limit in limits.items()):
             limits |= {key: each._replace(fragments=False) for key, each in limits.items() if each.encrypted}
         self._limits.replace(limits)
-        await self._program(mine.vtep, mine.tunnel_port)
+        await self._write_routes_and_filters(mine.vtep, mine.tunnel_port)
 
-    def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], Limit]:
+    def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], PathMtuLimit]:
         """Return the limits of the paths through relays. Without them, each full packet would be split."""
         cluster = self._cluster
         found = {}
@@ -232,26 +234,26 @@ class NarrowPaths:
                     found[peer, id_] = limit
         return found
 
-    def _underlay(self, hosts: Iterable[HostId]) -> dict[HostId, bytes]:
+    def _underlay_addresses(self, hosts: Iterable[HostId]) -> dict[HostId, bytes]:
         """Return the addresses to which packets for ``hosts`` are sent. Relayed hosts have none."""
         known = self._cluster.hosts
         topology = self._cluster.node.routes.topology
         found = {host: topology.seen_at.get(host, known[host].vtep) for host in hosts if host in known}
         return {host: ip for host, ip in found.items() if ip and host not in topology.via}
 
-    def _needs(self, vtep: bytes) -> dict[NetworkId, int]:
+    def _encapsulated_sizes(self, vtep: bytes) -> dict[NetworkId, int]:
         """Return the size of the encapsulated packets of each overlay network that is in use here."""
         return {
-            id_: overlay_needs(network.mtu, vtep, encrypted=is_encrypted(network))
+            id_: required_underlay_mtu(network.mtu, vtep, encrypted=is_encrypted(network))
             for id_ in self._used
             if (network := self._cluster.networks.get(id_)) is not None and network.driver == "overlay"
         }
 
     def _vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
         """Return the addresses of those ``hosts`` to which this host can have a tunnel."""
-        return {host: ip for host, ip in self._underlay(hosts).items() if len(ip) == len(own)}
+        return {host: ip for host, ip in self._underlay_addresses(hosts).items() if len(ip) == len(own)}
 
-    async def _read_learned(self, own: bytes, needed: int, reported: Iterable[HostId]) -> None:
+    async def _read_kernel_path_mtus(self, own: bytes, needed: int, reported: Iterable[HostId]) -> None:
         """Read some of the kernel's path MTUs, and measure each path whose MTU has newly dropped."""
         cluster = self._cluster
         before = self._learned
@@ -269,7 +271,7 @@ class NarrowPaths:
                 cluster.node.measure_path(host, cluster.clock.now())
                 cluster.gossip.pump()
 
-    async def _program(self, own: bytes, wireguard_port: int) -> None:
+    async def _write_routes_and_filters(self, own: bytes, wireguard_port: int) -> None:
         """Put the routes, and write the tc filters. Raises KernelError."""
         mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
         if not mtus and not self._programmed:
@@ -278,12 +280,16 @@ class NarrowPaths:
         self._programmed = True
         kernel = cluster.kernel
         ports = (wireguard_port, cluster.settings.gossip.port)
-        limited = [(host, limit) for (host, _), limit in self._limits.limits.items() if limit.needs_errors]
+        limited = [
+            (host, limit)
+            for (host, _), limit in self._limits.limits.items()
+            if limit.refuses_oversized_packets
+        ]
         routes = self._limits.routes()
         wireguard = names.tunnel(cluster.me)
         for host in (host for host, limit in limited if limit.encrypted and host in self._mtus):
             route = Route(wireguard, tunnel.address(cluster.mark, host), b"", table=tunnel.LOCAL_TABLE)
-            routes[route] = tunnel_room(self._mtus[host], own)
+            routes[route] = max_tunnel_packet_size(self._mtus[host], own)
         # A host's entry MAC is the same on all networks, so frames of any network in use may get the mark.
         filtered = {*self._used} if limited else set()
         known = [*cluster.networks]
@@ -291,8 +297,8 @@ class NarrowPaths:
         self._stale_sockets = False
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         copies = await in_kernel_thread(kernel.tunnel_routes.copies, own, mtus) if mtus else []
-        self.routes.put_tunnels(copies, ports)
-        self.routes.put_limits(routes)
+        self.routes.set_tunnel_routes(copies, ports)
+        self.routes.set_route_mtus(routes)
         await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
         if refresh:
             await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
@@ -309,7 +315,7 @@ class NarrowPaths:
         return await cluster.reconciler.in_kernel_thread(cluster.kernel.missing_second_pass, self._filtered)
 
 
-def _addresses(error: bytes) -> tuple[bytes, bytes]:
+def _icmp_error_addresses(error: bytes) -> tuple[bytes, bytes]:
     """Return the sender of an ICMP or ICMPv6 error, and the destination of the packet that it quotes."""
     if error[0] >> 4 == 6:
         return error[8:24], error[72:88]

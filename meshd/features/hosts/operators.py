@@ -60,7 +60,7 @@ def operator(cluster: Cluster) -> Operator:
     key = cluster.operator.hex()
     expelled = []
     rolls = []
-    for item, text in expulsion.signed_by_operator(cluster.node, cluster.cluster_id):
+    for item, text in expulsion.operator_signed_records(cluster.node, cluster.cluster_id):
         if isinstance(item.body, Forgotten):
             expelled.append(Draft(item.body.name, text_id(item.id), item.body.number, text.hex(), key))
         else:
@@ -81,22 +81,22 @@ async def trust_new_key(cluster: Cluster, own_record: OwnRecord, request: Operat
             f"this host already trusts another operator key, {cluster.operator.hex()}; nothing was changed",
             "if its code is lost: meshctl key operator --replace",
         )
-    again = [*_signed_again(cluster, key, request.signatures)]
-    await trust(cluster, own_record, key, *map(bytes.fromhex, request.former))
+    again = [*_records_with_new_signatures(cluster, key, request.signatures)]
+    await store_trusted_key(cluster, own_record, key, *map(bytes.fromhex, request.former))
     await cluster.writer.commit(again)
     update_alarm(cluster)
     return operator(cluster)
 
 
-async def trust(cluster: Cluster, own_record: OwnRecord, key: bytes, *also_former: bytes) -> None:
+async def store_trusted_key(cluster: Cluster, own_record: OwnRecord, key: bytes, *also_former: bytes) -> None:
     """Trust ``key``, and keep the old key for verifying past expulsions. Raises Unavailable (disk)."""
     former = [*cluster.former_operators, *also_former, cluster.operator]
-    await own_record.trust(key, expulsion.former_operators(cluster.node, cluster.cluster_id, former, key))
+    await own_record.trust(key, expulsion.former_keys_to_keep(cluster.node, cluster.cluster_id, former, key))
 
 
-def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> Iterator[Item]:
+def _records_with_new_signatures(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> Iterator[Item]:
     """Yield expulsions and rolls with the signatures of a new key. Raises BadRequest."""
-    known = expulsion.signed_by_operator(cluster.node, cluster.cluster_id)
+    known = expulsion.operator_signed_records(cluster.node, cluster.cluster_id)
     by_id = {text_id(item.id): (item, text) for item, text in known}
     for id_, signature in signatures.items():
         if id_ not in by_id:
@@ -104,7 +104,7 @@ def _signed_again(cluster: Cluster, key: bytes, signatures: dict[str, str]) -> I
         item, text = by_id[id_]
         if not verify_signature(key, bytes.fromhex(signature), text):
             raise BadRequest(f"signatures: the signature for {id_} is not valid; nothing was changed")
-        yield expulsion.signed_again(item, bytes.fromhex(signature), cluster.clock.wall_ms())
+        yield expulsion.with_new_signature(item, bytes.fromhex(signature), cluster.clock.wall_ms())
 
 
 async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
@@ -114,15 +114,17 @@ async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
     """
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if not cluster.operator and len(heard) == 1:
-        await trust(cluster, own_record, heard.pop())
+        await store_trusted_key(cluster, own_record, heard.pop())
     update_alarm(cluster)
 
 
-async def drop_former(cluster: Cluster, own_record: OwnRecord) -> None:
+async def drop_former_keys(cluster: Cluster, own_record: OwnRecord) -> None:
     """Drop former operator keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
     former = cluster.former_operators
     since = own_record.operator_since
-    needed = expulsion.still_needed(cluster.node, cluster.cluster_id, former, cluster.operator, since)
+    needed = expulsion.former_keys_still_needed(
+        cluster.node, cluster.cluster_id, former, cluster.operator, since
+    )
     if needed != former:
         await own_record.trust(cluster.operator, needed)
 

@@ -23,12 +23,12 @@ from meshd.core.state.networks.pools import summarise_routes, ula48
 from meshd.core.state.store import Store
 from meshd.core.swim.members import State
 from meshd.errors import ConfigError, KernelError, MeshdError, Unavailable
-from meshd.features.hosts.checksums import Offload
+from meshd.features.hosts.checksums import ChecksumOffloadTester
 from meshd.features.hosts.own_record import OwnRecord
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.gossip import bind, keep_junk_out
+from meshd.system.agent.gossip import attach_session_filter, bind
 from meshd.system.kernel.host import offload
 from meshd.system.kernel.host.underlay import Underlay
 from meshd.system.kernel.namespace import Namespace
@@ -75,7 +75,7 @@ def address_criteria(
     )
 
 
-def published(settings: Settings, here: Address) -> Address:
+def advertised_address(settings: Settings, here: Address) -> Address:
     """Return the address at which peers reach this host: [gossip] advertise if set, or else ``here``."""
     return Address(settings.gossip.advertise or here.host, here.port)
 
@@ -86,7 +86,9 @@ def own_facts(store: Store, me: HostId) -> HostFacts | None:
     return item.body if item is not None and isinstance(item.body, HostFacts) else None
 
 
-def at_start(kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, mark: str) -> Underlay:
+def find_initial_underlay(
+    kernel: Namespace, want: AddressCriteria, facts: HostFacts | None, mark: str
+) -> Underlay:
     """Find this host's underlay address and interface at start-up.
 
     If the address is not assigned yet, the previous one is assumed, so that the daemon can start and serve
@@ -110,7 +112,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     """Build this host's record from its settings and its underlay."""
     pools = cluster.settings.pools
     drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), ula48(cluster.secret)]
-    vtep = published(cluster.settings, Address(underlay.address, 0)).packed
+    vtep = advertised_address(cluster.settings, Address(underlay.address, 0)).packed
     held = sorted(underlay.held, key=lambda each: (not each.outward, not each.lasting, each.ip))
     public = dict.fromkeys(each.ip for each in held if each.ip != vtep and is_public(each.ip))
     on_nics = dict.fromkeys(each.ip for each in held if each.ip != vtep and each.outward and each.lasting)
@@ -129,7 +131,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     )
 
 
-def bind_both(address: Address) -> tuple[socket.socket, socket.socket]:
+def bind_gossip_sockets(address: Address) -> tuple[socket.socket, socket.socket]:
     """Bind the UDP and the TCP socket for gossip, or neither. Raises ConfigError."""
     udp = bind(address, socket.SOCK_DGRAM)
     try:
@@ -139,18 +141,23 @@ def bind_both(address: Address) -> tuple[socket.socket, socket.socket]:
         raise
 
 
-class OwnAddress:
+class OwnAddressWatch:
     """Watches this host's underlay address. ``bound`` is the address of the gossip sockets."""
 
     def __init__(
-        self, cluster: Cluster, seeds: Seeds, offload: Offload, own_record: OwnRecord, bound: Address
+        self,
+        cluster: Cluster,
+        seeds: Seeds,
+        offload: ChecksumOffloadTester,
+        own_record: OwnRecord,
+        bound: Address,
     ) -> None:
         self._offload = offload
         self._own_record = own_record
         self._seeds = seeds
         self._cluster = cluster
         self._bound = bound
-        self._told = published(cluster.settings, bound)
+        self._told = advertised_address(cluster.settings, bound)
         self._wake = trio.Event()
         self._lost_at: float | None = None
 
@@ -185,7 +192,7 @@ class OwnAddress:
             self._lost_at = None
             if underlay.address != self._bound.host:
                 self._rebind(Address(underlay.address, self._bound.port))
-            self._announce(published(cluster.settings, self._bound))
+            self._announce(advertised_address(cluster.settings, self._bound))
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
@@ -259,9 +266,9 @@ class OwnAddress:
 
     def _rebind(self, address: Address) -> None:
         """Move the gossip sockets to another address. On ConfigError, the old sockets stay in use."""
-        udp, tcp = bind_both(address)
+        udp, tcp = bind_gossip_sockets(address)
         cluster = self._cluster
-        keep_junk_out(udp, cluster.node.sealer.tag)
+        attach_session_filter(udp, cluster.node.sealer.tag)
         cluster.gossip.rebind(udp)
         cluster.peers.streams.rebind(trio.SocketListener(trio.socket.from_stdlib_socket(tcp)))
         log.warning("the underlay's address changed", before=str(self._bound), now=str(address))

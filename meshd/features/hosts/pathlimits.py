@@ -10,9 +10,9 @@ from meshd.core.plan import clamp, names
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.objects import Route
 from meshd.core.plan.reserved_numbers import NAME_TABLE, RECEIVED_TABLE
-from meshd.core.plan.service_devices import Served, entry_mac
+from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.plan.tunnel import LOCAL_TABLE
-from meshd.core.state.pathcheck import Limit
+from meshd.core.state.pathcheck import PathMtuLimit
 from meshd.errors import KernelError
 from meshd.features.monitor import frames
 from meshd.model import Address, EndpointId, HostId, NetworkId
@@ -20,7 +20,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall.nflog import LoggedPacket
 
-Limits = Mapping[tuple[HostId, NetworkId], Limit]
+Limits = Mapping[tuple[HostId, NetworkId], PathMtuLimit]
 Target = tuple[str, bytes]  # a VXLAN device, and a MAC behind it
 
 QUOTED_BYTES = 72  # enough for the longest IPv4 header, or for the IPv6 header, and the ports
@@ -29,7 +29,7 @@ QUOTED_BYTES = 72  # enough for the longest IPv4 header, or for the IPv6 header,
 class PathLimits:
     """Keeps the clamping rules' set elements, and sends the ICMP errors that the kernel does not."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
         self._served = served
         self.ruleset = clamp.ruleset(cluster.settings.vxlan.port)
@@ -51,26 +51,26 @@ class PathLimits:
         """Limit the connections that other hosts forward to published services."""
         # A host forwards published ports of all networks from one MAC, so the smallest MSS counts.
         entries: Elements = {}
-        reply_room = self._reply_room()
+        reply_room = self._smallest_reply_mtu()
         for host in self._cluster.hosts.keys() - {self._cluster.me} if reply_room else ():
-            entries |= clamp.mss_elements(self.ruleset, entry_mac(host), reply_room)
+            entries |= clamp.mss_elements(self.ruleset, forwarding_source_mac(host), reply_room)
         for (host, network), limit in sorted(self.limits.items(), key=lambda each: -each[1].room):
             device = names.vxlan(network)
-            mac = entry_mac(host)
+            mac = forwarding_source_mac(host)
             self._targets[device, mac] = host, network
-            entries |= clamp.elements(self.ruleset, mac, device, limit)
+            entries |= clamp.size_limit_elements(self.ruleset, mac, device, limit)
             if 0 < reply_room < limit.room:
                 entries |= clamp.mss_elements(self.ruleset, mac, reply_room)
         self.ruleset.put(None, entries)
 
-    def _reply_room(self) -> int:
+    def _smallest_reply_mtu(self) -> int:
         """Return the smallest MTU that ``routes`` gives to the replies of a published service, or 0.
 
         It applies to the clients of all hosts, also those on a wide path. TCP cannot rely on the ICMP error
         there: if conntrack has changed the client's port, the error names a port that the backend never saw.
         """
         limits = (limit for (_, network), limit in self.limits.items() if self._served.networks.get(network))
-        return min((limit.room for limit in limits if limit.needs_errors), default=0)
+        return min((limit.room for limit in limits if limit.refuses_oversized_packets), default=0)
 
     def update(self, id_: EndpointId) -> None:
         """Follow a change of an endpoint."""
@@ -80,7 +80,7 @@ class PathLimits:
         if endpoint is not None and (limit := self.limits.get((endpoint.host, endpoint.network))):
             device, mac = self._clamped[id_] = names.vxlan(endpoint.network), endpoint.mac
             self._targets[device, mac] = endpoint.host, endpoint.network
-            self.ruleset.put(id_, clamp.elements(self.ruleset, mac, device, limit))
+            self.ruleset.put(id_, clamp.size_limit_elements(self.ruleset, mac, device, limit))
         elif former is not None:
             self.ruleset.put(id_, {})
 
@@ -93,7 +93,7 @@ class PathLimits:
         cluster = self._cluster
         found = dict[Route, int]()
         for (host, id_), limit in self.limits.items():
-            if not limit.needs_errors or id_ not in self._served.networks:
+            if not limit.refuses_oversized_packets or id_ not in self._served.networks:
                 continue
             network = cluster.networks[id_]
             hosted = network.host_access and not network.internal
@@ -129,11 +129,11 @@ class PathLimits:
                     limit = self.limits[behind]
                     over_ipv4 = len(cluster.hosts[cluster.me].vtep) == 4
                     here = "127.0.0.1" if over_ipv4 and not limit.encrypted else "::1"
-                    error = too_big(each.link_header, each.packet, limit.room)
+                    error = icmp_too_big_frame(each.link_header, each.packet, limit.room)
                     frames.send_frame(here, Address(here, cluster.settings.vxlan.port), network.vni, error)
 
 
-def too_big(link_header: bytes, packet: bytes, mtu: int) -> bytes:
+def icmp_too_big_frame(link_header: bytes, packet: bytes, mtu: int) -> bytes:
     """Build the frame with the ICMP error about a packet. It appears to come from the packet's destination.
 
     An IPv6 packet must be a first fragment. It is quoted without its fragment header, which policy rules do

@@ -13,7 +13,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 
-class Measured(msgspec.Struct, frozen=True, array_like=True):
+class PathMeasurement(msgspec.Struct, frozen=True, array_like=True):
     """One host's measurements of its path to another."""
 
     rtt_ms: float | None
@@ -62,10 +62,10 @@ class Paths(msgspec.Struct, frozen=True):
     relayed: list[RelayedPath]
 
 
-QUERY = Query("paths", NoneType, dict[str, Measured])
+QUERY = Query("paths", NoneType, dict[str, PathMeasurement])
 
 
-async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[str, Measured]:
+async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[str, PathMeasurement]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found = {}
     outages = prober.outages()
@@ -77,7 +77,7 @@ async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[st
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
             broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
             relay = cluster.node.routes.reach(host).relay.hex()
-            found[text_id(host)] = Measured(rtt_ms, *sizes, member.degraded, broken, relay)
+            found[text_id(host)] = PathMeasurement(rtt_ms, *sizes, member.degraded, broken, relay)
     return found
 
 

@@ -11,7 +11,7 @@ from meshd.config import PEERS_NAMED_MAX, SOLITUDE_TOLD_S
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.model import Address, HostId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.servers import servers_of
+from meshd.system.agent.servers import members_called_through_nat
 
 NAMESAKES = AlarmKind("namesakes", check="identity", conflict=True)
 ALONE = AlarmKind("alone", check="peers")
@@ -73,7 +73,7 @@ def check_tcp(cluster: Cluster, retried: set[HostId]) -> None:
     cluster.alarms.report(NO_TCP(summary, "to find the cause, run", remedy=shell.meshctl("ping", names[0])))
 
 
-async def accepting_tcp(addresses: Mapping[HostId, Address], timeout_s: float) -> set[HostId]:
+async def hosts_accepting_tcp(addresses: Mapping[HostId, Address], timeout_s: float) -> set[HostId]:
     """Connect to all ``addresses`` at once, and return the hosts that accept within the timeout."""
     found: set[HostId] = set()
 
@@ -105,7 +105,7 @@ class NoPeersWatch:
         gone = cluster.gone()
         others = [each for each in cluster.members.values() if each is not mine and each.id not in gone]
         alive = {*cluster.alive()} - {cluster.me}
-        servers = servers_of(cluster)
+        servers = members_called_through_nat(cluster)
         lost = "none of the other hosts is reachable"
         if servers and alive:
             others = servers

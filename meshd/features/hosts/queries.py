@@ -22,7 +22,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.peers import Peers
 from meshd.system.agent.query import Answer, Query, Request
 from meshd.system.agent.streams import FAILURES
-from meshd.system.process.ondemand import Deferred
+from meshd.system.process.ondemand import DeferredHandlers
 
 log = structlog.get_logger()
 
@@ -36,11 +36,11 @@ SURVEYED_MAX = 1024
 TRANSIT_S = 1.0  # added to a query's timeout, so that the other host can report its own timeout
 
 
-class Unanswered(Unavailable):
+class NoReplyError(Unavailable):
     """A host sent no reply to a query."""
 
 
-class Results(NamedTuple, Generic[K, Answer]):
+class QueryResults(NamedTuple, Generic[K, Answer]):
     """The outcome of many queries. Each host, or other key, is in exactly one of the two mappings."""
 
     answers: dict[K, Answer]
@@ -63,7 +63,7 @@ async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
         return [
             Reply(b"", f"its meshd version does not support the query {name[:32]!r}: upgrade meshd there")
         ]
-    if isinstance(handler := peers.handlers[name], Deferred):
+    if isinstance(handler := peers.handlers[name], DeferredHandlers):
         (handler,) = (each for each in await handler.load() if each.query.name == name)
     query, function = handler
     try:
@@ -103,7 +103,7 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
                     )
         except FAILURES:
             address = cluster.node.routes.stream_address(host, address)
-            raise Unanswered(
+            raise NoReplyError(
                 f"host {called} does not answer at {address} over TCP: the network may block or lose "
                 "packets, or meshd there may be down or too old for queries"
             ) from None
@@ -117,14 +117,14 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
 
 async def ask_all(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
-) -> Results[HostId, Answer]:
+) -> QueryResults[HostId, Answer]:
     """Send the same query to all ``hosts``."""
-    return await gather(hosts, lambda host: ask(cluster, host, query, request))
+    return await run_queries_concurrently(hosts, lambda host: ask(cluster, host, query, request))
 
 
 async def ask_live(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
-) -> Results[HostId, Answer]:
+) -> QueryResults[HostId, Answer]:
     """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them.
 
     The query must change nothing, because a host may be asked twice.
@@ -139,12 +139,14 @@ async def ask_live(
         later, errors = await ask_all(cluster, errors, query, request)
         answers |= later
     down = {host: f"host {cluster.host_name(host)} is down" for host in wanted - alive}
-    return Results(answers, errors | down)
+    return QueryResults(answers, errors | down)
 
 
-async def gather(keys: Iterable[K], ask_one: Callable[[K], Awaitable[Answer]]) -> Results[K, Answer]:
+async def run_queries_concurrently(
+    keys: Iterable[K], ask_one: Callable[[K], Awaitable[Answer]]
+) -> QueryResults[K, Answer]:
     """Call ``ask_one`` for each key, QUERIES_AT_ONCE at a time. Use it if the requests differ."""
-    results: Results[K, Answer] = Results({}, {})
+    results: QueryResults[K, Answer] = QueryResults({}, {})
     wanted = [*keys]
     queue = iter(wanted)
 

@@ -17,8 +17,8 @@ from meshd.alarms import AlarmKind
 from meshd.config import Settings
 from meshd.core.wire import keys
 from meshd.features.hosts import admission_checks
-from meshd.features.hosts.expiry import Expiry
-from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.expiry import FailedHostExpiry
+from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.seeds import Parsed, Seeds, parse_all
 from meshd.system.agent.cluster import Cluster
 from meshd.system.process import log as logging
@@ -73,7 +73,7 @@ class Reloaded(msgspec.Struct, frozen=True):
     warnings: list[str] = []
 
 
-def differences(running: Settings, wanted: Settings) -> Iterator[Changed]:
+def changed_settings(running: Settings, wanted: Settings) -> Iterator[Changed]:
     """Yield each setting whose value differs between ``running`` and ``wanted``."""
     before = msgspec.to_builtins(running)
     after = msgspec.to_builtins(wanted)
@@ -99,30 +99,32 @@ async def in_thread(read: Callable[[Path], T], source: Path) -> T:
 
 async def preview(cluster: Cluster) -> Reloaded:
     """Return what a reload would do, and change nothing. Raises ConfigError."""
-    wanted, _, named = await in_thread(_read, cluster.source)
-    return _compare(cluster, wanted, named)
+    wanted, _, named = await in_thread(_read_config_files, cluster.source)
+    return _compare_settings(cluster, wanted, named)
 
 
-def _compare(cluster: Cluster, wanted: Settings, named: keys.Keyring | None) -> Reloaded:
+def _compare_settings(cluster: Cluster, wanted: Settings, named: keys.Keyring | None) -> Reloaded:
     from meshd.features.hosts import cutoffs  # imported late because most daemons never reload
 
     notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
-    found = [*differences(cluster.settings, wanted)]
+    found = [*changed_settings(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
-    return Reloaded(changed, restart, notes, cutoffs.predict(cluster, wanted))
+    return Reloaded(changed, restart, notes, cutoffs.connectivity_loss_warnings(cluster, wanted))
 
 
-async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry: Expiry) -> Reloaded:
+async def reload(
+    cluster: Cluster, seeds: Seeds, own_address: OwnAddressWatch, expiry: FailedHostExpiry
+) -> Reloaded:
     """Read the configuration and keyring, and apply the settings that need no restart (LIVE).
 
     Raises ConfigError, with nothing changed.
     """
     source = cluster.source
-    wanted, resolved, named = await in_thread(_read, source)
+    wanted, resolved, named = await in_thread(_read_config_files, source)
     token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
     told = await in_thread(founding.read, Path(wanted.gossip.keyring))
-    result = _compare(cluster, wanted, named)
+    result = _compare_settings(cluster, wanted, named)
     changed = result.changed
     restart = result.restart
     for warning in result.warnings:
@@ -140,7 +142,10 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     cluster.use(settings)
     expiry.check()
     own_address.changed()
-    text = ", ".join(f"{c.key} ({_text(c.before)} now, {_text(c.after)} after the restart)" for c in restart)
+    text = ", ".join(
+        f"{c.key} ({_format_setting_value(c.before)} now, {_format_setting_value(c.after)} after the restart)"
+        for c in restart
+    )
     summary = f"{source} has settings that need a restart of meshd: {text}"
     cluster.alarms.update(RESTART, RESTART(summary, remedy="systemctl restart meshd") if restart else None)
     used = {each.key: each.after for each in changed}
@@ -152,7 +157,7 @@ async def reload(cluster: Cluster, seeds: Seeds, own_address: OwnAddress, expiry
     return result
 
 
-def _read(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
+def _read_config_files(source: Path) -> tuple[Settings, Parsed, keys.Keyring | None]:
     """Read the settings, the seeds, and the keyring file if it exists. Raises ConfigError."""
     wanted = config.parse(files.read_config_text(source), str(source))
     return wanted, parse_all(wanted.gossip.seeds), _read_keyring(Path(wanted.gossip.keyring))
@@ -179,5 +184,5 @@ def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str
     return [f"{path} {what}: {why}"]
 
 
-def _text(value: object) -> str:
+def _format_setting_value(value: object) -> str:
     return "the default" if value is None else msgspec.json.encode(value).decode()

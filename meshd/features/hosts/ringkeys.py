@@ -40,7 +40,7 @@ class ListedKey(msgspec.Struct, frozen=True):
     hosts: int
 
 
-class RingFile:
+class KeyringFile:
     """Saves the keyring in state_dir, with a copy in run_dir. One write runs at a time."""
 
     def __init__(self, state_dir: str, ring: Keyring) -> None:
@@ -81,16 +81,16 @@ def list_keys(cluster: Cluster) -> list[ListedKey]:
     return [ListedKey(f"{key.id:04x}", states.get(key.id, "retired"), used[key.id]) for key in ring.keys]
 
 
-async def rotate(cluster: Cluster, ring_file: RingFile, request: RotateRequest) -> list[ListedKey]:
+async def rotate(cluster: Cluster, ring_file: KeyringFile, request: RotateRequest) -> list[ListedKey]:
     """Give the cluster a new ring key. Raises Conflict if a host could not receive it, or Unavailable."""
     check_up_to_date(cluster.node)
     if not request.leave_out:
-        check_all_follow(cluster)
-    await change(cluster, ring_file)
+        check_members_can_rotate(cluster)
+    await create_ring_key(cluster, ring_file)
     return list_keys(cluster)
 
 
-async def change(cluster: Cluster, ring_file: RingFile) -> None:
+async def create_ring_key(cluster: Cluster, ring_file: KeyringFile) -> None:
     """Create a new ring key, store it, and then announce it. Raises Unavailable (disk)."""
     record = cluster.node.rotate(cluster.clock.now(), cluster.clock.wall_ms())
     cluster.gossip.pump()
@@ -98,7 +98,7 @@ async def change(cluster: Cluster, ring_file: RingFile) -> None:
     await cluster.writer.commit([record])
 
 
-async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
+async def rotate_if_exposed(cluster: Cluster, ring_file: KeyringFile) -> None:
     """Rotate the ring key if an expelled host may have received it.
 
     That is possible if the host that created the key did not yet know of every expulsion.
@@ -107,12 +107,12 @@ async def change_if_due(cluster: Cluster, ring_file: RingFile) -> None:
     """
     if cluster.node.ring_key_due(cluster.clock.now()):
         log.info("a new ring key is due: the current key was created before all expelled hosts were known")
-        await change(cluster, ring_file)
+        await create_ring_key(cluster, ring_file)
 
 
 def check_up_to_date(node: Node) -> None:
     """Raise Unavailable if this host has heard of an expulsion, but lacks some of the related records."""
-    if not node.ring.can_make(node.authority):
+    if not node.ring.can_create_key(node.authority):
         raise Unavailable(
             "this host has not received all records of the latest expulsion yet, or is not admitted; "
             "nothing was changed",
@@ -121,7 +121,7 @@ def check_up_to_date(node: Node) -> None:
         )
 
 
-def check_all_follow(cluster: Cluster, without: Collection[HostId] = ()) -> None:
+def check_members_can_rotate(cluster: Cluster, without: Collection[HostId] = ()) -> None:
     """Raise Conflict if any member not in ``without`` could not take a new ring key."""
     keyless = sorted(
         cluster.host_name(member.id)

@@ -6,29 +6,40 @@ from meshd.errors import ConfigError
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.hosts import effective_config, expel, invitations, leave, operators, ringkeys, views
-from meshd.features.hosts.expiry import Expiry
+from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.own_record import OwnRecord
-from meshd.features.hosts.ownaddress import OwnAddress
+from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.reload import Reloaded, preview, reload
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
 from meshd.model import text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.http.exchange import Response
-from meshd.system.http.route import NOTHING, SWITCH, Call, Content, EmptyShape, Query, Route, json_response
+from meshd.system.http.route import (
+    NOTHING,
+    SWITCH,
+    EmptyShape,
+    QueryParameter,
+    RequestContext,
+    ResponseContent,
+    Route,
+    json_response,
+)
 
 ROTATE_EVERYWHERE = ringkeys.RotateRequest()
-GONE_TOO = Query("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
-WITHOUT = Query("without", "Further hosts that do not get the new key: names or ids, separated by spaces.")
+GONE_TOO = QueryParameter("all", "0 omits hosts that left or were forgotten. The default is 1.", SWITCH)
+WITHOUT = QueryParameter(
+    "without", "Further hosts that do not get the new key: names or ids, separated by spaces."
+)
 
 
-async def _list_settings(cluster: Cluster, call: Call) -> list[effective_config.Setting]:
+async def _list_settings(cluster: Cluster, call: RequestContext) -> list[effective_config.Setting]:
     """List the settings in effect, and those that wait for a reload or restart."""
     return await effective_config.settings(cluster)
 
 
-async def _preview_reload(cluster: Cluster, call: Call) -> Reloaded:
+async def _preview_reload(cluster: Cluster, call: RequestContext) -> Reloaded:
     """Show what a reload would change, and which networks it may cut off."""
     return await preview(cluster)
 
@@ -36,9 +47,9 @@ async def _preview_reload(cluster: Cluster, call: Call) -> Reloaded:
 async def _reload(
     cluster: Cluster,
     seeds: Seeds,
-    own_address: OwnAddress,
-    expiry: Expiry,
-    call: Call,
+    own_address: OwnAddressWatch,
+    expiry: FailedHostExpiry,
+    call: RequestContext,
     body: EmptyShape = NOTHING,
 ) -> Reloaded:
     """Reload the configuration file."""
@@ -49,24 +60,24 @@ async def _reload(
 
 
 async def _drain(
-    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Stop accepting new endpoints on this host, and move its LAN addresses to other hosts."""
     await own_record.drain(True)
     warnings = await cluster.hooks.hand_over(leaving=False)
-    return DrainShape(True, hostaccess.left_to_drain(cluster), warnings)
+    return DrainShape(True, hostaccess.count_undrained_endpoints(cluster), warnings)
 
 
 async def _undrain(
-    cluster: Cluster, own_record: OwnRecord, call: Call, body: EmptyShape = NOTHING
+    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Accept new endpoints on this host again."""
     await own_record.drain(False)
-    return DrainShape(False, hostaccess.left_to_drain(cluster))
+    return DrainShape(False, hostaccess.count_undrained_endpoints(cluster))
 
 
 async def _leave(
-    cluster: Cluster, endpoint_ctx: EndpointContext, call: Call, body: EmptyShape = NOTHING
+    cluster: Cluster, endpoint_ctx: EndpointContext, call: RequestContext, body: EmptyShape = NOTHING
 ) -> leave.Farewell:
     """Take this host out of the cluster.
 
@@ -74,24 +85,24 @@ async def _leave(
     return await leave.leave(cluster, endpoint_ctx)
 
 
-async def _list_members(cluster: Cluster, call: Call) -> list[MemberShape]:
+async def _list_members(cluster: Cluster, call: RequestContext) -> list[MemberShape]:
     """List the cluster's hosts as this host sees them."""
     return views.members(cluster, gone=call.switch("all", default=True))
 
 
-async def _forget_host(cluster: Cluster, call: Call, body: leave.ForgetRequest) -> ForgottenShape:
+async def _forget_host(cluster: Cluster, call: RequestContext, body: leave.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
     member, blocks = await leave.forget(cluster, body)
     return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster))
 
 
-async def _draft_expulsion(cluster: Cluster, call: Call) -> expel.Draft:
+async def _draft_expulsion(cluster: Cluster, call: RequestContext) -> expel.Draft:
     """Get the text that the operator must sign to expel a host."""
-    return expel.draft(cluster, call.path_value, call.request.query.get("without", "").split())
+    return expel.draft_expulsion(cluster, call.path_value, call.request.query.get("without", "").split())
 
 
 async def _expel_host(
-    cluster: Cluster, ring_file: RingFile, call: Call, body: expel.ExpelRequest
+    cluster: Cluster, ring_file: KeyringFile, call: RequestContext, body: expel.ExpelRequest
 ) -> ExpelledShape:
     """Expel a host that is no longer trusted, and give the others a new key."""
     before = cluster.members.keys() - cluster.gone()
@@ -103,48 +114,51 @@ async def _expel_host(
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
-async def _get_operator(cluster: Cluster, call: Call) -> operators.Operator:
+async def _get_operator(cluster: Cluster, call: RequestContext) -> operators.Operator:
     """Get the operator's public key that this host trusts, and the signed expulsions."""
     return operators.operator(cluster)
 
 
 async def _trust_operator(
-    cluster: Cluster, own_record: OwnRecord, call: Call, body: operators.OperatorRequest
+    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: operators.OperatorRequest
 ) -> operators.Operator:
     """Set the operator's public key that this host trusts."""
     return await operators.trust_new_key(cluster, own_record, body)
 
 
-async def _list_keys(cluster: Cluster, call: Call) -> list[ringkeys.ListedKey]:
+async def _list_keys(cluster: Cluster, call: RequestContext) -> list[ringkeys.ListedKey]:
     """List the ids and states of the ring keys that this host holds."""
     return ringkeys.list_keys(cluster)
 
 
 async def _rotate_key(
-    cluster: Cluster, ring_file: RingFile, call: Call, body: ringkeys.RotateRequest = ROTATE_EVERYWHERE
+    cluster: Cluster,
+    ring_file: KeyringFile,
+    call: RequestContext,
+    body: ringkeys.RotateRequest = ROTATE_EVERYWHERE,
 ) -> list[ringkeys.ListedKey]:
     """Give the cluster a new ring key, which invalidates existing tokens."""
     return await ringkeys.rotate(cluster, ring_file, body)
 
 
-async def _get_token(cluster: Cluster, seeds: Seeds, call: Call) -> TokenShape:
+async def _get_token(cluster: Cluster, seeds: Seeds, call: RequestContext) -> TokenShape:
     """Get the contents of the shared join token, which is a secret."""
-    return views.with_public_seeds(cluster, seeds, views.token(cluster))
+    return views.with_public_seeds(cluster, seeds, views.shared_join_token(cluster))
 
 
 async def _create_token(
-    cluster: Cluster, call: Call, body: invitations.InviteRequest
-) -> Annotated[Response, Content(TokenShape, statuses=(201,))]:
+    cluster: Cluster, call: RequestContext, body: invitations.InviteRequest
+) -> Annotated[Response, ResponseContent(TokenShape, statuses=(201,))]:
     """Create a join token that works once or for a limited time."""
-    return json_response(views.invitation(cluster, await invitations.invite(cluster, body)), 201)
+    return json_response(views.invitation_token(cluster, await invitations.create_token(cluster, body)), 201)
 
 
-async def _list_tokens(cluster: Cluster, call: Call) -> invitations.Tokens:
+async def _list_tokens(cluster: Cluster, call: RequestContext) -> invitations.Tokens:
     """List the join tokens, without their secrets."""
-    return await invitations.listed(cluster)
+    return await invitations.list_tokens(cluster)
 
 
-async def _revoke_token(cluster: Cluster, call: Call) -> invitations.ListedToken:
+async def _revoke_token(cluster: Cluster, call: RequestContext) -> invitations.ListedToken:
     """Revoke a join token."""
     return await invitations.revoke(cluster, call.path_value)
 

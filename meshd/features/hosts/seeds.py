@@ -91,9 +91,9 @@ class Seeds:
 
     def to_contact(self, cluster: Cluster) -> list[Address]:
         """Return the addresses at which this host looks for its cluster: ``extra``, then the seeds'."""
-        return [*self._usable_extra(cluster), *self.addresses]
+        return [*self._usable_extra_seeds(cluster), *self.addresses]
 
-    def _usable_extra(self, cluster: Cluster) -> list[Address]:
+    def _usable_extra_seeds(self, cluster: Cluster) -> list[Address]:
         configured = self.addresses
         own = cluster.members[cluster.me].address
         # A cluster's first and only host would take any seed to mean that it has not joined yet.
@@ -106,7 +106,7 @@ class Seeds:
         known = self._found | {Seed(*each): (each,) for each in self.extra}
         return [seed for seed, found in known.items() if any(each in addresses for each in found)]
 
-    def other_than(self, own: Address) -> list[str]:
+    def seeds_excluding_own(self, own: Address) -> list[str]:
         """List the seeds that have an address other than ``own``, which is this host's address."""
         return [
             str(found[0]) if seed.family else f"{seed.host} ({', '.join(each.host for each in found)})"
@@ -169,9 +169,9 @@ class Seeds:
         """
         own = cluster.members[cluster.me].address
         met = len(cluster.members) > 1
-        away = [] if met or cluster.alarms.is_active(NAT_REFUSED) else self.other_than(own)
+        away = [] if met or cluster.alarms.is_active(NAT_REFUSED) else self.seeds_excluding_own(own)
         if away:
-            away = [*map(str, self._usable_extra(cluster)), *away]
+            away = [*map(str, self._usable_extra_seeds(cluster)), *away]
         if not away:
             self._alone_since = None
         elif self._alone_since is None:
@@ -197,7 +197,7 @@ class Seeds:
             self._update_alarms(cluster)
             looked = trio.current_time()
             while not self._wake.is_set() and trio.current_time() - looked < REFRESH_S:
-                with trio.move_on_at(wakeups.after(AGAIN_S)):
+                with trio.move_on_at(wakeups.aligned_deadline_after(AGAIN_S)):
                     await self._wake.wait()
                 if self._may_be_outdated(cluster) or cluster.alarms.is_active(UNANSWERED):
                     break

@@ -12,7 +12,7 @@ from meshd.features.hosts.leave import Handed
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostId, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.servers import servers_of
+from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.agent.tables import Tables
 
 LEFT_SHOWN_S = 60.0  # how long a host that left stays listed, so that users can see it leave
@@ -96,7 +96,7 @@ class DrainShape(msgspec.Struct, frozen=True, omit_defaults=True):
     warnings: list[str] = []  # the LAN addresses that have not moved
 
 
-def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
+def describe_member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
     """Describe one member. ``away`` holds the hosts that have left or were forgotten."""
     now = cluster.clock.now()
     mine = found.id == cluster.me
@@ -128,7 +128,9 @@ def member(cluster: Cluster, found: Member, away: Set[HostId]) -> MemberShape:
         via=cluster.host_name(reach.relay) if reach is not None and reach.relay else None,
         behind_nat=found.facts.hidden,
         public_address=_public_address(cluster.node, found, mine=mine) if found.facts.hidden else None,
-        relays_for=_relays_for(cluster, found.id) if runs and found.id in routes.topology.relays else [],
+        relays_for=_relayed_host_names(cluster, found.id)
+        if runs and found.id in routes.topology.relays
+        else [],
     )
 
 
@@ -139,7 +141,7 @@ def _public_address(node: Node, found: Member, *, mine: bool) -> str | None:
     return text_ip(seen_at) if seen_at else None
 
 
-def _relays_for(tables: Tables, relay: HostId) -> list[str]:
+def _relayed_host_names(tables: Tables, relay: HostId) -> list[str]:
     users = (each for each in tables.members.values() if relay in each.facts.relays)
     return sorted(tables.host_name(each.id) for each in users if each.state in PARTICIPATES)
 
@@ -151,11 +153,11 @@ def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
     """
     ordered = sorted(cluster.members.values(), key=lambda m: (m.facts.name, m.id))
     away = cluster.gone()
-    shown = [member(cluster, found, away) for found in ordered]
+    shown = [describe_member(cluster, found, away) for found in ordered]
     return [each for each in shown if gone or not each.gone]
 
 
-def seeds(cluster: Cluster) -> list[Address]:
+def join_seed_addresses(cluster: Cluster) -> list[Address]:
     """Return addresses through which a new host can join: this host's, and those of up to two live peers.
 
     Hosts behind NAT come last, because only their own site can reach them.
@@ -174,9 +176,9 @@ def _own_addresses(cluster: Cluster) -> list[Address]:
     return [here] if second is None else [here, Address(second, port)]
 
 
-def token(cluster: Cluster) -> TokenShape:
+def shared_join_token(cluster: Cluster) -> TokenShape:
     """Return the contents of the shared join token, which is a secret."""
-    addresses = [str(address) for address in seeds(cluster)]
+    addresses = [str(address) for address in join_seed_addresses(cluster)]
     # Use the newest ring key. During a rotation this host may still send with the previous key, but that key
     # no longer admits new hosts.
     key = cluster.node.ring.key
@@ -188,18 +190,22 @@ def token(cluster: Cluster) -> TokenShape:
 
 def with_public_seeds(cluster: Cluster, own: Seeds, shown: TokenShape) -> TokenShape:
     """Add the seeds at which this host calls members behind NAT. No record tells a new host of them."""
-    called = [cluster.node.routes.address_of(each) for each in servers_of(cluster) if each.facts.hidden]
+    called = [
+        cluster.node.routes.address_of(each)
+        for each in members_called_through_nat(cluster)
+        if each.facts.hidden
+    ]
     public = own.leading_to(called)[:2]
     addresses = [str(Address(*each)) for each in public if each.family]
     names = [f"{each.host}:{each.port}" for each in public if not each.family]
     return msgspec.structs.replace(shown, seeds=[*addresses, *shown.seeds], names=names)
 
 
-def invitation(cluster: Cluster, key: RingKey) -> TokenShape:
+def invitation_token(cluster: Cluster, key: RingKey) -> TokenShape:
     """Return the contents of a single-use or expiring token.
 
     Only this host knows the token's key, so the token lists this host as its only seed.
     """
-    shown = token(cluster)
+    shown = shared_join_token(cluster)
     own = [str(address) for address in _own_addresses(cluster)]
     return msgspec.structs.replace(shown, seeds=own, key=format_key(key), secret=cluster.secret.hex())

@@ -17,7 +17,7 @@ STEP_S = 1.0  # the smallest change that counts as a jump; NTP's gradual slewing
 REST_S = 60.0  # minimum time between new sessions, if the clock is stepped repeatedly
 
 
-class Clocks:
+class ClockJumpDetector:
     """Detects jumps of the wall clock by comparing it with the time since boot, which includes suspension."""
 
     def __init__(
@@ -40,7 +40,7 @@ class Clocks:
 class ClockJumpWatch:
     """Starts a new session, and so new encryption keys, after the wall clock has jumped."""
 
-    def __init__(self, cluster: Cluster, clocks: Clocks) -> None:
+    def __init__(self, cluster: Cluster, clocks: ClockJumpDetector) -> None:
         self._cluster = cluster
         self._clocks = clocks
         self._rests_until = -math.inf

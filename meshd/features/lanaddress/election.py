@@ -50,7 +50,7 @@ class Action(enum.Enum):
     RELEASE = enum.auto()
 
 
-class Situation(NamedTuple):
+class ElectionInputs(NamedTuple):
     """What this host knows about the address."""
 
     own: LanClaim  # how well this host is suited; the election fills in the other fields
@@ -63,7 +63,7 @@ class Situation(NamedTuple):
     isolated: bool = False  # no witness answers, although one should (witness.py)
 
 
-def fitness(claim: LanClaim) -> tuple[bool, bool, int, bool]:
+def candidate_rank(claim: LanClaim) -> tuple[bool, bool, int, bool]:
     """Return how well a host is suited. An address leaves a live holder only for a higher value."""
     return not claim.leaving, not claim.cut_off, claim.services, not claim.drained
 
@@ -71,7 +71,9 @@ def fitness(claim: LanClaim) -> tuple[bool, bool, int, bool]:
 def candidates(claims: Mapping[HostId, LanClaim]) -> list[HostId]:
     """Return the hosts that could take the address, the best first."""
     able = (host for host, claim in claims.items() if claim.mac and not claim.leaving)
-    return sorted(able, key=lambda host: (fitness(claims[host]), claims[host].local, host), reverse=True)
+    return sorted(
+        able, key=lambda host: (candidate_rank(claims[host]), claims[host].local, host), reverse=True
+    )
 
 
 class Election:
@@ -95,13 +97,13 @@ class Election:
         self._isolated = False
 
     @property
-    def meets_silence(self) -> bool:
+    def is_probe_unanswered(self) -> bool:
         """Whether the last probe went unanswered."""
         return self._misses > 0
 
     @property
     def is_probing(self) -> bool:
-        """Whether the next step needs ``Situation.answer``."""
+        """Whether the next step needs ``ElectionInputs.answer``."""
         return self._probed_at is not None
 
     def claim(self, own: LanClaim) -> LanClaim:
@@ -110,15 +112,15 @@ class Election:
         answer = self._answer if self._watched is None else b""
         return replace(own, term=self._term, heir=self._heir, answer=answer, unanswered=unanswered)
 
-    def step(self, now: float, situation: Situation) -> Action:
+    def step(self, now: float, situation: ElectionInputs) -> Action:
         """Decide what to do next."""
         self.deadline = math.inf
         if situation.held:
-            return self._hold(now, situation)
+            return self._step_as_holder(now, situation)
         self._resign()
-        return self._stand_by(now, situation)
+        return self._step_as_standby(now, situation)
 
-    def _hold(self, now: float, situation: Situation) -> Action:
+    def _step_as_holder(self, now: float, situation: ElectionInputs) -> Action:
         own = situation.own
         self._term = self._term or 1
         rivals = {host: claim.term for host, claim in situation.peers.items() if claim.term}
@@ -130,7 +132,7 @@ class Election:
             # Two hosts that have silenced each other must not try again at the same moment.
             self.deadline = self._probe_at = now + self._rng.random() * WATCH_S
             return Action.RELEASE
-        self._heir = self._choose_heir(now, situation)
+        self._heir = self._choose_next_holder(now, situation)
         self.deadline = now + LISTEN_S
         if self._announce_at is None:
             # The address was found in the kernel. Another host may have taken it while the daemon was down.
@@ -143,10 +145,10 @@ class Election:
         self._announce_at = now + ANNOUNCE_S
         return Action.ANNOUNCE
 
-    def _choose_heir(self, now: float, situation: Situation) -> bytes:
+    def _choose_next_holder(self, now: float, situation: ElectionInputs) -> bytes:
         own = situation.own
         peers = situation.peers
-        better = [host for host in candidates(peers) if fitness(peers[host]) > fitness(own)]
+        better = [host for host in candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)]
         if not better or not situation.wanted:
             self._outmatched_at = math.inf
             return b""
@@ -167,7 +169,7 @@ class Election:
         self._misses = 0
         self._answer = b""
 
-    def _stand_by(self, now: float, situation: Situation) -> Action:
+    def _step_as_standby(self, now: float, situation: ElectionInputs) -> Action:
         peers = situation.peers
         line = candidates({**peers, self._me: situation.own}) if situation.wanted else []
         holders = (host for host in peers if peers[host].term)
@@ -208,7 +210,7 @@ class Election:
             self._probe_at = now + VERIFY_S if settled else now
         self._probed_at = None
 
-    def _take(self, now: float, situation: Situation) -> Action:
+    def _take(self, now: float, situation: ElectionInputs) -> Action:
         self._forget_probes()
         self._term = situation.next_term
         self._watched = None

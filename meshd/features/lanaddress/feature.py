@@ -10,7 +10,7 @@ from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
-from meshd.system.process.ondemand import Deferred
+from meshd.system.process.ondemand import DeferredHandlers
 
 if TYPE_CHECKING:
     from meshd.features.lanaddress.part import LanAddressPart
@@ -35,7 +35,7 @@ class LanAddressFeature(Feature):
     def hooks(self) -> Iterator[Hooks]:
         """Load the rest of the package when a service has a LAN address, or is about to get one."""
         yield from self.part.hooks()
-        yield Hooks(queries=[Deferred(("lan-address", "lan-address-port"), self._handlers)])
+        yield Hooks(queries=[DeferredHandlers(("lan-address", "lan-address-port"), self._handlers)])
 
     async def _handlers(self) -> list[Handler]:
         return (await self.part.get()).handlers

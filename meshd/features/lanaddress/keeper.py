@@ -12,10 +12,10 @@ from meshd.config import UNDERLAY_CHECK_S
 from meshd.core.plan.objects import Finding
 from meshd.core.swim.members import State
 from meshd.errors import KernelError, MeshdError
-from meshd.features.lanaddress.election import Action, Election, Situation, candidates, fitness
+from meshd.features.lanaddress.election import Action, Election, ElectionInputs, candidate_rank, candidates
 from meshd.features.lanaddress.lan import Lan
 from meshd.features.lanaddress.translated import is_translated
-from meshd.features.lanaddress.wanted import Wanted
+from meshd.features.lanaddress.wanted import ServicesByLanAddress
 from meshd.features.lanaddress.witness import RECENT_S
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model import lanholders
@@ -32,10 +32,12 @@ LEAVING_S = 60.0  # a daemon that still runs this long after an announced shutdo
 REVIEW_S = 5.0  # the longest time between steps; a port's opening, for example, causes no step by itself
 
 
-class Keeper:
+class LanAddressManager:
     """Holds, hands over and releases this host's LAN addresses."""
 
-    def __init__(self, cluster: Cluster, lan: Lan, wanted: Wanted, data_plane: DataPlane) -> None:
+    def __init__(
+        self, cluster: Cluster, lan: Lan, wanted: ServicesByLanAddress, data_plane: DataPlane
+    ) -> None:
         self._cluster = cluster
         self._lan = lan
         self._wanted = wanted
@@ -85,7 +87,7 @@ class Keeper:
             self._wake = trio.Event()
             try:
                 async with self._lock:
-                    deadline = await self._step()
+                    deadline = await self._run_elections()
             except MeshdError as error:
                 log.warning("LAN addresses not updated", error=error.what, seldom=True)
                 deadline = self._cluster.clock.now() + RETRY_S
@@ -107,9 +109,9 @@ class Keeper:
         with trio.move_on_after(HAND_OVER_S):
             self._wake.set()
             await self._stepped.wait()
-            while any(self._heirs(ip) for ip in self._kept()):
+            while any(self._handover_candidates(ip) for ip in self._held_wanted_addresses()):
                 await self._stepped.wait()
-        return [self._why_kept(ip) for ip in self._kept()]
+        return [self._handover_failure_reason(ip) for ip in self._held_wanted_addresses()]
 
     async def withdraw(self) -> None:
         """Release all addresses, because this host has left the cluster. Raises KernelError."""
@@ -122,17 +124,17 @@ class Keeper:
         why = "this LAN address was deleted, and no host has taken it again yet"
         return [Finding("addr", f"{text_ip(ip)}/{8 * len(ip)}", why) for ip in sorted(self._lost)]
 
-    def _kept(self) -> list[bytes]:
+    def _held_wanted_addresses(self) -> list[bytes]:
         return sorted(ip for ip in self._lan.survey.held if ip in self._wanted)
 
-    def _heirs(self, ip: bytes) -> list[HostId]:
+    def _handover_candidates(self, ip: bytes) -> list[HostId]:
         """Return the hosts to which this host would hand an address."""
-        peers = self._peers(lanholders.all_claims(self._cluster).get(ip, {}))
-        own = self._own(ip)
-        return [host for host in candidates(peers) if fitness(peers[host]) > fitness(own)]
+        peers = self._peer_claims(lanholders.all_claims(self._cluster).get(ip, {}))
+        own = self._own_claim(ip)
+        return [host for host in candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)]
 
-    def _why_kept(self, ip: bytes) -> str:
-        if heirs := self._heirs(ip):
+    def _handover_failure_reason(self, ip: bytes) -> str:
+        if heirs := self._handover_candidates(ip):
             why = f"{self._cluster.host_name(heirs[0])} did not take it within {HAND_OVER_S:g} s"
         elif self._leaving:
             why = "no other running host is on its LAN"
@@ -140,7 +142,7 @@ class Keeper:
             why = "no other running host on its LAN is undrained and reaches the backends"
         return f"the LAN address {text_ip(ip)} has not moved to another host: {why}"
 
-    async def _step(self) -> float:
+    async def _run_elections(self) -> float:
         """Run each election once, publish the claims, and return the time of the next step."""
         self.translate()
         cluster = self._cluster
@@ -174,21 +176,23 @@ class Keeper:
         self._lost = {
             ip
             for ip in (self._lost & wanted) - lan.survey.held.keys()
-            if not any(claim.term for claim in self._peers(claims.get(ip, {})).values())
+            if not any(claim.term for claim in self._peer_claims(claims.get(ip, {})).values())
         }
-        doubtful = (ip for ip in wanted if self._in_doubt(ip, claims.get(ip, {})))
-        witnesses_at = await lan.check_witnesses({ip: self._witnesses(claims.get(ip, {})) for ip in doubtful})
-        await self._publish()
+        doubtful = (ip for ip in wanted if self._has_unanswered_probes(ip, claims.get(ip, {})))
+        witnesses_at = await lan.check_witnesses(
+            {ip: self._witness_claims(claims.get(ip, {})) for ip in doubtful}
+        )
+        await self._publish_claims()
         deadlines = [each.deadline for each in self._elections.values()]
         return min(cluster.clock.now() + REVIEW_S, witnesses_at, *deadlines) if deadlines else math.inf
 
-    def _in_doubt(self, ip: bytes, claims: Mapping[HostId, LanClaim]) -> bool:
+    def _has_unanswered_probes(self, ip: bytes, claims: Mapping[HostId, LanClaim]) -> bool:
         """Return whether a host's probes go unanswered, which may be the fault of this host's link."""
-        return self._elections[ip].meets_silence or any(
-            each.unanswered for each in self._peers(claims).values()
+        return self._elections[ip].is_probe_unanswered or any(
+            each.unanswered for each in self._peer_claims(claims).values()
         )
 
-    def _witnesses(self, claims: Mapping[HostId, LanClaim]) -> list[LanClaim]:
+    def _witness_claims(self, claims: Mapping[HostId, LanClaim]) -> list[LanClaim]:
         """Return the claims of the other hosts on the LAN that may still be running, the holder's last."""
         cluster = self._cluster
         found = []
@@ -208,15 +212,15 @@ class Keeper:
         current = state_is_current(cluster)
         held = ip in lan.survey.held
         now = cluster.clock.now()
-        situation = Situation(
-            self._own(ip),
-            self._peers(claims),
+        situation = ElectionInputs(
+            self._own_claim(ip),
+            self._peer_claims(claims),
             wanted=ip in self._wanted or (held and not current),
             held=held,
             silenced=silenced,
             answer=await lan.answer(ip) if election.is_probing else b"",
             next_term=max([cluster.clock.wall_ms(), *(claim.term + 1 for claim in claims.values())]),
-            isolated=lan.is_isolated(ip, self._witnesses(claims)),
+            isolated=lan.is_isolated(ip, self._witness_claims(claims)),
         )
         match election.step(now, situation):
             case Action.PROBE | Action.ANNOUNCE:
@@ -228,7 +232,7 @@ class Keeper:
                 await lan.release(ip)
                 log.info("LAN address released", address=text_ip(ip), heard_elsewhere=silenced)
 
-    def _own(self, ip: bytes) -> LanClaim:
+    def _own_claim(self, ip: bytes) -> LanClaim:
         """Describe how well this host is suited for an address."""
         cluster = self._cluster
         survey = self._lan.survey
@@ -249,11 +253,11 @@ class Keeper:
             cluster.draining,
             self._leaving,
             nic.routed,
-            cut_off=self._lan.is_cut_off(nic),
+            cut_off=self._lan.is_gateway_silent(nic),
             source=nic.source,
         )
 
-    def _peers(self, claims: Mapping[HostId, LanClaim]) -> dict[HostId, LanClaim]:
+    def _peer_claims(self, claims: Mapping[HostId, LanClaim]) -> dict[HostId, LanClaim]:
         """Return the claims of the other live daemons. Those from another site are about another LAN."""
         cluster = self._cluster
         far = self._lan.elsewhere()
@@ -266,19 +270,19 @@ class Keeper:
             # of a routed address may not hear the probes, so it counts until it has failed.
             spared = claim.routed and claim.term and member.state in (State.ALIVE, State.SUSPECT)
             if spared or (
-                lanholders.takes_part(cluster, host) and not member.restarting(cluster.clock.now())
+                lanholders.has_current_claims(cluster, host) and not member.restarting(cluster.clock.now())
             ):
                 found[host] = claim
         return found
 
-    async def _publish(self) -> None:
+    async def _publish_claims(self) -> None:
         """Write this host's claims if they have changed. Raises Unavailable (disk)."""
         cluster = self._cluster
         known = lanholders.all_claims(cluster)
         far = self._lan.elsewhere()
         claims = []
         for ip, election in sorted(self._elections.items()):
-            own = election.claim(self._own(ip))
+            own = election.claim(self._own_claim(ip))
             theirs = known.get(ip, {})
             rivals = (host for host in far if host in theirs and _on_subnet(theirs[host]))
             claims.append(replace(own, elsewhere=next(rivals, b"")) if _on_subnet(own) else own)

@@ -11,7 +11,7 @@ from meshd.errors import KernelError
 from meshd.features.lanaddress import rules
 from meshd.features.lanaddress.election import PROBE_S, SILENT_PROBES
 from meshd.features.lanaddress.witness import HOSTS_MAX, WitnessCheck, expects_answer
-from meshd.features.services.lancheck import Found
+from meshd.features.services.lancheck import LanAddressReport
 from meshd.features.services.model import lanspec
 from meshd.model import HostId, LanClaim, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
@@ -31,7 +31,7 @@ class Lan:
 
     async def look(self, ips: Iterable[bytes]) -> None:
         """Find out which of ``ips`` this host holds or could hold."""
-        self.survey = await self._survey({*ips, *self.survey.held})
+        self.survey = await self._read_kernel_state({*ips, *self.survey.held})
         self._put_rules(self.survey.held)
 
     async def check_witnesses(self, doubtful: Mapping[bytes, Sequence[LanClaim]]) -> float:
@@ -42,7 +42,11 @@ class Lan:
         in_kernel = self._reconciler.in_kernel_thread
         kernel = self._cluster.kernel.lan_addresses
         nics = {ip: nic for ip, nic in self.survey.nics.items() if nic.gateway}
-        asked = {each for ip in doubtful.keys() & nics.keys() for each in _witnesses(nics[ip], doubtful[ip])}
+        asked = {
+            each
+            for ip in doubtful.keys() & nics.keys()
+            for each in _witness_addresses(nics[ip], doubtful[ip])
+        }
         kept = asked | {(nic.gateway, nic.ifindex) for nic in nics.values()}
         self._checks = {each: self._checks.get(each) or WitnessCheck() for each in kept}
         for witness, check in self._checks.items():
@@ -53,7 +57,7 @@ class Lan:
                 await in_kernel(kernel.solicit, *witness)
         return min((check.deadline for check in self._checks.values()), default=math.inf)
 
-    def is_cut_off(self, nic: Nic) -> bool:
+    def is_gateway_silent(self, nic: Nic) -> bool:
         """Return whether the gateway behind a NIC has stopped answering."""
         check = self._checks.get((nic.gateway, nic.ifindex))
         return check is not None and check.is_silent
@@ -61,9 +65,11 @@ class Lan:
     def is_isolated(self, ip: bytes, others: Sequence[LanClaim]) -> bool:
         """Return whether no witness on an address's LAN answers, although one should."""
         nic = self.survey.nics.get(ip)
-        if nic is None or not self.is_cut_off(nic) or not expects_answer(others):
+        if nic is None or not self.is_gateway_silent(nic) or not expects_answer(others):
             return False
-        return all(each in self._checks and self._checks[each].is_silent for each in _witnesses(nic, others))
+        return all(
+            each in self._checks and self._checks[each].is_silent for each in _witness_addresses(nic, others)
+        )
 
     async def silenced(self) -> set[bytes]:
         """Return the held addresses that the kernel has heard another machine use."""
@@ -130,11 +136,11 @@ class Lan:
         )
         return [host for host in hidden if routes.reach(host).kind not in ("direct", "lan")]
 
-    async def examine(self, texts: list[str]) -> dict[str, Found]:
+    async def examine(self, texts: list[str]) -> dict[str, LanAddressReport]:
         """Answer the query about addresses that a service is about to get."""
-        ips = lanspec.packed(tuple(texts[: lanspec.PER_SERVICE_MAX]))
+        ips = lanspec.packed_addresses(tuple(texts[: lanspec.PER_SERVICE_MAX]))
         kernel = self._cluster.kernel.lan_addresses
-        survey = await self._survey(ips)
+        survey = await self._read_kernel_state(ips)
         answers = dict[bytes, bytes]()
         for _ in range(SILENT_PROBES // 2):
             silent = [ip for ip in ips if ip in survey.nics and ip not in survey.held and not answers.get(ip)]
@@ -147,7 +153,7 @@ class Lan:
                 )
         elsewhere = [*map(text_id, self.elsewhere())]
         return {
-            text_ip(ip): Found(
+            text_ip(ip): LanAddressReport(
                 ip in survey.nics,
                 ip in survey.held,
                 survey.unusable.get(ip, ""),
@@ -157,16 +163,16 @@ class Lan:
             for ip in ips
         }
 
-    async def _survey(self, ips: Collection[bytes]) -> Survey:
+    async def _read_kernel_state(self, ips: Collection[bytes]) -> Survey:
         survey = self._cluster.kernel.lan_addresses.survey
         return await self._reconciler.in_kernel_thread(survey, ips, self._cluster.mark)
 
     def _put_rules(self, held: Iterable[bytes]) -> None:
         nics = self.survey.nics
-        wanted = (rules.of_held(self.ruleset, ip, nics[ip]) for ip in held if ip in nics)
+        wanted = (rules.held_address_elements(self.ruleset, ip, nics[ip]) for ip in held if ip in nics)
         self.ruleset.put(None, {element: data for each in wanted for element, data in each.items()})
 
 
-def _witnesses(nic: Nic, others: Sequence[LanClaim]) -> list[tuple[bytes, int]]:
+def _witness_addresses(nic: Nic, others: Sequence[LanClaim]) -> list[tuple[bytes, int]]:
     """Return the addresses of the gateway and of a few other hosts, each with the NIC's ifindex."""
     return [(ip, nic.ifindex) for ip in (nic.gateway, *(each.source for each in others[:HOSTS_MAX])) if ip]

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from meshd.core.swim import events as swim
-from meshd.features.lanaddress.keeper import Keeper
+from meshd.features.lanaddress.keeper import LanAddressManager
 from meshd.features.lanaddress.lan import Lan
 from meshd.features.lanaddress.reporter import Reporter
-from meshd.features.lanaddress.wanted import Wanted
+from meshd.features.lanaddress.wanted import ServicesByLanAddress
 from meshd.features.services import lancheck
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
@@ -20,14 +20,14 @@ class LanAddressPart:
     """Runs this host's elections, and reports the results of all hosts."""
 
     def __init__(self, cluster: Cluster, service_table: ServiceTable, data_plane: DataPlane) -> None:
-        wanted = Wanted(cluster.me, service_table, data_plane.balancer.publishing)
+        wanted = ServicesByLanAddress(cluster.me, service_table, data_plane.balancer.publishing)
         self.lan = Lan(cluster)
-        self.keeper = Keeper(cluster, self.lan, wanted, data_plane)
+        self.keeper = LanAddressManager(cluster, self.lan, wanted, data_plane)
         data_plane.balancer.rules.defer(self.keeper.translate)  # so that a restart leaves no gap
         self.reporter = Reporter(cluster, service_table, wanted)
         self.handlers = [
             lancheck.QUERY.answered_by(self.lan.examine),
-            lancheck.TRANSLATES.answered_by(wanted.translates),
+            lancheck.TRANSLATES.answered_by(wanted.translates_port),
         ]
         wanted.listeners.append(self.keeper.changed)
         if cluster.tasks.running:  # claims may have arrived while this code was loading

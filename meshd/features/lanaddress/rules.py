@@ -9,7 +9,7 @@ and announcing it. That needs no daemon, so a host whose daemon is down cannot c
 announcement must come from the address's own LAN. The silence expires, in case the successor disappears too.
 """
 
-from meshd.core.plan.elements import Element, Elements, SetSpec, for_ip
+from meshd.core.plan.elements import Element, Elements, SetSpec, set_name_for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.lanaddress.election import ANNOUNCE_S
 from meshd.system.kernel.host.lanaddresses import Nic
@@ -78,12 +78,15 @@ def ruleset() -> Ruleset:
     return Ruleset("lan", sets, {"arp": _ARP, "ip6": _IP6}, from_records=False)
 
 
-def of_held(rules: Ruleset, ip: bytes, nic: Nic) -> Elements:
+def held_address_elements(rules: Ruleset, ip: bytes, nic: Nic) -> Elements:
     """Return the set elements for an address that this host holds on ``nic``."""
-    found = {rules.key(for_ip("held", ip), nic.name, ip): b"", rules.key(for_ip("own", ip), nic.mac): b""}
+    found = {
+        rules.key(set_name_for_ip("held", ip), nic.name, ip): b"",
+        rules.key(set_name_for_ip("own", ip), nic.mac): b"",
+    }
     return found | {rules.key("sources", ip): nic.source} if len(ip) == 4 else found
 
 
 def silence(rules: Ruleset, ip: bytes) -> Element:
     """Return the set element that the kernel adds when it hears another machine use an address."""
-    return rules.key(for_ip("silenced", ip), ip)
+    return rules.key(set_name_for_ip("silenced", ip), ip)

@@ -23,5 +23,7 @@ def is_translated(tables: Tables, indirect: Set[HostId], claims: dict[HostId, La
 
     near = {host: each for host, each in claims.items() if host == tables.me or shares_lan(host, each)}
     macs = {each.mac for each in near.values()} - {b""}
-    answers = {each.answer for host, each in near.items() if lanholders.takes_part(tables, host)} - {b""}
+    answers = {each.answer for host, each in near.items() if lanholders.has_current_claims(tables, host)} - {
+        b""
+    }
     return bool(macs) and (answers <= macs or lanholders.holder(tables, near) is not None)

@@ -5,16 +5,16 @@ from collections.abc import Callable, Iterator, Mapping, Set
 from meshd.core.plan import portranges
 from meshd.core.state.families import version_of
 from meshd.features.services import lancheck
-from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.model import HostId
 
 
-class Wanted(Mapping[bytes, Set[ServiceId]]):
+class ServicesByLanAddress(Mapping[bytes, Set[ServiceId]]):
     """Maps each packed LAN address to the services that have it."""
 
-    def __init__(self, me: HostId, table: ServiceTable, publishing: Publishing) -> None:
+    def __init__(self, me: HostId, table: ServiceTable, publishing: PublishedPorts) -> None:
         self._me = me
         self._table = table
         self._publishing = publishing
@@ -50,7 +50,7 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
                 local = local or self._me in hosts
         return count, local
 
-    async def translates(self, asked: lancheck.Port) -> bool:
+    async def translates_port(self, asked: lancheck.Port) -> bool:
         """Return whether this host leads its containers' calls to a port straight to a service."""
         ip, protocol, port = asked
         ranges = (each for id_ in self._table for each in self._publishing.forwarded(id_))
@@ -70,7 +70,7 @@ class Wanted(Mapping[bytes, Set[ServiceId]]):
     def _service_changed(self, id_: ServiceId) -> None:
         service = self._table.get(id_)
         before = self._addresses.pop(id_, ())
-        after = lanspec.packed(service.lan_addresses) if service else ()
+        after = lanspec.packed_addresses(service.lan_addresses) if service else ()
         for ip in {*before} - {*after}:
             self._services[ip].remove(id_)
             if not self._services[ip]:

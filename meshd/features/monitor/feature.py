@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 from meshd.core.node import TopologyChanged
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature, Metric
 from meshd.features.monitor.local import LocalChecks
@@ -19,7 +19,7 @@ from meshd.system.agent.tables import Tables
 class MonitorFeature(Feature):
     """Probes the VXLAN and WireGuard paths to other hosts."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self.cluster = cluster
         self.prober = Prober(cluster, served)
         self.local_checks = LocalChecks(cluster)
@@ -28,7 +28,7 @@ class MonitorFeature(Feature):
         Metric(
             "path_broken",
             "1 for each path from or to this host on which no container traffic passes.",
-            lambda monitor: _broken(monitor.cluster, monitor.prober),
+            lambda monitor: _broken_path_metrics(monitor.cluster, monitor.prober),
             ("from", "to", "transport"),
         ),
         Metric(
@@ -56,7 +56,7 @@ class MonitorFeature(Feature):
         )
 
 
-def _broken(tables: Tables, prober: Prober) -> dict[tuple[str, str, str], float]:
+def _broken_path_metrics(tables: Tables, prober: Prober) -> dict[tuple[str, str, str], float]:
     name = tables.host_name
     outages = prober.outages()
     return {(name(each.source), name(each.target), transport(each.encrypted)): 1 for each in outages}

@@ -16,7 +16,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
-from meshd.core.plan.objects import PeerDevice
+from meshd.core.plan.objects import ContainerInterface
 from meshd.model import HOST_NETNS, EndpointId, text_first, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 
@@ -136,17 +136,17 @@ class LocalChecks:
         cluster = self._cluster
         faults = dict.fromkeys(ids, "")
 
-        def read(devices: dict[EndpointId, str]) -> dict[EndpointId, PeerDevice | None]:
+        def read(devices: dict[EndpointId, str]) -> dict[EndpointId, ContainerInterface | None]:
             return {id_: cluster.kernel.far_end(device) for id_, device in devices.items()}
 
         for start in range(0, len(ids), BATCH):
             here = ((id_, cluster.attachments.get(id_)) for id_ in ids[start : start + BATCH])
             devices = {id_: at.host_if for id_, at in here if at and at.netns_cookie != HOST_NETNS}
             found = await cluster.reconciler.in_kernel_thread(read, devices)
-            faults |= {id_: self._fault(id_, device) for id_, device in found.items()}
+            faults |= {id_: self._describe_interface_fault(id_, device) for id_, device in found.items()}
         return faults
 
-    def _fault(self, id_: EndpointId, found: PeerDevice | None) -> str:
+    def _describe_interface_fault(self, id_: EndpointId, found: ContainerInterface | None) -> str:
         """Describe what is wrong with an endpoint's interface, or return ""."""
         at = self._cluster.attachments.get(id_)
         endpoint = self._cluster.endpoints.get(id_)

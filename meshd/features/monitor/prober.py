@@ -19,7 +19,7 @@ from meshd import messages, shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state import capabilities
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
@@ -57,7 +57,7 @@ class Outage(NamedTuple):
 class Prober:
     """Probes the VXLAN and WireGuard paths to other hosts, and keeps the list of broken paths."""
 
-    def __init__(self, cluster: Cluster, served: Served) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._served = served
         self._cluster = cluster
         self._schedule = Schedule(cluster.me)
@@ -86,7 +86,7 @@ class Prober:
         """Note that a path now leads through NAT or a relay, or no longer does. Plain VXLAN cannot."""
         self._stale = True
         self._schedule.retest(self._outgoing)
-        self._report()
+        self._report_path_changes()
 
     def outages(self) -> list[Outage]:
         """Return the broken paths from and to this host."""
@@ -106,24 +106,31 @@ class Prober:
         else:
             self._cut.discard(event.id)
             self._schedule.retest([path for path in self._outgoing if path.host == event.id])
-        self._report()
+        self._report_path_changes()
 
     async def run(self) -> None:
         """Test paths until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                self._refresh()
+                self._refresh_used_paths()
                 if not self._networks:
-                    await self._cluster.activity.while_quiet()
-                await trio.sleep_until(wakeups.after(NEW_AFTER_S if self._schedule.has_new else ROUND_S))
+                    await self._cluster.activity.wait_for_activity()
+                await trio.sleep_until(
+                    wakeups.aligned_deadline_after(
+                        NEW_AFTER_S if self._schedule.has_untested_paths else ROUND_S
+                    )
+                )
                 if (slowdown := self._cluster.node.slowdown) > 1:
-                    await trio.sleep_until(wakeups.after(ROUND_S * (slowdown - 1)))
-                for path in (*self._schedule.take_round(self._outgoing), *self._schedule.take_new()):
+                    await trio.sleep_until(wakeups.aligned_deadline_after(ROUND_S * (slowdown - 1)))
+                for path in (
+                    *self._schedule.take_round_paths(self._outgoing),
+                    *self._schedule.take_untested_paths(),
+                ):
                     if path not in self._testing:
                         self._testing.add(path)
-                        nursery.start_soon(self._test, path)
+                        nursery.start_soon(self._probe_path, path)
 
-    def _refresh(self) -> None:
+    def _refresh_used_paths(self) -> None:
         """Recompute which paths are in use, and drop the outages of unused paths."""
         if not self._stale:
             return
@@ -148,9 +155,9 @@ class Prober:
         for outages in (self._outgoing, self._incoming):
             for path in outages.keys() - self._networks.keys():
                 del outages[path]
-        self._report()
+        self._report_path_changes()
 
-    async def _test(self, path: Path) -> None:
+    async def _probe_path(self, path: Path) -> None:
         """Probe one path until a probe arrives or ATTEMPTS tries are reported lost. Record the result."""
         cluster = self._cluster
         networks = self._networks.get(path, [])
@@ -166,9 +173,11 @@ class Prober:
                     return
                 refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
                 with trio.move_on_after(ATTEMPT_S * cluster.node.slowdown):
-                    await self._ask(path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1))
+                    await self._query_probe_arrival(
+                        path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1)
+                    )
                     if await answers.receive():
-                        self._arrived(path)
+                        self._record_probe_arrival(path)
                         return
                     lost += 1
                     if lost == ATTEMPTS:
@@ -180,9 +189,9 @@ class Prober:
         self.results["lost" if lost == ATTEMPTS else "unanswered"] += 1
         if lost == ATTEMPTS and path in self._networks:
             self._outgoing[path] = Outage(cluster.me, path.host, path.encrypted, refusal)
-            self._report()
+            self._report_path_changes()
 
-    async def _ask(self, peer: HostId, ask: PathAsk) -> None:
+    async def _query_probe_arrival(self, peer: HostId, ask: PathAsk) -> None:
         """Ask a peer whether a probe has arrived. The answer, if any, goes to ``answered``."""
         cluster = self._cluster
         member = cluster.members.get(peer)
@@ -210,12 +219,12 @@ class Prober:
             return error.strerror or str(error)
         return ""
 
-    def _arrived(self, path: Path) -> None:
+    def _record_probe_arrival(self, path: Path) -> None:
         self.results["arrived"] += 1
         if self._outgoing.pop(path, None) is not None:
             # One path has recovered. The other broken paths probably had the same cause, so retest them.
             self._schedule.retest(self._outgoing)
-            self._report()
+            self._report_path_changes()
 
     def answered(self, peer: HostId, answer: PathAnswer) -> None:
         """Pass a peer's answer to the test that waits for it."""
@@ -245,7 +254,7 @@ class Prober:
         if not cluster.ready:
             return None
         was_listening = bool(self.ruleset.wanted())
-        self._refresh()
+        self._refresh_used_paths()
         network = cluster.networks.get(ask.network)
         if network is None or ask.network not in self._networks.get(Path(peer, is_encrypted(network)), ()):
             return None
@@ -266,18 +275,18 @@ class Prober:
         if arrived and self._incoming.pop(path, None) is not None:
             # The path from the peer has recovered, so this host's broken outgoing paths may have too.
             self._schedule.retest(self._outgoing)
-            self._report()
+            self._report_path_changes()
         elif not arrived and ask.last and path in self._networks and path not in self._incoming:
             self._incoming[path] = Outage(peer, cluster.me, path.encrypted)
             # The path from the peer is broken, so the path to the peer probably is too.
             self._schedule.retest([path])
-            self._report()
+            self._report_path_changes()
         return arrived
 
-    def _report(self) -> None:
+    def _report_path_changes(self) -> None:
         """Update the alarms, and notify the listeners of any change."""
         self._report_outages()
-        self._report_cuts()
+        self._report_cut_links()
         cut = (Path(host, encrypted) for host in self._cut for encrypted in (False, True))
         indirect = (Path(host, False) for host in self._cluster.node.routes.topology.indirect)
         broken = frozenset((*self._outgoing, *self._incoming, *cut, *indirect))
@@ -286,7 +295,7 @@ class Prober:
             for listener in self.listeners:
                 listener()
 
-    def _report_cuts(self) -> None:
+    def _report_cut_links(self) -> None:
         cluster = self._cluster
         # relays/reachability.py reports peers beyond NAT or a relay, once the search for a path has failed.
         cut = {h for h in self._cut if h in cluster.members and cluster.node.routes.reach(h).kind == "direct"}
@@ -316,14 +325,17 @@ class Prober:
                 others = sorted(map(cluster.host_name, found))
                 ends = cluster.host_name(cluster.me), text_first(others, PEERS_NAMED_MAX)
                 source, target = ends if way == "to" else ends[::-1]
-                summary = f"no container traffic passes from {source} to {target} ({self._port(encrypted)})"
+                summary = (
+                    f"no container traffic passes from {source} to {target} "
+                    f"({self._describe_transport_port(encrypted)})"
+                )
                 if refusal := next((each.refusal for each in found.values() if each.refusal), ""):
                     summary += f": this host's kernel refuses to send it ({refusal})"
                 remedy = shell.meshctl("ping", others[0])
                 alarm = BROKEN_PATH(summary, "to find the cause, run", remedy=remedy, subject=subject)
                 cluster.alarms.report(alarm)
 
-    def _port(self, encrypted: bool) -> str:
+    def _describe_transport_port(self, encrypted: bool) -> str:
         settings = self._cluster.settings
         if encrypted:
             return f"WireGuard, UDP port {settings.wireguard.port}"

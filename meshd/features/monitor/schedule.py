@@ -31,7 +31,7 @@ class Schedule:
         self._known: dict[Path, None] = {}
 
     @property
-    def has_new(self) -> bool:
+    def has_untested_paths(self) -> bool:
         """Whether a path waits for its first test."""
         return bool(self._new)
 
@@ -48,11 +48,11 @@ class Schedule:
             del self._known[path]
             self._new[path] = None
 
-    def take_new(self) -> list[Path]:
+    def take_untested_paths(self) -> list[Path]:
         """Return up to NEW_PER_ROUND paths that await their first test, and mark them as tested."""
         return self._take([*self._new][:NEW_PER_ROUND])
 
-    def take_round(self, broken: Collection[Path]) -> list[Path]:
+    def take_round_paths(self, broken: Collection[Path]) -> list[Path]:
         """Return one round's paths: all paths to the least recently tested host, and one broken path."""
         first = next(iter(self._known), None)
         due = [path for path in self._known if first is not None and path.host == first.host]

@@ -12,7 +12,7 @@ from meshd.config import Settings
 from meshd.core.plan import recovered
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks import encrypted
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.core.state.networks.subnets import parse_subnets
@@ -104,7 +104,7 @@ async def restore_name(cluster: Cluster, request: NetworkRequest) -> Item | None
 
 def find_nameless(tables: Tables, request: NetworkRequest) -> Item | None:
     """Return the rebuilt network that still lacks its name and has one of the request's subnets."""
-    for id_ in networks.nameless(tables):
+    for id_ in networks.nameless_networks(tables):
         cidrs = {subnet.cidr for subnet in tables.networks[id_].subnets}
         if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
             return networks.by_id(tables, id_)
@@ -117,7 +117,7 @@ def lost_fields(cluster: Cluster, item: Item, request: NetworkRequest) -> dict[s
     Raises BadRequest, or Conflict if the request contradicts the record.
     """
     there = networks.facts(item)
-    others = Claims(each for each in cluster.claims.items() if each[0] != item.id)
+    others = NetworkResourceIndex(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(
         request, item.id, creator=cluster.me, created_ms=0, networks=others, hosts=cluster.hosts,
         pools=cluster.settings.pools, secret=cluster.secret,

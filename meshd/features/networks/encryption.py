@@ -9,7 +9,7 @@ from meshd.errors import KernelError, Unavailable
 from meshd.model import Network, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.servers import servers_of
+from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
 
 
@@ -30,7 +30,7 @@ def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -
     apart = cluster.node.routes.topology.indirect
     if not apart or network.driver != "overlay" or is_encrypted(network):
         return ()
-    at_home = bool(servers_of(cluster))
+    at_home = bool(members_called_through_nat(cluster))
     apart = apart - cluster.gone() if at_home else apart & cluster.endpoints.hosts_on(id_)
     if not apart:
         return ()
@@ -57,7 +57,7 @@ def in_use(cluster: Cluster) -> bool:
     return any(network is not None and is_encrypted(network) for network in here)
 
 
-def missing_barriers(cluster: Cluster) -> list[Alarm]:
+def leak_protection_alarms(cluster: Cluster) -> list[Alarm]:
     """Return alarms if the routes or firewall rules that stop cleartext leaks are missing or unverifiable."""
     reconciler = cluster.reconciler
     faults: dict[str, tuple[str, str, str]] = {}
@@ -85,10 +85,10 @@ def health(cluster: Cluster) -> list[Alarm]:
     if error is not None and cluster.node.routes.topology.needs_tunnel and not in_use(cluster):
         what = f"this host needs WireGuard, because some hosts are behind NAT or a relay: {error.what}"
         return [TUNNEL_DOWN(what, error.hint)]
-    return [*missing_barriers(cluster), *_outages(cluster)]
+    return [*leak_protection_alarms(cluster), *_outage_alarms(cluster)]
 
 
-def _outages(cluster: Cluster) -> list[Alarm]:
+def _outage_alarms(cluster: Cluster) -> list[Alarm]:
     """Return an alarm if encrypted networks reach no other host, or do not reach some hosts."""
     error = cluster.reconciler.tunnels.trouble
     if error is not None:

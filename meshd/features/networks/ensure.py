@@ -43,7 +43,7 @@ async def ensure_network(
     new = False
     if there is None:
         try:
-            there = await create_once(cluster, cluster_lock, request)
+            there = await create_under_lock(cluster, cluster_lock, request)
             new = True
         except Conflict:
             there = _find_by_name(cluster, request.name)  # a concurrent request may have created it
@@ -72,7 +72,7 @@ async def ensure_network(
     return there, new
 
 
-async def create_once(
+async def create_under_lock(
     cluster: Cluster, cluster_lock: ClusterLock, request: NetworkRequest, network_id: NetworkId | None = None
 ) -> Item:
     """Create a network like networks.create_network, after any other host that is creating the same name."""

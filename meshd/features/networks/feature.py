@@ -5,8 +5,8 @@ from functools import partial
 from typing import ClassVar
 
 from meshd.core.state.store import Change
-from meshd.features.apply.section import Run, Section
-from meshd.features.base import Editable, Feature
+from meshd.features.apply.section import ManifestRunState, Section
+from meshd.features.base import EditableRecordKind, Feature
 from meshd.features.networks.conflicts import ConflictWatch
 from meshd.features.networks.ensure import ensure_bridge
 from meshd.features.networks.grant_requests import GrantRequests
@@ -31,7 +31,9 @@ class NetworksFeature(Feature):
     """Creates, changes and removes networks."""
 
     routes = ROUTES
-    editable: ClassVar = {Kind.NETWORK: Editable(lambda _, name: f"network {name}", _editable_settings)}
+    editable: ClassVar = {
+        Kind.NETWORK: EditableRecordKind(lambda _, name: f"network {name}", _editable_settings)
+    }
 
     def __init__(self, cluster: Cluster, grant_requests: GrantRequests, cluster_lock: ClusterLock) -> None:
         self.cluster = cluster
@@ -39,7 +41,7 @@ class NetworksFeature(Feature):
         self.cluster_lock = cluster_lock
 
     @on_demand
-    async def manifest(self, run: Run) -> Section:
+    async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for networks in `apply` and `export`."""
         from meshd.features.networks.manifest import NetworkSection
 

@@ -18,12 +18,12 @@ from meshd.system.agent.cluster import Cluster
 Ask = BlockAsk | SubnetAsk
 
 
-def news(item: Item) -> News:
+def record_message(item: Item) -> News:
     """Wrap one record in a message."""
     return News((item,))
 
 
-class Refusal(Unavailable):
+class TransferRefusal(Unavailable):
     """The host that owns some addresses has refused to transfer them to this host."""
 
     def __init__(self, name: str, why: str) -> None:
@@ -70,8 +70,8 @@ class GrantRequests:
                 f"host {name} owns the addresses and does not answer; nothing was changed",
                 f"wait until {name} is back, or choose an address without --ip",
             ),
-            lambda why: Refusal(name, why),
-            [*map(news, proof)],
+            lambda why: TransferRefusal(name, why),
+            [*map(record_message, proof)],
         )
 
     async def subnet(
@@ -105,7 +105,7 @@ class GrantRequests:
                         some = [*items.values()][:HOLD_IDS_MAX]
                         if some:
                             ask = Hold(tuple(item.id for item in some))
-                            self._cluster.peers.send(host, [*map(news, some), ask])
+                            self._cluster.peers.send(host, [*map(record_message, some), ask])
                     with trio.move_on_after(LEAVE_ASK_S):
                         await self._more_held.wait()
         finally:

@@ -10,17 +10,17 @@ from meshd import config
 from meshd.core.plan import recovered
 from meshd.core.state.addresses.layout import parse_address
 from meshd.core.state.networks.added_subnets import plan_addition
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS, mode_of, parent_of, user_options
 from meshd.core.state.networks.matching import differences
-from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_addable, check_labels
+from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
 from meshd.errors import Conflict
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Run, Section, Stage, Steps
-from meshd.features.apply.tables import Source, Table
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
+from meshd.features.apply.tables import SourceFile, Table
 from meshd.features.networks import adopted, networks, removal
-from meshd.features.networks.ensure import create_once
+from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.update import NetworkUpdate, reachable_subnet_adder, update_network
 from meshd.model import Endpoint, EndpointId, Network, NetworkId, Subnet, text_first
@@ -37,7 +37,7 @@ KEYS = (
 
 
 @dataclass
-class Target:
+class NetworkTarget:
     """One network, and what `apply` does with it."""
 
     id: NetworkId
@@ -60,18 +60,20 @@ class NetworkSection(Section):
 
     keys = ("network",)
 
-    def __init__(self, run: Run, cluster: Cluster, grants: GrantRequests, cluster_lock: ClusterLock) -> None:
+    def __init__(
+        self, run: ManifestRunState, cluster: Cluster, grants: GrantRequests, cluster_lock: ClusterLock
+    ) -> None:
         self._run = run
         self._cluster = cluster
         self._grants = grants
         self._cluster_lock = cluster_lock
         self._wanted: dict[str, NetworkRequest] = {}
-        self.targets: dict[str, Target] = {}  # all networks by name; ``compare`` adds the new ones
+        self.targets: dict[str, NetworkTarget] = {}  # all networks by name; ``compare`` adds the new ones
 
     def read(self, top: Table) -> None:
         for name, table in top.named("network"):
             table.check_keys(*KEYS, *self._run.keys_under("network"))
-            self._wanted[name] = _read(name, table)
+            self._wanted[name] = _parse_network_table(name, table)
 
     def load(self) -> None:
         cluster = self._cluster
@@ -79,9 +81,9 @@ class NetworkSection(Section):
             if cluster.networks.named(network.name) == id_:
                 endpoints = {each: cluster.endpoints[each] for each in cluster.endpoints.on(id_)}
                 prune = self._run.prune and not network.removing
-                self.targets[network.name] = Target(id_, network, endpoints, prune=prune)
+                self.targets[network.name] = NetworkTarget(id_, network, endpoints, prune=prune)
 
-    async def compare(self, source: Source) -> None:
+    async def compare(self, source: SourceFile) -> None:
         cluster = self._cluster
         targets = self.targets
         for name, request in self._wanted.items():
@@ -90,20 +92,22 @@ class NetworkSection(Section):
         for name, target in targets.items():
             target.remove = target.prune and name not in self._wanted and name not in BUILTIN_NAMES
         leaving = {target.id for target in targets.values() if target.remove}
-        claims = Claims((id_, network) for id_, network in cluster.claims.items() if id_ not in leaving)
+        claims = NetworkResourceIndex(
+            (id_, network) for id_, network in cluster.claims.items() if id_ not in leaving
+        )
         # Plan networks with explicit subnets first, so that automatic allocation cannot take those subnets.
         for name, request in sorted(self._wanted.items(), key=lambda each: not each[1].subnets):
             with source.at("network", name):
                 if name in targets:
                     target = targets.pop(name)
-                    target.updates = _updates(target.network, request, prune=target.prune)
+                    target.updates = _needed_updates(target.network, request, prune=target.prune)
                 else:
                     id_ = networks.fresh_id(cluster)
                     claims[id_] = network = await networks.plan_settings(cluster, request, id_, claims)
-                    target = Target(id_, network, new=True)
+                    target = NetworkTarget(id_, network, new=True)
             targets[name] = target  # networks are changed in the order in which they were planned
             with source.at("network", name, "subnets"):
-                _claim_added(cluster, target, claims)
+                _reserve_added_subnets(cluster, target, claims)
             self._report(name, target)
 
     def _find_adopted(self, request: NetworkRequest) -> None:
@@ -115,7 +119,7 @@ class NetworkSection(Section):
             target.network = msgspec.structs.replace(networks.facts(item), **fields)
             target.restore = True
 
-    def _report(self, name: str, target: Target) -> None:
+    def _report(self, name: str, target: NetworkTarget) -> None:
         if target.new:
             detail = " ".join((target.network.driver, *self._wanted[name].subnets))
             self._run.report("add", "network", name, detail, group=name)
@@ -127,7 +131,7 @@ class NetworkSection(Section):
             words += (f"remove label {key}" for key in update.remove_labels)
             self._run.report("change", "network", name, "; ".join(words), group=name)
 
-    async def check(self, source: Source) -> None:
+    async def check(self, source: SourceFile) -> None:
         for name, target in self.targets.items():
             if target.remove:
                 with source.at():
@@ -148,22 +152,27 @@ class NetworkSection(Section):
                 # If the file names no subnets, use those that planning chose: the file's tests ran on them.
                 subnets = self._wanted[name].subnets or tuple(each.cidr for each in target.network.subnets)
                 request = msgspec.structs.replace(self._wanted[name], subnets=subnets)
-                await create_once(self._cluster, self._cluster_lock, request, target.id)
+                await create_under_lock(self._cluster, self._cluster_lock, request, target.id)
             if target.restore:
                 await adopted.restore_name(self._cluster, self._wanted[name])
             for update in target.updates:
                 await update_network(self._cluster, self._grants, target.id.hex(), update)
 
-    def exported(self) -> dict[str, Target]:
+    def networks_to_export(self) -> dict[str, NetworkTarget]:
         """Return the networks that an export has, sorted by name."""
         return {name: each for name, each in sorted(self.targets.items()) if not each.network.removing}
 
-    def export(self, output: Output) -> None:
-        for name, target in self.exported().items():  # the settings of built-in networks differ between hosts
-            output.assign(("network", name), {} if name in BUILTIN_NAMES else _settings(target.network))
+    def export(self, output: TomlWriter) -> None:
+        for (
+            name,
+            target,
+        ) in self.networks_to_export().items():  # the settings of built-in networks differ between hosts
+            output.assign(
+                ("network", name), {} if name in BUILTIN_NAMES else _exported_settings(target.network)
+            )
 
 
-def _read(name: str, table: Table) -> NetworkRequest:
+def _parse_network_table(name: str, table: Table) -> NetworkRequest:
     return NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
@@ -171,20 +180,20 @@ def _read(name: str, table: Table) -> NetworkRequest:
         gateways=table.texts("gateways"),
         ip_range=table.texts("ip_range"),
         exclude=table.texts("exclude"),
-        ipv6=table.flag("ipv6"),
-        internal=table.flag("internal"),
+        ipv6=table.read_bool("ipv6"),
+        internal=table.read_bool("internal"),
         mtu=table.number("mtu", 65535),
         vni=table.number("vni", config.VNI_MAX),
-        options=table.pairs("options") | {key: "yes" for key in SWITCHES if table.flag(key)},
+        options=table.pairs("options") | {key: "yes" for key in SWITCHES if table.read_bool(key)},
         labels=table.pairs("labels"),
-        host_access=table.flag("host_access"),
-        broadcast=table.flag("broadcast"),
+        host_access=table.read_bool("host_access"),
+        broadcast=table.read_bool("broadcast"),
         parent=table.text("parent") or None,
         mode=table.text("mode") or None,
     )
 
 
-def _settings(network: Network) -> dict[str, object]:
+def _exported_settings(network: Network) -> dict[str, object]:
     options = user_options(network)
     on_lan = network.driver in LAN_DRIVERS
     # IPv4 first, as in a newly created network.
@@ -208,7 +217,7 @@ def _settings(network: Network) -> dict[str, object]:
     }
 
 
-def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[NetworkUpdate]:
+def _needed_updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[NetworkUpdate]:
     """Return the updates that make a network match ``request``. Raises Conflict if no update can do so."""
     if network.removing:
         raise Conflict(f"network {network.name} is being removed", "wait until its last endpoint is detached")
@@ -245,19 +254,19 @@ def _updates(network: Network, request: NetworkRequest, *, prune: bool) -> list[
     return updates
 
 
-def _claim_added(tables: Tables, target: Target, claims: Claims) -> None:
+def _reserve_added_subnets(tables: Tables, target: NetworkTarget, claims: NetworkResourceIndex) -> None:
     """Validate the subnets to be added to an existing network, and reserve them in ``claims``."""
     id_ = target.id
     for each in target.updates:
         if prefixes := parse_subnets(each.add_subnets, "subnet"):
             if claims[id_].driver != "bridge":
                 reachable_subnet_adder(tables, networks.by_id(tables, id_))
-            check_addable(claims[id_], prefixes, claims, tables.hosts, tables.me)
+            check_added_subnets(claims[id_], prefixes, claims, tables.hosts, tables.me)
             opened = plan_addition(id_, claims[id_], prefixes, each.gateways)
             claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
 
 
-def _check_unused(tables: Tables, target: Target) -> None:
+def _check_unused(tables: Tables, target: NetworkTarget) -> None:
     """Raise Conflict if a network that --prune would remove has endpoints."""
     if target.id not in tables.networks:
         return  # another command has removed it since the snapshot, so the removal step will plan again

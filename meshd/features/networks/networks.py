@@ -3,14 +3,14 @@
 import msgspec
 
 from meshd.core.plan import desired, recovered
-from meshd.core.plan.host.parents import missing_feature
+from meshd.core.plan.host.parents import unsupported_device_error
 from meshd.core.plan.names import NAME_HEX
 from meshd.core.state import lookup
 from meshd.core.state.addresses.allocation import BlockView, blocks_view
-from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis
+from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout, network_cache
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encrypted import OPTION
 from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
 from meshd.core.state.networks.request import ID, KIND_OF_DRIVER, NetworkRequest, plan_network, why_unusable
@@ -83,7 +83,7 @@ def resolve(tables: Tables, name_or_id: str) -> Item:
         return by_id(tables, lookup.resolve(name_or_id, tables.networks))
     except NotFound as error:
         item = _find_unreadable(tables, name_or_id)
-        if item is None and (adopted := [tables.networks[id_] for id_ in nameless(tables)]):
+        if item is None and (adopted := [tables.networks[id_] for id_ in nameless_networks(tables)]):
             told = text_first(adopted, NAMELESS_MAX, lambda one: f"{one.name} ({one.subnets[0].cidr})")
             raise NotFound(error.what, f"it may be {told}, whose name was lost: {NAME_AGAIN}") from None
         if item is None:
@@ -92,7 +92,7 @@ def resolve(tables: Tables, name_or_id: str) -> Item:
         raise Conflict(f"network {facts(item).name} cannot be used here: {why}", LATER) from None
 
 
-def nameless(tables: Tables) -> list[NetworkId]:
+def nameless_networks(tables: Tables) -> list[NetworkId]:
     """List the networks that were adopted from the kernel and still lack their names (adopted.py)."""
     return sorted(id_ for id_, network in tables.networks.items() if network.name == recovered.name(id_))
 
@@ -104,7 +104,7 @@ def _find_unreadable(tables: Tables, name_or_id: str) -> Item | None:
     return next((item for item in items if name_or_id in (facts(item).name, text_id(item.id))), None)
 
 
-def of_endpoints(tables: Tables, name_or_id: str) -> NetworkId:
+def endpoint_network_id(tables: Tables, name_or_id: str) -> NetworkId:
     """Return the id by which to select a network's endpoints, or NO_NETWORK for ``none`` and ``host``.
 
     It also finds networks whose record only a newer meshd understands, because this host may have endpoints
@@ -150,12 +150,12 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
     """
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
-    check_gives_addresses(cluster.alarms)
+    check_allocation_enabled(cluster.alarms)
     if cluster.draining:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 
-def check_gives_addresses(alarms: Alarms, refusal: str = "no address can be allocated") -> None:
+def check_allocation_enabled(alarms: Alarms, refusal: str = "no address can be allocated") -> None:
     """Raise Unavailable, beginning with ``refusal``, if this host has stopped allocating addresses."""
     if alarms.allocation_stopped:
         raise Unavailable(f"{refusal}: {alarms.allocation_stopped}", "see meshctl status for details")
@@ -166,7 +166,7 @@ def is_local(item: Item) -> bool:
     return item.kind == Kind.LOCAL_NETWORK
 
 
-def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
+def grant_book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
     """Return the grants that say who owns a network's addresses.
 
     On a host-local network, this host owns every address.
@@ -178,14 +178,14 @@ def book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
 def _local_grant_book(network: NetworkId, end: int, me: HostId) -> GrantBook:
     """Return grants that give this host all of a network's addresses. Do not modify the cached result."""
     book = GrantBook()
-    book.add(genesis(network, end, me, ()))
+    book.add(create_root_grant(network, end, me, ()))
     return book
 
 
 def blocks(tables: Tables, item: Item) -> list[BlockView]:
     """List a network's address blocks with their owners and free addresses."""
     layout = Layout.of(item)
-    book = book_for(tables, item, layout)
+    book = grant_book_for(tables, item, layout)
     return [view for space in layout.spaces for view in blocks_view(space, book, tables.usage)]
 
 
@@ -207,7 +207,12 @@ async def create_network(
 
 
 async def plan_settings(
-    cluster: Cluster, request: NetworkRequest, network_id: NetworkId, claims: Claims, *, builtin: bool = False
+    cluster: Cluster,
+    request: NetworkRequest,
+    network_id: NetworkId,
+    claims: NetworkResourceIndex,
+    *,
+    builtin: bool = False,
 ) -> Network:
     """Validate a request for a new network, and return the network's settings without creating it.
 
@@ -216,14 +221,14 @@ async def plan_settings(
     Raises BadRequest, Conflict, Unavailable.
     """
     if not builtin:
-        check_gives_addresses(cluster.alarms, "no network can be created")
+        check_allocation_enabled(cluster.alarms, "no network can be created")
     vnis: dict[int, str] = {}
     if request.driver == "overlay":
         vnis = await vxlans.foreign_vnis(cluster, encrypted=OPTION in request.options)
     if request.driver in LAN_DRIVERS:
         kernel = cluster.reconciler.in_kernel_thread
         if not await kernel(cluster.kernel.lan.supports, request.driver):
-            raise missing_feature(request.driver)
+            raise unsupported_device_error(request.driver)
         name = request.parent or ""
         if len(name) > NAME_MAX_BYTES and (await kernel(cluster.kernel.lan.parent, name)).missing:
             raise BadRequest(
@@ -247,7 +252,7 @@ def first_records(tables: Tables, network_id: NetworkId, network: Network) -> li
         return [item]
     layout = Layout.of(item)
     hosts = grant_recipients(tables)
-    root = genesis(network_id, layout.end, tables.me, hosts)
+    root = create_root_grant(network_id, layout.end, tables.me, hosts)
     return [
         item,
         root,

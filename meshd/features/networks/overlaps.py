@@ -64,7 +64,7 @@ def _alarm(route: HostRoute, network: str, subnet: Prefix, docker_socket: str) -
     return OVERLAP(what, f"give {route.device} a subnet outside {subnet}")
 
 
-def in_use(cluster: Cluster) -> list[Network]:
+def locally_used_networks(cluster: Cluster) -> list[Network]:
     """Return the networks that have an endpoint or a published service on this host."""
     return [cluster.networks[id_] for id_ in sorted(cluster.networks_in_use()) if id_ in cluster.networks]
 
@@ -93,7 +93,7 @@ class OverlapWatch:
         """Raise or clear the alarm. Raises KernelError."""
         cluster = self._cluster
         mine = cluster.hosts.get(cluster.me)
-        used = in_use(cluster)
+        used = locally_used_networks(cluster)
         if mine is None or ((mine.routes, used) == self._checked and not cluster.alarms.is_active(OVERLAP)):
             return
         found = await read(cluster, used) if used else []

@@ -23,23 +23,23 @@ STEP_S = 0.05
 HOSTS_NAMED = 3  # hosts listed in one message
 
 
-async def awaited_for_takeover(cluster: Cluster) -> list[Member]:
+async def members_blocking_takeover(cluster: Cluster) -> list[Member]:
     """Return the members that must still answer before this host may take over a forgotten host's blocks."""
-    return await _wait(cluster, cluster.node.uncompared_members)
+    return await _wait_for_members(cluster, cluster.node.uncompared_members)
 
 
-async def awaited_for_freshness(cluster: Cluster) -> list[Member]:
+async def members_to_confirm_state(cluster: Cluster) -> list[Member]:
     """Return the hosts that must still answer to show that this host's state is not from an old backup."""
-    return await _wait(cluster, cluster.node.freshness.waiting_for)
+    return await _wait_for_members(cluster, cluster.node.freshness.waiting_for)
 
 
-async def check_fresh(cluster: Cluster) -> None:
+async def check_state_current(cluster: Cluster) -> None:
     """Raise Unavailable if this host's state may have been restored from an old backup.
 
     Call this before giving addresses to another host, because outdated state could lead to granting them
     twice.
     """
-    if missing := names(cluster, await awaited_for_freshness(cluster)):
+    if missing := member_names(cluster, await members_to_confirm_state(cluster)):
         # Put the advice in the message: a peer that asked for addresses receives the message but no hint.
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
@@ -48,7 +48,7 @@ async def check_fresh(cluster: Cluster) -> None:
         )
 
 
-async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
+async def _wait_for_members(cluster: Cluster, missing: Callable[[float], list[Member]]) -> list[Member]:
     deadline = trio.current_time() + WAIT_S
     while found := missing(cluster.clock.now()):
         cluster.gossip.pump()
@@ -60,10 +60,10 @@ async def _wait(cluster: Cluster, missing: Callable[[float], list[Member]]) -> l
 
 def failed_member_names(cluster: Cluster) -> list[str]:
     """Return the names of failed members, which prevent taking over any forgotten host's addresses."""
-    return names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
+    return member_names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
 
 
-def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
+def pending_takeover_error(cluster: Cluster, what: str) -> Unavailable:
     """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
     if hosts := failed_member_names(cluster):
         return Unavailable(
@@ -76,6 +76,6 @@ def not_taken_over(cluster: Cluster, what: str) -> Unavailable:
     )
 
 
-def names(tables: Tables, members: Iterable[Member]) -> list[str]:
+def member_names(tables: Tables, members: Iterable[Member]) -> list[str]:
     """Return the sorted names of members."""
     return sorted(tables.host_name(member.id) for member in members)

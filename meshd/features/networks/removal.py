@@ -55,7 +55,7 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
-        tombstone = _tombstone(item) if networks.is_local(item) else _removal(cluster, item)
+        tombstone = _tombstone(item) if networks.is_local(item) else _removal_tombstone(cluster, item)
         if into:
             networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
             # The body differs from that of a concurrent removal, so the version must differ too.
@@ -82,17 +82,19 @@ def _describe_users(tables: Tables, using: Counter[HostId]) -> list[str]:
     return told + ([f"{len(most) - HOSTS_NAMED} more hosts"] if len(most) > HOSTS_NAMED else [])
 
 
-def _removal(tables: Tables, item: Item) -> Item:
+def _removal_tombstone(tables: Tables, item: Item) -> Item:
     """Build the tombstone for an operator's removal or a merge. It shows which edits this host knew."""
     stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
     contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
-    tombstone = msgspec.structs.replace(_tombstone(item), version=edits.network_removal(item, tables.me))
+    tombstone = msgspec.structs.replace(
+        _tombstone(item), version=edits.network_removal_version(item, tables.me)
+    )
     return edits.tombstone_with_ancestry([item, *contents], tombstone)
 
 
 def _tombstone(item: Item) -> Item:
     """Build a live network's tombstone, which is the same on every host and outranks concurrent updates."""
-    version = edits.network_removal(item, item.version.writer)
+    version = edits.network_removal_version(item, item.version.writer)
     return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
 
 

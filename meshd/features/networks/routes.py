@@ -7,16 +7,16 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.views import NetworkDetail, NetworkShape
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.http.route import Call, CreateResult, Route
+from meshd.system.http.route import CreateResult, RequestContext, Route
 
 
-async def _list_networks(cluster: Cluster, call: Call) -> list[NetworkShape]:
+async def _list_networks(cluster: Cluster, call: RequestContext) -> list[NetworkShape]:
     """List the networks."""
     return views.all_networks(cluster)
 
 
 async def _create_network(
-    cluster: Cluster, cluster_lock: ClusterLock, call: Call, body: NetworkRequest
+    cluster: Cluster, cluster_lock: ClusterLock, call: RequestContext, body: NetworkRequest
 ) -> CreateResult[NetworkDetail]:
     """Create a network.
 
@@ -25,13 +25,13 @@ async def _create_network(
     return CreateResult(views.network(cluster, item), new)
 
 
-async def _get_network(cluster: Cluster, call: Call) -> NetworkDetail:
+async def _get_network(cluster: Cluster, call: RequestContext) -> NetworkDetail:
     """Get a network by name or id."""
     return views.named_network(cluster, call.path_value)
 
 
 async def _update_network(
-    cluster: Cluster, grant_requests: GrantRequests, call: Call, body: update.NetworkUpdate
+    cluster: Cluster, grant_requests: GrantRequests, call: RequestContext, body: update.NetworkUpdate
 ) -> NetworkDetail:
     """Add subnets to a network, or change its labels."""
     return views.network(cluster, await update.update_network(cluster, grant_requests, call.path_value, body))

@@ -20,21 +20,21 @@ MERGE_WAIT_S = 8.0  # how long an attach waits for the merge of a twin that is s
 POLL_S = 0.1
 
 
-class Pair(NamedTuple):
+class TwinPair(NamedTuple):
     """A network that has lost its name, and the network that has kept the name."""
 
     twin: NetworkId
     keeper: NetworkId
 
 
-def pairs(tables: Tables) -> Iterator[Pair]:
+def twin_pairs(tables: Tables) -> Iterator[TwinPair]:
     """Yield each network that has lost its name to another."""
     for name in sorted(tables.networks.shared_names):
         keeper, *others = tables.networks.all_named(name)
-        yield from (Pair(twin, keeper) for twin in others)
+        yield from (TwinPair(twin, keeper) for twin in others)
 
 
-def heir(tables: Tables, network: NetworkId) -> NetworkId | None:
+def merge_target(tables: Tables, network: NetworkId) -> NetworkId | None:
     """Return the live network that a removed one was merged into, directly or in several steps."""
     seen = set()
     while network not in seen and isinstance(body := tables.store.body(Kind.NETWORK, network), Removed):
@@ -43,7 +43,7 @@ def heir(tables: Tables, network: NetworkId) -> NetworkId | None:
     return network if seen and network in tables.networks else None
 
 
-def owners(tables: Tables, network: NetworkId) -> set[HostId]:
+def address_owners(tables: Tables, network: NetworkId) -> set[HostId]:
     """Return the members that were given addresses of a network. No other host can have endpoints on it."""
     given = {host for host in tables.members if tables.grants.held_by(network, host)}
     return (given | {tables.networks[network].creator}) & (tables.members.keys() - tables.gone())
@@ -89,6 +89,8 @@ def _stricter_twin(tables: Tables, name: str) -> NetworkId | None:
         stricter = closed[twin] - closed[keeper] or lost_protection(
             tables.networks[twin], tables.networks[keeper]
         )
-        if stricter and (tables.me in owners(tables, twin) or tables.store.get(Kind.LOCAL_NETWORK, twin)):
+        if stricter and (
+            tables.me in address_owners(tables, twin) or tables.store.get(Kind.LOCAL_NETWORK, twin)
+        ):
             return twin
     return None

@@ -15,7 +15,7 @@ from meshd.core.state.addresses.grants import GrantId, grant_item
 from meshd.core.state.addresses.layout import Layout, Prefix
 from meshd.core.state.addresses.successors import successor_of_forgotten
 from meshd.core.state.networks.added_subnets import plan_addition, space_size, with_added_subnets
-from meshd.core.state.networks.request import check_addable, check_labels
+from meshd.core.state.networks.request import check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.networks import networks, peer_waits
@@ -54,14 +54,14 @@ async def update_network(
     network = networks.facts(item)
     if network.removing:
         raise Conflict(f"network {network.name} is being removed", "choose another network")
-    labels = _labels(network, wanted)
+    labels = _updated_labels(network, wanted)
     prefixes = parse_subnets(wanted.add_subnets, "add-subnet")
     adds_subnets = not _has_subnets(network, prefixes, wanted.gateways)
     if adds_subnets:
         await add(cluster, grant_requests, item, prefixes, wanted.gateways)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.network_create_lock:
-            labels = _labels(networks.facts(_stored(cluster, item)), wanted)
+            labels = _updated_labels(networks.facts(_current_network_record(cluster, item)), wanted)
             await cluster.writer.commit([next_record(cluster, item, labels=labels)])
     if adds_subnets and networks.is_local(item):
         await cluster.reconciler.settled()
@@ -86,7 +86,7 @@ def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, 
     return True
 
 
-def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
+def _updated_labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
     """Return the labels after the change. Raises BadRequest."""
     gone = {*wanted.remove_labels}
     labels = {key: value for key, value in network.labels.items() if key not in gone} | wanted.labels
@@ -96,13 +96,13 @@ def _labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
 
 def next_record(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced."""
-    now = _stored(cluster, item)
-    version = edits.update(now, cluster.me, cluster.clock.wall_ms())
+    now = _current_network_record(cluster, item)
+    version = edits.edit_version(now, cluster.me, cluster.clock.wall_ms())
     body = msgspec.structs.replace(networks.facts(now), **fields)
     return edits.with_ancestry(now, Item(now.kind, now.id, version, body))
 
 
-def _stored(tables: Tables, item: Item) -> Item:
+def _current_network_record(tables: Tables, item: Item) -> Item:
     now = tables.store.get(item.kind, item.id)
     if now is None or now.dead or networks.facts(now).removing:
         raise Conflict(f"network {networks.facts(item).name} was removed meanwhile; nothing was changed")
@@ -125,7 +125,7 @@ async def add(
     """
     if networks.is_local(item):
         async with cluster.locks.network_create_lock:
-            now = _stored(cluster, item)
+            now = _current_network_record(cluster, item)
             opens = _plan_subnets(cluster, now, prefixes, gateways)
             body = networks.facts(now)
             version = now.version._replace(counter=now.version.counter + 1)
@@ -135,7 +135,7 @@ async def add(
     _plan_subnets(cluster, item, prefixes, gateways)
     opener = reachable_subnet_adder(cluster, item)
     if opener == cluster.me:
-        await _open(cluster, item, prefixes, gateways, alone=alone)
+        await _add_subnets_as_creator(cluster, item, prefixes, gateways, alone=alone)
     else:
         await grant_requests.subnet(opener, item.id, [*map(str, prefixes)], gateways)
 
@@ -145,7 +145,7 @@ def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
 
     Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
     """
-    last = tables.grants.last_root(item.id)
+    last = tables.grants.latest_subnet_grant(item.id)
     network = networks.facts(item).name
     if last is None:
         what = f"this host does not know yet which host created network {network}"
@@ -178,11 +178,11 @@ def _plan_subnets(
     tables: Tables, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
 ) -> tuple[Subnet, ...]:
     network = networks.facts(item)
-    check_addable(network, prefixes, tables.claims, tables.hosts, tables.me)
+    check_added_subnets(network, prefixes, tables.claims, tables.hosts, tables.me)
     return plan_addition(item.id, network, prefixes, gateways)
 
 
-async def _open(
+async def _add_subnets_as_creator(
     cluster: Cluster,
     item: Item,
     prefixes: list[Prefix],
@@ -198,20 +198,20 @@ async def _open(
     on that host's behalf.
     """
     async with cluster.locks.network_create_lock:
-        last = cluster.grants.last_root(item.id)
+        last = cluster.grants.latest_subnet_grant(item.id)
         if (
             last is not None
             and last[1].owner in cluster.forgotten
-            and await peer_waits.awaited_for_takeover(cluster)
+            and await peer_waits.members_blocking_takeover(cluster)
         ):
             what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
-            raise peer_waits.not_taken_over(cluster, f"no subnet can be added: {what}")
+            raise peer_waits.pending_takeover_error(cluster, f"no subnet can be added: {what}")
         if not alone:
-            await peer_waits.check_fresh(cluster)
-            networks.check_gives_addresses(cluster.alarms, "no subnet can be added")
-        item = networks.with_granted_subnets(cluster, _stored(cluster, item))
+            await peer_waits.check_state_current(cluster)
+            networks.check_allocation_enabled(cluster.alarms, "no subnet can be added")
+        item = networks.with_granted_subnets(cluster, _current_network_record(cluster, item))
         opens = _plan_subnets(cluster, item, prefixes, gateways)
-        last = cluster.grants.last_root(item.id)
+        last = cluster.grants.latest_subnet_grant(item.id)
         if last is None or _subnet_adder(cluster, last) != cluster.me:
             raise Conflict("only the host that created a network, or its successor, can add subnets to it")
         creator = last[1].owner
@@ -232,7 +232,7 @@ async def _open(
     return made
 
 
-async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
+async def add_subnets_for_peer(cluster: Cluster, ask: SubnetAsk) -> Item:
     """Add the subnets that another host requests, and return the grant that adds them.
 
     If the subnets already exist, the host is repeating a request whose answer was lost, and gets the same
@@ -246,4 +246,4 @@ async def add_for(cluster: Cluster, ask: SubnetAsk) -> Item:
         same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
         if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
             return grant_item(grant)
-    return await _open(cluster, item, prefixes, ask.gateways, asked=True)
+    return await _add_subnets_as_creator(cluster, item, prefixes, ask.gateways, asked=True)

@@ -60,15 +60,15 @@ class NetworkDetail(NetworkShape, frozen=True):
 
 def all_networks(cluster: Cluster) -> list[NetworkShape]:
     """List all networks: ``none`` and ``host`` first, then the rest by name."""
-    fixed = [_unmanaged(name) for name in networks.UNMANAGED]
-    found = [_network(cluster, item) for item in networks.live(cluster)]
+    fixed = [_unmanaged_network_summary(name) for name in networks.UNMANAGED]
+    found = [_network_summary(cluster, item) for item in networks.live(cluster)]
     return fixed + sorted(found, key=lambda shape: shape.name)
 
 
 def named_network(cluster: Cluster, name_or_id: str) -> NetworkDetail:
     """Describe a network in detail, given its name or id. Raises NotFound, Conflict."""
     if name_or_id in networks.UNMANAGED:
-        return NetworkDetail(**asdict(_unmanaged(name_or_id)))
+        return NetworkDetail(**asdict(_unmanaged_network_summary(name_or_id)))
     return network(cluster, networks.resolve(cluster, name_or_id))
 
 
@@ -81,7 +81,7 @@ def network(cluster: Cluster, item: Item) -> NetworkDetail:
         for found in networks.blocks(cluster, item)
     ]
     return NetworkDetail(
-        **asdict(_network(cluster, item)),
+        **asdict(_network_summary(cluster, item)),
         creator=cluster.host_name(body.creator),
         created=body.created_ms / 1000,
         ip_range=list(body.ip_range),
@@ -95,11 +95,11 @@ def network(cluster: Cluster, item: Item) -> NetworkDetail:
     )
 
 
-def _unmanaged(name: str) -> NetworkShape:
+def _unmanaged_network_summary(name: str) -> NetworkShape:
     return NetworkShape(name, "", name, "host", 0, [], [], 0, name == "none", 0, "up")
 
 
-def _network(cluster: Cluster, item: Item) -> NetworkShape:
+def _network_summary(cluster: Cluster, item: Item) -> NetworkShape:
     body = networks.facts(item)
     return NetworkShape(
         cluster.networks.display_name(item.id) or body.name,

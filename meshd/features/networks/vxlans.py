@@ -17,11 +17,11 @@ async def foreign_vnis(cluster: Cluster, *, encrypted: bool) -> dict[int, str]:
 
     With ``encrypted``, look at IPv6 VXLAN devices, as encrypted networks always use IPv6. Raises KernelError.
     """
-    found = await _at_our_port(cluster, encrypted=encrypted)
+    found = await _vxlans_on_our_port(cluster, encrypted=encrypted)
     return {one.vni: f"device {one.name} of this host" for one in found}
 
 
-async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxlan]:
+async def _vxlans_on_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxlan]:
     me = cluster.hosts.get(cluster.me)
     port = cluster.settings.vxlan.port
     family = 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
@@ -29,7 +29,9 @@ async def _at_our_port(cluster: Cluster, *, encrypted: bool) -> list[ForeignVxla
     return [one for one in found if one.has_port(port, family)]
 
 
-async def explain(cluster: Cluster, network: Network, error: KernelError) -> Conflict | KernelError:
+async def explain_vxlan_error(
+    cluster: Cluster, network: Network, error: KernelError
+) -> Conflict | KernelError:
     """Explain why the kernel refused a network's VXLAN device, if another device or program is the cause.
 
     Returns a Conflict that names the cause, or else ``error`` unchanged.
@@ -48,7 +50,9 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
                 "remove one of the two networks, and recreate it without --vni",
             )
         culprits = [
-            one.name for one in await _at_our_port(cluster, encrypted=encrypted) if one.vni == network.vni
+            one.name
+            for one in await _vxlans_on_our_port(cluster, encrypted=encrypted)
+            if one.vni == network.vni
         ]
         moved = "a device that was moved out of this namespace"
         holder = f"device {culprits[0]} of this host" if culprits else moved
@@ -57,7 +61,7 @@ async def explain(cluster: Cluster, network: Network, error: KernelError) -> Con
             "delete that device, or recreate the network with another --vni",
         )
     if error.errno == errno.EADDRINUSE:
-        names = [one.name for one in await _at_our_port(cluster, encrypted=encrypted)]
+        names = [one.name for one in await _vxlans_on_our_port(cluster, encrypted=encrypted)]
         holder = (
             f"device {names[0]} of this host, which has different settings" if names else "another program"
         )

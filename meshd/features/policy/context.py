@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from meshd.features.dns.server import Resolver
 from meshd.features.policy.audit.otherpolicy import OtherPolicy
 from meshd.features.policy.model.records import Policies
-from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 
@@ -19,4 +19,4 @@ class PolicyContext:
     service_table: ServiceTable
     resolver: Resolver
     other: OtherPolicy
-    publishing: Publishing
+    publishing: PublishedPorts

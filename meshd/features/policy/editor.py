@@ -20,7 +20,7 @@ from meshd.system.agent.cluster import Cluster
 LIST_THEM = "meshctl policy ls lists the rules and isolations"
 
 
-class Edited(NamedTuple):
+class EditResult(NamedTuple):
     """The rules or isolations that a command added or removed, and any warnings."""
 
     entries: Sequence[Entry]
@@ -39,19 +39,19 @@ class Editor:
 
     async def isolate(
         self, network: str, select: str, *, ingress: bool, egress: bool, audit: bool, reject: bool = False
-    ) -> Edited:
+    ) -> EditResult:
         """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
             facts = networks.facts(item)
             policy = self._policies.of(item.id)
-            wanted = requests.isolations_of(
+            wanted = requests.build_isolations(
                 item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit, reject=reject
             )
             new = tuple(each for each in wanted if not self._is_live(each, local=networks.is_local(item)))
             replaced = tuple(
                 other
-                for other in map(requests.other_mode, wanted)
+                for other in map(requests.with_audit_toggled, wanted)
                 if records.id_of(other) in policy.isolations
             )
             ids = policy.isolations.keys() | map(records.id_of, new)
@@ -60,7 +60,7 @@ class Editor:
                 await enforceable.check_isolation(self._cluster, item.id, facts)
             added = tuple(wanted) if self._cluster.may_miss_edits else new
             warnings = await self._take(item, Step(add=added), Step(remove=replaced))
-        return Edited(wanted, bool(new or replaced), warnings)
+        return EditResult(wanted, bool(new or replaced), warnings)
 
     async def allow(
         self,
@@ -69,26 +69,26 @@ class Editor:
         destination: str,
         ports: Sequence[str],
         exceptions: Sequence[str] = (),
-    ) -> Edited:
+    ) -> EditResult:
         """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
             item = networks.resolve(self._cluster, network)
             facts = networks.facts(item)
             policy = self._policies.of(item.id)
-            asked = requests.rule_of(item.id, source, destination, ports, exceptions)
-            rule = spelling.existing(asked, policy.rules, policy.services)
+            asked = requests.build_rule(item.id, source, destination, ports, exceptions)
+            rule = spelling.resolve_requested_rule(asked, policy.rules, policy.services)
             if records.id_of(rule) in policy.rules:
                 if self._cluster.may_miss_edits:
                     await self._cluster.writer.commit(
                         self.records_of(Step(add=(rule,)), local=networks.is_local(item))
                     )
-                return Edited([rule], False, spelling.keyword_warning(asked, rule))
+                return EditResult([rule], False, spelling.keyword_warning(asked, rule))
             requests.check_enforceable(facts)
             enforceable.check_versions(self._cluster, facts)
             requests.check_counts(facts.name, len(policy.rules) + 1, 0)
-            return Edited([rule], True, await self._take(item, Step(add=(rule,))))
+            return EditResult([rule], True, await self._take(item, Step(add=(rule,))))
 
-    async def remove(self, id_prefix: str) -> Edited:
+    async def remove(self, id_prefix: str) -> EditResult:
         """Remove a rule or an isolation. Raises BadRequest, NotFound, Conflict, Unavailable."""
         start = id_prefix.lower()
         if len(start) < ID_PREFIX_MIN_CHARS or not set(start) <= set(string.hexdigits):
@@ -103,7 +103,7 @@ class Editor:
                     f"{len(found)} ids begin with {id_prefix}", "meshctl policy ls -o json has whole ids"
                 )
             item = networks.by_id(self._cluster, found[0].network)
-            return Edited(found, True, await self._take(item, Step(remove=tuple(found))))
+            return EditResult(found, True, await self._take(item, Step(remove=tuple(found))))
 
     def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
         """Yield (id, isolation or rule) for ``network`` or, if it is None, for all existing networks."""
@@ -121,18 +121,18 @@ class Editor:
         me = self._cluster.me
         now_ms = now_ms or self._cluster.clock.wall_ms()
         items = [
-            records.entry_record(each, self._stored(each, local=local), me, local=local, now_ms=now_ms)
+            records.entry_record(each, self._stored_record(each, local=local), me, local=local, now_ms=now_ms)
             for each in step.add
         ]
         ending = {records.id_of(each): each for each in step.remove}
         staying: list[Item] = []
         if isolation := next((each for each in step.remove if isinstance(each, Isolation)), None):
             others = self._policies.of(isolation.network).isolations.items()
-            stored = (self._stored(each, local=local) for id_, each in others if id_ not in ending)
+            stored = (self._stored_record(each, local=local) for id_, each in others if id_ not in ending)
             staying = [item for item in stored if item is not None]
-        stored = (self._stored(each, local=local) for each in ending.values())
+        stored = (self._stored_record(each, local=local) for each in ending.values())
         items += [records.tombstone(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
-        return [record for item in items for record in rulehistory.split(item)]
+        return [record for item in items for record in rulehistory.history_and_edit_records(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
         rollout = Rollout(self._cluster)
@@ -141,10 +141,10 @@ class Editor:
             await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
         return rollout.warnings()
 
-    def _stored(self, entry: Entry, *, local: bool) -> Item | None:
+    def _stored_record(self, entry: Entry, *, local: bool) -> Item | None:
         item = self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
         return None if item is None else rulehistory.with_history(self._cluster, item)
 
     def _is_live(self, entry: Entry, *, local: bool) -> bool:
-        item = self._stored(entry, local=local)
-        return item is not None and not item.dead and records.is_same(entry, item.body)
+        item = self._stored_record(entry, local=local)
+        return item is not None and not item.dead and records.has_same_options(entry, item.body)

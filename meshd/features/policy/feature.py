@@ -9,10 +9,10 @@ from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import host_addresses
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.core.state.rulings import Flow, Ruling
+from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.core.state.store import Change
-from meshd.features.apply.section import Run, Section
-from meshd.features.base import Editable, Feature, Metric
+from meshd.features.apply.section import ManifestRunState, Section
+from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.adoption import Adoption
@@ -26,10 +26,10 @@ from meshd.features.policy.enforce import barrier, enforceable, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
 from meshd.features.policy.enforce.ledger import Ledger
-from meshd.features.policy.enforce.tracker import Tracker
+from meshd.features.policy.enforce.tracker import ConnectionTracker
 from meshd.features.policy.model import records, requests
 from meshd.features.policy.model.records import Policies
-from meshd.features.policy.model.servicepeers import owner_labels, served
+from meshd.features.policy.model.servicepeers import owner_labels, policy_service
 from meshd.features.policy.nftables.kubeproxy import KubeProxy
 from meshd.features.policy.twins import Merger
 from meshd.features.services.context import ServiceContext
@@ -42,16 +42,18 @@ from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
-    from meshd.features.policy.explain.kubeservices import Call
+    from meshd.features.policy.explain.kubeservices import ServiceCall
 
 
-_ENTRY = Editable(
-    lambda entry, name: f"the {records.noun(entry)} on network {name} ({requests.describe_entry(entry)})",
+_ENTRY = EditableRecordKind(
+    lambda entry, name: (
+        f"the {records.entry_type_name(entry)} on network {name} ({requests.describe_entry(entry)})"
+    ),
     lambda entry: {"reject": entry.reject} if isinstance(entry, Isolation) else {},
-    records.id_on,
+    records.id_on_network,
 )
 
 
@@ -65,7 +67,7 @@ async def _routes() -> Sequence[Route]:
 class PolicyFeature(Feature):
     """Stores isolations and rules, and enforces them for this host's endpoints."""
 
-    routes = (Deferred(("/v1/policy",), _routes),)
+    routes = (DeferredHandlers(("/v1/policy",), _routes),)
     editable: ClassVar = {Kind.RULE: _ENTRY, Kind.ISOLATION: _ENTRY}
 
     def __init__(
@@ -98,19 +100,19 @@ class PolicyFeature(Feature):
         resolver.directory.watch_of = self.domain_rules.watch_of
 
     @on_demand
-    async def judge(self, flow: Flow) -> Ruling | None:
+    async def judge(self, flow: Flow) -> PolicyVerdict | None:
         """Give `meshctl trace` the policy's verdict on a flow."""
         from meshd.features.policy.explain.judging import judge_flow
 
         return await judge_flow(self.policy_ctx, flow)
 
     @on_demand
-    async def judge_call(self, call: "Call", source: str) -> Ruling:
+    async def judge_call(self, call: "ServiceCall", source: str) -> PolicyVerdict:
         """Give `meshctl trace` all policies' verdict on a call to a Kubernetes Service."""
         from meshd.features.policy.explain.judging import judge_call
 
         found, remedy = await judge_call(self.policy_ctx, call, source)
-        return Ruling(found.allowed, found.reason, remedy)
+        return PolicyVerdict(found.allowed, found.reason, remedy)
 
     metrics: ClassVar[Sequence[Metric["PolicyFeature"]]] = (
         Metric(
@@ -123,13 +125,13 @@ class PolicyFeature(Feature):
         Metric(
             "policy_entries",
             "Isolations and rules that this host knows.",
-            lambda policy: _entries(policy.cluster, policy.policies),
+            lambda policy: _count_rules_and_isolations(policy.cluster, policy.policies),
             ("kind",),
         ),
     )
 
     @on_demand
-    async def manifest(self, run: Run) -> Section:
+    async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for the policy in `apply` and `export`."""
         from meshd.features.policy.manifest.section import PolicySection
 
@@ -144,7 +146,7 @@ class PolicyFeature(Feature):
             index=dict.fromkeys(records.KINDS, self.ledger.follow),
             on_record=dict.fromkeys((Kind.NETWORK, Kind.LOCAL_NETWORK), self.ledger.network_changed),
         )
-        yield self._outside_hooks()
+        yield self._domain_and_internet_hooks()
         yield Hooks(
             rulesets=[self.kube_proxy],
             index={
@@ -171,7 +173,7 @@ class PolicyFeature(Feature):
                 policies.put_service(
                     now.network,
                     now.name,
-                    served(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
+                    policy_service(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
                 )
             elif isinstance(gone := change.former, Service):
                 policies.put_service(gone.network, gone.name, None)
@@ -201,9 +203,11 @@ class PolicyFeature(Feature):
                 Job(recorder.read, polls=lambda: recorder.in_use),
             ],
             queries=[
-                propagation.QUERY.answered_by(partial(propagation.answer, cluster, programmed)),
+                propagation.QUERY.answered_by(
+                    partial(propagation.confirm_policy_change, cluster, programmed)
+                ),
                 enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
-                Deferred(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
+                DeferredHandlers(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
             ],
         )
 
@@ -224,7 +228,7 @@ class PolicyFeature(Feature):
         tables = enforcer.tables
         table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
-        tracker = Tracker(cluster.reconciler, tables, copy, partial(_pod_ports, cluster))
+        tracker = ConnectionTracker(cluster.reconciler, tables, copy, partial(_pod_ports, cluster))
         tables.restore = copy.starting
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
@@ -254,7 +258,7 @@ class PolicyFeature(Feature):
         def isolation_changed(change: Change) -> None:
             if change.item is not None and isinstance(change.item.body, Isolation):
                 tables.recorded.add(change.item.body.network)
-                tables.release_lost()
+                tables.remove_lost_policy_elements()
 
         return Hooks(
             rulesets=[tables],
@@ -269,7 +273,7 @@ class PolicyFeature(Feature):
             jobs=[Job(enforcer.maintain, polls=lambda: self.policies.networks)],
         )
 
-    def _outside_hooks(self) -> Hooks:
+    def _domain_and_internet_hooks(self) -> Hooks:
         """Keep the addresses behind the selectors ``domain:NAME`` and ``internet`` current."""
         cluster = self.cluster
         rules = self.domain_rules
@@ -308,7 +312,7 @@ def _publish(cluster: Cluster, change: Change) -> None:
     id_ = text_id(change.key.id)
     text = requests.describe_entry(entry)
     network = cluster.networks.display_name(entry.network) or text_id(entry.network)
-    what = records.noun(entry)
+    what = records.entry_type_name(entry)
     if change.body:
         cluster.events.publish("policy-added", network=network, id=id_, entry=what, text=text)
     else:
@@ -316,11 +320,11 @@ def _publish(cluster: Cluster, change: Change) -> None:
 
 
 def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:
-    totals = enforcer.totals().items()
+    totals = enforcer.denied_packet_totals().items()
     return {(direction, "audit" if audit else "dropped"): packets for (direction, audit), packets in totals}
 
 
-def _entries(tables: Tables, policies: Policies) -> dict[str, int]:
+def _count_rules_and_isolations(tables: Tables, policies: Policies) -> dict[str, int]:
     live = [policy for id_, policy in policies.networks.items() if id_ in tables.networks]
     return {
         "isolation": sum(len(policy.isolations) for policy in live),

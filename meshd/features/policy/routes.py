@@ -7,26 +7,26 @@ import msgspec
 from meshd.features.networks import networks
 from meshd.features.policy.audit import denied
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.editor import Edited, Editor
+from meshd.features.policy.editor import Editor, EditResult
 from meshd.features.policy.explain import judging
 from meshd.features.policy.model import records, spelling
 from meshd.features.policy.model.decide import EGRESS
 from meshd.features.policy.model.records import Entry
 from meshd.model import Rule
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import SWITCH, Call, CreateResult, Query, Route
+from meshd.system.http.route import SWITCH, CreateResult, QueryParameter, RequestContext, Route
 
 Text = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 FROM_TO = {"source": "from", "destination": "to", "exceptions": "except"}
 
-NETWORK = Query("network", "Only this network.")
+NETWORK = QueryParameter("network", "Only this network.")
 TEST = (
-    Query("from", "The selector of the side that opens the connection.", required=True),
-    Query("to", "The selector of the other side.", required=True),
-    Query("port", "PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. By default, all traffic."),
-    Query("network", "The network, if the two selectors share several."),
+    QueryParameter("from", "The selector of the side that opens the connection.", required=True),
+    QueryParameter("to", "The selector of the other side.", required=True),
+    QueryParameter("port", "PORT[-PORT][/udp|/sctp], icmp or PROTOCOL/ip. By default, all traffic."),
+    QueryParameter("network", "The network, if the two selectors share several."),
 )
-FUTURE = Query("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
+FUTURE = QueryParameter("future", "1: a selector may stand for an endpoint that is not running.", SWITCH)
 
 
 class IsolateRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -87,11 +87,13 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
     warnings: list[str]
 
 
-def _show(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
+def _to_policy_entry(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
     id_ = records.id_of(entry).hex()
     network = policy_ctx.cluster.networks.display_name(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
-        source, to, exceptions = spelling.of_rule(entry, policy_ctx.policies.of(entry.network).services)
+        source, to, exceptions = spelling.rule_arguments(
+            entry, policy_ctx.policies.of(entry.network).services
+        )
         return PolicyEntry(
             id_,
             network,
@@ -112,20 +114,23 @@ def _show(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
     )
 
 
-def _made(policy_ctx: PolicyContext, edited: Edited) -> CreateResult[PolicyChange]:
-    notes = judging.notes_on(policy_ctx.cluster, policy_ctx.policies, edited.entries)
-    shown = [_show(policy_ctx, each) for each in edited.entries]
+def _creation_response(policy_ctx: PolicyContext, edited: EditResult) -> CreateResult[PolicyChange]:
+    notes = judging.unmatched_selector_notes(policy_ctx.cluster, policy_ctx.policies, edited.entries)
+    shown = [_to_policy_entry(policy_ctx, each) for each in edited.entries]
     return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
 
-def _network(tables: Tables, call: Call) -> bytes | None:
+def _requested_network_id(tables: Tables, call: RequestContext) -> bytes | None:
     name = call.request.query.get("network")
     return None if name is None else networks.resolve(tables, name).id
 
 
-async def _list_policy(policy_ctx: PolicyContext, editor: Editor, call: Call) -> list[PolicyEntry]:
+async def _list_policy(policy_ctx: PolicyContext, editor: Editor, call: RequestContext) -> list[PolicyEntry]:
     """List the isolations and rules."""
-    found = [_show(policy_ctx, entry) for _, entry in editor.entries(_network(policy_ctx.cluster, call))]
+    found = [
+        _to_policy_entry(policy_ctx, entry)
+        for _, entry in editor.entries(_requested_network_id(policy_ctx.cluster, call))
+    ]
     return sorted(
         found,
         key=lambda each: (
@@ -136,7 +141,7 @@ async def _list_policy(policy_ctx: PolicyContext, editor: Editor, call: Call) ->
 
 
 async def _isolate_endpoints(
-    policy_ctx: PolicyContext, editor: Editor, call: Call, body: IsolateRequest
+    policy_ctx: PolicyContext, editor: Editor, call: RequestContext, body: IsolateRequest
 ) -> CreateResult[PolicyChange]:
     """Isolate endpoints, so that only rules let their traffic pass."""
     edited = await editor.isolate(
@@ -147,23 +152,23 @@ async def _isolate_endpoints(
         audit=body.audit,
         reject=body.reject,
     )
-    return _made(policy_ctx, edited)
+    return _creation_response(policy_ctx, edited)
 
 
 async def _add_rule(
-    policy_ctx: PolicyContext, editor: Editor, call: Call, body: AllowRequest
+    policy_ctx: PolicyContext, editor: Editor, call: RequestContext, body: AllowRequest
 ) -> CreateResult[PolicyChange]:
     """Allow connections from one selector to another."""
     edited = await editor.allow(body.network, body.source, body.destination, body.ports, body.exceptions)
-    return _made(policy_ctx, edited)
+    return _creation_response(policy_ctx, edited)
 
 
-async def _remove_policy_entry(editor: Editor, call: Call) -> PolicyRemoval:
+async def _remove_policy_entry(editor: Editor, call: RequestContext) -> PolicyRemoval:
     """Remove a rule or an isolation, given its id or the start of it."""
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(policy_ctx: PolicyContext, call: Call) -> judging.Judgement:
+async def _test_policy(policy_ctx: PolicyContext, call: RequestContext) -> judging.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
     return await judging.judge_with_lookups(
@@ -171,9 +176,9 @@ async def _test_policy(policy_ctx: PolicyContext, call: Call) -> judging.Judgeme
     )
 
 
-async def _list_denied(policy_ctx: PolicyContext, call: Call) -> denied.Denials:
+async def _list_denied(policy_ctx: PolicyContext, call: RequestContext) -> denied.Denials:
     """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
-    return await denied.collect(policy_ctx, _network(policy_ctx.cluster, call))
+    return await denied.collect(policy_ctx, _requested_network_id(policy_ctx.cluster, call))
 
 
 ROUTES = (

@@ -23,7 +23,7 @@ from meshd.core.state.store import Change
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.networks import twins
 from meshd.features.networks.removal import remove_network
-from meshd.features.networks.twins import Pair
+from meshd.features.networks.twins import TwinPair
 from meshd.features.networks.update import NetworkUpdate, update_network
 from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import enforceable
@@ -31,7 +31,7 @@ from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests
 from meshd.features.policy.model.records import Policies
 from meshd.features.policy.model.rules import expand
-from meshd.features.policy.model.selectors import Form
+from meshd.features.policy.model.selectors import SelectorKind
 from meshd.features.services import manage
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import spec
@@ -60,11 +60,11 @@ def warnings(tables: Tables, service_table: ServiceTable, policies: Policies) ->
     return [
         f"{tables.networks.display_name(pair.twin)} is left out: "
         + _alarm(tables, pair, why_unmergeable(tables, service_table, policies, pair)).text
-        for pair in twins.pairs(tables)
+        for pair in twins.twin_pairs(tables)
     ]
 
 
-def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Policies, pair: Pair) -> str:
+def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Policies, pair: TwinPair) -> str:
     """Return why a twin cannot be merged into its keeper, or "" if it can."""
     twin, keeper = (tables.networks[id_] for id_ in pair)
     if any(tables.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
@@ -93,7 +93,7 @@ def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Polic
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
     if tables.has_containers(pair.keeper) and _has_old_policy(tables, pair):
         return f"it has policy that may be from an earlier version of meshd, which {keeper.name} lacks"
-    if away := twins.owners(tables, pair.twin).difference(tables.alive()):
+    if away := twins.address_owners(tables, pair.twin).difference(tables.alive()):
         return f"it may have endpoints on {tables.host_names(away)} (unreachable)"
     return ""
 
@@ -109,13 +109,13 @@ def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> It
     subnets = [*map(ipaddress.ip_network, differing)]
     for permit in (permit for rule in rules if subnets for permit in expand(rule, {})):
         for end in (permit.source, permit.destination):
-            if end.form is Form.PREFIX:
+            if end.form is SelectorKind.PREFIX:
                 prefix = ipaddress.ip_network(end.value)
                 if any(prefix.overlaps(each) and prefix.prefixlen >= each.prefixlen for each in subnets):
                     yield end.value
 
 
-def _has_old_policy(tables: Tables, pair: Pair) -> bool:
+def _has_old_policy(tables: Tables, pair: TwinPair) -> bool:
     """Return whether a twin has rules or isolations from an earlier version of meshd that its keeper lacks.
 
     Earlier versions never merged, so such a twin may be long forgotten. A rule does not show which version
@@ -128,13 +128,13 @@ def _has_old_policy(tables: Tables, pair: Pair) -> bool:
         body = item.body
         is_new = has_new_isolation if isinstance(body, Rule) else edits.has_ancestry(item)
         if isinstance(body, records.Entry) and not is_new:
-            id_ = records.id_on(body, pair.keeper)
+            id_ = records.id_on_network(body, pair.keeper)
             if (there := tables.store.get(item.kind, id_)) is None or there.dead:
                 return True
     return False
 
 
-def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
+def _may_have_stopped_containers(tables: Tables, pair: TwinPair) -> bool:
     """Return whether a twin has had endpoints, and has a subnet that its keeper lacks.
 
     A Docker network is bound to its subnets, and only its own host knows of it (docker/binding.py).
@@ -143,7 +143,7 @@ def _may_have_stopped_containers(tables: Tables, pair: Pair) -> bool:
     return bool(twin - keeper and tables.usage.of(pair.twin).released)
 
 
-def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
+def _alarm(tables: Tables, pair: TwinPair, why: str) -> Alarm:
     name = tables.networks[pair.keeper].name
     shown = tables.networks.display_name(pair.twin)
     summary = f"two networks are called {name}, and {shown} is not merged into {name}"
@@ -157,7 +157,7 @@ def _alarm(tables: Tables, pair: Pair, why: str) -> Alarm:
     return TWINS(summary, hint, remedy=remedy, subject=text_id(pair.twin))
 
 
-class _Failure(NamedTuple):
+class _MergeFailure(NamedTuple):
     """This host's last failed attempt to merge a twin."""
 
     why: str = ""
@@ -182,7 +182,7 @@ class Merger:
         self._service_ctx = service_ctx
         self._cluster = cluster
         self._rounds: dict[NetworkId, int] = {}  # for each twin, the number of rounds since it appeared
-        self._failures: dict[NetworkId, _Failure] = {}
+        self._failures: dict[NetworkId, _MergeFailure] = {}
         self._pause = 0  # the number of rounds before the next attempt
         self._late = True  # a merged twin may have records that its heir lacks
         self._wake = trio.Event()
@@ -192,12 +192,12 @@ class Merger:
         network = getattr(change.item and change.item.body, "network", change.key.id)
         # A new network may be the heir of a twin whose tombstone has arrived first.
         new = change.key.kind == Kind.NETWORK and change.former is None
-        late = new or twins.heir(self._cluster, network) is not None
+        late = new or twins.merge_target(self._cluster, network) is not None
         self._late |= late
         if late or self._cluster.networks.shared_names:
             self._wake.set()
         if change.key.kind == Kind.NETWORK:
-            _announce(self._cluster, change)
+            _announce_merge(self._cluster, change)
 
     async def run(self) -> None:
         """Run rounds while there is work, until cancelled."""
@@ -211,20 +211,26 @@ class Merger:
     async def round(self) -> None:
         """Merge the twins that can be merged, if this host is the arbiter, and update the alarms."""
         cluster = self._cluster
-        self._late = self._late and bool(_merged(cluster))
+        self._late = self._late and bool(_merged_twins(cluster))
         self._pause -= 1
         if self._pause <= 0 and self._cluster_lock.arbiter() == cluster.me:
-            if cluster.alarms.allocation_stopped or not await self._work():
+            if cluster.alarms.allocation_stopped or not await self._run_merge_round():
                 self._pause = RETRY_ROUNDS
         elif self._pause <= 0:
-            self._late = self._late and any(_late_records(cluster))
-        self._report()
+            self._late = self._late and any(_twins_with_uncopied_records(cluster))
+        self._report_unmerged_twins()
 
-    async def _work(self) -> bool:
+    async def _run_merge_round(self) -> bool:
         """Merge twins and copy late records. Return False if late records remain to be copied."""
         cluster = self._cluster
-        ready = [pair for pair in twins.pairs(cluster) if self._due(pair) and not self._why_unmergeable(pair)]
-        synced = await _sync(cluster, {host for pair in ready for host in twins.owners(cluster, pair.twin)})
+        ready = [
+            pair
+            for pair in twins.twin_pairs(cluster)
+            if self._is_merge_due(pair) and not self._why_unmergeable(pair)
+        ]
+        synced = await _sync_with_hosts(
+            cluster, {host for pair in ready for host in twins.address_owners(cluster, pair.twin)}
+        )
         for pair in ready:
             try:
                 await self._merge(pair, synced)
@@ -232,27 +238,27 @@ class Merger:
                 self._back_off(pair.twin, error.cause)
         late = self._late
         self._late = False
-        for pair in {*_late_records(cluster)} if late else ():
+        for pair in {*_twins_with_uncopied_records(cluster)} if late else ():
             try:
-                await self._copy(pair)
+                await self._copy_policy_and_services(pair)
             except MeshdError as error:
                 self._late = True
                 log.warning("a merged network's records were not copied", error=error.what, seldom=True)
         return not self._late
 
-    async def _merge(self, pair: Pair, synced: set[HostId]) -> None:
+    async def _merge(self, pair: TwinPair, synced: set[HostId]) -> None:
         """Merge a twin, unless that has become impossible. Raises MeshdError, and can then be repeated."""
         cluster = self._cluster
 
         def possible() -> bool:
-            return pair in twins.pairs(cluster) and not self._why_unmergeable(pair)
+            return pair in twins.twin_pairs(cluster) and not self._why_unmergeable(pair)
 
         if not possible():
             return
-        if silent := twins.owners(cluster, pair.twin) - synced:
+        if silent := twins.address_owners(cluster, pair.twin) - synced:
             raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
         twin, keeper = (cluster.networks[id_] for id_ in pair)
-        if _copies(cluster, pair, Kind.ISOLATION):
+        if _copied_policy_records(cluster, pair, Kind.ISOLATION):
             await enforceable.check_isolation(cluster, pair.keeper, keeper)
         if not possible():
             return
@@ -263,11 +269,11 @@ class Merger:
                 text_id(pair.keeper),
                 NetworkUpdate(labels=labels),
             )
-        await self._copy(pair)
+        await self._copy_policy_and_services(pair)
         if possible():
             await remove_network(cluster, text_id(pair.twin), into=pair.keeper)
 
-    async def _copy(self, pair: Pair) -> None:
+    async def _copy_policy_and_services(self, pair: TwinPair) -> None:
         """Give the keeper the twin's policy and services, never allowing more meanwhile than in the end.
 
         A rule that names a service would allow all ports while the service is missing, and a published
@@ -283,26 +289,30 @@ class Merger:
                 return isinstance(item.body, Rule) and bool(names & {item.body.source, item.body.destination})
 
             await rollout.commit(
-                [item for item in _copies(cluster, pair, Kind.RULE) if not names_a_service(item)]
+                [
+                    item
+                    for item in _copied_policy_records(cluster, pair, Kind.RULE)
+                    if not names_a_service(item)
+                ]
             )
-            await rollout.commit(_copies(cluster, pair, Kind.ISOLATION))
+            await rollout.commit(_copied_policy_records(cluster, pair, Kind.ISOLATION))
             for service in services:
                 await rollout.confirm([await manage.copy(self._service_ctx, service, pair.keeper)])
-            await rollout.commit(_copies(cluster, pair, Kind.RULE))
+            await rollout.commit(_copied_policy_records(cluster, pair, Kind.RULE))
 
-    def _why_unmergeable(self, pair: Pair) -> str:
+    def _why_unmergeable(self, pair: TwinPair) -> str:
         return why_unmergeable(self._cluster, self._service_ctx.service_table, self._policies, pair)
 
-    def _due(self, pair: Pair) -> bool:
-        return self._rounds.get(pair.twin, 0) >= self._failures.get(pair.twin, _Failure()).due
+    def _is_merge_due(self, pair: TwinPair) -> bool:
+        return self._rounds.get(pair.twin, 0) >= self._failures.get(pair.twin, _MergeFailure()).due
 
     def _back_off(self, twin: NetworkId, why: str) -> None:
-        pause = min(2 * self._failures.get(twin, _Failure()).pause or RETRY_ROUNDS, RETRY_ROUNDS_MAX)
-        self._failures[twin] = _Failure(why, pause, self._rounds.get(twin, 0) + pause)
+        pause = min(2 * self._failures.get(twin, _MergeFailure()).pause or RETRY_ROUNDS, RETRY_ROUNDS_MAX)
+        self._failures[twin] = _MergeFailure(why, pause, self._rounds.get(twin, 0) + pause)
 
-    def _report(self) -> None:
+    def _report_unmerged_twins(self) -> None:
         cluster = self._cluster
-        found = [*twins.pairs(self._cluster)]
+        found = [*twins.twin_pairs(self._cluster)]
         before = self._rounds
         self._rounds = {pair.twin: self._rounds.get(pair.twin, 0) + 1 for pair in found}
         self._failures = {twin: each for twin, each in self._failures.items() if twin in self._rounds}
@@ -311,11 +321,11 @@ class Merger:
         for pair in found:
             why = self._why_unmergeable(pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
-                failure = self._failures.get(pair.twin, _Failure())
+                failure = self._failures.get(pair.twin, _MergeFailure())
                 cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
 
 
-async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
+async def _sync_with_hosts(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
     """Sync with the live ``hosts``. Return those whose records this host now has, including itself."""
     synced = {cluster.me}
     limiter = trio.CapacityLimiter(SYNCS_AT_ONCE)
@@ -332,7 +342,7 @@ async def _sync(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
     return synced
 
 
-def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
+def _copied_policy_records(cluster: Cluster, pair: TwinPair, kind: Kind) -> list[Item]:
     """Build the records that give the keeper the twin's rules or isolations, where those are newer.
 
     A copy keeps its version, so it never revives an entry that was later removed from the keeper. Tombstones
@@ -351,7 +361,7 @@ def _copies(cluster: Cluster, pair: Pair, kind: Kind) -> list[Item]:
     return copies
 
 
-def _missing_services(tables: Tables, pair: Pair) -> list[Service]:
+def _missing_services(tables: Tables, pair: TwinPair) -> list[Service]:
     """List the twin's services that the keeper lacks. After the merge, a removed service stays removed."""
     bodies = (item.body for item in tables.store.live(Kind.SERVICE))
     found = []
@@ -362,17 +372,19 @@ def _missing_services(tables: Tables, pair: Pair) -> list[Service]:
     return found
 
 
-def _merged(tables: Tables) -> list[Pair]:
+def _merged_twins(tables: Tables) -> list[TwinPair]:
     """List the twins that were merged, each with the live network that stands for it now."""
     dead = (item.id for item in tables.store.all(Kind.NETWORK) if item.dead)
-    return [Pair(id_, heir) for id_ in dead if (heir := twins.heir(tables, id_))]
+    return [TwinPair(id_, heir) for id_ in dead if (heir := twins.merge_target(tables, id_))]
 
 
-def _late_records(cluster: Cluster) -> Iterator[Pair]:
+def _twins_with_uncopied_records(cluster: Cluster) -> Iterator[TwinPair]:
     """Yield the merged twins that have records which their heirs lack."""
-    for pair in _merged(cluster):
+    for pair in _merged_twins(cluster):
         kinds = (Kind.RULE, Kind.ISOLATION)
-        if any(_copies(cluster, pair, kind) for kind in kinds) or _missing_services(cluster, pair):
+        if any(_copied_policy_records(cluster, pair, kind) for kind in kinds) or _missing_services(
+            cluster, pair
+        ):
             yield pair
 
 
@@ -383,10 +395,10 @@ def _lost_settings(twin: Network, keeper: Network) -> list[str]:
     return found + sorted({key for key, _ in user_options(twin).items() ^ user_options(keeper).items()})
 
 
-def _announce(cluster: Cluster, change: Change) -> None:
+def _announce_merge(cluster: Cluster, change: Change) -> None:
     """Tell the operator that a twin was merged, and which of its settings no longer apply."""
     twin = change.former
-    heir = twins.heir(cluster, change.key.id)
+    heir = twins.merge_target(cluster, change.key.id)
     if not isinstance(twin, Network) or heir is None:
         return
     keeper = cluster.networks[heir]

@@ -10,7 +10,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
 from meshd.core.swim.members import State
-from meshd.features.hosts.peers import accepting_tcp
+from meshd.features.hosts.peers import hosts_accepting_tcp
 from meshd.features.relays.reachability import NO_PATH
 from meshd.model import Address, HostId
 from meshd.system.agent.cluster import Cluster
@@ -20,7 +20,7 @@ TUNNEL_BLOCKED = AlarmKind("tunnel-blocked", check="paths")
 CONNECT_S = 7.0  # WireGuard repeats a lost handshake after 5 s
 
 
-class BlockedPort:
+class BlockedPortCheck:
     """Tests the tunnel to the servers, but only while some peer has no path."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -34,9 +34,9 @@ class BlockedPort:
             cluster.alarms.clear(TUNNEL_BLOCKED)
         elif not self._testing:
             self._testing = True
-            cluster.tasks.background(self._test)
+            cluster.tasks.background(self._probe_tunnel)
 
-    async def _test(self) -> None:
+    async def _probe_tunnel(self) -> None:
         cluster = self._cluster
         servers = sorted(filter(self._is_server, cluster.node.routes.topology.keepalive))[:PEERS_NAMED_MAX]
         addresses = {
@@ -44,7 +44,7 @@ class BlockedPort:
             for peer in servers
         }
         try:
-            silent = addresses.keys() - await accepting_tcp(addresses, CONNECT_S)
+            silent = addresses.keys() - await hosts_accepting_tcp(addresses, CONNECT_S)
         finally:
             self._testing = False
         cluster.alarms.update(TUNNEL_BLOCKED, self._alarm([*filter(self._is_server, silent)]))

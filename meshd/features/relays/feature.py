@@ -6,11 +6,11 @@ from meshd.core.node import RouteChanged, TopologyChanged
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature
 from meshd.features.hosts.reload import Reloaded
-from meshd.features.relays.blockedport import BlockedPort
+from meshd.features.relays.blockedport import BlockedPortCheck
 from meshd.features.relays.firewalls import RelayFirewall
 from meshd.features.relays.reachability import PathWatch
 from meshd.features.relays.rules import RelayRules
-from meshd.features.relays.upkeep import Upkeep
+from meshd.features.relays.upkeep import TunnelMaintainer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
 
@@ -20,7 +20,7 @@ class RelaysFeature(Feature):
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self._upkeep = Upkeep(cluster)
+        self._upkeep = TunnelMaintainer(cluster)
         self._rules = RelayRules()
         self._update_rules()
 
@@ -41,7 +41,7 @@ class RelaysFeature(Feature):
                 Job(path_watch.check, polls=lambda: routes.topology.needs_tunnel),
                 Job(RelayFirewall(cluster).check, polls=lambda: routes.topology.relays),
                 Job(self._upkeep.report_tunnel, polls=lambda: routes.topology.needs_tunnel),
-                Job(BlockedPort(cluster).check),
+                Job(BlockedPortCheck(cluster).check),
             ],
             rulesets=[self._rules],
         )

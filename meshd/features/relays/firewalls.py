@@ -13,7 +13,7 @@ from meshd.system.kernel.firewall import checker, foreign, legacy
 BLOCKED = AlarmKind("relay-blocked", check="other firewalls", fatal=True)
 
 # The commands match all of meshd's WireGuard devices, because a device's name changes with the host's id.
-_ALLOW = remedies.Allow(in_device=f"{names.TUNNEL}*", out_device=f"{names.TUNNEL}*")
+_ALLOW = remedies.SuggestedAcceptRule(in_device=f"{names.TUNNEL}*", out_device=f"{names.TUNNEL}*")
 
 
 class RelayFirewall:
@@ -30,18 +30,20 @@ class RelayFirewall:
         rules.
         """
         cluster = self._cluster
-        found = await examine(cluster) if cluster.me in cluster.node.routes.topology.relays else None
+        found = (
+            await relay_firewall_alarm(cluster) if cluster.me in cluster.node.routes.topology.relays else None
+        )
         cluster.alarms.update(BLOCKED, found if self._suspected else None)
         self._suspected = found is not None
 
 
-async def examine(cluster: Cluster) -> Alarm | None:
+async def relay_firewall_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm if a firewall on this host would drop relayed packets. Raises KernelError."""
     device = names.tunnel(cluster.me)
     ports = (cluster.settings.wireguard.port, cluster.settings.gossip.port)
 
     def look() -> dict[str, str]:
-        return dict(blockers(cluster.kernel.openings.firewalls(), device, ports))
+        return dict(blocking_firewalls(cluster.kernel.openings.firewalls(), device, ports))
 
     if not (found := await cluster.reconciler.in_kernel_thread(look)):
         return None
@@ -50,7 +52,9 @@ async def examine(cluster: Cluster) -> Alarm | None:
     return BLOCKED(summary, "to allow them, run", remedy=" && ".join(found.values()))
 
 
-def blockers(firewalls: foreign.Firewalls, device: str, ports: Sequence[int]) -> Iterator[tuple[str, str]]:
+def blocking_firewalls(
+    firewalls: foreign.Firewalls, device: str, ports: Sequence[int]
+) -> Iterator[tuple[str, str]]:
     """Yield the name of each firewall that drops relayed packets, and the command that opens it. Blocks."""
     required = [
         RequiredTraffic("forward", 6, "udp", port, in_devices=[device], out_devices=[device])

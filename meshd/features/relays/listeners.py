@@ -7,7 +7,7 @@ import trio
 
 from meshd.alarms import AlarmKind
 from meshd.errors import ConfigError
-from meshd.features.hosts.ownaddress import bind_both
+from meshd.features.hosts.ownaddress import bind_gossip_sockets
 from meshd.model import Address
 from meshd.system.agent.cluster import Cluster
 
@@ -28,7 +28,7 @@ class Listeners:
         alarm = None
         for address in sorted(wanted - self._open.keys()):
             try:
-                sockets = bind_both(address)
+                sockets = bind_gossip_sockets(address)
             except ConfigError as error:
                 alarm = NOT_LISTENING(
                     f"some hosts cannot reach this one: {error.cause}",
@@ -44,5 +44,5 @@ class Listeners:
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(tcp))
         with udp, listener.socket, scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._cluster.gossip.also_use, udp)
-                nursery.start_soon(self._cluster.peers.streams.also_serve, listener)
+                nursery.start_soon(self._cluster.gossip.serve_extra_socket, udp)
+                nursery.start_soon(self._cluster.peers.streams.serve_extra_listener, listener)

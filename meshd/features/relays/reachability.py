@@ -16,7 +16,7 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import State
 from meshd.model import HostId, Network, NetworkId, text_first, text_id
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.servers import servers_of
+from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger()
@@ -61,17 +61,21 @@ class PathWatch:
         self._lost_since = {h: self._lost_since.get(h, now) for h in peers if has_no_path(cluster, h)}
         lasting = [host for host, since in self._lost_since.items() if now - since >= NO_PATH_S]
         cluster.alarms.update(NO_PATH, no_path_alarm(cluster, lasting) if lasting else None)
-        plain = [*self._plain_overlays({*peers} - self._lost_since.keys())] if involved else []
+        plain = [*self._plain_overlay_alarms({*peers} - self._lost_since.keys())] if involved else []
         for name in self._plain - {alarm.subject for alarm in plain}:
             cluster.alarms.clear(PLAIN_OVERLAY, name)
         for alarm in plain:
             cluster.alarms.report(alarm)
         self._plain = {alarm.subject for alarm in plain}
 
-    def _plain_overlays(self, peers: set[HostId]) -> Iterator[Alarm]:
+    def _plain_overlay_alarms(self, peers: set[HostId]) -> Iterator[Alarm]:
         cluster = self._cluster
         # A service is published on every host, but its clients do not enter through another site's home.
-        used = cluster.endpoints.networks_of(cluster.me) if servers_of(cluster) else cluster.networks_in_use()
+        used = (
+            cluster.endpoints.networks_of(cluster.me)
+            if members_called_through_nat(cluster)
+            else cluster.networks_in_use()
+        )
         for id_ in sorted(used):
             if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on(id_)):
                 yield alarm
@@ -96,7 +100,7 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
     """
     routes = cluster.node.routes
     members = cluster.members
-    summary = f"{cluster.host_name(cluster.me)} has no path to {_names(cluster, peers)}"
+    summary = f"{cluster.host_name(cluster.me)} has no path to {_format_host_names(cluster, peers)}"
     if (trouble := cluster.reconciler.tunnels.trouble) is not None:
         return NO_PATH(f"{summary}, and cannot use a relay without WireGuard: {trouble.what}", trouble.hint)
     reached = [
@@ -108,14 +112,16 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
     reached = [host for host in reached if not members[host].facts.hidden] or reached
     able = [host for host in reached if CAPABILITY in members[host].facts.features]
     if willing := [host for host in able if not members[host].facts.no_relay]:
-        summary += f": no direct one works, and neither does relaying through {_names(cluster, willing)}"
+        summary += (
+            f": no direct one works, and neither does relaying through {_format_host_names(cluster, willing)}"
+        )
         ping = shell.meshctl("ping", min(map(cluster.host_name, peers)))
         if in_diagnosis:
             hint = "check the firewall's forward chains, and run"
             return NO_PATH(summary, hint, remedy=ping, host=min(map(cluster.host_name, willing)))
         return NO_PATH(summary, "to find the cause, run", remedy=ping)
     if able:
-        summary += f": no direct one works, and relaying is turned off on {_names(cluster, able)}"
+        summary += f": no direct one works, and relaying is turned off on {_format_host_names(cluster, able)}"
         hint = "set [wireguard] relay = true, then"
         return NO_PATH(summary, hint, remedy="meshctl reload", host=min(map(cluster.host_name, able)))
     return NO_PATH(f"{summary}, and reaches no host that could relay", "add a host that both sides reach")
@@ -140,9 +146,9 @@ def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[Host
     hidden = [host for host in (cluster.me, *apart) if cluster.members[host].facts.hidden]
     why = "they do not reach each other at their own addresses"
     if hidden:
-        why = f"{_names(cluster, hidden)} {'is' if len(hidden) == 1 else 'are'} behind NAT"
+        why = f"{_format_host_names(cluster, hidden)} {'is' if len(hidden) == 1 else 'are'} behind NAT"
     return PLAIN_OVERLAY(
-        f"network {network.name} does not reach {_names(cluster, apart)} from "
+        f"network {network.name} does not reach {_format_host_names(cluster, apart)} from "
         f"{cluster.host_name(cluster.me)}: {why}, and only encrypted networks cross NAT and relays",
         "move the containers to an encrypted network, which this creates",
         remedy=shell.meshctl("network", "create", f"{network.name[:53]}-encrypted", "--encrypted"),
@@ -164,5 +170,5 @@ def _is_plain_overlay(network: Network) -> bool:
     return network.driver == "overlay" and not is_encrypted(network)
 
 
-def _names(tables: Tables, hosts: Collection[HostId]) -> str:
+def _format_host_names(tables: Tables, hosts: Collection[HostId]) -> str:
     return text_first(sorted(map(tables.host_name, hosts)), PEERS_NAMED_MAX)

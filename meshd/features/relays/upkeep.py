@@ -17,7 +17,7 @@ SETTLING_S = (0.5, 1.0, 2.0, 4.0)
 WAITING_S = 1.0  # the pause between rounds while the tunnel does not work
 
 
-class Upkeep:
+class TunnelMaintainer:
     """Runs a round after each change of the topology. In a cluster without NAT and relays, it sleeps."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -48,9 +48,13 @@ class Upkeep:
                 if settling:
                     until = trio.current_time() + settling.pop(0)
                 elif topology.needs_tunnel and not self._tunnel_up():
-                    until = wakeups.after(WAITING_S)
+                    until = wakeups.aligned_deadline_after(WAITING_S)
                 else:
-                    until = wakeups.after(CHECK_S) if topology.keepalive or not listening else math.inf
+                    until = (
+                        wakeups.aligned_deadline_after(CHECK_S)
+                        if topology.keepalive or not listening
+                        else math.inf
+                    )
                 with trio.move_on_at(until):
                     await self._wake.wait()
                     settling = [*SETTLING_S]

@@ -7,11 +7,11 @@ from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import Call, Route
+from meshd.system.http.route import RequestContext, Route
 
 
 async def _drain_endpoint(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: Call
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: RequestContext
 ) -> drain.Drained:
     """Stop sending new connections to an endpoint of any host."""
     return await drain.set_draining(
@@ -20,7 +20,7 @@ async def _drain_endpoint(
 
 
 async def _undrain_endpoint(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: Call
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, call: RequestContext
 ) -> drain.Drained:
     """Let a drained endpoint receive new connections again."""
     return await drain.set_draining(
@@ -28,14 +28,20 @@ async def _undrain_endpoint(
     )
 
 
-async def _count_connections(cluster: Cluster, service_table: ServiceTable, call: Call) -> drain.Connections:
+async def _count_connections(
+    cluster: Cluster, service_table: ServiceTable, call: RequestContext
+) -> drain.Connections:
     """Count the connections and UDP flows that reach an endpoint through a service or a published port."""
     return await drain.connections(cluster, service_table, find(cluster, call.path_value))
 
 
-async def _list_services_of_endpoint(tables: Tables, service_table: ServiceTable, call: Call) -> list[str]:
+async def _list_services_of_endpoint(
+    tables: Tables, service_table: ServiceTable, call: RequestContext
+) -> list[str]:
     """List the names of the services that have this endpoint as a backend."""
-    return sorted(service_table[id_].name for id_ in service_table.selecting(find(tables, call.path_value)))
+    return sorted(
+        service_table[id_].name for id_ in service_table.services_with_backend(find(tables, call.path_value))
+    )
 
 
 ROUTES = (

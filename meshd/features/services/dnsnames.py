@@ -14,9 +14,9 @@ class DnsNames:
         self._table = table
         self._name_keys: dict[ServiceId, list[tuple[NetworkId, bytes]]] = {}
         self._at: dict[tuple[NetworkId, bytes], ServiceId] = {}
-        table.listeners.append(self._changed)
+        table.listeners.append(self._reindex_service)
         for id_ in table:
-            self._changed(id_)
+            self._reindex_service(id_)
 
     def addresses(self, network: NetworkId, name: str) -> Sequence[bytes]:
         """Return a service's virtual IP addresses, or nothing if the network has no such service."""
@@ -48,7 +48,7 @@ class DnsNames:
         id_ = self._at.get((network, ip))
         return "" if id_ is None else self._table[id_].name
 
-    def _changed(self, id_: ServiceId) -> None:
+    def _reindex_service(self, id_: ServiceId) -> None:
         for place in self._name_keys.pop(id_, ()):
             if self._at.get(place) == id_:
                 del self._at[place]

@@ -50,15 +50,15 @@ class Connections(msgspec.Struct, frozen=True, omit_defaults=True):
     unreachable: list[str] = []
 
 
-class _Question(msgspec.Struct, frozen=True):
+class _DrainQuery(msgspec.Struct, frozen=True):
     endpoint: bytes
     # In a drain query: True to drain the endpoint, False to undrain it. In a query for the connection count:
     # True if the host must refuse to answer until it knows that the endpoint is draining.
     draining: bool
 
 
-DRAIN = Query("drain", _Question, Drained, timeout_s=20.0)  # the answer waits for all other hosts
-CONNECTIONS = Query("connections", _Question, int, timeout_s=3.0)
+DRAIN = Query("drain", _DrainQuery, Drained, timeout_s=20.0)  # the answer waits for all other hosts
+CONNECTIONS = Query("connections", _DrainQuery, int, timeout_s=3.0)
 
 
 async def set_draining(
@@ -67,17 +67,17 @@ async def set_draining(
     """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
     endpoint = _endpoint(cluster, id_)
     if endpoint.host == cluster.me:
-        return await answer_drain(cluster, propagation, data_plane, _Question(id_, draining))
-    return await queries.ask(cluster, endpoint.host, DRAIN, _Question(id_, draining))
+        return await answer_drain(cluster, propagation, data_plane, _DrainQuery(id_, draining))
+    return await queries.ask(cluster, endpoint.host, DRAIN, _DrainQuery(id_, draining))
 
 
 async def answer_drain(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _Question
+    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _DrainQuery
 ) -> Drained:
     """Drain or undrain a local endpoint."""
     id_ = asked.endpoint
     draining = asked.draining
-    await amend.update(cluster, id_, partial(_changed, draining))
+    await amend.update(cluster, id_, partial(_with_draining_flag, draining))
     name = _endpoint(cluster, id_).name
     await data_plane.settled()
     patience_s = CONFIRMED_WITHIN_S * cluster.node.patience
@@ -87,7 +87,7 @@ async def answer_drain(
     )
 
 
-def _changed(draining: bool, endpoint: Endpoint) -> Endpoint:
+def _with_draining_flag(draining: bool, endpoint: Endpoint) -> Endpoint:
     """Return a copy of the endpoint with the given ``draining`` flag.
 
     Undraining also clears the health state STOPPING. That returns a container to service if it was sent a
@@ -111,16 +111,16 @@ async def connections(cluster: Cluster, service_table: ServiceTable, id_: Endpoi
         host for host in hosts.intersection(cluster.alive()) if not cluster.members[host].restarting(now)
     }
     # A host without a daemon keeps its connections, and still opens new ones to a draining endpoint.
-    running, _ = await queries.gather(hosts - alive, cluster.peers.is_running)
+    running, _ = await queries.run_queries_concurrently(hosts - alive, cluster.peers.is_running)
     off = {host for host in running if not running[host]}
-    counts, _ = await queries.ask_all(cluster, alive, CONNECTIONS, _Question(id_, endpoint.draining))
+    counts, _ = await queries.ask_all(cluster, alive, CONNECTIONS, _DrainQuery(id_, endpoint.draining))
     unanswered, unreachable = (
         sorted(map(cluster.host_name, each)) for each in (hosts - off - {*counts}, off)
     )
     return Connections(sum(counts.values()), unanswered, unreachable)
 
 
-async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _Question) -> int:
+async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _DrainQuery) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
     endpoint = _endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
@@ -128,12 +128,14 @@ async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _Qu
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
     await data_plane.settled()
     rules = data_plane.balancer.rules
-    if asked.draining and rules.error is not None and not rules.given_up:
+    if asked.draining and rules.error is not None and not rules.is_skipped_as_unsupported:
         raise Unavailable(f"its kernel has refused to drain {endpoint.name}: {rules.error.what}")
-    return await cluster.reconciler.in_kernel_thread(_count, frozenset(endpoint.ips), asked.draining)
+    return await cluster.reconciler.in_kernel_thread(
+        _count_open_connections, frozenset(endpoint.ips), asked.draining
+    )
 
 
-def _count(ips: frozenset[bytes], draining: bool) -> int:
+def _count_open_connections(ips: frozenset[bytes], draining: bool) -> int:
     with contextlib.closing(Conntrack()) as table:
         count = table.open_connections(ips)
         if draining and not count:  # a client that reuses the port of a reset connection must not come back

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.features.addresses.context import AddressContext
-from meshd.features.apply.section import Run, Section
-from meshd.features.base import Editable, Feature, Metric
+from meshd.features.apply.section import ManifestRunState, Section
+from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.propagation import Propagation
 from meshd.features.monitor.prober import Prober
@@ -19,12 +19,12 @@ from meshd.features.services.balancing import pins
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.compose.declared import DeclaredServices
-from meshd.features.services.compose.projects import Projects
-from meshd.features.services.compose.volumes import Volumes
+from meshd.features.services.compose.projects import ProjectNameConflicts
+from meshd.features.services.compose.volumes import SplitVolumeWatch
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.dnsnames import DnsNames
 from meshd.features.services.health import required
-from meshd.features.services.health.absence import Absence
+from meshd.features.services.health.absence import AbsentHostTracker
 from meshd.features.services.health.checker import Checker
 from meshd.features.services.health.linkwatch import LinkWatch
 from meshd.features.services.health.liveness import Liveness
@@ -40,7 +40,7 @@ from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.reports import ExtrasRepaired, PortsChanged
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 RECHECK_S = 10.0
 DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retrying labels that failed
@@ -57,7 +57,7 @@ class ServicesFeature(Feature):
     """Balances connections to a service over its ready backends."""
 
     routes = (
-        Deferred(
+        DeferredHandlers(
             (
                 "/v1/services",
                 "/v1/service-labels",
@@ -67,7 +67,7 @@ class ServicesFeature(Feature):
         *backend_routes.ROUTES,
     )
     editable: ClassVar = {
-        Kind.SERVICE: Editable(
+        Kind.SERVICE: EditableRecordKind(
             lambda service, network: f"service {network}/{service.name}",
             lambda service: spec.settings_of(service)._asdict(),
             lambda service, network: service_id(network, service.name),
@@ -93,12 +93,12 @@ class ServicesFeature(Feature):
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(required.checks_of, table))
         self.monitor = Monitor(cluster, table)
-        self.projects = Projects(cluster, table)
-        self.volumes = Volumes(cluster)
+        self.projects = ProjectNameConflicts(cluster, table)
+        self.volumes = SplitVolumeWatch(cluster)
         self.declarations = Declarations(table)
         self.declared = DeclaredServices(self.ctx, self.declarations)
         self.liveness = Liveness(cluster, self.served, table)
-        self.absence = Absence(cluster, table, resolver.directory)
+        self.absence = AbsentHostTracker(cluster, table, resolver.directory)
         self.link_watch = LinkWatch(cluster)
 
         def paths_changed() -> None:
@@ -120,7 +120,7 @@ class ServicesFeature(Feature):
     )
 
     @on_demand
-    async def manifest(self, run: Run) -> Section:
+    async def manifest(self, run: ManifestRunState) -> Section:
         """Return the section for services in `apply` and `export`."""
         from meshd.features.services.manifest import ServiceSection
 
@@ -147,7 +147,7 @@ class ServicesFeature(Feature):
             service = change.body if isinstance(change.body, Service) else None
             known = service or change.former
             if isinstance(known, Service):
-                manage.index_address(cluster, change)
+                manage.track_address_use(cluster, change)
                 table.service_changed(known.network, change.key.id, service)
 
         def index_endpoint(change: Change) -> None:
@@ -162,11 +162,11 @@ class ServicesFeature(Feature):
             table.network_changed(change.key.id)
 
         def release_address(change: Change) -> None:
-            if (ended := records.ended(change.before, change.item)) is not None:
+            if (ended := records.service_releasing_address(change.before, change.item)) is not None:
                 cluster.tasks.background(manage.release_address, cluster, ended)
 
         def index_host(_: Change) -> None:
-            plane.follow_hosts()
+            plane.update_entry_hosts()
 
         return Hooks(
             index={
@@ -195,7 +195,7 @@ class ServicesFeature(Feature):
             ],
             networks_in_use=[self.served.published],
             queries=[
-                hostports.QUERY.answered_by(partial(hostports.taken_here, cluster)),
+                hostports.QUERY.answered_by(partial(hostports.local_ports_in_use, cluster)),
                 pins.QUERY.answered_by(exchange.receive),
             ],
         )
@@ -254,6 +254,8 @@ class ServicesFeature(Feature):
                     partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
                 ),
                 drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster, self.data_plane)),
-                required.QUERY.answered_by(partial(required.answer, self.service_table, self.checker)),
+                required.QUERY.answered_by(
+                    partial(required.local_failure_reason, self.service_table, self.checker)
+                ),
             ],
         )

@@ -16,7 +16,7 @@ from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
 
 
-class Found(msgspec.Struct, frozen=True):
+class LanAddressReport(msgspec.Struct, frozen=True):
     """What one host knows about an address."""
 
     on_lan: bool = False  # the host could hold the address
@@ -26,14 +26,14 @@ class Found(msgspec.Struct, frozen=True):
     elsewhere: list[str] = []  # if the host is on the address's subnet: the ids of the hosts at other sites
 
 
-QUERY = Query("lan-address", list[str], dict[str, Found])
+QUERY = Query("lan-address", list[str], dict[str, LanAddressReport])
 
 Port = tuple[bytes, str, int]  # a LAN address, a protocol and a port number
 TRANSLATES = Query("lan-address-port", tuple[bytes, str, int], bool)
 """Asks a host whether it leads its containers' calls to that port straight to a service."""
 
 
-def in_use(services: Iterable[Service]) -> set[str]:
+def lan_addresses_in_use(services: Iterable[Service]) -> set[str]:
     """Return the LAN addresses of these services."""
     return {text for service in services for text in service.lan_addresses}
 
@@ -52,7 +52,7 @@ async def check(cluster: Cluster, services: Iterable[Service], wanted: Collectio
 
     Raises BadRequest or AddressConflict.
     """
-    known = in_use(services) if wanted else set()
+    known = lan_addresses_in_use(services) if wanted else set()
     if not (added := [text for text in wanted if text not in known]):
         return []
     check_count({*known, *added})
@@ -62,7 +62,7 @@ async def check(cluster: Cluster, services: Iterable[Service], wanted: Collectio
         found = {host: answer[text] for host, answer in sorted(answers.items()) if text in answer}
         _check_one_site(cluster, text, found)
         _check_free(cluster, text, found)
-        warnings += _unreachable_from(cluster, text)
+        warnings += _unreachable_network_warnings(cluster, text)
         if any(each.on_lan for each in found.values()):
             continue
         if not errors:
@@ -75,7 +75,7 @@ async def check(cluster: Cluster, services: Iterable[Service], wanted: Collectio
     return warnings
 
 
-def _unreachable_from(tables: Tables, text: str) -> Iterator[str]:
+def _unreachable_network_warnings(tables: Tables, text: str) -> Iterator[str]:
     """Warn of the macvlan and ipvlan networks on an address's LAN."""
     for network in (each for each in tables.networks.values() if each.driver in LAN_DRIVERS):
         if any(ip_address(text) in ip_network(each.cidr) for each in network.subnets):
@@ -85,15 +85,15 @@ def _unreachable_from(tables: Tables, text: str) -> Iterator[str]:
             )
 
 
-def _check_one_site(cluster: Cluster, text: str, found: dict[HostId, Found]) -> None:
+def _check_one_site(cluster: Cluster, text: str, found: dict[HostId, LanAddressReport]) -> None:
     for host, each in found.items():
         for other in found:
             if found[other].on_lan and other.hex() in each.elsewhere:
-                reason, advice = lanholders.two_sites(cluster, text, host, other)
+                reason, advice = lanholders.explain_site_conflict(cluster, text, host, other)
                 raise AddressConflict(f"lan-address: {reason}; nothing was changed", advice)
 
 
-def _check_free(cluster: Cluster, text: str, found: dict[HostId, Found]) -> None:
+def _check_free(cluster: Cluster, text: str, found: dict[HostId, LanAddressReport]) -> None:
     hint = "choose an unused address outside the DHCP server's range"
     for host, each in found.items():
         if each.unusable:

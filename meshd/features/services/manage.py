@@ -17,7 +17,7 @@ from meshd.features.addresses import obtain, space
 from meshd.features.networks import encryption, networks, peer_waits
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import records, spec
-from meshd.features.services.model.records import Source
+from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate, Settings
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.features.services.ports import hostports
@@ -32,7 +32,7 @@ LIST_THEM = "meshctl service ls lists the services"
 HIGHEST_TRIES = 1 << 16
 
 
-class Phase(enum.Enum):
+class ChangeReason(enum.Enum):
     """Why a service changes. `apply` has checked the LAN addresses of its final state in advance."""
 
     COMMAND = enum.auto()
@@ -40,7 +40,7 @@ class Phase(enum.Enum):
     TAKING_OVER = enum.auto()  # a step of `apply` that publishes ports which another service still has
 
 
-class Outcome(NamedTuple):
+class ServiceWriteResult(NamedTuple):
     """The result of a create or an update."""
 
     id: ServiceId
@@ -51,17 +51,17 @@ class Outcome(NamedTuple):
 async def create(
     ctx: ServiceContext,
     request: ServiceRequest,
-    source: Source = records.OPERATOR,
+    source: SettingsSource = records.OPERATOR,
     *,
-    phase: Phase = Phase.COMMAND,
-) -> Outcome:
+    phase: ChangeReason = ChangeReason.COMMAND,
+) -> ServiceWriteResult:
     """Create a service, unless it exists with the same settings.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
     """
     cluster = ctx.cluster
     name = spec.parse_name(request.name)
-    settings = spec.parse_settings(request, interim=phase is not Phase.COMMAND)
+    settings = spec.parse_settings(request, interim=phase is not ChangeReason.COMMAND)
     table = ctx.service_table
     async with cluster.locks.services:
         network = networks.resolve(cluster, request.network)
@@ -69,17 +69,17 @@ async def create(
         id_ = service_id(network.id, name)
         spec.check_network(facts, settings)
         if id_ not in table:
-            _check_new(ctx.service_table, network)
+            _check_can_create(ctx.service_table, network)
             check_versions(cluster, network, name, settings, None)
-            warnings = await _check_free(ctx, network, settings, (), phase)
+            warnings = await _check_ports_addresses_free(ctx, network, settings, (), phase)
             if await _write_new(ctx, network, name, settings, source):
-                return Outcome(id_, True, warnings + await ctx.data_plane.settled())
+                return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
                 f"network {facts.name} already has a service {name}, with other settings",
                 f"change it with: meshctl service update {facts.name}/{name}",
             )
-    return Outcome(id_, False, [])
+    return ServiceWriteResult(id_, False, [])
 
 
 async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Item:
@@ -93,37 +93,39 @@ async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Ite
         settings = spec.settings_of(service)
         spec.check_network(networks.facts(item), settings)
         await _write_new(ctx, item, service.name, settings, records.source_of(service))
-        return _record(cluster, service_id(network, service.name))
+        return _live_service_record(cluster, service_id(network, service.name))
 
 
 async def update(
-    ctx: ServiceContext, name: str, changes: ServiceUpdate, *, phase: Phase = Phase.COMMAND
-) -> Outcome:
+    ctx: ServiceContext, name: str, changes: ServiceUpdate, *, phase: ChangeReason = ChangeReason.COMMAND
+) -> ServiceWriteResult:
     """Change a service's settings. Raises BadRequest, NotFound, Conflict, Unavailable."""
     cluster = ctx.cluster
     given = {key: value for key, value in msgspec.structs.asdict(changes).items() if value is not None}
     async with cluster.locks.services:
         id_ = find(cluster, ctx.service_table, name)
-        item = _record(cluster, id_)
+        item = _live_service_record(cluster, id_)
         service = records.body_of(item)
         stored = spec.settings_of(service)
         settings = spec.parse_settings(
-            stored._replace(**given), interim=phase is not Phase.COMMAND, stored=stored
+            stored._replace(**given), interim=phase is not ChangeReason.COMMAND, stored=stored
         )
         if settings == stored:
             if cluster.may_miss_edits:
                 await cluster.writer.commit(
-                    [records.updated(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
+                    [records.updated_record(item, settings, cluster.me, now_ms=cluster.clock.wall_ms())]
                 )
-            return Outcome(id_, False, [])
+            return ServiceWriteResult(id_, False, [])
         warnings = await _write_update(ctx, item, settings, None, phase=phase)
-    return Outcome(id_, True, warnings + await ctx.data_plane.settled())
+    return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
 
 
-async def apply_label(ctx: ServiceContext, service: Service, settings: Settings, source: Source) -> None:
+async def apply_label(
+    ctx: ServiceContext, service: Service, settings: Settings, source: SettingsSource
+) -> None:
     """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
     async with ctx.cluster.locks.services:
-        item = _record(ctx.cluster, service_id(service.network, service.name))
+        item = _live_service_record(ctx.cluster, service_id(service.network, service.name))
         if item.body == service:
             await _write_update(ctx, item, settings, source)
 
@@ -132,9 +134,9 @@ async def _write_update(
     ctx: ServiceContext,
     item: Item,
     settings: Settings,
-    source: Source | None,
+    source: SettingsSource | None,
     *,
-    phase: Phase = Phase.COMMAND,
+    phase: ChangeReason = ChangeReason.COMMAND,
 ) -> list[str]:
     """Check a service's new settings, write them, and return warnings."""
     cluster = ctx.cluster
@@ -143,11 +145,11 @@ async def _write_update(
     spec.check_network(networks.facts(network), settings)
     check_versions(cluster, network, service.name, settings, spec.settings_of(service))
     had = portranges.parse_known(service.published)
-    warnings = await _check_free(ctx, network, settings, had, phase)
-    if _record(cluster, item.id) != item:
+    warnings = await _check_ports_addresses_free(ctx, network, settings, had, phase)
+    if _live_service_record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
     await cluster.writer.commit(
-        [records.updated(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
+        [records.updated_record(item, settings, cluster.me, source, now_ms=cluster.clock.wall_ms())]
     )
     return warnings
 
@@ -156,12 +158,12 @@ async def remove(ctx: ServiceContext, name: str) -> None:
     """Remove a service and release its address. Raises NotFound, Conflict, Unavailable (disk)."""
     cluster = ctx.cluster
     async with cluster.locks.services:
-        item = _record(cluster, find(cluster, ctx.service_table, name))
+        item = _live_service_record(cluster, find(cluster, ctx.service_table, name))
         if item.kind == Kind.LOCAL_SERVICE:
             await cluster.writer.commit([], forget=[item.key])
         else:
             await cluster.writer.commit(
-                [records.removed(item, cluster.me), records.release(records.body_of(item))]
+                [records.service_tombstone(item, cluster.me), records.release(records.body_of(item))]
             )
     await ctx.data_plane.settled()
 
@@ -190,7 +192,7 @@ def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
     return found[0]
 
 
-def index_address(cluster: Cluster, change: Change) -> None:
+def track_address_use(cluster: Cluster, change: Change) -> None:
     """Mark a service's address as used. When the service is removed, delay the address's reuse."""
     before = change.former
     after = change.body
@@ -231,14 +233,14 @@ async def clean_up_local(ctx: ServiceContext) -> None:
                 await _write_new(ctx, network, service.name, settings, source, replace=True)
 
 
-def _record(tables: Tables, id_: ServiceId) -> Item:
+def _live_service_record(tables: Tables, id_: ServiceId) -> Item:
     item = tables.store.get(Kind.SERVICE, id_) or tables.store.get(Kind.LOCAL_SERVICE, id_)
     if item is None or item.dead:
         raise NotFound("the service has been removed", LIST_THEM)
     return item
 
 
-def _check_new(service_table: ServiceTable, network: Item) -> None:
+def _check_can_create(service_table: ServiceTable, network: Item) -> None:
     facts = networks.facts(network)
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
@@ -255,14 +257,14 @@ def check_versions(
         minimum_version.require(tables, f"{verb} service {name}")
 
 
-async def _check_free(
-    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange], phase: Phase
+async def _check_ports_addresses_free(
+    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange], phase: ChangeReason
 ) -> list[str]:
     """Check that a service's new host ports and LAN addresses are free, and return warnings."""
-    if phase is Phase.TAKING_OVER:
+    if phase is ChangeReason.TAKING_OVER:
         return []
     warnings = await check_published(ctx, network, settings, had)
-    if phase is Phase.COMMAND and settings.lan_addresses:
+    if phase is ChangeReason.COMMAND and settings.lan_addresses:
         warnings += await _check_lan_addresses(ctx, settings)
     return warnings
 
@@ -298,7 +300,7 @@ def added_ports(ctx: ServiceContext, settings: Settings, had: Collection[PortRan
         for theirs, own in itertools.product(portranges.parse_known(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{ctx.cluster.networks[other.network].name}/{other.name}"
-                how = "" if own.is_plain and theirs.is_plain else f" ({theirs})"
+                how = "" if own.is_plain_single_port and theirs.is_plain_single_port else f" ({theirs})"
                 raise Conflict(
                     f"publish: port {shared[0]}/{own.protocol} is published by service {name}{how}; "
                     "nothing was changed",
@@ -312,7 +314,7 @@ async def _write_new(
     network: Item,
     name: str,
     settings: Settings,
-    source: Source,
+    source: SettingsSource,
     *,
     replace: bool = False,
 ) -> bool:
@@ -324,16 +326,20 @@ async def _write_new(
     layout = Layout.of(network)
     local = networks.is_local(network)
     id_ = service_id(network.id, name)
-    to = obtain.Recipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
+    to = obtain.AddressRecipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
-        await peer_waits.check_fresh(cluster)
+        await peer_waits.check_state_current(cluster)
     try:
-        index = await obtain.reserve(to, _highest_free(cluster, layout, network) if local else None)
+        index = await obtain.reserve(to, _highest_free_index(cluster, layout, network) if local else None)
         networks.by_id(cluster, network.id)
         if id_ in ctx.service_table and not replace:
             return False
-        grants = [] if local else [records.reservation(cluster.grants, network.id, index, cluster.me)]
+        grants = (
+            []
+            if local
+            else [records.address_reservation_grant(cluster.grants, network.id, index, cluster.me)]
+        )
         service = Service(
             network.id, name, index, layout.ips(index), cluster.me, b"".join(grant.id for grant in grants),
             cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
@@ -345,16 +351,16 @@ async def _write_new(
         cluster.usage.unreserve(to.endpoint)
     if grants and _lost_create_race(cluster, item):
         await release_address(cluster, service)
-    space.fetch_ahead(cluster, ctx.address_ctx.grant_requests, network)
+    space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return True
 
 
 def _lost_create_race(tables: Tables, item: Item) -> bool:
     """Return whether another host created the same service concurrently, and its record replaced ``item``."""
-    return records.ended(item, tables.store.get(item.kind, item.id)) is not None
+    return records.service_releasing_address(item, tables.store.get(item.kind, item.id)) is not None
 
 
-def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None:
+def _highest_free_index(cluster: Cluster, layout: Layout, network: Item) -> int | None:
     """Return the index of a bridge network's highest free address, for a new service.
 
     After a downgrade, an earlier version of meshd considers the service's address free. But that version
@@ -365,6 +371,6 @@ def _highest_free(cluster: Cluster, layout: Layout, network: Item) -> int | None
     for part in layout.spaces:
         for index in range(*part.auto)[::-1][:HIGHEST_TRIES]:
             free = index not in use.holders and not use.is_cooling_down(index, now)
-            if free and part.why_reserved(index) is None and not part.looks_like_network(index):
+            if free and part.why_reserved(index) is None and not part.ends_in_zero(index):
                 return index
     return None

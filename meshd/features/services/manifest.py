@@ -9,14 +9,14 @@ from meshd.core.plan.portranges import PortRange
 from meshd.core.plan.publish import PortIndex
 from meshd.core.state.networks.request import KIND_OF_DRIVER
 from meshd.errors import BadRequest, Conflict
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Run, Section, Stage, Steps
-from meshd.features.apply.tables import Source, Table
-from meshd.features.networks.manifest import NetworkSection, Target
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
+from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.networks.manifest import NetworkSection, NetworkTarget
 from meshd.features.services import lancheck, manage
 from meshd.features.services.compose.declarations import Declarations
 from meshd.features.services.context import ServiceContext
-from meshd.features.services.manage import Phase
+from meshd.features.services.manage import ChangeReason
 from meshd.features.services.model import labelspec, lanspec, spec
 from meshd.features.services.model.spec import PORTS_MAX, ServiceRequest, ServiceUpdate, Settings
 from meshd.features.services.model.table import service_id
@@ -32,7 +32,7 @@ Services = Mapping[str, Settings]  # by name
 class ServiceChange:
     """One network's services."""
 
-    target: Target
+    target: NetworkTarget
     now: Services  # after the changes that have been made so far
     after: Services
     same_policy: bool = False  # the policy's section sets this if it changes nothing on the network
@@ -44,7 +44,7 @@ class ServiceSection(Section):
     parent = "network"
     keys = ("service",)
 
-    def __init__(self, run: Run, ctx: ServiceContext, declarations: Declarations) -> None:
+    def __init__(self, run: ManifestRunState, ctx: ServiceContext, declarations: Declarations) -> None:
         self._run = run
         self._ctx = ctx
         self._declarations = declarations
@@ -52,7 +52,7 @@ class ServiceSection(Section):
         self.changes: dict[str, ServiceChange] = {}  # for every network, by its name
 
     def read(self, top: Table) -> None:
-        self.wanted = {name: _read(table) for name, table in top.named("network")}
+        self.wanted = {name: _parse_services(table) for name, table in top.named("network")}
 
     def load(self) -> None:
         table = self._ctx.service_table
@@ -60,7 +60,7 @@ class ServiceSection(Section):
         ids = (id_ for services in self._present.values() for id_ in services)
         self._declared = set(filter(self._declarations.is_declared, ids))
 
-    async def compare(self, source: Source) -> None:
+    async def compare(self, source: SourceFile) -> None:
         for network, target in self._networks.targets.items():
             now = {}
             after = {}
@@ -71,7 +71,7 @@ class ServiceSection(Section):
             for name, settings in self.wanted.get(network, {}).items():
                 with source.at("network", network, "service", name):
                     spec.check_network(target.network, settings)
-                same = name in now and _sorted(now[name]) == _sorted(settings)
+                same = name in now and _with_sorted_ports(now[name]) == _with_sorted_ports(settings)
                 after[name] = now[name] if same else settings
             self.changes[network] = ServiceChange(target, now, after)
             for name in sorted(now.keys() | after.keys()):
@@ -85,7 +85,7 @@ class ServiceSection(Section):
                     self._run.report("change" if old else "add", "service", path, detail, group=network)
         self._check_distinct_ports(source)
 
-    def _check_distinct_ports(self, source: Source) -> None:
+    def _check_distinct_ports(self, source: SourceFile) -> None:
         """Raise BadRequest if two services would publish the same port."""
         owners: PortIndex[tuple[tuple[str, str], PortRange]] = PortIndex()
         for own, ports in (
@@ -103,7 +103,7 @@ class ServiceSection(Section):
                         raise BadRequest(what, "choose another host port or address")
             owners.add((own, ports), ports.on_all_addresses())
 
-    async def check(self, source: Source) -> None:
+    async def check(self, source: SourceFile) -> None:
         """The hosts must support the settings, and new ports and LAN addresses must be free."""
         cluster = self._ctx.cluster
         table = self._ctx.service_table
@@ -128,10 +128,10 @@ class ServiceSection(Section):
         """Between the first step and the last, only the ports that stay are published. LAN addresses stay."""
         staying = [change for change in self.changes.values() if not change.target.remove]
         in_use = {text for change in staying for each in change.now.values() for text in each.lan_addresses}
-        early = {change.target.id: _with_takeovers(change, in_use) for change in staying}
+        early = {change.target.id: _with_moved_lan_addresses(change, in_use) for change in staying}
 
         async def step(
-            wanted: Callable[[Services, Services], Services], phase: Phase = Phase.INTERIM
+            wanted: Callable[[Services, Services], Services], phase: ChangeReason = ChangeReason.INTERIM
         ) -> None:
             ids = []
             for change in staying:
@@ -142,7 +142,7 @@ class ServiceSection(Section):
             await self._run.rollout.confirm([item for id_ in ids if (item := store.get(Kind.SERVICE, id_))])
 
         async def unpublish() -> None:
-            await step(lambda early, _: early, Phase.TAKING_OVER)
+            await step(lambda early, _: early, ChangeReason.TAKING_OVER)
             await step(_with_common_ports)
 
         return {
@@ -151,7 +151,9 @@ class ServiceSection(Section):
             Stage.PUBLISH: lambda: step(lambda _, after: after),
         }
 
-    async def _write(self, network: NetworkId, now: Services, after: Services, phase: Phase) -> list[bytes]:
+    async def _write(
+        self, network: NetworkId, now: Services, after: Services, phase: ChangeReason
+    ) -> list[bytes]:
         """Give a network exactly the services ``after``, and return the ids of those that have changed."""
         changed = [name for name in now.keys() | after.keys() if now.get(name) != after.get(name)]
         for name in sorted(changed, key=after.__contains__):  # removals first, because they free addresses
@@ -166,21 +168,21 @@ class ServiceSection(Section):
                 self._run.warnings += (await manage.update(self._ctx, path, update, phase=phase)).warnings
         return [service_id(network, name) for name in changed]
 
-    def export(self, output: Output) -> None:
-        for network, target in self._networks.exported().items():
+    def export(self, output: TomlWriter) -> None:
+        for network, target in self._networks.networks_to_export().items():
             for id_, service in sorted(self._present[target.id].items(), key=lambda each: each[1].name):
                 place = "network", network, "service", service.name
-                if id_ in self._declared and labelspec.follows_label(service):
+                if id_ in self._declared and labelspec.is_managed_by_label(service):
                     # Applying a copy of its settings would undo later edits to the label.
                     note = f"Service {service.name} is declared by its containers' label {labelspec.LABEL}."
                     output.comment(place, note)
                 else:
                     settings = spec.settings_of(service)
-                    values = _by_key(settings) | {"select": ",".join(settings.selector)}
+                    values = _settings_by_manifest_key(settings) | {"select": ",".join(settings.selector)}
                     output.assign(place, {key: values[key] for key in KEYS})
 
 
-def _read(network: Table) -> Services:
+def _parse_services(network: Table) -> Services:
     found = {}
     for key, table in network.named("service"):
         table.check_keys(*KEYS, required=("ports",))
@@ -189,9 +191,9 @@ def _read(network: Table) -> Services:
             selector=table.texts("select"),
             published=table.texts("publish"),
             check=table.text("check"),
-            affinity=table.flag("affinity"),
+            affinity=table.read_bool("affinity"),
             https=table.texts("https"),
-            spread=table.flag("spread"),
+            spread=table.read_bool("spread"),
             lan_addresses=table.texts("lan_addresses"),
         )
         with table.source.at(*table.place):
@@ -203,7 +205,7 @@ def _read(network: Table) -> Services:
     return found
 
 
-def _by_key(settings: Settings) -> dict[str, object]:
+def _settings_by_manifest_key(settings: Settings) -> dict[str, object]:
     return {SETTING_KEYS.get(field, field): value for field, value in settings._asdict().items()}
 
 
@@ -213,14 +215,14 @@ def _settings_text(before: Settings | None, after: Settings) -> str:
             return "none"
         return " ".join(value) if isinstance(value, tuple) else "yes" if value is True else str(value)
 
-    new = _by_key(after)
+    new = _settings_by_manifest_key(after)
     if before is None:
         return "; ".join(f"{key} {text(value)}" for key, value in new.items() if value)
-    old = _by_key(before)
+    old = _settings_by_manifest_key(before)
     return "; ".join(f"{key} {text(new[key])} (was {text(old[key])})" for key in new if old[key] != new[key])
 
 
-def _sorted(settings: Settings) -> Settings:
+def _with_sorted_ports(settings: Settings) -> Settings:
     """Return a service's settings with the published ports sorted, so that settings can be compared.
 
     The service's other ports keep their order, because health checks use the first TCP port by default.
@@ -238,7 +240,7 @@ def _with_common_ports(services: Services, others: Services) -> Services:
     return found
 
 
-def _with_takeovers(change: ServiceChange, in_use: Set[str]) -> Services:
+def _with_moved_lan_addresses(change: ServiceChange, in_use: Set[str]) -> Services:
     """Return a network's present services, with those of the LAN addresses ``in_use`` that they take over.
 
     Closing a port first and opening it last takes seconds. So a service that takes over an address publishes
@@ -256,7 +258,9 @@ def _with_takeovers(change: ServiceChange, in_use: Set[str]) -> Services:
         taken = tuple({*after.lan_addresses}.intersection(in_use).difference(before.lan_addresses))
         if taken and (before.ports, before.selector) == (after.ports, after.selector):
             ranges = portranges.parse_known(after.published)
-            ports = (str(each) for each in ranges if any(map(each.has_address, lanspec.packed(taken))))
+            ports = (
+                str(each) for each in ranges if any(map(each.has_address, lanspec.packed_addresses(taken)))
+            )
             early = before._replace(
                 published=(*before.published, *ports), lan_addresses=(*before.lan_addresses, *taken)
             )

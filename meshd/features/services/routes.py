@@ -18,14 +18,14 @@ from meshd.features.services.ports import hostports
 from meshd.model import text_id, text_ip
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import Call, CreateResult, Query, Route
+from meshd.system.http.route import CreateResult, QueryParameter, RequestContext, Route
 
 SHOWN_AT_ONCE = 200  # services described before yielding to the event loop
-NETWORK = Query("network", "List only the services of this network.")
+NETWORK = QueryParameter("network", "List only the services of this network.")
 LABEL_CHECK = (
-    Query("label", "The value of the label."),
-    Query("project", "The Compose project. Ports that its services publish count as free."),
-    Query("skip", "Names of hosts whose IPv4 ports are not checked, separated by commas."),
+    QueryParameter("label", "The value of the label."),
+    QueryParameter("project", "The Compose project. Ports that its services publish count as free."),
+    QueryParameter("skip", "Names of hosts whose IPv4 ports are not checked, separated by commas."),
 )
 
 
@@ -117,21 +117,25 @@ def show(
         lan_addresses=[*service.lan_addresses],
         lan_holders=[
             lanholders.describe(tables, ip, claims.get(ip, {}))
-            for ip in lanspec.packed(service.lan_addresses)
+            for ip in lanspec.packed_addresses(service.lan_addresses)
         ],
         label=service.label,
         project=service.owner.partition("/")[0],
-        follows_label=labelspec.follows_label(service),
+        follows_label=labelspec.is_managed_by_label(service),
         created=service.created_ms / 1000,
         backends=sorted(backends, key=lambda backend: (backend.endpoint, backend.host)),
         warnings=[*warnings],
     )
 
 
-async def _list_services(tables: Tables, service_table: ServiceTable, call: Call) -> list[ServiceShape]:
+async def _list_services(
+    tables: Tables, service_table: ServiceTable, call: RequestContext
+) -> list[ServiceShape]:
     """List the services."""
     name = call.request.query.get("network")
-    ids = list(service_table if name is None else service_table.on(networks.of_endpoints(tables, name)))
+    ids = list(
+        service_table if name is None else service_table.on(networks.endpoint_network_id(tables, name))
+    )
     found = []
     for number, id_ in enumerate(ids, 1):
         if id_ in service_table:
@@ -142,7 +146,7 @@ async def _list_services(tables: Tables, service_table: ServiceTable, call: Call
 
 
 async def _create_service(
-    ctx: ServiceContext, cluster_lock: ClusterLock, call: Call, body: ServiceRequest
+    ctx: ServiceContext, cluster_lock: ClusterLock, call: RequestContext, body: ServiceRequest
 ) -> CreateResult[ServiceShape]:
     """Create a service.
 
@@ -152,20 +156,22 @@ async def _create_service(
     return CreateResult(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
 
 
-async def _get_service(tables: Tables, service_table: ServiceTable, call: Call) -> ServiceShape:
+async def _get_service(tables: Tables, service_table: ServiceTable, call: RequestContext) -> ServiceShape:
     """Get a service by NAME, NETWORK/NAME or id."""
     return show(tables, service_table, manage.find(tables, service_table, call.path_value))
 
 
-async def _update_service(ctx: ServiceContext, call: Call, body: ServiceUpdate) -> ServiceShape:
+async def _update_service(ctx: ServiceContext, call: RequestContext, body: ServiceUpdate) -> ServiceShape:
     """Change a service's settings."""
     outcome = await manage.update(ctx, call.path_value, body)
     return show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
 
 
-async def _remove_service(ctx: ServiceContext, declarations: Declarations, call: Call) -> ServiceRemoved:
+async def _remove_service(
+    ctx: ServiceContext, declarations: Declarations, call: RequestContext
+) -> ServiceRemoved:
     """Remove a service. If running containers declare it in a label, their hosts create it again."""
-    declarers = declarations.declarers(manage.find(ctx.cluster, ctx.service_table, call.path_value))
+    declarers = declarations.declaring_endpoints(manage.find(ctx.cluster, ctx.service_table, call.path_value))
     await manage.remove(ctx, call.path_value)
     if not declarers:
         return ServiceRemoved(removed=True)
@@ -173,7 +179,7 @@ async def _remove_service(ctx: ServiceContext, declarations: Declarations, call:
     return ServiceRemoved(removed=True, warnings=[warning])
 
 
-async def _check_label(ctx: ServiceContext, call: Call) -> ServiceLabel:
+async def _check_label(ctx: ServiceContext, call: RequestContext) -> ServiceLabel:
     """Check a label meshd.service for a Compose service, without applying it.
 
     If it is invalid, the status is 400. If it publishes a port that is in use, the status is 409."""

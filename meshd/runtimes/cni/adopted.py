@@ -19,7 +19,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.devices import inside
 
 
-def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
+def unclaimed_endpoints(cluster: Cluster, config: Config) -> list[EndpointId]:
     """List the adopted endpoints that may be on the network named in ``config``.
 
     An adopted endpoint's record was rebuilt from the kernel, and no container runtime has claimed it yet.
@@ -37,7 +37,7 @@ def unclaimed(cluster: Cluster, config: Config) -> list[EndpointId]:
     try:
         meant = {networks.resolve(cluster, config.network).id}
     except MeshdError:
-        meant = {*networks.nameless(cluster)}
+        meant = {*networks.nameless_networks(cluster)}
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
 
 
@@ -56,7 +56,9 @@ async def in_use_since_start(ctx: EndpointContext) -> set[EndpointId]:
     return {id_ for id_, at in same.items() if at.host_if not in ended}
 
 
-async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, path: str) -> None:
+async def claim_adopted_endpoint(
+    cluster: Cluster, call: CniCall, config: Config, owner: str, path: str
+) -> None:
     """If the container's interface belongs to an adopted endpoint, record ``owner`` as its owner.
 
     An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
@@ -64,7 +66,7 @@ async def claim(cluster: Cluster, call: CniCall, config: Config, owner: str, pat
     """
     seen = inside.parse_state(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
-    for id_ in unclaimed(cluster, config):
+    for id_ in unclaimed_endpoints(cluster, config):
         endpoint = cluster.endpoints[id_]
         item = cluster.store.get(Kind.ATTACHMENT, id_)
         if item is not None and endpoint.mac == seen.mac and not ips.isdisjoint(endpoint.ips):

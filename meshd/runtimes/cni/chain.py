@@ -19,7 +19,7 @@ class _Plugin(msgspec.Struct, frozen=True):
     type: str = ""
 
 
-class _List(msgspec.Struct, frozen=True):
+class _PluginConfigList(msgspec.Struct, frozen=True):
     name: str = ""
     plugins: tuple[_Plugin, ...] = ()
 
@@ -52,7 +52,7 @@ def may_use_bandwidth(configuration: str) -> bool:
             continue
         for text in texts:
             try:
-                found = msgspec.json.decode(text, type=_List)
+                found = msgspec.json.decode(text, type=_PluginConfigList)
             except (ValueError, RecursionError):  # the runtime ignores such a file too
                 continue
             if found.name == configuration and _Plugin("bandwidth") in found.plugins:

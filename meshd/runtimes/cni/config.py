@@ -18,7 +18,7 @@ from meshd.errors import MeshdError
 from meshd.features.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.runtimes.cni import mesos, names, unknown_options
 from meshd.runtimes.cni.labels import ARG_PREFIX, labels_of
-from meshd.system.http.body import convert, depth
+from meshd.system.http.body import convert, json_nesting_depth
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 """The supported CNI versions. A configuration without cniVersion is treated as 0.1.0."""
@@ -26,7 +26,7 @@ SINCE = {"CHECK": "0.4.0", "GC": "1.1.0", "STATUS": "1.1.0"}
 """The first CNI version that has each of these operations."""
 
 
-class Code(enum.IntEnum):
+class CniErrorCode(enum.IntEnum):
     """CNI error codes. Those from 100 are meshd's own, and the others are the specification's."""
 
     INCOMPATIBLE = 1
@@ -61,7 +61,7 @@ NETAVARK = "meshd/netavark"
 class CniRefusal(MeshdError):
     """An error with a CNI error code."""
 
-    def __init__(self, number: Code, what: str, hint: str = "") -> None:
+    def __init__(self, number: CniErrorCode, what: str, hint: str = "") -> None:
         super().__init__(what, hint)
         self.number = number
 
@@ -160,26 +160,30 @@ class Config(msgspec.Struct, frozen=True):
 def read_config(text: bytes, command: str) -> Config:
     """Parse and validate the network configuration from stdin. Raises CniRefusal."""
     try:
-        if depth(text, JSON_DEPTH) > JSON_DEPTH:
-            raise CniRefusal(Code.INVALID, f"the network configuration is nested deeper than {JSON_DEPTH}")
+        if json_nesting_depth(text, JSON_DEPTH) > JSON_DEPTH:
+            raise CniRefusal(
+                CniErrorCode.INVALID, f"the network configuration is nested deeper than {JSON_DEPTH}"
+            )
         raw = msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, ValueError) as error:
-        raise CniRefusal(Code.DECODING, f"the network configuration is not JSON: {error}") from None
+        raise CniRefusal(CniErrorCode.DECODING, f"the network configuration is not JSON: {error}") from None
     if not isinstance(raw, dict):
-        raise CniRefusal(Code.DECODING, "the network configuration is not a JSON object")
+        raise CniRefusal(CniErrorCode.DECODING, "the network configuration is not a JSON object")
     version = VERSIONS[0] if raw.get("cniVersion", "") == "" else raw["cniVersion"]
     if version not in VERSIONS:
         what = f"cniVersion: {quoted(version)} is not one of {', '.join(VERSIONS)}"
-        raise CniRefusal(Code.INCOMPATIBLE, what)
+        raise CniRefusal(CniErrorCode.INCOMPATIBLE, what)
     if VERSIONS.index(version) < VERSIONS.index(SINCE.get(command, VERSIONS[0])):
         what = f"cniVersion: {version} has no {command}"
-        raise CniRefusal(Code.INCOMPATIBLE, what, f"{SINCE[command]} has")
+        raise CniRefusal(CniErrorCode.INCOMPATIBLE, what, f"{SINCE[command]} has")
     name = raw.get("name")
     if not isinstance(name, str) or not CONTAINER_ID.fullmatch(name) or len(name) > NAME_MAX_CHARS:
-        raise CniRefusal(Code.INVALID, f"name: {quoted(name)} is not the name of a network configuration")
+        raise CniRefusal(
+            CniErrorCode.INVALID, f"name: {quoted(name)} is not the name of a network configuration"
+        )
     network = raw.get("network", name)
     if not isinstance(network, str) or not network:
-        raise CniRefusal(Code.INVALID, f"network: {quoted(network)} is not a valid network name")
+        raise CniRefusal(CniErrorCode.INVALID, f"network: {quoted(network)} is not a valid network name")
     if command != "DEL":  # DEL must work even if the configuration has become invalid
         _check_supported(raw)
     return Config(version, name, network, raw)
@@ -191,21 +195,25 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
         what = f"{key[:SHOWN_CHARS]}: {quoted(raw[key])}: meshd has no such key"
         if key.lower() in unknown_options.NETWORK_SETTINGS:
             hint = "network settings belong to meshctl network create; the keys here are "
-            raise CniRefusal(Code.UNSUPPORTED, what, hint + ", ".join(unknown_options.WRITTEN_BY_OPERATORS))
+            raise CniRefusal(
+                CniErrorCode.UNSUPPORTED, what, hint + ", ".join(unknown_options.WRITTEN_BY_OPERATORS)
+            )
         if meant := unknown_options.misspelling_of(key, KEYS):
-            raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
-    for key in _object(raw.get("capabilities"), "capabilities"):
+            raise CniRefusal(CniErrorCode.UNSUPPORTED, what, f"did you mean {meant}?")
+    for key in _require_json_object(raw.get("capabilities"), "capabilities"):
         if key not in unknown_options.CAPABILITIES and (
             meant := unknown_options.misspelling_of(key, unknown_options.CAPABILITIES)
         ):
             what = f"capabilities: meshd has no capability {quoted(key)}"
-            raise CniRefusal(Code.UNSUPPORTED, what, f"did you mean {meant}?")
+            raise CniRefusal(CniErrorCode.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
         what = f"ipam: {quoted(raw['ipam'])}: the meshd network allocates the addresses"
-        raise CniRefusal(Code.UNSUPPORTED, what, "remove the ipam key")
+        raise CniRefusal(CniErrorCode.UNSUPPORTED, what, "remove the ipam key")
     if switches.parse(str(raw.get("ipMasq"))) is False:
         what = "ipMasq: false: masquerading is set when the network is created"
-        raise CniRefusal(Code.UNSUPPORTED, what, "remove the key, or use a network created with --internal")
+        raise CniRefusal(
+            CniErrorCode.UNSUPPORTED, what, "remove the key, or use a network created with --internal"
+        )
 
 
 def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
@@ -222,7 +230,9 @@ def container(environment: Mapping[str, str]) -> str:
     """Return CNI_CONTAINERID. Raises CniRefusal."""
     found = environment.get("CNI_CONTAINERID", "")
     if not CONTAINER_ID.fullmatch(found) or len(found) > NAME_MAX_CHARS:
-        raise CniRefusal(Code.ENVIRONMENT, f"CNI_CONTAINERID: {quoted(found)} is not a valid container id")
+        raise CniRefusal(
+            CniErrorCode.ENVIRONMENT, f"CNI_CONTAINERID: {quoted(found)} is not a valid container id"
+        )
     return found
 
 
@@ -231,11 +241,11 @@ def ifname(environment: Mapping[str, str]) -> str:
     found = environment.get("CNI_IFNAME", "")
     if not IFNAME.fullmatch(found) or found in IFNAMES_TAKEN:
         what = f"CNI_IFNAME: {quoted(found)} cannot be an endpoint's interface"
-        raise CniRefusal(Code.ENVIRONMENT, what, "use a name such as eth0")
+        raise CniRefusal(CniErrorCode.ENVIRONMENT, what, "use a name such as eth0")
     return found
 
 
-def arguments(environment: Mapping[str, str]) -> dict[str, str]:
+def parse_cni_args(environment: Mapping[str, str]) -> dict[str, str]:
     """Parse CNI_ARGS ("KEY=VALUE;...").
 
     Raises CniRefusal if it is malformed, or has an unknown key without IgnoreUnknown.
@@ -244,7 +254,9 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
     for pair in filter(None, environment.get("CNI_ARGS", "").split(";")):
         key, equals, value = pair.partition("=")
         if not equals or not key:
-            raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {quoted(pair)} is not of the form KEY=VALUE")
+            raise CniRefusal(
+                CniErrorCode.ENVIRONMENT, f"CNI_ARGS: {quoted(pair)} is not of the form KEY=VALUE"
+            )
         key = key.strip()
         found[key.upper() if key.upper() in ("IP", "MAC") else key] = value.strip()
     lenient = switches.parse(found.get("IgnoreUnknown", ""))
@@ -252,7 +264,7 @@ def arguments(environment: Mapping[str, str]) -> dict[str, str]:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
             known = "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_..."
             hint = f"{known}; IgnoreUnknown=1 ignores other keys"
-            raise CniRefusal(Code.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
+            raise CniRefusal(CniErrorCode.ENVIRONMENT, f"CNI_ARGS: {key} is unknown", hint)
     return found
 
 
@@ -264,17 +276,21 @@ def parse_add(
     runtimeConfig takes precedence over args.cni, and args.cni over CNI_ARGS. (CNI's CONVENTIONS.md requires a
     plugin that understands args to ignore the equivalent in CNI_ARGS.)
     """
-    runtime = _object(config.raw.get("runtimeConfig"), "runtimeConfig")
-    conventions = _object(config.raw.get("args"), "args")
-    said = _object(conventions.get("cni"), "args.cni")
+    runtime = _require_json_object(config.raw.get("runtimeConfig"), "runtimeConfig")
+    conventions = _require_json_object(config.raw.get("args"), "args")
+    said = _require_json_object(conventions.get("cni"), "args.cni")
     task = mesos.read(conventions)
-    ips = _either(runtime, said, "ips", Texts) or task.ips or filter(None, args.get("IP", "").split(","))
+    ips = (
+        _runtime_or_args_value(runtime, said, "ips", Texts)
+        or task.ips
+        or filter(None, args.get("IP", "").split(","))
+    )
     name, aliases = names.names_of(args, container)
     aliases += _aliases(runtime.get("aliases"), config) + _cloud_foundry_aliases(config)
     aliases += tuple(filter(None, map(str.strip, task.label(mesos.ALIASES_LABEL).split(","))))
     ports = [
-        *_ports(runtime.get("portMappings"), "runtimeConfig.portMappings"),
-        *_ports([*task.port_mappings], f"{mesos.WHERE}.port_mappings"),
+        *_parse_port_mappings(runtime.get("portMappings"), "runtimeConfig.portMappings"),
+        *_parse_port_mappings([*task.port_mappings], f"{mesos.WHERE}.port_mappings"),
     ]
     labels, dropped = labels_of(args, said.get("labels"), task)
     settings = config.raw.get(NETAVARK)
@@ -286,7 +302,7 @@ def parse_add(
         "name": names.to_valid_name(task.label(mesos.NAME_LABEL)) if task.label(mesos.NAME_LABEL) else name,
         "aliases": tuple(dict.fromkeys(filter(names.is_name, aliases))),
         "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
-        "mac": _either(runtime, said, "mac", str) or args.get("MAC") or None,
+        "mac": _runtime_or_args_value(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
         # "allow" relaxes the firewall, so read it only from the operator's file, never from arguments that a
         # pod could set.
@@ -322,7 +338,7 @@ def valid_attachments(config: Config) -> set[tuple[str, str]]:
     counts as empty: CRI-O sends it for a network without pods.
     """
     if VALID not in config.raw:
-        raise CniRefusal(Code.INVALID, f"{VALID}: missing; nothing was freed")
+        raise CniRefusal(CniErrorCode.INVALID, f"{VALID}: missing; nothing was freed")
     said = config.raw[VALID]
     found = convert([] if said is None else lower_keys(said), tuple[ValidAttachment, ...], VALID)
     return {(one.containerid, one.ifname) for one in found}
@@ -335,15 +351,15 @@ def lower_keys(value: Any) -> Any:
     return [lower_keys(inner) for inner in value] if isinstance(value, list) else value
 
 
-def _object(value: object, where: str) -> Mapping[str, Any]:
+def _require_json_object(value: object, where: str) -> Mapping[str, Any]:
     if value is None:
         return {}
     if not isinstance(value, dict):
-        raise CniRefusal(Code.INVALID, f"{where}: {quoted(value)} is not an object")
+        raise CniRefusal(CniErrorCode.INVALID, f"{where}: {quoted(value)} is not an object")
     return value
 
 
-def _either(first: Mapping[str, Any], second: Mapping[str, Any], key: str, form: Any) -> Any:
+def _runtime_or_args_value(first: Mapping[str, Any], second: Mapping[str, Any], key: str, form: Any) -> Any:
     for source, where in ((first, "runtimeConfig"), (second, "args.cni")):
         if source.get(key):
             return convert(source[key], form, f"{where}.{key}")
@@ -364,7 +380,7 @@ def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
     return (app,) if isinstance(app, str) and app else ()
 
 
-def _ports(said: object, where: str) -> list[str]:
+def _parse_port_mappings(said: object, where: str) -> list[str]:
     """Parse a list of port mappings into --publish arguments."""
     mappings = [] if said is None else lower_keys(said)
     for mapping in mappings if isinstance(mappings, list) else ():
@@ -387,4 +403,4 @@ def _address(text: str) -> str:
     try:
         return str(ipaddress.ip_interface(text.strip()).ip)
     except ValueError:
-        raise CniRefusal(Code.INVALID, f"{quoted(text)} is not an address") from None
+        raise CniRefusal(CniErrorCode.INVALID, f"{quoted(text)} is not an address") from None

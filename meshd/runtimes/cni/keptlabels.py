@@ -20,7 +20,7 @@ FILES_MAX = 4096  # for each of the two suffixes
 GIVEN, NEEDED = ".given", ".needed"
 
 
-class KeptLabels:
+class SavedContainerLabels:
     """The labels of one container on one network. Methods block, and raise StateError."""
 
     def __init__(self, state_dir: str, container: str, network: str) -> None:
@@ -46,7 +46,7 @@ class KeptLabels:
             if not self._needed.exists():
                 self.save(labels)
 
-    def recall(self) -> dict[str, str]:
+    def load_labels(self) -> dict[str, str]:
         """Return the saved labels, or {} if the container never had any."""
         with files.as_state_errors(self._folder):
             if self._given.exists():

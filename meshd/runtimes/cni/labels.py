@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 
-from meshd.core.state.labels import CONTAINER_PREFIX, split_invalid, with_prefix
+from meshd.core.state.labels import CONTAINER_PREFIX, extract_prefixed_options, split_invalid
 from meshd.runtimes.cni import mesos
 from meshd.system.http.body import convert
 
@@ -24,8 +24,8 @@ def labels_of(
     """
     listed = convert(conventional or (), tuple[mesos.Label, ...], "args.cni.labels")
     chosen = {
-        **with_prefix(args, ARG_PREFIX),
-        **with_prefix({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
+        **extract_prefixed_options(args, ARG_PREFIX),
+        **extract_prefixed_options({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
         **{each.key: each.value for each in listed},
     }
     # The labels for the Kubernetes namespace and the Nomad job must come from the runtime. So drop them if

@@ -24,22 +24,22 @@ from meshd.core.state.networks.lan import LAN_DRIVERS, shares_parents_mac
 from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound, StateError, Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import inherited, publish
-from meshd.features.endpoints.attach import attach, clear_strays
-from meshd.features.endpoints.detach import detach, detach_ahead, detach_all_ahead
+from meshd.features.endpoints.attach import attach, delete_leftover_interface
+from meshd.features.endpoints.detach import detach, detach_all_nowait, detach_nowait
 from meshd.features.endpoints.kernel_errors import failures_of
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.features.endpoints.request import NETNS_PATH_MAX, Attached, Netns, check
+from meshd.features.endpoints.request import NETNS_PATH_MAX, AttachedEndpoint, Netns, check
 from meshd.features.endpoints.views import EndpointView
 from meshd.features.networks import networks
 from meshd.model import Attachment, EndpointId, Network, text_id, text_ip, text_mac
 from meshd.runtimes.cni import adopted, chain, pod, ports, records, routes
 from meshd.runtimes.cni import config as parse
-from meshd.runtimes.cni.config import NETAVARK, AddRequest, CniRefusal, Code, Config
+from meshd.runtimes.cni.config import NETAVARK, AddRequest, CniErrorCode, CniRefusal, Config
 from meshd.runtimes.cni.context import CniContext
-from meshd.runtimes.cni.keptlabels import KeptLabels
+from meshd.runtimes.cni.keptlabels import SavedContainerLabels
 from meshd.runtimes.cni.records import CniCall
-from meshd.runtimes.cni.requester import requester
-from meshd.runtimes.cni.result import Configured, Interface, parse_result, previous_result, result
+from meshd.runtimes.cni.requester import identify_container
+from meshd.runtimes.cni.result import ContainerNetworkConfig, Interface, parse_result, previous_result, result
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 from meshd.system.http.exchange import Request, Response, audit
@@ -49,12 +49,12 @@ _log = structlog.get_logger("meshd.cni")
 
 BINARY = "application/octet-stream"
 START_S = 30.0  # how long ADD waits for the daemon to start; half of the CNI executable's timeout
-CODES: tuple[tuple[type[MeshdError], Code], ...] = (
-    (BadRequest, Code.INVALID),
-    (NotFound, Code.INVALID),
-    (Conflict, Code.CONFLICT),
-    (Unavailable, Code.AGAIN),
-    (KernelError, Code.KERNEL),
+CODES: tuple[tuple[type[MeshdError], CniErrorCode], ...] = (
+    (BadRequest, CniErrorCode.INVALID),
+    (NotFound, CniErrorCode.INVALID),
+    (Conflict, CniErrorCode.CONFLICT),
+    (Unavailable, CniErrorCode.AGAIN),
+    (KernelError, CniErrorCode.KERNEL),
 )
 
 
@@ -66,7 +66,7 @@ class Cni:
         self.cluster = ctx.cluster
         self.run_dir = run_dir
         self._catching_up = trio.Lock()
-        self._adding: dict[Owner, trio.CancelScope] = {}
+        self._adding: dict[RuntimeEndpointKey, trio.CancelScope] = {}
         self.log = log if log is not None else _log
 
     async def handle(self, request: Request) -> Response:
@@ -76,7 +76,7 @@ class Cni:
         call = msgspec.structs.replace(records.read(request.body), pid=request.peer.pid)
         await self.catch_up()
         started = trio.current_time()
-        code, error, body = await self._outcome(call)
+        code, error, body = await self._run_request(call)
         said = call.environment
         command = said.get("CNI_COMMAND", "")[:8].lower()
         if error or command in ("add", "del", "gc"):
@@ -89,15 +89,15 @@ class Cni:
 
         This runs before every new request, so that a delayed DEL cannot remove the endpoint of a later ADD.
         """
-        if not self._catching_up.locked() and not records.has_queued(self.run_dir):
+        if not self._catching_up.locked() and not records.has_queued_deletes(self.run_dir):
             return
         async with self._catching_up:
             for path, body in records.queued(self.run_dir):
                 try:
-                    code, error, _ = await self._outcome(records.read(body))
+                    code, error, _ = await self._run_request(records.read(body))
                 except MeshdError as refused:
-                    code, error = code_of(refused), refused.what
-                again = code == Code.AGAIN
+                    code, error = cni_error_code(refused), refused.what
+                again = code == CniErrorCode.AGAIN
                 self.log.info(
                     "queued request done", file=path.name, result=code or "ok", error=error, seldom=again
                 )
@@ -105,29 +105,31 @@ class Cni:
                     return
                 path.unlink(missing_ok=True)
 
-    async def _outcome(self, call: CniCall) -> tuple[int, str, bytes]:
+    async def _run_request(self, call: CniCall) -> tuple[int, str, bytes]:
         """Run a request, and return its error code (0 for success), error message and response."""
         try:
             return 0, "", await self.answer(call)
         except MeshdError as refused:
-            code = code_of(refused)
+            code = cni_error_code(refused)
             return code, refused.what, records.refused(code, refused.what, refused.hint)
         except Exception as fault:
             self.log.error("cni request failed", exc_info=fault)
-            body = records.refused(Code.FAULT, "internal error: this is a bug in meshd", "see meshd's log")
-            return int(Code.FAULT), repr(fault), body
+            body = records.refused(
+                CniErrorCode.FAULT, "internal error: this is a bug in meshd", "see meshd's log"
+            )
+            return int(CniErrorCode.FAULT), repr(fault), body
 
     async def answer(self, call: CniCall) -> bytes:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
         if (operation := OPERATIONS.get(command)) is None:
             what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
-            raise CniRefusal(Code.ENVIRONMENT, what)
+            raise CniRefusal(CniErrorCode.ENVIRONMENT, what)
         config = parse.read_config(call.config, command)
         if command == "ADD":
             await self._wait_for_start()
         if not self.cluster.ready and command in ("ADD", "CHECK"):
-            raise CniRefusal(Code.AGAIN, "meshd is starting", "try again in a second")
+            raise CniRefusal(CniErrorCode.AGAIN, "meshd is starting", "try again in a second")
         if command not in ("ADD", "DEL"):
             return await operation(self._ctx, call, config)
         owner = owner_of(call, config)
@@ -143,7 +145,7 @@ class Cni:
                 finally:
                     del self._adding[owner]
         what = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"
-        raise CniRefusal(Code.AGAIN, what)
+        raise CniRefusal(CniErrorCode.AGAIN, what)
 
     async def _wait_for_start(self) -> None:
         """Wait up to START_S for the daemon to be ready, because podman does not retry a failed ADD."""
@@ -152,14 +154,14 @@ class Cni:
                 await trio.sleep(0.05)
 
 
-def code_of(error: MeshdError) -> int:
+def cni_error_code(error: MeshdError) -> int:
     """Return CNI's code for an error."""
     if isinstance(error, CniRefusal):
         return int(error.number)
-    return int(next((code for form, code in CODES if isinstance(error, form)), Code.FAULT))
+    return int(next((code for form, code in CODES if isinstance(error, form)), CniErrorCode.FAULT))
 
 
-class Owner(NamedTuple):
+class RuntimeEndpointKey(NamedTuple):
     """The three names by which a container runtime identifies an endpoint.
 
     ``network`` is the name of the CNI configuration. No field is empty or contains "/".
@@ -173,18 +175,20 @@ class Owner(NamedTuple):
         return "/".join(("cni", *self))
 
 
-def cni_endpoints(tables: Tables) -> dict[Owner, EndpointId]:
+def cni_endpoints(tables: Tables) -> dict[RuntimeEndpointKey, EndpointId]:
     """Return this host's endpoints that CNI runtimes asked for."""
     named = ((id_, attachment.owner.split("/")) for id_, attachment in tables.attachments.items())
-    return {Owner(*words[1:]): id_ for id_, words in named if words[0] == "cni" and len(words) == 4}
+    return {
+        RuntimeEndpointKey(*words[1:]): id_ for id_, words in named if words[0] == "cni" and len(words) == 4
+    }
 
 
-def find(tables: Tables, owner: Owner) -> EndpointId | None:
+def find_endpoint(tables: Tables, owner: RuntimeEndpointKey) -> EndpointId | None:
     """Return the endpoint that the container runtime identifies by ``owner``, or None."""
-    return next(iter(tables.attachments.of_owner(str(owner))), None)
+    return next(iter(tables.attachments.by_runtime_owner(str(owner))), None)
 
 
-def _siblings(tables: Tables, owner: Owner, cookie: int) -> list[EndpointId]:
+def _sibling_endpoints(tables: Tables, owner: RuntimeEndpointKey, cookie: int) -> list[EndpointId]:
     """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
     return [
         id_
@@ -194,9 +198,9 @@ def _siblings(tables: Tables, owner: Owner, cookie: int) -> list[EndpointId]:
     ]
 
 
-def owner_of(call: CniCall, config: Config) -> Owner:
+def owner_of(call: CniCall, config: Config) -> RuntimeEndpointKey:
     """Return the configuration name, container id and interface name of a call. Raises CniRefusal."""
-    return Owner(config.name, parse.container(call.environment), parse.ifname(call.environment))
+    return RuntimeEndpointKey(config.name, parse.container(call.environment), parse.ifname(call.environment))
 
 
 def _netns_path(call: CniCall) -> str:
@@ -212,9 +216,9 @@ async def _find_or_claim(cluster: Cluster, call: CniCall, config: Config) -> End
     (disk).
     """
     owner = owner_of(call, config)
-    if call.link and find(cluster, owner) is None:
-        await adopted.claim(cluster, call, config, str(owner), _netns_path(call))
-    return find(cluster, owner)
+    if call.link and find_endpoint(cluster, owner) is None:
+        await adopted.claim_adopted_endpoint(cluster, call, config, str(owner), _netns_path(call))
+    return find_endpoint(cluster, owner)
 
 
 # --- ADD ------------------------------------------------------------------------------------------------
@@ -222,15 +226,15 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=_netns_path(call), pid=call.pid)
-    args = parse.arguments(call.environment)
+    args = parse.parse_cni_args(call.environment)
     asked = parse.parse_add(config, args, owner.ifname, netns, owner.container)
     previous_result(config)
     if asked.netavark is not None:
         asked = await _with_kept_labels(cluster.settings, owner, asked)
     seen = inside.parse_state(call.link, call.addresses, call.routes)
-    await inherited.refresh(cluster, [*cluster.attachments.of_owner(str(owner))])
-    there = find(cluster, owner)
-    if there is not None and not await _is_here(cluster, there, seen, call.cookie):
+    await inherited.refresh_from_parent(cluster, [*cluster.attachments.by_runtime_owner(str(owner))])
+    there = find_endpoint(cluster, owner)
+    if there is not None and not await _is_in_namespace(cluster, there, seen, call.cookie):
         # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
         # interrupted before it moved the interface into the container.
         await detach(ctx.endpoint_ctx, there)
@@ -238,28 +242,30 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     if there is None and seen.ifindex:
         async with cluster.locks.interface_lock((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
-                await clear_strays(cluster, call.pid, owner.ifname)
+                await delete_leftover_interface(cluster, call.pid, owner.ifname)
         if call.turn == 1:
-            return records.recheck()
+            return records.recheck_response()
         what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
-        raise CniRefusal(Code.CONFLICT, what, "choose another name")
+        raise CniRefusal(CniErrorCode.CONFLICT, what, "choose another name")
     network = networks.facts(networks.resolve(cluster, asked.request.network))
     _check_network(network, asked)
     wanted = await check(asked.request)
     warnings = [*asked.warnings]
     requested = wanted.published
-    siblings = _siblings(cluster, owner, call.cookie)
+    siblings = _sibling_endpoints(cluster, owner, call.cookie)
     if requested and (why := publish.unsupported_error(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
         warnings.append(f"ports are not published on this network: {why.what}")
         requested = ()
     wanted = wanted._replace(
-        published=ports.not_published_by(cluster, siblings, requested),
+        published=ports.unpublished_ports(cluster, siblings, requested),
         owner=str(owner),
         caller=call.pid,
         own_sockets=call.sockets,
-        requester=requester(cluster, ctx.endpoint_ctx.former_addresses, asked, args, owner.container),
+        requester=identify_container(
+            cluster, ctx.endpoint_ctx.former_addresses, asked, args, owner.container
+        ),
     )
     try:
         async with pod.admitted(ctx.enforcer, network, wanted, args) as admitted:
@@ -274,11 +280,13 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         _log.warning(warning, container=owner.container)
     try:
         former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
-        await ports.take_over(cluster, found.id, siblings, requested)
+        await ports.take_over_ports(cluster, found.id, siblings, requested)
         if asked.netavark is None:
             await chain.exempt_for_bandwidth(cluster, config.name, found.attachment.host_if)
         steps, given = _configuration_steps(cluster, ctx.resolver, call, found, seen, asked, former_ways)
-        return records.done(result(config, given), steps, created=found.created, warnings=warnings)
+        return records.success_response(
+            result(config, given), steps, created=found.created, warnings=warnings
+        )
     except BaseException:
         if found.created:
             with trio.CancelScope(shield=True):
@@ -286,22 +294,22 @@ async def _add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         raise
 
 
-def _kept_labels(settings: Settings, owner: Owner) -> KeptLabels:
-    return KeptLabels(settings.host.state_dir, owner.container, owner.network)
+def _kept_labels(settings: Settings, owner: RuntimeEndpointKey) -> SavedContainerLabels:
+    return SavedContainerLabels(settings.host.state_dir, owner.container, owner.network)
 
 
-async def _with_kept_labels(settings: Settings, owner: Owner, asked: AddRequest) -> AddRequest:
+async def _with_kept_labels(settings: Settings, owner: RuntimeEndpointKey, asked: AddRequest) -> AddRequest:
     """Save a podman container's labels, or restore those that podman has dropped. Raises CniRefusal."""
     kept = _kept_labels(settings, owner)
     try:
         if asked.request.labels:
             await trio.to_thread.run_sync(kept.save, asked.request.labels)
             return asked
-        found = await trio.to_thread.run_sync(kept.recall)
+        found = await trio.to_thread.run_sync(kept.load_labels)
     except StateError as error:
         why = error.cause
         what = f"cannot keep the container's labels, on which its isolation may depend: {why}"
-        raise CniRefusal(Code.AGAIN, what, "repair the disk, or recreate the container") from None
+        raise CniRefusal(CniErrorCode.AGAIN, what, "repair the disk, or recreate the container") from None
     return msgspec.structs.replace(asked, request=msgspec.structs.replace(asked.request, labels=found))
 
 
@@ -309,17 +317,19 @@ def _check_network(network: Network, asked: AddRequest) -> None:
     """Raise CniRefusal if the network cannot provide a requested ingress limit or IPv6 address."""
     if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
-            Code.UNSUPPORTED,
+            CniErrorCode.UNSUPPORTED,
             f"runtimeConfig.bandwidth.ingressRate: {asked.bandwidth.ingressrate}: "
             "an endpoint directly on the LAN has no host-side interface to limit",
             "limit it at the switch, or use an overlay or bridge network",
         )
     if asked.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
         what = f"the task asks for an IPv6 address, but network {network.name} has no IPv6 subnet"
-        raise CniRefusal(Code.INVALID, what, "use a network that was created with --ipv6")
+        raise CniRefusal(CniErrorCode.INVALID, what, "use a network that was created with --ipv6")
 
 
-async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int) -> bool:
+async def _is_in_namespace(
+    cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int
+) -> bool:
     """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
     endpoint = cluster.endpoints.get(id_)
     attachment = cluster.attachments[id_]
@@ -330,7 +340,7 @@ async def _is_here(cluster: Cluster, id_: EndpointId, seen: inside.ContainerStat
     return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
-def _default_metric(found: Attached, asked: AddRequest) -> tuple[int | None, bool]:
+def _default_metric(found: AttachedEndpoint, asked: AddRequest) -> tuple[int | None, bool]:
     """Return the metric of an endpoint's default routes, and whether the container should prefer them."""
     podman = asked.netavark
     ifname = found.attachment.ifname
@@ -349,11 +359,11 @@ def _configuration_steps(
     cluster: Cluster,
     resolver: Resolver,
     call: CniCall,
-    found: Attached,
+    found: AttachedEndpoint,
     seen: inside.ContainerState,
     asked: AddRequest,
     former: Sequence[Way],
-) -> tuple[list[inside.Step], Configured]:
+) -> tuple[list[inside.Step], ContainerNetworkConfig]:
     """Return the steps that the CNI executable runs to configure the interface, and the outcome.
 
     ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
@@ -389,7 +399,7 @@ def _configuration_steps(
     # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
     if not ways and asked.is_podman_4:
         ways = inside.source_routing_steps(
-            plumb.ifname, routes.below_own_routes(own_ways), ranked, seen, always=True
+            plumb.ifname, routes.without_overriding_rules(own_ways), ranked, seen, always=True
         )
     steps += ways
     limits = asked.bandwidth
@@ -403,7 +413,7 @@ def _configuration_steps(
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
     interfaces = [*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])]
     ips = [(str(address), gateways.get(address.version, "")) for address in addresses]
-    return steps, Configured(interfaces, ips, ranked, dns)
+    return steps, ContainerNetworkConfig(interfaces, ips, ranked, dns)
 
 
 # --- DEL, GC --------------------------------------------------------------------------------------------
@@ -416,16 +426,16 @@ async def _delete(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         kept = _kept_labels(cluster.settings, owner)
         with contextlib.suppress(StateError):
             await trio.to_thread.run_sync(kept.refresh, labels.to_mapping(endpoint.labels))
-        id_ = find(cluster, owner)
+        id_ = find_endpoint(cluster, owner)
     if id_ is not None:
         # podman's published ports belong to the container, so move them to another of its endpoints.
         if NETAVARK in config.raw:
             cookie = cluster.attachments[id_].netns_cookie
-            await ports.transfer(cluster, id_, _siblings(cluster, owner, cookie))
-        await detach_ahead(ctx.endpoint_ctx, id_)
-    elif call.turn == 1 and adopted.unclaimed(cluster, config):
-        return records.recheck()
-    return records.done()
+            await ports.transfer_ports_to_siblings(cluster, id_, _sibling_endpoints(cluster, owner, cookie))
+        await detach_nowait(ctx.endpoint_ctx, id_)
+    elif call.turn == 1 and adopted.unclaimed_endpoints(cluster, config):
+        return records.recheck_response()
+    return records.success_response()
 
 
 def _endpoints_of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
@@ -437,7 +447,7 @@ def _endpoints_of_config(tables: Tables, config: Config) -> dict[tuple[str, str]
     }
 
 
-async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
+async def _garbage_collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     # Parse in a thread, because the request may list 10,000 containers.
     cluster = ctx.cluster
     kept = await trio.to_thread.run_sync(parse.valid_attachments, config)
@@ -452,13 +462,13 @@ async def _collect(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
         if of not in kept and id_ not in spared
     ]
     try:
-        await detach_all_ahead(ctx.endpoint_ctx, stale)
+        await detach_all_nowait(ctx.endpoint_ctx, stale)
     except MeshdError as error:
         left = sum(id_ in cluster.attachments for id_ in stale)
         raise CniRefusal(
-            Code.AGAIN, f"{left} of {len(stale)} stale endpoints were not freed: {error.what}"
+            CniErrorCode.AGAIN, f"{left} of {len(stale)} stale endpoints were not freed: {error.what}"
         ) from None
-    return records.done()
+    return records.success_response()
 
 
 # --- CHECK, STATUS --------------------------------------------------------------------------------------
@@ -474,22 +484,22 @@ async def _check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         )
         what = f"container {owner.container} has no endpoint {owner.ifname}"
         hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
-        raise CniRefusal(Code.UNKNOWN_CONTAINER, what, hint)
+        raise CniRefusal(CniErrorCode.UNKNOWN_CONTAINER, what, hint)
     if not previous_result(config):
-        raise CniRefusal(Code.INVALID, "prevResult: missing; CHECK needs the result of ADD")
+        raise CniRefusal(CniErrorCode.INVALID, "prevResult: missing; CHECK needs the result of ADD")
     attachment = cluster.attachments[id_]
-    wrong = _differences(cluster, ctx.resolver, call, config, id_)
+    wrong = _endpoint_mismatches(cluster, ctx.resolver, call, config, id_)
     if attachment.host_if != attachment.peer_if:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
         wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
     network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
     wrong += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
     if wrong:
-        raise CniRefusal(Code.DIFFERENT, "; ".join(wrong), "reattach the container")
-    return records.done()
+        raise CniRefusal(CniErrorCode.DIFFERENT, "; ".join(wrong), "reattach the container")
+    return records.success_response()
 
 
-def _differences(
+def _endpoint_mismatches(
     cluster: Cluster, resolver: Resolver, call: CniCall, config: Config, id_: EndpointId
 ) -> list[str]:
     """List the differences between an endpoint's record, its namespace and the result of ADD."""
@@ -535,17 +545,17 @@ async def _status(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     """
     cluster = ctx.cluster
     if not cluster.ready:
-        raise CniRefusal(Code.UNAVAILABLE, "meshd is starting", "try again in a second")
+        raise CniRefusal(CniErrorCode.UNAVAILABLE, "meshd is starting", "try again in a second")
     try:
         network = networks.resolve(cluster, config.network)
     except MeshdError as error:
-        raise CniRefusal(Code.UNAVAILABLE, error.what, error.hint) from None
+        raise CniRefusal(CniErrorCode.UNAVAILABLE, error.what, error.hint) from None
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
     for _, refused in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
         what = f"the kernel refused a change: {refused.what}"
-        raise CniRefusal(Code.LIMITED, what, "meshctl diff lists what is missing")
-    return records.done()
+        raise CniRefusal(CniErrorCode.LIMITED, what, "meshctl diff lists what is missing")
+    return records.success_response()
 
 
-OPERATIONS = {"ADD": _add, "DEL": _delete, "CHECK": _check, "GC": _collect, "STATUS": _status}
+OPERATIONS = {"ADD": _add, "DEL": _delete, "CHECK": _check, "GC": _garbage_collect, "STATUS": _status}

@@ -7,7 +7,7 @@ from meshd.core.state import pods
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.endpoints.request import CheckedRequest
 from meshd.model import Network
-from meshd.runtimes.cni.config import CniRefusal, Code
+from meshd.runtimes.cni.config import CniErrorCode, CniRefusal
 from meshd.runtimes.cni.names import to_valid_name
 from meshd.runtimes.kubernetes import labels
 from meshd.runtimes.kubernetes.enforcer import Pod, PodEnforcer
@@ -27,7 +27,9 @@ async def admitted(
     if not is_kubernetes(network):
         if all(pod) and wanted.request.ifname == pods.PRIMARY_IFNAME and enforcer.enforcing:
             what = f"this node enforces NetworkPolicy, but {network.name} was created without --kubernetes"
-            raise CniRefusal(Code.INVALID, what, "use a pod network, or run: meshctl kubernetes teardown")
+            raise CniRefusal(
+                CniErrorCode.INVALID, what, "use a pod network, or run: meshctl kubernetes teardown"
+            )
         yield wanted
     elif not all(pod):
         # Old runtimes pass no UID. Nor does podman 4, which repeats the container's name as the namespace.
@@ -38,12 +40,12 @@ async def admitted(
             and enforcer.enforcing
         ):
             what = "CNI_ARGS: K8S_POD_UID is missing, so the pod's NetworkPolicy rules cannot be known"
-            raise CniRefusal(Code.ENVIRONMENT, what, "upgrade the container runtime")
+            raise CniRefusal(CniErrorCode.ENVIRONMENT, what, "upgrade the container runtime")
         yield wanted
     elif not enforcer.enforcing:
         yield wanted._replace(pod_uid=to_valid_name(pod.uid))
     else:
-        async with enforcer.admitting(pod) as entry:
+        async with enforcer.admit_with_rules(pod) as entry:
             combined = labels.combine(wanted.labels, entry.labels)
             yield wanted._replace(
                 pod_uid=to_valid_name(pod.uid), labels=combined.labels, pod_labels=combined.copied

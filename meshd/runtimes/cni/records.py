@@ -35,7 +35,7 @@ class CniCall(msgspec.Struct, frozen=True):
     config: bytes  # the executable's stdin
     # The fields from here on are set only if the CNI executable inspected the container's namespace, as it
     # does for ADD and CHECK.
-    turn: int = 1  # 1 for a first request; 2 if the daemon asked to have it repeated (``recheck``)
+    turn: int = 1  # 1 for a first request; 2 if the daemon asked to have it repeated (``recheck_response``)
     cookie: int = 0  # the namespace's SO_NETNS_COOKIE
     # The kernel's netlink replies about the container's interface, addresses and routes. ``link`` is empty if
     # the interface does not exist.
@@ -50,7 +50,7 @@ class CniCall(msgspec.Struct, frozen=True):
     sockets: Set[int] = frozenset()  # inodes of sockets by which the runtime reserves the container's ports
 
 
-def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _decode_records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
     at = 0
     while at < len(body):
         if len(body) - at < _HEAD.size:
@@ -65,7 +65,7 @@ def _records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 def read(body: bytes) -> CniCall:
     """Read a request. Raises BadRequest."""
-    found = dict(_records(body))
+    found = dict(_decode_records(body))
     if found.get(b"V") != PROTOCOL or any(tag not in _KNOWN for tag in found):
         what = "the CNI executable and the daemon are of different versions"
         raise BadRequest(what, "run meshctl cni install again")
@@ -85,11 +85,11 @@ def read(body: bytes) -> CniCall:
     )
 
 
-def _write(records: Iterable[tuple[bytes, bytes]]) -> bytes:
+def _encode_records(records: Iterable[tuple[bytes, bytes]]) -> bytes:
     return b"".join(_HEAD.pack(tag, len(value)) + value for tag, value in [*records, (b".", b"")])
 
 
-def done(
+def success_response(
     output: bytes = b"", steps: Iterable[Step] = (), *, created: bool = True, warnings: Iterable[str] = ()
 ) -> bytes:
     """Build a success response. The executable runs ``steps`` and then prints ``output`` to stdout.
@@ -99,34 +99,34 @@ def done(
     """
     existed = [] if created else [(b"n", b"")]
     lines = [(b"w", _single_line(warning).encode()) for warning in warnings]
-    return _write([*existed, *map(Step.record, steps), *lines, (b"O", output)])
+    return _encode_records([*existed, *map(Step.record, steps), *lines, (b"O", output)])
 
 
 def refused(code: int, what: str, hint: str) -> bytes:
     """Build an error response with a CNI error code, a message and a hint."""
-    return _write([(b"F", "\0".join((str(code), _single_line(what), _single_line(hint))).encode())])
+    return _encode_records([(b"F", "\0".join((str(code), _single_line(what), _single_line(hint))).encode())])
 
 
-def recheck() -> bytes:
+def recheck_response() -> bytes:
     """Ask the executable to inspect the namespace and repeat its request.
 
     ADD needs this if the interface that the executable saw is being deleted. A first DEL request does not
     describe the namespace. So DEL needs this if the endpoint may be one whose record was rebuilt after state
     loss, which can only be recognised by its interface.
     """
-    return _write([(b"a", b"")])
+    return _encode_records([(b"a", b"")])
 
 
 def ask_socket_owner(inodes: Iterable[int]) -> bytes:
     """Ask the executable which of these sockets the runtime has bound to reserve this container's ports."""
-    return _write([(b"s", b",".join(b"%d" % inode for inode in inodes))])
+    return _encode_records([(b"s", b",".join(b"%d" % inode for inode in inodes))])
 
 
 def _single_line(text: str) -> str:
     return " ".join(text.replace("\0", " ").split())
 
 
-def has_queued(run_dir: Path) -> bool:
+def has_queued_deletes(run_dir: Path) -> bool:
     """Return whether the queue's directory has any file."""
     try:
         return bool(os.listdir(f"{run_dir}/{QUEUE}"))

@@ -13,7 +13,7 @@ from meshd.runtimes.cni.names import to_valid_name
 from meshd.system.agent.tables import Tables
 
 
-def requester(
+def identify_container(
     tables: Tables,
     former_addresses: FormerAddresses,
     asked: AddRequest,

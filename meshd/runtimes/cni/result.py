@@ -11,7 +11,7 @@ import msgspec
 
 from meshd.model import text_ip
 from meshd.runtimes.cni import mesos
-from meshd.runtimes.cni.config import CniRefusal, Code, Config, Dns, lower_keys, quoted
+from meshd.runtimes.cni.config import CniErrorCode, CniRefusal, Config, Dns, lower_keys, quoted
 from meshd.system.kernel.devices.inside import Route
 
 PARTS = ("interfaces", "ips", "routes")
@@ -29,7 +29,7 @@ class Interface(msgspec.Struct, frozen=True):
     sandbox: str = ""
 
 
-class Configured(msgspec.Struct, frozen=True):
+class ContainerNetworkConfig(msgspec.Struct, frozen=True):
     """The configuration that meshd gave a container."""
 
     interfaces: Sequence[Interface]
@@ -46,21 +46,26 @@ def previous_result(config: Config) -> dict[str, Any]:
     if found is None:
         return {}
     if not isinstance(found, dict):
-        raise CniRefusal(Code.INVALID, f"prevResult: {quoted(found)} is not an object")
+        raise CniRefusal(CniErrorCode.INVALID, f"prevResult: {quoted(found)} is not an object")
     for part in PARTS:
         listed = found.get(part)
         if listed is not None and not (
             isinstance(listed, list) and all(isinstance(one, dict) for one in listed)
         ):
-            raise CniRefusal(Code.INVALID, f"prevResult.{part}: {quoted(listed)} is not a list of objects")
+            raise CniRefusal(
+                CniErrorCode.INVALID, f"prevResult.{part}: {quoted(listed)} is not a list of objects"
+            )
     return found
 
 
-def result(config: Config, given: Configured) -> bytes:
+def result(config: Config, given: ContainerNetworkConfig) -> bytes:
     """Encode an ADD's result: prevResult, with meshd's interfaces, addresses and routes appended."""
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
-        return msgspec.json.encode({"cniVersion": config.version, **_by_family(given), "dns": dns}) + b"\n"
+        return (
+            msgspec.json.encode({"cniVersion": config.version, **_legacy_ip_fields(given), "dns": dns})
+            + b"\n"
+        )
     before = previous_result(config)
     interfaces, ips, routes = (list(before.get(part) or ()) for part in PARTS)
     ours = len(interfaces) + len(given.interfaces) - 1
@@ -75,11 +80,11 @@ def result(config: Config, given: Configured) -> bytes:
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
     if mesos.KEY in (config.raw.get("args") or ()):  # Mesos reads only `ip4` and `ip6`, in any CNI version
-        told |= _by_family(given)
+        told |= _legacy_ip_fields(given)
     return msgspec.json.encode(told) + b"\n"
 
 
-def _by_family(given: Configured) -> dict[str, Any]:
+def _legacy_ip_fields(given: ContainerNetworkConfig) -> dict[str, Any]:
     """Return the fields `ip4` and `ip6`, which make up a result in CNI versions 0.1.0 and 0.2.0."""
     told: dict[str, Any] = {}
     for address, gateway in given.ips:

@@ -32,7 +32,7 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
     ]
 
 
-def below_own_routes(ways: Sequence[Way]) -> list[Way]:
+def without_overriding_rules(ways: Sequence[Way]) -> list[Way]:
     """Return the source routing ``ways`` without the rules that would override the container's routes.
 
     The removed rules have the priority SERVERS, and take precedence over the whole main routing table. The
@@ -44,7 +44,7 @@ def below_own_routes(ways: Sequence[Way]) -> list[Way]:
     ]
 
 
-def rank(ifname: str) -> int:
+def interface_rank(ifname: str) -> int:
     """Return an interface's sort position: 1 for eth1, or a large hash if its name ends in no number."""
     if number := re.search(r"\d{1,4}$", ifname):
         return int(number[0])
@@ -53,7 +53,7 @@ def rank(ifname: str) -> int:
 
 def secondary_metric(ifname: str) -> int:
     """Return the default route metric for an interface other than the primary one."""
-    return SECONDARY_METRIC + rank(ifname)
+    return SECONDARY_METRIC + interface_rank(ifname)
 
 
 def with_metric(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:

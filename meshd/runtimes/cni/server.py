@@ -11,9 +11,9 @@ import trio
 from meshd import config
 from meshd.errors import Unavailable
 from meshd.runtimes.cni.context import CniContext
-from meshd.runtimes.cni.records import QUEUE, has_queued
+from meshd.runtimes.cni.records import QUEUE, has_queued_deletes
 from meshd.system.agent.watchdog import Heartbeat
-from meshd.system.http.credentials import Access
+from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response
 from meshd.system.http.listen import open_listeners
 from meshd.system.http.server import ApiServer, Server
@@ -46,7 +46,7 @@ class DeferredCni:
 
     async def catch_up(self) -> None:
         """Process the requests that were queued while the daemon was down."""
-        if has_queued(self._run_dir):
+        if has_queued_deletes(self._run_dir):
             await (await self._load()).catch_up()
 
     @on_demand
@@ -73,7 +73,7 @@ async def open_cni(
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
     cni = DeferredCni(ctx, run_dir)
-    access = Access(os.geteuid(), None)
+    access = AccessPolicy(os.geteuid(), None)
     limit = config.CNI_BODY_MAX_BYTES
     server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)
     return ApiServer(standing, server), cni

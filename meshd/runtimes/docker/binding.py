@@ -23,7 +23,7 @@ from meshd.core.state.networks.docker import (
     LABEL,
     SHORT_ID,
     CreateArguments,
-    check_kind,
+    check_driver_and_options,
     check_matches,
     read,
     record_id,
@@ -54,7 +54,7 @@ def owner(docker_network: str, docker_endpoint: str = "") -> str:
 
 def endpoint_of(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId | None:
     """Find an endpoint by Docker's ids."""
-    return next(iter(tables.attachments.of_owner(owner(docker_network, docker_endpoint))), None)
+    return next(iter(tables.attachments.by_runtime_owner(owner(docker_network, docker_endpoint))), None)
 
 
 def _key(docker_id: str) -> Key:
@@ -72,7 +72,7 @@ def _all_bindings(tables: Tables) -> list[DockerNetwork]:
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
 
-def with_own_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
+def networks_using_meshd_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
     """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
     return frozenset(
         each.docker_id
@@ -104,7 +104,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
     for item in networks.live(tables):
         if networks.facts(item).name == binding.name and _has_subnets(item, binding.subnets):
             return item
-    if twins.heir(tables, binding.network) is not None:
+    if twins.merge_target(tables, binding.network) is not None:
         raise NotFound(
             f"network {binding.name} was created twice, and the one that remains has other subnets",
             f"docker network rm {short_id}, then {shell.meshctl('docker', 'create', binding.name)}",
@@ -121,7 +121,7 @@ def _has_subnets(item: Item, subnets: Sequence[Subnet]) -> bool:
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
 
 
-async def ensure(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) -> Item:
+async def ensure_bound_network(cluster: Cluster, cluster_lock: ClusterLock, docker_id: str) -> Item:
     """Return the network that a Docker network maps to, recreating it if necessary.
 
     Raises the errors of ``network_of`` and networks.create_network.
@@ -156,15 +156,15 @@ async def ensure_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) 
     """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
 
     It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
-    of ``ensure``.
+    of ``ensure_bound_network``.
     """
     for binding in _all_bindings(cluster):
         if binding.request and any(subnet.cidr == cidr for subnet in binding.subnets):
-            return await ensure(cluster, cluster_lock, binding.docker_id)
-    return with_subnets(cluster, [cidr])
+            return await ensure_bound_network(cluster, cluster_lock, binding.docker_id)
+    return find_network_by_subnets(cluster, [cidr])
 
 
-def with_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
+def find_network_by_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None:
     """Find the network that has these subnets, possibly among others.
 
     Raises Conflict if the matching networks have different parent interfaces, because Docker does not say
@@ -221,10 +221,10 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
             return item
         asked = read(wanted)
         async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
-            there = with_subnets(cluster, asked.subnets)
+            there = find_network_by_subnets(cluster, asked.subnets)
             if there is not None:
                 check_matches(networks.facts(there), wanted)
-                check_kind(networks.facts(there), asked, wanted.options)
+                check_driver_and_options(networks.facts(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
@@ -236,7 +236,7 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
         return item
 
 
-async def bind_again(cluster: Cluster, docker_id: str, ip: str) -> None:
+async def rebuild_binding(cluster: Cluster, docker_id: str, ip: str) -> None:
     """Rebuild the lost record of a Docker network, if exactly one network contains the address ``ip``.
 
     Raises BadRequest, Unavailable (disk).
@@ -282,7 +282,7 @@ async def _store_binding(
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
     for ip in kept:
-        reserved.drop(cluster, endpoint_ctx.adoption, item.id, ip)
+        reserved.release_address(cluster, endpoint_ctx.adoption, item.id, ip)
     reserve_aux(cluster, binding)
 
 
@@ -300,7 +300,7 @@ def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
             tables.usage.reserve(network, place, _aux_id(binding.docker_id, index))
 
 
-def keep_all_aux(tables: Tables) -> None:
+def reserve_all_aux_addresses(tables: Tables) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
     for binding in _all_bindings(tables):
         reserve_aux(tables, binding)
@@ -328,10 +328,10 @@ async def unbind(endpoint_ctx: EndpointContext, docker_id: str) -> None:
             cluster.usage.unreserve(_aux_id(docker_id, index))
         await cluster.writer.commit([], [_key(docker_id)])
         if binding.request:
-            await _remove(cluster, binding)
+            await _remove_bound_network(cluster, binding)
 
 
-async def _remove(cluster: Cluster, binding: DockerNetwork) -> None:
+async def _remove_bound_network(cluster: Cluster, binding: DockerNetwork) -> None:
     """Remove the meshd network that a Docker network maps to, if any host created it for Docker.
 
     If Docker on another host still has a network that maps to it, the next container there recreates the

@@ -17,7 +17,7 @@ CORRECT = "correct the label and recreate the container"
 CONNECT = "connect the container to a meshd network, or label the container whose network it shares instead"
 
 
-class Problem(NamedTuple):
+class LabelProblem(NamedTuple):
     """Why a container's label has no effect, and what to do about it."""
 
     what: str
@@ -29,7 +29,7 @@ class LabelEffects(NamedTuple):
 
     labels: dict[str, str]  # the labels to set on all of the container's endpoints
     services: dict[EndpointId, Declaration]
-    problems: list[Problem]  # one for each label that has no effect
+    problems: list[LabelProblem]  # one for each label that has no effect
     invalid: bool  # whether the service label is among those
 
 
@@ -45,7 +45,7 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
     for key, value in given.items():
         try:
             if FOR_MESHD.match(key) and not networks:
-                problems[key] = Problem(f"{quoted(key, value)} needs a meshd network", (CONNECT,))
+                problems[key] = LabelProblem(f"{format_label(key, value)} needs a meshd network", (CONNECT,))
             elif key == labelspec.LABEL:
                 if len(value) >= LABEL_MAX_CHARS:  # engine.py has cut it off
                     raise BadRequest(f"it has more than {LABEL_MAX_CHARS - 1} characters")
@@ -60,14 +60,14 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
                 known = f"meshd reads {labelspec.LABEL} and {labels.CONTAINER_PREFIX}KEY"
                 raise BadRequest(f"{key[:80]!r} is unknown", known)
         except BadRequest as error:
-            problems[key] = Problem(f"{quoted(key, value)}: {error.what}", (error.hint, CORRECT))
+            problems[key] = LabelProblem(f"{format_label(key, value)}: {error.what}", (error.hint, CORRECT))
     origin = {key: given[key] for key in COMPOSE_LABELS if key in given and networks}
     origin, errors = labels.split_invalid(origin | ({compose.ONE_OFF: "True"} if one_off else {}))
-    found = [*problems.values(), *map(Problem, errors)]
+    found = [*problems.values(), *map(LabelProblem, errors)]
     return LabelEffects(valid | origin, services, found, labelspec.LABEL in problems)
 
 
-def quoted(key: str, value: str) -> str:
+def format_label(key: str, value: str) -> str:
     """Show a label in a message."""
     return f"label {f'{key}={value}'[:200]!r}"
 

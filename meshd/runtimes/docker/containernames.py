@@ -34,13 +34,13 @@ from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.docker import containerlabels, engine, helperlink
-from meshd.runtimes.docker.describe import Describer
+from meshd.runtimes.docker.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.dnsproxies import DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.helperlink import HelperLink
 from meshd.runtimes.docker.labelstore import LabelStore
 from meshd.runtimes.docker.ownership import OWNER, may_be_dockers
-from meshd.runtimes.docker.requesters import Requesters
+from meshd.runtimes.docker.requesters import RequesterIdentifier
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 
@@ -76,9 +76,9 @@ class ContainerNames:
         self._cluster = cluster
         self._socket = Path(cluster.settings.host.run_dir, SOCKET)
         self.wanted = trio.Event()
-        self.describer = Describer(cluster)
+        self.describer = EndpointMetadataWriter(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
-        self.requesters = Requesters(cluster, endpoint_ctx, self.proxies, self.wanted.set)
+        self.requesters = RequesterIdentifier(cluster, endpoint_ctx, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
         self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes)
         self._failure: Exception | None = None  # why the names cannot be read
@@ -95,10 +95,10 @@ class ContainerNames:
             nursery.start_soon(self.proxies.run)
             nursery.start_soon(self._reply_routes.run)
             if direct:
-                nursery.start_soon(self._repeat, self._follow_engine, True)
-            await self._repeat(self._follow_helper, not direct)
+                nursery.start_soon(self._keep_following_source, self._follow_engine, True)
+            await self._keep_following_source(self._follow_helper, not direct)
 
-    async def _repeat(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
+    async def _keep_following_source(self, follow: Callable[[], Awaitable[None]], is_source: bool) -> None:
         """Call ``follow`` again whenever it ends. ``is_source`` says whether the names depend on it."""
         while True:
             began = trio.current_time()
@@ -119,7 +119,9 @@ class ContainerNames:
             with trio.CancelScope() as backoff:
                 if follow == self._follow_helper and not isinstance(failure, trio.TooSlowError):
                     self.proxies.backoff = backoff
-                await trio.sleep_until(wakeups.after(RETRY_S) if trio.current_time() < began + RETRY_S else 0)
+                await trio.sleep_until(
+                    wakeups.aligned_deadline_after(RETRY_S) if trio.current_time() < began + RETRY_S else 0
+                )
 
     def review(self) -> None:
         """Raise the alarm docker-names if Docker's containers have been without names for a while."""
@@ -161,7 +163,9 @@ class ContainerNames:
         )
 
     async def _follow_engine(self) -> None:
-        async with contextlib.aclosing(engine.follow(self._cluster.settings.docker.socket)) as source:
+        async with contextlib.aclosing(
+            engine.watch_containers(self._cluster.settings.docker.socket)
+        ) as source:
             async for endpoints in source:
                 await self._describe(endpoints)
 
@@ -202,7 +206,7 @@ class ContainerNames:
             return engine.describe_error(error)
         return ""
 
-    async def describe_early(self, id_: EndpointId, network: str, endpoint: str) -> None:
+    async def label_starting_endpoint(self, id_: EndpointId, network: str, endpoint: str) -> None:
         """Give a starting container's endpoint its names and labels, if the network's policy needs them.
 
         Until it has those, every isolation selects it. ``network`` and ``endpoint`` are Docker's ids.
@@ -231,15 +235,15 @@ class ContainerNames:
             self.review()
         described = [await self._labels.complete(each) for each in container]
         if described:
-            self._note_project(described[0])
+            self._track_compose_project(described[0])
         endpoints = await self.describer.apply(described)
         if endpoints and described[0].sandbox:
             self._reply_routes.container_changed(endpoints, described[0].sandbox[1], len(described))
             self.proxies.reported(endpoints, described[0].sandbox)
-        await self.requesters.described(container, endpoints)
+        await self.requesters.on_container_described(container, endpoints)
         await self._labels.update(container)
 
-    def _note_project(self, facts: ContainerFacts) -> None:
+    def _track_compose_project(self, facts: ContainerFacts) -> None:
         if (existing := facts.existing) is not None:
             self._projects.containers_removed(lambda id_: id_ not in existing)
         elif facts.removed:

@@ -6,7 +6,7 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.runtimes.docker.containernames import ContainerNames
 from meshd.runtimes.docker.dnsproxies import DnsProxies
-from meshd.runtimes.docker.requesters import Requesters
+from meshd.runtimes.docker.requesters import RequesterIdentifier
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
 
@@ -21,4 +21,4 @@ class DockerContext:
     resolver: Resolver
     container_names: ContainerNames
     dns_proxies: DnsProxies
-    requesters: Requesters
+    requesters: RequesterIdentifier

@@ -7,7 +7,7 @@ after the containers have started. But a start leaves traces in the data directo
     28            writes `hostname`; creates the process; rewrites `hosts`; then the same for each network
 
 At the end of each start or stop, dockerd saves the container's state in `config.v2.json`. That file also
-holds the container's secrets, so only the fields of ``Saved`` are read.
+holds the container's secrets, so only the fields of ``SavedContainerConfig`` are read.
 """
 
 import contextlib
@@ -39,11 +39,11 @@ class Installation(msgspec.Struct, frozen=True):
         return digits is None or int(digits[0]) >= major
 
     @property
-    def leaves_traces(self) -> bool:
+    def has_visible_starts(self) -> bool:
         """Whether every start can be seen in the data directory."""
         return self.is_at_least(28) or self.Driver in ("overlay2", "overlayfs")
 
-    def verified(self) -> "Installation":
+    def with_verified_paths(self) -> "Installation":
         """Resolve symbolic links, and raise OSError unless only root can change the containers' files.
 
         The helper gets the path from the daemon, which must not be able to make it read other files.
@@ -60,13 +60,13 @@ class Installation(msgspec.Struct, frozen=True):
         return [ContainerFiles(self, name) for name in names if CONTAINER_ID.fullmatch(name)]
 
 
-class _Fixed(msgspec.Struct, frozen=True):
+class _StaticIpConfig(msgspec.Struct, frozen=True):
     IPv4Address: str = ""
 
 
 class _Network(msgspec.Struct, frozen=True):
     NetworkID: str = ""  # empty until the container's first start
-    IPAMConfig: _Fixed | None = None
+    IPAMConfig: _StaticIpConfig | None = None
 
 
 class _Networks(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class _Config(msgspec.Struct, frozen=True):
     Labels: _ComposeLabels | None = None
 
 
-class Saved(msgspec.Struct, frozen=True):
+class SavedContainerConfig(msgspec.Struct, frozen=True):
     """A container's config.v2.json."""
 
     Name: str = ""
@@ -111,14 +111,14 @@ class ContainerFiles:
 
     def saved_ns(self) -> int:
         """Return when dockerd last saved the container's state, or 0 if the container was removed."""
-        return self._written_ns("config.v2.json")
+        return self._file_mtime_ns("config.v2.json")
 
-    def saved(self) -> Saved:
+    def saved(self) -> SavedContainerConfig:
         """Return the container's state as of its last start or stop."""
         with contextlib.suppress(OSError, ValueError, RecursionError):
             found = os.stat(path := f"{self.folder}/config.v2.json")
-            return _read(path, (found.st_ctime_ns, found.st_ino, found.st_size))
-        return Saved()
+            return _read_container_config(path, (found.st_ctime_ns, found.st_ino, found.st_size))
+        return SavedContainerConfig()
 
     def name(self) -> str:
         """Return the container's name."""
@@ -137,23 +137,25 @@ class ContainerFiles:
         state = self.saved().State
         return state.Running and not state.Restarting
 
-    def last_opened(self) -> Path:
+    def last_file_before_ipam(self) -> Path:
         """Return the last file that a start opens before it requests an address. Raises OSError if none."""
         return Path(
-            f"{self.folder}/hosts" if self._installation.is_at_least(28) else f"{self._layer()}/lower"
+            f"{self.folder}/hosts"
+            if self._installation.is_at_least(28)
+            else f"{self._overlay_layer_path()}/lower"
         )
 
-    def may_request_next(self) -> bool:
-        """Return whether a request may follow if dockerd is opening the file ``last_opened`` now."""
+    def may_request_address_next(self) -> bool:
+        """Return whether a request may follow if dockerd is opening ``last_file_before_ipam`` now."""
         return not self.is_running() and (not self._installation.is_at_least(28) or self._has_hostname())
 
     def is_starting(self) -> bool:
         """Return whether the traces show a start that may be requesting addresses."""
-        if not self.may_request_next():
+        if not self.may_request_address_next():
             return False
-        hosts_ns = self._written_ns("hosts")
+        hosts_ns = self._file_mtime_ns("hosts")
         if self._installation.is_at_least(28):
-            traced_ns = hosts_ns if hosts_ns > self._written_ns("hostname") else 0
+            traced_ns = hosts_ns if hosts_ns > self._file_mtime_ns("hostname") else 0
         else:
             # `docker restart` keeps the file system mounted, and starts once it has saved the stopped state.
             traced_ns = (
@@ -161,36 +163,36 @@ class ContainerFiles:
             )
         return time.time_ns() - traced_ns < TRACE_S * 10**9
 
-    def _written_ns(self, name: str) -> int:
+    def _file_mtime_ns(self, name: str) -> int:
         with contextlib.suppress(OSError):  # unlike ctime, mtime survives a restore or a move of the files
             return os.stat(f"{self.folder}/{name}").st_mtime_ns
         return 0
 
     def _has_hostname(self) -> bool:
-        return self._written_ns("hostname") >= self.saved_ns() > 0
+        return self._file_mtime_ns("hostname") >= self.saved_ns() > 0
 
     def _mounted_ns(self) -> int:
         """Return about when the root file system was mounted, or 0 if it is not mounted."""
         root = self._installation.DockerRootDir
         try:
-            layer = self._layer()
+            layer = self._overlay_layer_path()
         except OSError:  # the containerd image store, or a storage driver that leaves no trace
-            return _changed_ns(f"{root}/rootfs/overlayfs/{self.id}")
-        mount_point_ns = _changed_ns(f"{layer}/merged")
-        return mount_point_ns and (_changed_ns(f"{layer}/work/work") or mount_point_ns)
+            return _file_ctime_ns(f"{root}/rootfs/overlayfs/{self.id}")
+        mount_point_ns = _file_ctime_ns(f"{layer}/merged")
+        return mount_point_ns and (_file_ctime_ns(f"{layer}/work/work") or mount_point_ns)
 
-    def _layer(self) -> str:
+    def _overlay_layer_path(self) -> str:
         root = self._installation.DockerRootDir
         name = Path(f"{root}/image/overlay2/layerdb/mounts/{self.id}/mount-id").read_bytes()
         return f"{root}/overlay2/{name[:64].decode(errors='replace')}"
 
 
 @functools.lru_cache(4096)
-def _read(path: str, _version: tuple[int, ...]) -> Saved:
-    return msgspec.json.decode(Path(path).read_bytes(), type=Saved)
+def _read_container_config(path: str, _version: tuple[int, ...]) -> SavedContainerConfig:
+    return msgspec.json.decode(Path(path).read_bytes(), type=SavedContainerConfig)
 
 
-def _changed_ns(path: str) -> int:
+def _file_ctime_ns(path: str) -> int:
     try:
         return os.stat(path).st_ctime_ns
     except (OSError, ValueError):

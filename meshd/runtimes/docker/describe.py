@@ -18,7 +18,7 @@ from meshd.features.services.model import labelspec
 from meshd.features.services.model.table import declared_name
 from meshd.model import Endpoint, EndpointId, text_first, text_mac
 from meshd.runtimes.docker import containerlabels
-from meshd.runtimes.docker.containerlabels import Problem, quoted
+from meshd.runtimes.docker.containerlabels import LabelProblem, format_label
 from meshd.runtimes.docker.engine import ALIASES_MAX, ContainerFacts
 from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
@@ -27,20 +27,20 @@ log = structlog.get_logger("meshd.docker")
 
 BAD_LABEL = AlarmKind("docker-labels", check="names")
 SHOWN_MAX = 10  # limit on the problems, and on the containers with each, that the alarm lists
-UNVERIFIED = Problem(
+UNVERIFIED = LabelProblem(
     "its labels are ignored, because Docker does not report its image's labels",
     ("pull or build the image if it was removed, and recreate the container",),
 )
 INHERITED = ("remove the label from the image, and set it on the container if you want it",)
 
 
-class Describer:
+class EndpointMetadataWriter:
     """Copies Docker's information about containers to their endpoints, and reports unusable labels."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         # By container id: the container's name, its endpoints on meshd's networks, and its labels' problems.
-        self._reports: dict[str, tuple[str, list[EndpointId], list[Problem]]] = {}
+        self._reports: dict[str, tuple[str, list[EndpointId], list[LabelProblem]]] = {}
         self.paused: dict[EndpointId, str] = {}  # Docker's name for the container of each paused endpoint
         self.unhealthy: dict[EndpointId, str] = {}  # the same for containers that fail their health check
 
@@ -64,14 +64,16 @@ class Describer:
         meaning = containerlabels.interpret(container.labels or {}, networks)
         problems = [UNVERIFIED] if container.labels is None and found else meaning.problems
         for label in container.inherited.items():
-            problems.append(Problem(f"{quoted(*label)} is ignored, because the image has it", INHERITED))
+            problems.append(
+                LabelProblem(f"{format_label(*label)} is ignored, because the image has it", INHERITED)
+            )
         for id_, called in found.items():
             if (endpoint := cluster.endpoints.get(id_)) is None:
                 continue
             try:  # labels already on the endpoint (from --driver-opt) override the container's labels
                 merged = labels.from_mapping(meaning.labels | labels.to_mapping(endpoint.labels))
             except BadRequest as error:
-                merged, problems = None, [Problem(error.what), *problems]
+                merged, problems = None, [LabelProblem(error.what), *problems]
             service = meaning.services.get(id_)
             declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
             declares = labelspec.text(service.name, service.settings) if service else declares
@@ -80,7 +82,7 @@ class Describer:
                 declares = endpoint.declares or ""
             known = None if container.labels is None else merged
             try:
-                await amend.update(cluster, id_, partial(_updated, called, known, declares))
+                await amend.update(cluster, id_, partial(_with_container_facts, called, known, declares))
             except MeshdError as error:
                 log.info("could not name the container's endpoint", container=called.name, error=error.what)
         # A problem can end while the container runs, for example when it is connected to another network.
@@ -94,7 +96,7 @@ class Describer:
 
     def review(self) -> None:
         """Raise the docker-labels alarm if running containers have unusable labels, or else clear it."""
-        names: dict[Problem, list[str]] = {}
+        names: dict[LabelProblem, list[str]] = {}
         for name, endpoints, problems in sorted(self._reports.values()):
             if not endpoints or any(id_ in self._cluster.endpoints for id_ in endpoints):
                 for problem in problems:
@@ -121,7 +123,9 @@ class Describer:
         return by_mac[0] if len(by_mac) == 1 else None
 
 
-def _updated(called: ContainerFacts, known: Labels | None, declares: str, endpoint: Endpoint) -> Endpoint:
+def _with_container_facts(
+    called: ContainerFacts, known: Labels | None, declares: str, endpoint: Endpoint
+) -> Endpoint:
     """Return a copy of ``endpoint`` with the name, aliases and health that Docker reports in ``called``.
 
     ``known`` replaces the labels unless it is None. The service that it ``declares`` becomes an alias.

@@ -36,10 +36,10 @@ import trio
 from meshd.core.plan.source_routing import Way
 from meshd.errors import KernelError
 from meshd.features.dns.snapshot import Snapshot
-from meshd.features.dns.standby import Standby
+from meshd.features.dns.standby import StandbyDnsServer
 from meshd.runtimes.docker import engine, helperlink, joining, projects, sandboxes, starts
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, Reply, Request
-from meshd.runtimes.docker.intercept import Interception, identity, netlink_in
+from meshd.runtimes.docker.intercept import Interception, namespace_inode, open_netlink_in_namespace
 from meshd.system.kernel.devices.inside import add_source_routing
 from meshd.system.kernel.firewall import ownedtable
 
@@ -65,7 +65,7 @@ class DnsHelper:
         self._sandboxes = sandboxes.Sandboxes()
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
-        self._starts = starts.Starts(engine_socket, lambda: self._is_connected)
+        self._starts = starts.StartingContainerFinder(engine_socket, lambda: self._is_connected)
         self._is_connected = False  # whether Docker's events are being followed
         self._snapshot, self._parts = "{}", list[str]()  # the last complete snapshot, and the next
 
@@ -82,7 +82,7 @@ class DnsHelper:
                         while data := await self._receive():
                             await serving.start(self._answer, msgspec.json.decode(data, type=Request))
                     serving.cancel_scope.cancel()
-                await self._stand_by(self._release)
+                await self._serve_standby_dns(self._release_interception)
                 nursery.cancel_scope.cancel()
         finally:
             for interception in self._open.values():
@@ -91,15 +91,17 @@ class DnsHelper:
     async def _receive(self) -> bytes:
         """Return the daemon's next message, and stand in for the daemon while it hangs."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._stand_by, lambda _: None, SILENT_S)
+            nursery.start_soon(self._serve_standby_dns, lambda _: None, SILENT_S)
             await trio.lowlevel.wait_readable(self._channel)
             nursery.cancel_scope.cancel()
         return (await helperlink.receive(self._channel))[0]
 
-    async def _stand_by(self, finished: Callable[[str], None], after_s: float = 0) -> None:
+    async def _serve_standby_dns(self, finished: Callable[[str], None], after_s: float = 0) -> None:
         async def serve(key: str, interception: Interception) -> None:
             if key in snapshot.views:
-                await Standby(key, interception, snapshot, lambda n: self._sandboxes.knows(key, n)).run()
+                await StandbyDnsServer(
+                    key, interception, snapshot, lambda n: self._sandboxes.knows(key, n)
+                ).run()
             finished(key)
 
         await trio.sleep(after_s)
@@ -127,7 +129,7 @@ class DnsHelper:
         if verb == "ping":
             stale = [each for each, interception in self._open.items() if interception.is_stale()]
             for each in stale:
-                self._release(each)
+                self._release_interception(each)
             return stale
         if verb == "forwarders":
             return await sandboxes.forwarders(self._engine, request.subject)
@@ -136,7 +138,9 @@ class DnsHelper:
         if verb in starts.VERBS:
             return await self._starts.answer(verb, request.subject)
         if verb in joining.VERBS:
-            return await joining.answer(self._engine, verb, request.subject, is_up=self._is_connected)
+            return await joining.answer_container_query(
+                self._engine, verb, request.subject, is_up=self._is_connected
+            )
         if verb == "snapshot":
             self._parts.append(request.subject)
             if not request.subject:
@@ -145,18 +149,18 @@ class DnsHelper:
         elif verb == "compose":
             await self._send_project(request)
         elif verb == "release":
-            self._release(key)
+            self._release_interception(key)
         elif verb == "route":
             key, ways = msgspec.json.decode(request.subject, type=tuple[str, list[Way]])
-            with contextlib.closing(netlink_in(key)) as link:
+            with contextlib.closing(open_netlink_in_namespace(key)) as link:
                 await trio.to_thread.run_sync(add_source_routing, link, ways)
         elif verb in ("intercept", "await"):
-            self._release(key)
+            self._release_interception(key)
             self._awaited[key] = (
                 trio.current_time() + APPEAR_S if verb == "await" else -math.inf,
                 trio.Event(),
             )
-            self._try_open(key)
+            self._try_intercept(key)
             self._poll.set()
         else:
             if key in self._awaited:
@@ -170,7 +174,7 @@ class DnsHelper:
         return None
 
     async def _send_project(self, request: Request) -> None:
-        question = msgspec.json.decode(request.subject, type=projects.Question)
+        question = msgspec.json.decode(request.subject, type=projects.ProjectQuery)
         text = msgspec.json.encode(await projects.read(self._engine, question)).decode()
         for start in range(0, len(text), helperlink.PART_CHARS):
             await self._send(helperlink.Part(request.id, text[start : start + helperlink.PART_CHARS]))
@@ -189,12 +193,12 @@ class DnsHelper:
             await self._poll.wait()
             while self._awaited:
                 for key in [*self._awaited]:
-                    self._try_open(key)
+                    self._try_intercept(key)
                 await trio.sleep(POLL_S)
             self._poll = trio.Event()
 
-    def _try_open(self, key: str) -> None:
-        if identity(key) is not None:
+    def _try_intercept(self, key: str) -> None:
+        if namespace_inode(key) is not None:
             try:
                 self._open[key] = Interception(key)
             except OSError as error:
@@ -205,7 +209,7 @@ class DnsHelper:
             self._errors[key] = f"the unit cannot see the network namespace {key}"
         self._awaited.pop(key)[1].set()
 
-    def _release(self, key: str) -> None:
+    def _release_interception(self, key: str) -> None:
         self._errors.pop(key, None)
         self._fetched.pop(key, None)
         if key in self._awaited:
@@ -225,7 +229,7 @@ class DnsHelper:
         while True:
             trouble = "Docker closed the connection"
             try:
-                await sandboxes.follow(self._engine, tell)
+                await sandboxes.watch_sandboxes(self._engine, tell)
             except* (*engine.UNANSWERED, trio.TooSlowError) as errors:
                 trouble = engine.describe_error(errors.exceptions[0])
             self._is_connected = False

@@ -18,11 +18,11 @@ import trio
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.features.dns import message
 from meshd.features.dns.proxy import BEAT_S, Proxy, Socket
-from meshd.features.dns.resolvconf import servers
+from meshd.features.dns.resolvconf import parse_server_addresses
 from meshd.features.dns.server import Resolver, connections_max
 from meshd.features.dns.shares import FairSlots
 from meshd.features.dns.standby import DRAIN_S
-from meshd.features.dns.zone import ALL, DOMAIN, TASKS, Client, answer_with, contains
+from meshd.features.dns.zone import ALL, DOMAIN, TASKS, Client, answer_with_addresses, network_contains_ip
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
@@ -67,7 +67,7 @@ class _Container:
         self.intercepted = False  # whether the current helper has been asked to intercept its queries
         self.proxy: Proxy | None = None
         self.serving = trio.CancelScope()  # the scope of the latest proxy, which outlives its session
-        self.recent: dict[message.Question, None] = {}  # see directory.Proxied
+        self.recent: dict[message.Question, None] = {}  # see directory.ProxiedContainer
         self.search: list[str] = []  # from --dns-search
         self.awaits_labels = True
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
@@ -87,7 +87,7 @@ class _Container:
         client = directory.container(self.endpoints)
         if client is None:
             return None
-        ours = self._ours(client._replace(internal=False), question, tcp=tcp) if question else None
+        ours = self._cluster_reply(client._replace(internal=False), question, tcp=tcp) if question else None
         if ours is None and not client.internal:
             return None
         sandbox = await self._sandbox()
@@ -96,9 +96,13 @@ class _Container:
                 return ours.pack(request)
             return None if owner.trouble else message.error(request, message.SERVFAIL)
         self.search = sandbox.search
-        if question and question.type in DOCKERS_TYPES and self._is_dockers(sandbox, client, question.name):
+        if (
+            question
+            and question.type in DOCKERS_TYPES
+            and self._has_docker_precedence(sandbox, client, question.name)
+        ):
             self.recent.pop(question, None)
-            ours = self._in_our_form(sandbox, question, ours, tcp=tcp) if ours else None
+            ours = self._normalize_docker_answer(sandbox, question, ours, tcp=tcp) if ours else None
             return ours.pack(request) if ours else None
         if ours and question:
             directory.remember(self, question)
@@ -122,7 +126,9 @@ class _Container:
         owner.resolver.directory.publish(self.endpoints)
         self.awaits_labels = False
 
-    def _ours(self, client: Client, question: message.Question, *, tcp: bool) -> message.Reply | None:
+    def _cluster_reply(
+        self, client: Client, question: message.Question, *, tcp: bool
+    ) -> message.Reply | None:
         """Return the cluster's reply. Like Docker, say that a container's short name has no MX record."""
         cluster = self._owner.cluster
         directory = self._owner.resolver.directory
@@ -130,24 +136,28 @@ class _Container:
             cluster, client, question.name
         )
         if is_mx and directory.reply_to(client, question._replace(type=message.A), tcp=tcp):
-            return message.Reply(question, answer_with(message.MX, ()), question.size)
-        return directory.reply_in(self, client, question, tcp=tcp)
+            return message.Reply(question, answer_with_addresses(message.MX, ()), question.size)
+        return directory.reply_for_container(self, client, question, tcp=tcp)
 
-    def _in_our_form(
+    def _normalize_docker_answer(
         self, sandbox: Sandbox, question: message.Question, ours: message.Reply, *, tcp: bool
     ) -> message.Reply | None:
         """Give Docker's answer in the form that remote containers have. None leaves it to Docker."""
-        ips = shortnames.dockers_addresses(self._owner.cluster, self._holders(sandbox, question.name))
+        ips = shortnames.dockers_addresses(
+            self._owner.cluster, self._containers_with_name(sandbox, question.name)
+        )
         if not ips or question.name in sandbox.links:
             return None
         if question.type == message.PTR or question.edns:
             return ours
         limit = message.MESSAGE_MAX_BYTES if tcp else question.size
-        return message.Reply(question, answer_with(question.type, ips), limit)
+        return message.Reply(question, answer_with_addresses(question.type, ips), limit)
 
-    def _holders(self, sandbox: Sandbox, name: str) -> list[shortnames.Holder]:
+    def _containers_with_name(self, sandbox: Sandbox, name: str) -> list[shortnames.NamedContainer]:
         found = self._owner.sandboxes.holders(sandbox, name)
-        return [shortnames.Holder(self._owner.endpoints_of(each.key), network) for network, each in found]
+        return [
+            shortnames.NamedContainer(self._owner.endpoints_of(each.key), network) for network, each in found
+        ]
 
     async def _sandbox(self) -> Sandbox | None:
         owner = self._owner
@@ -156,10 +166,10 @@ class _Container:
             self.waited = True
         return owner.sandboxes.by_key.get(self.key)
 
-    def _is_dockers(self, sandbox: Sandbox, client: Client, name: str) -> bool:
+    def _has_docker_precedence(self, sandbox: Sandbox, client: Client, name: str) -> bool:
         """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
         owner = self._owner
-        holders = self._holders(sandbox, name)
+        holders = self._containers_with_name(sandbox, name)
         return name in sandbox.links or (
             bool(holders)
             and not shortnames.meshd_answers(
@@ -183,8 +193,12 @@ class _Container:
             await self.read_forwarders(sandbox.container)
         self.forwarders_known = True
         networks = [cluster.networks[id_] for id_ in client.networks if id_ in cluster.networks]
-        ips = [Address(each, 0).packed for each in servers(self.forwarders or ()) if "%" not in each]
-        return not any(contains(network, ip) for network in networks for ip in ips)
+        ips = [
+            Address(each, 0).packed
+            for each in parse_server_addresses(self.forwarders or ())
+            if "%" not in each
+        ]
+        return not any(network_contains_ip(network, ip) for network in networks for ip in ips)
 
     def watched(self) -> WatchedLookups:
         """Return the object that resolves the names in domain rules for this container."""
@@ -205,7 +219,7 @@ class _Container:
             return None
         if (sandbox := await self._sandbox()) is None:
             return []
-        if self._is_dockers(sandbox, client, name):
+        if self._has_docker_precedence(sandbox, client, name):
             return None
         with trio.move_on_after(FORWARDERS_S):
             await self.read_forwarders(sandbox.container)
@@ -327,7 +341,7 @@ class DnsProxies:
                     container.endpoints = frozenset(endpoints)
                     container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
                 self.resolver.directory.outdated.set()
-                self._review()
+                self._update_dns_alarm()
                 self._notify()
                 await self._changed.wait()
 
@@ -355,9 +369,9 @@ class DnsProxies:
         self._restart_all()
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._beat, link)
+                nursery.start_soon(self._send_heartbeats, link)
                 nursery.start_soon(self._send_snapshots, link)
-                await link.run(self._on_news)
+                await link.run(self._on_helper_event)
                 nursery.cancel_scope.cancel()
         finally:
             self.link = None
@@ -369,10 +383,10 @@ class DnsProxies:
             container.intercepted = False
             container.failures = 0
             container.session.cancel()
-        self._review()
+        self._update_dns_alarm()
         self._notify()
 
-    def _on_news(self, news: Described | EngineState) -> None:
+    def _on_helper_event(self, news: Described | EngineState) -> None:
         if isinstance(news, Described):
             self.sandboxes.put(news.sandbox)
         else:
@@ -387,7 +401,7 @@ class DnsProxies:
                 for start in range(0, len(text) + PART_CHARS, PART_CHARS):  # the last part is empty
                     await link.ask("snapshot", text[start : start + PART_CHARS])
 
-    async def _beat(self, link: HelperLink) -> NoReturn:
+    async def _send_heartbeats(self, link: HelperLink) -> NoReturn:
         """Ping the helper, so that each side notices if the other hangs."""
         patience = START_S
         while True:
@@ -398,7 +412,7 @@ class DnsProxies:
             for key in self._containers.keys() & dropped:
                 self._containers[key].serving.cancel()
                 self._containers[key].session.cancel()
-            with trio.move_on_at(wakeups.after(BEAT_S if self._containers else IDLE_BEAT_S)):
+            with trio.move_on_at(wakeups.aligned_deadline_after(BEAT_S if self._containers else IDLE_BEAT_S)):
                 await self._beat_now.wait()
 
     async def _supervise(self, container: _Container) -> None:
@@ -418,7 +432,7 @@ class DnsProxies:
                         await trio.sleep(0.1)  # Docker may still be about to create the namespace
                         continue
                     await trio.sleep(RECHECK_S)
-                    await self._check(container, lambda: self._reaches_name_server(container))
+                    await self._check_name_resolution(container, lambda: self._reaches_name_server(container))
                     await trio.sleep(0 if container.failures == 1 else CHECK_S)
         container.serving.cancel()
         if self.link is not None and container.key not in self._containers:
@@ -443,8 +457,10 @@ class DnsProxies:
         try:
             await trio.sleep(RECHECK_S)
             while True:
-                await self._check(container, lambda: self._uses_proxy(container, link, proxy))
-                await trio.sleep_until(wakeups.after(RECHECK_S if container.failures else CHECK_S))
+                await self._check_name_resolution(container, lambda: self._uses_proxy(container, link, proxy))
+                await trio.sleep_until(
+                    wakeups.aligned_deadline_after(RECHECK_S if container.failures else CHECK_S)
+                )
         finally:
             container.proxy = None
             container.bypass = ""
@@ -458,11 +474,13 @@ class DnsProxies:
             )
         return not container.bypass and await proxy.probe()
 
-    async def _check(self, container: _Container, resolves: Callable[[], Awaitable[bool]]) -> None:
+    async def _check_name_resolution(
+        self, container: _Container, resolves: Callable[[], Awaitable[bool]]
+    ) -> None:
         before = container.failures
         container.failures = 0 if await resolves() else before + 1
         if before or container.failures:
-            self._review()
+            self._update_dns_alarm()
 
     async def _reaches_name_server(self, container: _Container) -> bool:
         """Return False if Docker does not forward the queries of a container without a proxy to meshd."""
@@ -476,10 +494,10 @@ class DnsProxies:
         ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
         return dnswarning.is_forwarded(self.resolver, container.forwarders, ips, internal=client.internal)
 
-    def _review(self) -> None:
+    def _update_dns_alarm(self) -> None:
         endpoints = self.cluster.endpoints
         failing = [
-            dnswarning.Failing(
+            dnswarning.FailingContainer(
                 min(names), each.proxy is not None, each.error if self.link else "", each.bypass
             )
             for each in self._containers.values()

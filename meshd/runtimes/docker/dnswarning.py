@@ -11,7 +11,7 @@ from typing import NamedTuple
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan.names import DOCKER_RESOLVER, NAME_SERVERS
-from meshd.features.dns.resolvconf import servers
+from meshd.features.dns.resolvconf import parse_server_addresses
 from meshd.features.dns.server import Resolver
 from meshd.features.dns.zone import DOMAIN
 from meshd.model import text_first, text_ip
@@ -20,7 +20,7 @@ ALARM = AlarmKind("docker-dns", check="names")
 SHOWN_MAX = 5
 
 
-class Failing(NamedTuple):
+class FailingContainer(NamedTuple):
     """A container that cannot resolve the cluster's names."""
 
     name: str
@@ -34,7 +34,7 @@ def bypass(resolver: Resolver, name_servers: Sequence[str]) -> str:
 
     A name server inside the container or on a meshd network may forward to meshd, so it does not count.
     """
-    first = servers(name_servers[:1])  # this omits meshd's own addresses
+    first = parse_server_addresses(name_servers[:1])  # this omits meshd's own addresses
     if not first or first[0] in resolver.redirected or ip_address(first[0].partition("%")[0]).is_loopback:
         return ""
     return "" if resolver.directory.is_on_network(first[0]) else first[0]
@@ -56,7 +56,7 @@ def is_forwarded(
     return any(each in (*NAME_SERVERS, *resolver.redirected) for each in forwarders[:1])
 
 
-def alarm(failing: Sequence[Failing]) -> Alarm | None:
+def alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
     """Return the alarm for these containers, or None if there are none."""
     # The groups need different remedies, so the alarm names one group at a time.
     bypassing = [each for each in failing if each.bypass]

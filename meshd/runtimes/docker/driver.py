@@ -28,7 +28,7 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import amend, reserved
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach, detach_ahead, release_vanished
+from meshd.features.endpoints.detach import detach, detach_nowait, release_vanished
 from meshd.features.endpoints.interface import default_routes, on_link_routes
 from meshd.features.endpoints.request import AttachRequest, Requester, check
 from meshd.features.networks import networks
@@ -58,7 +58,7 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
-async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
+async def activate(ctx: DockerContext, _ask: cnm.EmptyBody) -> dict[str, object]:
     """Answer Plugin.Activate with the list of drivers.
 
     dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
@@ -69,7 +69,7 @@ async def activate(ctx: DockerContext, _ask: cnm.Empty) -> dict[str, object]:
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
-async def not_in_swarm(ctx: DockerContext, _ask: cnm.Empty) -> None:
+async def refuse_swarm_call(ctx: DockerContext, _ask: cnm.EmptyBody) -> None:
     """Refuse a call from a Swarm manager. Swarm manages only drivers with global scope, unlike meshd's."""
     what = "meshd's networks have scope local: Swarm does not manage them"
     raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
@@ -107,7 +107,7 @@ def _without_prefix_length(text: str) -> str:
     return text.partition("/")[0]
 
 
-async def delete_network(ctx: DockerContext, ask: cnm.OfNetwork) -> None:
+async def delete_network(ctx: DockerContext, ask: cnm.NetworkIdRequest) -> None:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
     await docker.unbind(ctx.endpoint_ctx, ask.NetworkID)
 
@@ -117,10 +117,10 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     """Attach a container that is starting or being connected to the network."""
     cluster = ctx.cluster
     given = ask.Interface or cnm.Addresses()
-    await docker.bind_again(
+    await docker.rebuild_binding(
         cluster, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
     )
-    network = await docker.ensure(cluster, ctx.cluster_lock, ask.NetworkID)
+    network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, ask.NetworkID)
     layout = Layout.of(network)
     said: dict[str, object] = {
         "network": cluster.networks.display_name(network.id) or text_id(network.id),
@@ -129,7 +129,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
         "ips": [_without_prefix_length(ip) for ip in (given.Address, given.AddressIPv6) if ip],
         "mac": given.MacAddress or None,
     }
-    options = _options(ask)
+    options = _parse_endpoint_options(ask)
     if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
         # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
         said |= options
@@ -137,9 +137,9 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     ips = layout.parse_requested(wanted.request.ips)
     await _detach_stale_holders(ctx.endpoint_ctx, network, ips, ask)
     owner = docker.owner(ask.NetworkID, ask.EndpointID)
-    kept = await reserved.take(ctx.endpoint_ctx, network, ips)
+    kept = await reserved.pop_reservation(ctx.endpoint_ctx, network, ips)
     requester = Requester(kept.requester if kept else None)
-    if not ips and not cluster.attachments.of_owner(owner):  # --ipam-driver null
+    if not ips and not cluster.attachments.by_runtime_owner(owner):  # --ipam-driver null
         requester = await ctx.requesters.identify(network.id)
     wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
     if kept is not None and kept.container and "name" not in (ask.Options or {}):
@@ -151,7 +151,7 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     finally:
         if kept is not None:
             reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, kept.endpoint)
-    has = {len(ip): f"{text_ip(ip)}/{layout.length_of(ip)}" for ip in found.endpoint.ips}
+    has = {len(ip): f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in found.endpoint.ips}
     # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
     fixed_mac = networks.facts(network).driver == "ipvlan"
     return cnm.CreatedEndpoint(
@@ -163,14 +163,16 @@ async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.Cr
     )
 
 
-def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
+def _parse_endpoint_options(ask: cnm.CreateEndpoint) -> dict[str, object]:
     """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
     said = ask.Options or {}
     if said.get(cnm.IFNAME):
         what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
         raise BadRequest(what, "omit it (in Compose: interface_name)")
     labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
-    others = own_options({key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS)
+    others = non_docker_options(
+        {key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS
+    )
     texts = convert(others | labelled, cnm.Strings, "--driver-opt")
     aliases, allow = (
         [*filter(None, map(str.strip, texts.get(key, "").split(",")))] for key in ("alias", "allow")
@@ -179,11 +181,11 @@ def _options(ask: cnm.CreateEndpoint) -> dict[str, object]:
         "name": texts.get("name", ask.EndpointID[:SHORT_ID]),
         "aliases": aliases,
         "allow": allow,
-        "labels": labels.with_prefix(texts, labels.OPTION_PREFIX),
+        "labels": labels.extract_prefixed_options(texts, labels.OPTION_PREFIX),
     }
 
 
-def own_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
+def non_docker_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
     """Return the options that are not Docker's own (com.docker.*). Raises BadRequest for an unknown one."""
     options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
     for key in sorted(options.keys() - set(known)):
@@ -220,7 +222,7 @@ def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> In
     )
 
 
-async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
+async def delete_endpoint(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> cnm.EmptyBody:
     """Detach an endpoint.
 
     Returns once the tombstone is on disk, without waiting tens of milliseconds for the link to be deleted.
@@ -228,18 +230,22 @@ async def delete_endpoint(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     cluster = ctx.cluster
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None:
-        return cnm.Empty() if await _release_put_back(ctx.endpoint_ctx, ask.NetworkID) else cnm.UNCHANGED
+        return (
+            cnm.EmptyBody()
+            if await _release_returned_devices(ctx.endpoint_ctx, ask.NetworkID)
+            else cnm.UNCHANGED
+        )
     container = cluster.attachments[id_].container
-    await detach_ahead(ctx.endpoint_ctx, id_)
+    await detach_nowait(ctx.endpoint_ctx, id_)
     await ctx.requesters.hold(container)
     # Docker does not retry a failed detach. So the endpoint stays in ``left``, the set of endpoints whose
     # container has stopped, until the detach has succeeded. The periodic job in abandoned.py releases the
     # endpoints that remain in that set.
     cluster.locks.left.discard(id_)
-    return cnm.Empty()
+    return cnm.EmptyBody()
 
 
-async def _release_put_back(endpoint_ctx: EndpointContext, docker_network: str) -> bool:
+async def _release_returned_devices(endpoint_ctx: EndpointContext, docker_network: str) -> bool:
     """Release endpoints whose Docker id is unknown, once Docker has moved their device back to the host.
 
     An endpoint that was rebuilt from the kernel has no Docker id, and one that was restored from a backup may
@@ -258,7 +264,7 @@ async def _release_put_back(endpoint_ctx: EndpointContext, docker_network: str) 
     return bool(back)
 
 
-async def oper_info(ctx: DockerContext, ask: cnm.OfEndpoint) -> dict[str, object]:
+async def oper_info(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
     tables = ctx.cluster
     id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
@@ -268,16 +274,16 @@ async def oper_info(ctx: DockerContext, ask: cnm.OfEndpoint) -> dict[str, object
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
 
 
-async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
+async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.JoinResponse:
     """Return the device that dockerd must move into the container, and the container's routes."""
     cluster = ctx.cluster
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
-    await amend.attachment(cluster, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey)
+    await amend.update_attachment(cluster, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey)
     await ctx.dns_proxies.prepare(ask.SandboxKey)
-    await ctx.container_names.describe_early(id_, ask.NetworkID, ask.EndpointID)
+    await ctx.container_names.label_starting_endpoint(id_, ask.NetworkID, ask.EndpointID)
     live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))
@@ -290,9 +296,9 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
             gateway[ipaddress.ip_address(via).version] = via
         elif route.dst not in there:
             static.append(cnm.StaticRoute(route.dst, 1))
-    if _routes_name_server(cluster, ctx.resolver, id_):
+    if _needs_name_server_route(cluster, ctx.resolver, id_):
         static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
-    return cnm.Joined(
+    return cnm.JoinResponse(
         cnm.MovedDevice(cluster.attachments[id_].peer_if, PREFIX),
         Gateway=gateway[4],
         GatewayIPv6=gateway[6],
@@ -301,7 +307,7 @@ async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.Joined:
     )
 
 
-def _routes_name_server(tables: Tables, resolver: Resolver, id_: EndpointId) -> bool:
+def _needs_name_server_route(tables: Tables, resolver: Resolver, id_: EndpointId) -> bool:
     """Return whether this endpoint should give its container a route to meshd's name server.
 
     The route goes through the endpoint's IPv4 gateway. It keeps the name server reachable if Docker gives the
@@ -360,7 +366,7 @@ def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> 
     return id_
 
 
-async def leave(ctx: DockerContext, ask: cnm.OfEndpoint) -> None:
+async def leave(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> None:
     """Handle Leave: note that Docker is moving the container's interface back to the host's namespace.
 
     If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.

@@ -86,7 +86,7 @@ class NetworkAttachment(msgspec.Struct, frozen=True):
     Links: list[str] | None = None  # from --link, as "NAME:ALIAS"
 
 
-class Settings(msgspec.Struct, frozen=True):
+class ContainerNetworkSettings(msgspec.Struct, frozen=True):
     """A container's networks by name, and the path of its network namespace."""
 
     Networks: dict[str, NetworkAttachment] | None = None
@@ -141,7 +141,7 @@ class Container(msgspec.Struct, frozen=True):
     """GET /containers/ID/json; ``Name`` begins with a slash."""
 
     Name: str = ""
-    NetworkSettings: Settings = Settings()
+    NetworkSettings: ContainerNetworkSettings = ContainerNetworkSettings()
     Image: str = ""
     Config: Configuration = Configuration()
     State: Status = Status()
@@ -159,7 +159,7 @@ class ContainerSummary(msgspec.Struct, frozen=True):
     Labels: dict[str, str] | None = None
 
 
-class Subject(msgspec.Struct, frozen=True):
+class EventActor(msgspec.Struct, frozen=True):
     """The object that an event concerns."""
 
     ID: str = ""
@@ -171,7 +171,7 @@ class Event(msgspec.Struct, frozen=True):
 
     Type: str = ""
     Action: str = ""
-    Actor: Subject = Subject()
+    Actor: EventActor = EventActor()
 
     @property
     def container(self) -> str:
@@ -179,33 +179,39 @@ class Event(msgspec.Struct, frozen=True):
         return self.Actor.ID if self.Type == "container" else self.Actor.Attributes.get("container", "")
 
 
-class Refused(Exception):
+class EngineResponseError(Exception):
     """The engine sent an error or an unexpected response."""
 
 
-UNANSWERED = (OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError, msgspec.DecodeError)
+UNANSWERED = (
+    OSError,
+    EngineResponseError,
+    h11.RemoteProtocolError,
+    trio.BrokenResourceError,
+    msgspec.DecodeError,
+)
 
 
-class _Running(NamedTuple):
+class _InspectedContainer(NamedTuple):
     """A container, as it was last inspected."""
 
     endpoints: list[ContainerFacts]
     stop_signal: int = signal.SIGTERM
     health: str = ""  # the result of Docker's health check, which a pause hides in ``endpoints``
 
-    def unpaused(self) -> "_Running":
+    def unpaused(self) -> "_InspectedContainer":
         """Return this container without its pause."""
         endpoints = [msgspec.structs.replace(each, health=self.health, paused="") for each in self.endpoints]
         return self._replace(endpoints=endpoints)
 
-    def signalled(self, number: str | None) -> list[ContainerFacts]:
+    def facts_after_signal(self, number: str | None) -> list[ContainerFacts]:
         """If this signal stops the container, return its endpoints marked STOPPING. Otherwise return []."""
         if number not in (f"{self.stop_signal:d}", f"{signal.SIGKILL:d}"):
             return []
         return [msgspec.structs.replace(each, health=Health.STOPPING) for each in self.endpoints]
 
 
-async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
+async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
@@ -213,9 +219,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
     container with labels for meshd is also reported while it is stopped, and when it is created or removed,
     because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
     """
-    running: dict[str, _Running] = {}
+    running: dict[str, _InspectedContainer] = {}
     async with await connect(path) as stream:
-        events = Exchange(stream)
+        events = EngineRequest(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
         yield []
         for listed in await get(path, "/containers/json", list[ContainerSummary]):
@@ -239,7 +245,9 @@ async def follow(path: str) -> AsyncGenerator[list[ContainerFacts], None]:
                 # lost.
                 elif event.Action == "kill":
                     if event.container in running:
-                        stopping = running[event.container].signalled(event.Actor.Attributes.get("signal"))
+                        stopping = running[event.container].facts_after_signal(
+                            event.Actor.Attributes.get("signal")
+                        )
                         if stopping:  # inspecting it at its `disconnect` would hold up later events
                             del running[event.container]
                         yield stopping
@@ -260,7 +268,7 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     """
     try:
         listed = await get(path, "/containers/json?all=true", list[ContainerSummary])
-    except (Refused, trio.TooSlowError):
+    except (EngineResponseError, trio.TooSlowError):
         return []
     labelled = [each for each in listed if _is_labelled(each.Labels)]
     images = {id_: await _image_labels(path, id_) for id_ in {each.ImageID for each in labelled}}
@@ -272,21 +280,23 @@ async def _inventory(path: str) -> list[ContainerFacts]:
     return [*found, ContainerFacts("", existing=tuple(each.Id for each in labelled))]
 
 
-async def _inspect(path: str, container: str) -> _Running:
+async def _inspect(path: str, container: str) -> _InspectedContainer:
     """Inspect a container. The result lists no endpoints if the container is gone or Docker times out."""
     try:
         found = await get(path, f"/containers/{quote(container, safe='')}/json", Container)
-    except Refused:
-        return _Running([])
+    except EngineResponseError:
+        return _InspectedContainer([])
     except trio.TooSlowError as error:  # dockerd is stuck starting or stopping it, perhaps for ever
         log.info("could not name the container's endpoint", container=container, error=describe_error(error))
-        return _Running([])
+        return _InspectedContainer([])
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
     labelled = container if _is_labelled(found.Config.Labels) else ""
     labels = await labels_of(path, found)
     given = (found.Config.Labels or {}) if labels is not None and len(labels) < LABELS_MAX else {}
-    inherited = _limited({k: v for k, v in given.items() if FOR_MESHD.match(k) and k not in (labels or ())})
+    inherited = _truncate_labels(
+        {k: v for k, v in given.items() if FOR_MESHD.match(k) and k not in (labels or ())}
+    )
     name = found.Name.removeprefix("/")
     key = found.NetworkSettings.SandboxKey
     paused = name if found.State.Paused else ""
@@ -305,7 +315,7 @@ async def _inspect(path: str, container: str) -> _Running:
     ]  # fmt: skip
     bare = ContainerFacts("", labels=labels, container=labelled, running=running, inherited=inherited)
     endpoints = endpoints or ([bare] if labelled else [])
-    return _Running(endpoints, _signal_number(found.Config.StopSignal), checked)
+    return _InspectedContainer(endpoints, _signal_number(found.Config.StopSignal), checked)
 
 
 async def labels_of(path: str, container: Container) -> dict[str, str] | None:
@@ -323,7 +333,7 @@ async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
     """Return an image's labels, or None if Docker does not report them."""
     try:
         image = await get(path, f"/images/{quote(image_id, safe=':')}/json", Image)
-    except (Refused, trio.TooSlowError):
+    except (EngineResponseError, trio.TooSlowError):
         return None
     return (image.Config.Labels if image.Config else None) or {}
 
@@ -341,10 +351,10 @@ def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dic
     # built by Compose do. Only a container that Compose created has COMPOSE_MARKS of its own.
     found = {key: labels[key] for key in (*COMPOSE_LABELS, compose.ONE_OFF) if key in labels}
     found = found if COMPOSE_MARKS & own.keys() else {}
-    return _limited(found | {key: value for key, value in own.items() if FOR_MESHD.match(key)})
+    return _truncate_labels(found | {key: value for key, value in own.items() if FOR_MESHD.match(key)})
 
 
-def _limited(labels: dict[str, str]) -> dict[str, str]:
+def _truncate_labels(labels: dict[str, str]) -> dict[str, str]:
     first = itertools.islice(labels.items(), LABELS_MAX)
     return {key[:LABEL_MAX_CHARS]: value[:LABEL_MAX_CHARS] for key, value in first}
 
@@ -388,15 +398,15 @@ async def fetch(path: str, what: str) -> bytes:
     """Fetch ``what`` from the engine whose socket is at ``path``. Raises UNANSWERED, trio.TooSlowError."""
     with trio.fail_after(ANSWER_S):
         async with await connect(path) as stream:
-            exchange = Exchange(stream)
+            exchange = EngineRequest(stream)
             await exchange.ask(what)
             return await exchange.body()
 
 
-class Exchange:
+class EngineRequest:
     """One request to the engine, on its own connection.
 
-    Raises OSError, Refused, h11.RemoteProtocolError, trio.BrokenResourceError.
+    Raises OSError, EngineResponseError, h11.RemoteProtocolError, trio.BrokenResourceError.
     """
 
     def __init__(self, stream: trio.SocketStream) -> None:
@@ -409,31 +419,31 @@ class Exchange:
         request = self._http.send(h11.Request(method="GET", target=path, headers=headers))
         with trio.fail_after(ANSWER_S):
             await self._stream.send_all((request or b"") + (self._http.send(h11.EndOfMessage()) or b""))
-            head = await self._event()
+            head = await self._next_http_event()
         if not isinstance(head, h11.Response) or head.status_code != 200:
-            raise Refused(f"{path} answered {getattr(head, 'status_code', 'nothing')}")
+            raise EngineResponseError(f"{path} answered {getattr(head, 'status_code', 'nothing')}")
 
     async def body(self) -> bytes:
         """Read the whole response body."""
         found = bytearray()
-        while isinstance(event := await self._event(), h11.Data):
+        while isinstance(event := await self._next_http_event(), h11.Data):
             found += event.data
             if len(found) > BODY_MAX_BYTES:
-                raise Refused(f"an answer of more than {BODY_MAX_BYTES} bytes")
+                raise EngineResponseError(f"an answer of more than {BODY_MAX_BYTES} bytes")
         return bytes(found)
 
     async def lines(self) -> AsyncGenerator[bytes, None]:
         """Yield the lines of the response body as they arrive."""
         rest = b""
-        while isinstance(event := await self._event(), h11.Data):
+        while isinstance(event := await self._next_http_event(), h11.Data):
             *whole, rest = (rest + bytes(event.data)).split(b"\n")
             if len(rest) > BODY_MAX_BYTES:
-                raise Refused(f"an event of more than {BODY_MAX_BYTES} bytes")
+                raise EngineResponseError(f"an event of more than {BODY_MAX_BYTES} bytes")
             for line in whole:
                 if line.strip():
                     yield line
 
-    async def _event(self) -> Any:
+    async def _next_http_event(self) -> Any:
         while (event := self._http.next_event()) is h11.NEED_DATA:
             self._http.receive_data(await self._stream.receive_some(API_READ_BYTES))
         return event

@@ -30,7 +30,7 @@ REVIEW_S = HANG_S / 4
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def _call(function: str, *arguments: object) -> int:
+def _call_libc(function: str, *arguments: object) -> int:
     if (result := int(getattr(_libc, function)(*arguments))) < 0:
         raise OSError(ctypes.get_errno(), f"{function}: {os.strerror(ctypes.get_errno())}")
     return result
@@ -49,28 +49,32 @@ class OpenWatch:
         self._suspended: set[int] = set()
         stack.callback(lambda: [*map(os.close, self._suspended)])
         flags = FAN_CLOEXEC | FAN_NONBLOCK | FAN_CLASS_CONTENT
-        self._opens = owned(_call("fanotify_init", flags, os.O_NONBLOCK | os.O_CLOEXEC | os.O_LARGEFILE))
-        self._created = owned(_call("inotify_init1", os.O_CLOEXEC))
+        self._opens = owned(_call_libc("fanotify_init", flags, os.O_NONBLOCK | os.O_CLOEXEC | os.O_LARGEFILE))
+        self._created = owned(_call_libc("inotify_init1", os.O_CLOEXEC))
         self._stop = owned(os.eventfd(0))
         folder = bytes(Path(installation.DockerRootDir, "containers"))
         for action in (FAN_MARK_ADD, FAN_MARK_REMOVE):  # fails if the kernel has no permission events
-            _call("fanotify_mark", self._opens, action, OPENS_IN_FOLDER, AT_FDCWD, folder)
-        _call("inotify_add_watch", self._created, folder, IN_CREATE)
+            _call_libc("fanotify_mark", self._opens, action, OPENS_IN_FOLDER, AT_FDCWD, folder)
+        _call_libc("inotify_add_watch", self._created, folder, IN_CREATE)
         self._timer = ctypes.c_void_p()
         kill = struct.pack("Pi56x", 0, signal.SIGKILL)
-        _call("timer_create", time.CLOCK_MONOTONIC, kill, ctypes.byref(self._timer))
-        stack.callback(_call, "timer_delete", self._timer)
+        _call_libc("timer_create", time.CLOCK_MONOTONIC, kill, ctypes.byref(self._timer))
+        stack.callback(_call_libc, "timer_delete", self._timer)
         self._wake: Callable[[], None] | None = None  # set while ``run`` sleeps, with the timer stopped
 
     def add(self, container: str) -> None:
         """Watch a container, unless its start opens no suitable file."""
         with contextlib.suppress(OSError):
-            self.watched[container] = path = ContainerFiles(self.installation, container).last_opened()
+            self.watched[container] = path = ContainerFiles(
+                self.installation, container
+            ).last_file_before_ipam()
             if (wake := self._wake) is not None:
                 self._wake = None
                 self._kill_after(HANG_S)
                 wake()
-            _call("fanotify_mark", self._opens, FAN_MARK_ADD, OPENS_IN_FOLDER, AT_FDCWD, bytes(path.parent))
+            _call_libc(
+                "fanotify_mark", self._opens, FAN_MARK_ADD, OPENS_IN_FOLDER, AT_FDCWD, bytes(path.parent)
+            )
             return
         self.watched.pop(container, None)
 
@@ -78,7 +82,7 @@ class OpenWatch:
         """Stop watching a container."""
         with contextlib.suppress(OSError, KeyError):
             folder = bytes(self.watched.pop(container).parent)
-            _call("fanotify_mark", self._opens, FAN_MARK_REMOVE, OPENS_IN_FOLDER, AT_FDCWD, folder)
+            _call_libc("fanotify_mark", self._opens, FAN_MARK_REMOVE, OPENS_IN_FOLDER, AT_FDCWD, folder)
 
     def resume(self, fd: int) -> None:
         """Let a suspended open() proceed."""
@@ -127,7 +131,7 @@ class OpenWatch:
 
     def _kill_after(self, seconds: int) -> None:
         """Restart the timer that kills this process, or stop it if ``seconds`` is 0."""
-        _call("timer_settime", self._timer, 0, struct.pack("4l", 0, 0, seconds, 0), None)
+        _call_libc("timer_settime", self._timer, 0, struct.pack("4l", 0, 0, seconds, 0), None)
 
     def _read(
         self, token: trio.lowlevel.TrioToken, on_open: Callable[[str, int], None], reading: trio.Event
@@ -142,13 +146,13 @@ class OpenWatch:
                     self.add(container)
             with contextlib.suppress(OSError):  # there is no event
                 fd, pid = EVENT.unpack(os.read(self._opens, EVENT.size))
-                if container := self._container(fd, pid):
+                if container := self._container_for_open_event(fd, pid):
                     self._suspended.add(fd)
                     token.run_sync_soon(on_open, container, fd)
                 else:
                     self.resume(fd)
 
-    def _container(self, fd: int, pid: int) -> str:
+    def _container_for_open_event(self, fd: int, pid: int) -> str:
         """Return the container whose watched file dockerd is opening, or "" for any other open()."""
         with contextlib.suppress(OSError):
             if Path(f"/proc/{pid}/comm").read_bytes().startswith(b"dockerd"):

@@ -22,7 +22,7 @@ from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
@@ -46,7 +46,7 @@ async def _compose_routes() -> Sequence[Route]:
 class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
-    routes = (Deferred(("/v1/docker",), _routes), Deferred(("/v1/compose",), _compose_routes))
+    routes = (DeferredHandlers(("/v1/docker",), _routes), DeferredHandlers(("/v1/compose",), _compose_routes))
 
     def __init__(
         self,
@@ -95,7 +95,7 @@ class DockerFeature(Feature):
         """At start-up, reserve the auxiliary addresses of this host's Docker networks."""
         from meshd.runtimes.docker import binding
 
-        binding.keep_all_aux(self.cluster)
+        binding.reserve_all_aux_addresses(self.cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about them."""
@@ -107,7 +107,7 @@ class DockerFeature(Feature):
             Kind.DOCKER_NETWORK: sync.docker_changed,
         }
         yield Hooks(
-            index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._note_use),
+            index=dict.fromkeys((Kind.ATTACHMENT, Kind.DOCKER_NETWORK), self._detect_docker_use),
             on_record=on_record,
             tasks=[self._follow_containers],
             jobs=[
@@ -115,34 +115,34 @@ class DockerFeature(Feature):
                 Job(self._review, polls=lambda: self.ctx),
             ],
             queries=[
-                dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause),
-                dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log),
-                Deferred(("compose",), self._compose_handlers),
-                Deferred(("last-runs",), self._last_run_handlers),
+                dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause_advice),
+                dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log_advice),
+                DeferredHandlers(("compose",), self._compose_handlers),
+                DeferredHandlers(("last-runs",), self._last_run_handlers),
             ],
         )
 
     @on_demand
     async def _compose_handlers(self) -> list[Handler]:
-        from meshd.runtimes.docker.projectsurvey import SURVEY, answer
+        from meshd.runtimes.docker.projectsurvey import SURVEY, describe_local_project
 
-        return [SURVEY.answered_by(partial(answer, self.cluster, self._start_helper))]
+        return [SURVEY.answered_by(partial(describe_local_project, self.cluster, self._start_helper))]
 
     @on_demand
     async def _last_run_handlers(self) -> list[Handler]:
         from meshd.features.diagnose.stopped import LAST_RUNS
-        from meshd.runtimes.docker.lastruns import answer
+        from meshd.runtimes.docker.lastruns import list_last_runs
 
         return [
             LAST_RUNS.answered_by(
-                partial(answer, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
+                partial(list_last_runs, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
             )
         ]
 
     async def _start_helper(self) -> "HelperLink | None":
         return await (await self.load()).requesters.helper()
 
-    def _note_use(self, change: Change) -> None:
+    def _detect_docker_use(self, change: Change) -> None:
         if change.key.kind == Kind.DOCKER_NETWORK or _is_dockers_attachment(change):
             self._in_use.set()
 
@@ -160,21 +160,21 @@ class DockerFeature(Feature):
         if self.ctx is not None:
             self.ctx.container_names.describer.review()
             self.ctx.container_names.review()
-            await self._review_projects()
+            await self._update_split_projects_alarm()
 
     @on_demand
-    async def _review_projects(self) -> None:
+    async def _update_split_projects_alarm(self) -> None:
         from meshd.runtimes.docker import splitprojects
 
         self.cluster.alarms.update(splitprojects.ALARM, splitprojects.alarm(self.cluster))
 
-    async def _unpause(self, endpoint: EndpointId) -> str:
+    async def _unpause_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None
-        return dockeradvice.unpause(self.cluster.settings.docker, container) if container else ""
+        return dockeradvice.unpause_command(self.cluster.settings.docker, container) if container else ""
 
-    async def _health_log(self, endpoint: EndpointId) -> str:
+    async def _health_log_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.unhealthy.get(endpoint) if self.ctx else None
-        return dockeradvice.health_log(self.cluster.settings.docker, container) if container else ""
+        return dockeradvice.health_log_command(self.cluster.settings.docker, container) if container else ""
 
 
 def _is_dockers_attachment(change: Change) -> bool:

@@ -55,7 +55,7 @@ table ip meshd_names_{udp} {{
 """
 
 
-def identity(key: str) -> int | None:
+def namespace_inode(key: str) -> int | None:
     """Return the inode of the namespace that is mounted at ``key``, or None if there is none."""
     try:
         found = os.lstat(key)
@@ -69,7 +69,7 @@ class Interception:
 
     def __init__(self, key: str) -> None:
         self._key = key
-        self._inode = identity(key)
+        self._inode = namespace_inode(key)
         with contextlib.ExitStack() as stack, _in_namespace(key):
             self.listeners = [
                 stack.enter_context(_with_high_fd(socket.socket(socket.AF_INET, kind)))
@@ -86,7 +86,7 @@ class Interception:
 
     def is_stale(self) -> bool:
         """Return whether Docker has dropped the namespace. Our sockets would keep it alive."""
-        return identity(self._key) != self._inode
+        return namespace_inode(self._key) != self._inode
 
     def client(self, kind: str) -> socket.socket:
         """Open a "udp" or "tcp" socket whose queries reach Docker, or a "probe" socket. Raises OSError."""
@@ -101,7 +101,7 @@ class Interception:
         self._open.close()
 
 
-def netlink_in(key: str) -> Netlink:
+def open_netlink_in_namespace(key: str) -> Netlink:
     """Open a routing socket in the namespace at ``key``. Raises OSError, KernelError."""
     with _in_namespace(key):
         return Netlink()
@@ -114,12 +114,12 @@ def _in_namespace(key: str) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         stack.callback(os.close, home := os.open(_OWN_NAMESPACE, os.O_RDONLY))
         stack.callback(os.close, target := os.open(key, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK))
-        _enter(target)
-        stack.callback(_enter, home)
+        _enter_namespace(target)
+        stack.callback(_enter_namespace, home)
         yield
 
 
-def _enter(namespace: int) -> None:
+def _enter_namespace(namespace: int) -> None:
     if _LIBC.setns(namespace, _CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 

@@ -23,13 +23,13 @@ from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import reserved
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.detach import detach, release_vanished
-from meshd.features.endpoints.reclaim import with_dead_container
+from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, Item
 from meshd.runtimes.docker import binding
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.driver import own_options
+from meshd.runtimes.docker.driver import non_docker_options
 from meshd.runtimes.docker.engine import NAME
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
@@ -69,10 +69,10 @@ async def _network_of(cluster: Cluster, cluster_lock: ClusterLock, pool: Pool) -
     return networks.by_id(cluster, pool.network)
 
 
-async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.PoolGiven:
+async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestPoolResponse:
     """Choose a Docker network's subnet: an existing network's, the requested one, or a free one."""
     cluster = ctx.cluster
-    name = own_options(ask.Options, "ipam-opt", ("network",)).get("network")
+    name = non_docker_options(ask.Options, "ipam-opt", ("network",)).get("network")
     wanted = parse_prefix(ask.Pool, "subnet") if ask.Pool else None
     part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
     found: Item | None
@@ -81,12 +81,12 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.PoolGive
         subnet = _subnet(found, wanted, 6 if ask.V6 else 4)
     else:
         subnet = wanted or _random_free_prefix(cluster, ask.V6)
-        found = binding.with_subnets(cluster, [str(subnet)])
+        found = binding.find_network_by_subnets(cluster, [str(subnet)])
     if part and not (part.version == subnet.version and part.subnet_of(subnet)):  # type: ignore[arg-type]
         raise BadRequest(f"ip-range {part} is outside subnet {subnet}", "choose a range inside the subnet")
     network = found.id if found is not None and name is not None else b""
     data = {} if found is None else {cnm.GATEWAY: f"{_gateway(found, subnet)}/{subnet.prefixlen}"}
-    return cnm.PoolGiven(str(Pool(network, subnet, part)), str(subnet), data)
+    return cnm.RequestPoolResponse(str(Pool(network, subnet, part)), str(subnet), data)
 
 
 def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
@@ -139,7 +139,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
         raise NotFound(f"the network that had subnet {pool.subnet} was removed", hint) from None
     length = pool.subnet.prefixlen
     if gateway:
-        given = _as_gateway(item, pool.subnet, wanted)
+        given = _choose_gateway(item, pool.subnet, wanted)
     # Docker requests each --aux-address before it creates the network. Nothing needs to be reserved, because
     # the new network will exclude that address.
     elif item is None:
@@ -160,7 +160,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may
         # differ.
-        length = Layout.of(item).length_of(ip)
+        length = Layout.of(item).prefix_length_of(ip)
     return {"Address": f"{given}/{length}", "Data": {}}
 
 
@@ -181,7 +181,7 @@ def _parse_requested(text: str, subnet: Prefix) -> Ip | None:
     return address
 
 
-def _as_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
+def _choose_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
     """Return the gateway. For a network that does not exist yet, use ``wanted`` or the first address."""
     if item is None:
         return wanted or subnet.network_address + 1
@@ -202,7 +202,7 @@ async def _detach_stale_holder(endpoint_ctx: EndpointContext, item: Item, ip: by
     for id_ in endpoints_with_address(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
-            await release_vanished(endpoint_ctx, await with_dead_container(cluster, [id_]))
+            await release_vanished(endpoint_ctx, await endpoints_of_dead_containers(cluster, [id_]))
         if attachment is None or not attachment.owner.startswith(f"{OWNER}/"):
             continue
         link = attachment.host_if
@@ -230,5 +230,5 @@ async def release_address(ctx: DockerContext, ask: cnm.ReleaseAddress) -> None:
     except NotFound:
         return
     if item is not None:
-        reserved.drop(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
+        reserved.release_address(cluster, ctx.endpoint_ctx.adoption, item.id, address.packed)
         await _detach_stale_holder(ctx.endpoint_ctx, item, address.packed)

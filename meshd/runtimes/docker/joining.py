@@ -21,7 +21,7 @@ SHORT_ID = 12
 ANSWER_S, BOOTING_ANSWER_S = 3.0, 0.5  # a booting dockerd starts containers before it answers any request
 
 
-class Question(msgspec.Struct, frozen=True):
+class ContainerQuery(msgspec.Struct, frozen=True):
     """The daemon's request to describe the container of an endpoint."""
 
     root: str  # dockerd's data directory, or "" if the daemon does not know it yet
@@ -29,7 +29,7 @@ class Question(msgspec.Struct, frozen=True):
     endpoint: str  # Docker's id for the endpoint
 
 
-class _Member(msgspec.Struct, frozen=True):
+class _NetworkContainer(msgspec.Struct, frozen=True):
     Name: str = ""  # the container's name
     EndpointID: str = ""
 
@@ -38,25 +38,25 @@ class _Network(msgspec.Struct, frozen=True):
     """GET /networks/ID."""
 
     Name: str = ""
-    Containers: dict[str, _Member] | None = None
+    Containers: dict[str, _NetworkContainer] | None = None
 
 
 class _Config(msgspec.Struct, frozen=True):
     Hostname: str = ""
 
 
-class _Saved(msgspec.Struct, frozen=True):
+class _SavedContainerConfig(msgspec.Struct, frozen=True):
     """The part of a container's config.v2.json that ``engine.Container`` lacks."""
 
     Config: _Config = _Config()
 
 
-async def answer(path: str, verb: str, subject: str, *, is_up: bool) -> list[str]:
+async def answer_container_query(path: str, verb: str, subject: str, *, is_up: bool) -> list[str]:
     """Answer "joining" with the container's facts and "member" with its name, or with [] if they are unknown.
 
     ``path`` is Docker's socket. Raises engine.UNANSWERED, trio.TooSlowError.
     """
-    asked = msgspec.json.decode(subject, type=Question)
+    asked = msgspec.json.decode(subject, type=ContainerQuery)
     if verb == "member" and not is_up:
         return []
     with trio.fail_after(ANSWER_S if is_up else BOOTING_ANSWER_S):
@@ -66,11 +66,13 @@ async def answer(path: str, verb: str, subject: str, *, is_up: bool) -> list[str
         ]
         if verb == "member" or not names:
             return names
-        found = await _describe(path, asked, network, names[0])
+        found = await _describe_starting_container(path, asked, network, names[0])
     return [] if found is None else [msgspec.json.encode(found).decode()]
 
 
-async def _describe(path: str, asked: Question, network: _Network, name: str) -> ContainerFacts | None:
+async def _describe_starting_container(
+    path: str, asked: ContainerQuery, network: _Network, name: str
+) -> ContainerFacts | None:
     named = msgspec.json.encode({"name": [f"^/{name.replace('.', '[.]')}$"]}).decode()
     listed = await engine.get(
         path, f"/containers/json?all=true&filters={quote(named)}", list[engine.ContainerSummary]
@@ -79,7 +81,7 @@ async def _describe(path: str, asked: Question, network: _Network, name: str) ->
         return None
     id_ = listed[0].Id
     root = asked.root or (await engine.get(path, "/info", Installation)).DockerRootDir
-    root = Installation(root).verified().DockerRootDir
+    root = Installation(root).with_verified_paths().DockerRootDir
     text = await trio.Path(root, "containers", id_, "config.v2.json").read_bytes()
     container = msgspec.json.decode(text, type=engine.Container)
     # Before the first start, a network is filed under the name or the id by which the user gave it.
@@ -90,7 +92,7 @@ async def _describe(path: str, asked: Question, network: _Network, name: str) ->
     ]
     if len(given) != 1:  # `docker network connect` saves a running container's new network only afterwards
         return None
-    implied = [id_[:SHORT_ID], msgspec.json.decode(text, type=_Saved).Config.Hostname]
+    implied = [id_[:SHORT_ID], msgspec.json.decode(text, type=_SavedContainerConfig).Config.Hostname]
     plugged = msgspec.structs.replace(given[0], DNSNames=[*(given[0].DNSNames or ()), *implied])
     name, aliases = engine.names_of(container, plugged)
     labels = await engine.labels_of(path, container)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from meshd.core.state import compose
 from meshd.errors import Unavailable
 from meshd.features.addresses.former import FormerAddresses
-from meshd.features.diagnose.stopped import LastRun, Question, StoppedContainer, names_of
+from meshd.features.diagnose.stopped import LastRun, StoppedContainer, StoppedContainersQuery, names_of
 from meshd.model import FormerAddress, text_ip
 from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.ownership import OWNER
@@ -23,13 +23,16 @@ from meshd.system.agent.tables import Tables
 
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
-    from meshd.runtimes.docker.datadir import Saved
+    from meshd.runtimes.docker.datadir import SavedContainerConfig
 
 LOST_EXIT_CODE = 255  # after a power cut, dockerd saves this code with the time of its own start
 
 
-async def answer(
-    cluster: Cluster, formers: FormerAddresses, docker: "DockerContext | None", question: Question
+async def list_last_runs(
+    cluster: Cluster,
+    formers: FormerAddresses,
+    docker: "DockerContext | None",
+    question: StoppedContainersQuery,
 ) -> list[LastRun]:
     """Answer the query LAST_RUNS. Raises Unavailable if stopped and removed containers look alike."""
     since = cluster.clock.wall_ms() / 1000 - question.within_s if question.within_s else 0
@@ -53,19 +56,19 @@ def _has_left(tables: Tables, former: FormerAddress) -> bool:
     return former.network in tables.networks and all(each.network != former.network for each in endpoints)
 
 
-def _is_connected(tables: Tables, former: FormerAddress, saved: "Saved") -> bool:
+def _is_connected(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig") -> bool:
     """Return whether a stopped container would join the network again at its next start."""
     networks = (saved.NetworkSettings.Networks or {}).values()
     bound = (binding.existing_network(tables, each.NetworkID) for each in networks)
     return any(each and each.id == former.network for each in bound)
 
 
-def _last_run(tables: Tables, former: FormerAddress, saved: "Saved | None") -> LastRun | None:
+def _last_run(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig | None") -> LastRun | None:
     """Combine a record with Docker's state of a stopped container. Skips `compose run` and laptops."""
-    origin = compose.origin(former.labels)
+    origin = compose.identity_from_labels(former.labels)
     # A container that fails at once has ended before meshd learns its labels.
     if not origin.project and saved and (labels := saved.Config.Labels) and labels.one_off:
-        origin = compose.Origin(labels.project, labels.service, labels.one_off == "True")
+        origin = compose.ComposeIdentity(labels.project, labels.service, labels.one_off == "True")
     if origin.one_off or former.container.runtime not in (OWNER, "cni"):
         return None
     if saved and not _is_connected(tables, former, saved):

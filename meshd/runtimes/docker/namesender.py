@@ -31,10 +31,10 @@ async def send(engines: str, to: socket.socket) -> None:
         trio.SocketStream(trio.socket.from_stdlib_socket(to)) as stream,
         trio.open_nursery() as nursery,
     ):
-        nursery.start_soon(_until_gone, engines, stream.socket, nursery.cancel_scope)
+        nursery.start_soon(_serve_until_disconnect, engines, stream.socket, nursery.cancel_scope)
         while True:
             with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError):
-                async with contextlib.aclosing(engine.follow(engines)) as told:
+                async with contextlib.aclosing(engine.watch_containers(engines)) as told:
                     async for some in told:
                         try:
                             await stream.send_all(msgspec.json.encode(some) + b"\n")
@@ -43,7 +43,9 @@ async def send(engines: str, to: socket.socket) -> None:
             await trio.sleep(RETRY_S)
 
 
-async def _until_gone(engines: str, connection: trio.socket.SocketType, scope: trio.CancelScope) -> None:
+async def _serve_until_disconnect(
+    engines: str, connection: trio.socket.SocketType, scope: trio.CancelScope
+) -> None:
     with contextlib.suppress(ConnectionError):
         _, passed = await helperlink.receive(connection)  # an earlier daemon passes nothing before it goes
         for sock in passed:

@@ -17,9 +17,9 @@ from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.runtimes.docker import driver, ipam, ports
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.responses import refusal, refuse, response
+from meshd.runtimes.docker.responses import error_text_response, response, response_for_error
 from meshd.system.http.body import decode
-from meshd.system.http.credentials import Access
+from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response, audit
 
 NO_METHOD = "404 page not found"
@@ -35,29 +35,35 @@ class Method(NamedTuple):
 
 
 def _constant_method(answer: dict[str, Any]) -> Method:
-    async def call(_ctx: DockerContext, _ask: cnm.Empty) -> dict[str, Any]:
+    async def call(_ctx: DockerContext, _ask: cnm.EmptyBody) -> dict[str, Any]:
         return answer
 
-    return Method(cnm.Empty, call)
+    return Method(cnm.EmptyBody, call)
 
 
 METHODS: dict[str, Method] = {
-    "/Plugin.Activate": Method(cnm.Empty, driver.activate),
+    "/Plugin.Activate": Method(cnm.EmptyBody, driver.activate),
     # With Scope "global", Swarm would manage the networks, and Swarm does not accept this kind of driver.
     "/NetworkDriver.GetCapabilities": _constant_method({"Scope": "local", "ConnectivityScope": "global"}),
     "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
-    "/NetworkDriver.DeleteNetwork": Method(cnm.OfNetwork, driver.delete_network, "docker-network-remove"),
+    "/NetworkDriver.DeleteNetwork": Method(
+        cnm.NetworkIdRequest, driver.delete_network, "docker-network-remove"
+    ),
     "/NetworkDriver.CreateEndpoint": Method(cnm.CreateEndpoint, driver.create_endpoint, "docker-attach"),
-    "/NetworkDriver.EndpointOperInfo": Method(cnm.OfEndpoint, driver.oper_info),
-    "/NetworkDriver.DeleteEndpoint": Method(cnm.OfEndpoint, driver.delete_endpoint, "docker-detach"),
+    "/NetworkDriver.EndpointOperInfo": Method(cnm.EndpointIdRequest, driver.oper_info),
+    "/NetworkDriver.DeleteEndpoint": Method(cnm.EndpointIdRequest, driver.delete_endpoint, "docker-detach"),
     "/NetworkDriver.Join": Method(cnm.Join, driver.join),
-    "/NetworkDriver.Leave": Method(cnm.OfEndpoint, driver.leave),
-    "/NetworkDriver.ProgramExternalConnectivity": Method(cnm.External, ports.program, "docker-publish"),
-    "/NetworkDriver.RevokeExternalConnectivity": Method(cnm.OfEndpoint, ports.revoke, "docker-unpublish"),
+    "/NetworkDriver.Leave": Method(cnm.EndpointIdRequest, driver.leave),
+    "/NetworkDriver.ProgramExternalConnectivity": Method(
+        cnm.ExternalConnectivityRequest, ports.program, "docker-publish"
+    ),
+    "/NetworkDriver.RevokeExternalConnectivity": Method(
+        cnm.EndpointIdRequest, ports.unpublish_ports, "docker-unpublish"
+    ),
     "/NetworkDriver.DiscoverNew": _constant_method({}),  # hosts are discovered by gossip
     "/NetworkDriver.DiscoverDelete": _constant_method({}),
-    "/NetworkDriver.AllocateNetwork": Method(cnm.Empty, driver.not_in_swarm),
-    "/NetworkDriver.FreeNetwork": Method(cnm.Empty, driver.not_in_swarm),
+    "/NetworkDriver.AllocateNetwork": Method(cnm.EmptyBody, driver.refuse_swarm_call),
+    "/NetworkDriver.FreeNetwork": Method(cnm.EmptyBody, driver.refuse_swarm_call),
     "/IpamDriver.GetCapabilities": _constant_method(
         {"RequiresMACAddress": False, "RequiresRequestReplay": False}
     ),
@@ -75,7 +81,7 @@ PATH_MAX_CHARS = 80
 AUDITED = ("NetworkID", "EndpointID", "PoolID", "Address")  # the request fields that go into the audit log
 
 
-class PoolsAsked:
+class PoolRequestLoopDetector:
     """Detects Docker requesting the same pool in an endless loop.
 
     Without --subnet, Docker repeats the request until it gets a pool that overlaps none of the host's routes
@@ -94,7 +100,7 @@ class PoolsAsked:
         if not isinstance(ask, cnm.RequestPool) or ask.Pool or self._times < POOL_ASKED_MAX:
             return
         self._last = None
-        pool = answer.Pool if isinstance(answer, cnm.PoolGiven) else ""
+        pool = answer.Pool if isinstance(answer, cnm.RequestPoolResponse) else ""
         network = (ask.Options or {}).get("network")
         create = f"use {shell.meshctl('docker', 'create', network)}, or " if network else ""
         raise Conflict(
@@ -107,10 +113,10 @@ class PoolsAsked:
 class CnmApi:
     """Answers dockerd. ``handle`` is the request handler for http.Server."""
 
-    def __init__(self, ctx: DockerContext, access: Access, *, log: Any = None) -> None:
+    def __init__(self, ctx: DockerContext, access: AccessPolicy, *, log: Any = None) -> None:
         self._ctx = ctx
         self.access = access
-        self._pools = PoolsAsked()
+        self._pools = PoolRequestLoopDetector()
         self.log = log if log is not None else structlog.get_logger("meshd.cnm")
 
     async def handle(self, request: Request) -> Response:
@@ -118,7 +124,7 @@ class CnmApi:
         started = trio.current_time()
         method = METHODS.get(request.path)
         if method is None:
-            return refusal(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
+            return error_text_response(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
 
         def record(result: str, error: str = "") -> None:
             verb = method.verb or request.path[1:]
@@ -128,12 +134,12 @@ class CnmApi:
             if not self.access.may_change(request.peer):
                 what = f"uid {request.peer.uid} may not use this socket"
                 raise Forbidden(what, "only dockerd, running as root, may use it")
-            ask = cnm.Empty() if method.form is cnm.Empty else decode(request.body, method.form)
+            ask = cnm.EmptyBody() if method.form is cnm.EmptyBody else decode(request.body, method.form)
             answer = await reclaim_and_retry(self._ctx.endpoint_ctx, lambda: method.call(self._ctx, ask))
             self._pools.answered(ask, answer)
         except MeshdError as error:
             record(error.code, error.what)
-            return refuse(error)
+            return response_for_error(error)
         if method.verb and answer is not cnm.UNCHANGED:
             record("ok")
         return response({} if answer is None else answer)

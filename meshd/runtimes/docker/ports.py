@@ -23,30 +23,32 @@ from meshd.system.http.body import convert
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
 
-async def program(ctx: DockerContext, ask: cnm.External) -> cnm.Empty:
+async def program(ctx: DockerContext, ask: cnm.ExternalConnectivityRequest) -> cnm.EmptyBody:
     """Publish a container's ports."""
     cluster = ctx.cluster
     options = ask.Options or {}
-    bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.Binding], "-p")
+    bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.PortBinding], "-p")
     check_count(len(bindings))
     if not bindings:
         return cnm.UNCHANGED
     id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
     if cluster.endpoints[id_].published:
         return cnm.UNCHANGED
-    if (other := _other_gateway(cluster, id_)) is not None:
+    if (other := _other_publishing_endpoint(cluster, id_)) is not None:
         mine, its = (4, 6) if options.get(cnm.IPV4_GATEWAY_ONLY) else (6, 4)
-        ports = _published(cluster, other)
+        ports = _published_ports(cluster, other)
         await amend.redistribute_ports(cluster, {other: _in_family(ports, its), id_: _in_family(ports, mine)})
-        return cnm.Empty()
+        return cnm.EmptyBody()
     fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
     others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
     served = ctx.endpoint_ctx.address_ctx.served
-    await amend.publish_ports(cluster, served, id_, await publish.choose(cluster, served, others, fixed))
-    return cnm.Empty()
+    await amend.publish_ports(
+        cluster, served, id_, await publish.choose_host_ports(cluster, served, others, fixed)
+    )
+    return cnm.EmptyBody()
 
 
-async def revoke(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
+async def unpublish_ports(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> cnm.EmptyBody:
     """Unpublish an endpoint's ports.
 
     If another endpoint of the container publishes the ports in the other IP family, it takes over both
@@ -56,14 +58,14 @@ async def revoke(ctx: DockerContext, ask: cnm.OfEndpoint) -> cnm.Empty:
     id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
     if id_ is None or id_ not in cluster.endpoints or not cluster.endpoints[id_].published:
         return cnm.UNCHANGED
-    if (other := _other_gateway(cluster, id_)) is not None:
-        ports = [*_published(cluster, other), *_published(cluster, id_)]
+    if (other := _other_publishing_endpoint(cluster, id_)) is not None:
+        ports = [*_published_ports(cluster, other), *_published_ports(cluster, id_)]
         await amend.redistribute_ports(cluster, {id_: [], other: ports})
     await amend.publish_ports(cluster, ctx.endpoint_ctx.address_ctx.served, id_, ())
-    return cnm.Empty()
+    return cnm.EmptyBody()
 
 
-def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
+def _other_publishing_endpoint(tables: Tables, id_: EndpointId) -> EndpointId | None:
     """Return another endpoint of the container that has published ports and is on a different network."""
     network = tables.endpoints[id_].network
     for sibling in tables.attachments.in_same_namespace(tables.attachments[id_]):
@@ -73,7 +75,7 @@ def _other_gateway(tables: Tables, id_: EndpointId) -> EndpointId | None:
     return None
 
 
-def _published(tables: Tables, id_: EndpointId) -> list[Publication]:
+def _published_ports(tables: Tables, id_: EndpointId) -> list[Publication]:
     return [*parse_known(tables.endpoints[id_].published)]
 
 
@@ -81,7 +83,7 @@ def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:
     return [msgspec.structs.replace(one, family=family) for one in ports if family in one.families()]
 
 
-def _port(said: cnm.Binding) -> publish.Choice:
+def _port(said: cnm.PortBinding) -> publish.DynamicPortRequest:
     """Parse one -p (--publish) option. Raises BadRequest."""
     protocol = publish.PROTOCOL_NAMES.get(said.Proto)
     if protocol is None:
@@ -92,4 +94,4 @@ def _port(said: cnm.Binding) -> publish.Choice:
         last = max(said.HostPort, said.HostPortEnd)
     where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
     one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
-    return publish.Choice(one, last, anywhere=not said.HostPort)
+    return publish.DynamicPortRequest(one, last, anywhere=not said.HostPort)

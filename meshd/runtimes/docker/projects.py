@@ -18,7 +18,7 @@ WORKING_DIR = "com.docker.compose.project.working_dir"
 VolumeName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*\Z", max_length=255)]
 
 
-class Question(msgspec.Struct, frozen=True):
+class ProjectQuery(msgspec.Struct, frozen=True):
     """Asks for a project's containers, and which of ``volumes`` exist. Decoding validates the names."""
 
     project: Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
@@ -56,18 +56,18 @@ class ComposeContainer(msgspec.Struct, frozen=True):
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """The answer to a ``Question``. The daemon sets each container's ``meshd`` from ``endpoints``."""
+    """The answer to a ``ProjectQuery``. The daemon sets each container's ``meshd`` from ``endpoints``."""
 
     containers: list[ComposeContainer] = []
     volumes: list[str] = []
     endpoints: dict[str, dict[str, str]] = {}  # by container id: the MAC for each of Docker's endpoint ids
 
 
-class _Listed(engine.ContainerSummary, frozen=True):
+class _ListedContainer(engine.ContainerSummary, frozen=True):
     Names: list[str] | None = None  # includes "/CLIENT/ALIAS" for each link to the container
     Image: str = ""
     Status: str = ""  # such as "Up 2 seconds (health: starting)" or "Exited (1) 3 days ago"
-    NetworkSettings: engine.Settings | None = None
+    NetworkSettings: engine.ContainerNetworkSettings | None = None
     Mounts: list[engine.Mount] | None = None
 
 
@@ -79,28 +79,30 @@ class _Volumes(msgspec.Struct, frozen=True):
     Volumes: list[_Volume] | None = None
 
 
-async def read(path: str, question: Question) -> Inventory:
+async def read(path: str, question: ProjectQuery) -> Inventory:
     """Ask the engine whose socket is at ``path``. Raises engine.UNANSWERED, trio.TooSlowError."""
     # The second label also excludes a `docker run` that inherits the first from an image built by Compose.
-    labels = _filter("label", [f"{compose.PROJECT}={question.project}", f"{compose.ONE_OFF}=False"])
+    labels = _filters_parameter(
+        "label", [f"{compose.PROJECT}={question.project}", f"{compose.ONE_OFF}=False"]
+    )
     found = Inventory()
-    for listed in await engine.get(path, f"/containers/json?all=true&{labels}", list[_Listed]):
-        networks = (listed.NetworkSettings or engine.Settings()).Networks or {}
+    for listed in await engine.get(path, f"/containers/json?all=true&{labels}", list[_ListedContainer]):
+        networks = (listed.NetworkSettings or engine.ContainerNetworkSettings()).Networks or {}
         found.containers.append(container := _container(listed, sorted(networks)))
         found.endpoints[container.id] = {
             n.EndpointID: n.MacAddress for n in networks.values() if n.EndpointID
         }
     if question.volumes:  # Docker's filter also matches parts of names
-        similar = await engine.get(path, f"/volumes?{_filter('name', question.volumes)}", _Volumes)
+        similar = await engine.get(path, f"/volumes?{_filters_parameter('name', question.volumes)}", _Volumes)
         found.volumes.extend(sorted({each.Name for each in similar.Volumes or ()} & {*question.volumes}))
     return found
 
 
-def _filter(key: str, values: list[str]) -> str:
+def _filters_parameter(key: str, values: list[str]) -> str:
     return f"filters={quote(msgspec.json.encode({key: values}))}"
 
 
-def _container(listed: _Listed, networks: list[str]) -> ComposeContainer:
+def _container(listed: _ListedContainer, networks: list[str]) -> ComposeContainer:
     labels = listed.Labels or {}
     health = re.search(r"(starting|healthy|unhealthy)\)", listed.Status)
     exit_code = re.search(r"\((-?[0-9]+)\)", listed.Status)
@@ -115,14 +117,14 @@ def _container(listed: _Listed, networks: list[str]) -> ComposeContainer:
         networks=networks,
         meshd=False,
         mounts=[
-            ComposeMount(each.Type, _source(each, labels.get(WORKING_DIR, "")), each.Destination)
+            ComposeMount(each.Type, _mount_source(each, labels.get(WORKING_DIR, "")), each.Destination)
             for each in sorted(listed.Mounts or (), key=lambda each: each.Destination)
             if each.RW and each.Type in ("volume", "bind")
         ],
     )
 
 
-def _source(mount: engine.Mount, folder: str) -> str:
+def _mount_source(mount: engine.Mount, folder: str) -> str:
     if mount.Type == "volume":
         return mount.Name
     path = PurePosixPath(mount.Source)

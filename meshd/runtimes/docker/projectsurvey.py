@@ -16,18 +16,18 @@ from meshd.features.hosts import queries
 from meshd.model import HostId, text_mac
 from meshd.runtimes.docker import engine, projects
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
-from meshd.runtimes.docker.projects import ComposeContainer, Inventory, Question
+from meshd.runtimes.docker.projects import ComposeContainer, Inventory, ProjectQuery
 from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import Call, Query, Route, hosts_named
+from meshd.system.http.route import QueryParameter, RequestContext, Route, hosts_named
 from meshd.system.storage import files
 
 CAPABILITY = "compose"
 UNREACHABLE = "it is unreachable"
 DOCKERD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/snap/docker/current/bin"
-VOLUMES = Query("volumes", "Names of Docker volumes to look for, separated by commas.")
-HOSTS = Query("hosts", "Ask only these hosts: names or ids, separated by commas.")
+VOLUMES = QueryParameter("volumes", "Names of Docker volumes to look for, separated by commas.")
+HOSTS = QueryParameter("hosts", "Ask only these hosts: names or ids, separated by commas.")
 
 StartHelper = Callable[[], Awaitable[HelperLink | None]]
 
@@ -54,15 +54,15 @@ class ComposeProject(msgspec.Struct, frozen=True):
 
 
 # A host may have to wait both for its helper unit and for Docker.
-SURVEY = query.Query("compose", Question, ComposeHost, 2 * engine.ANSWER_S + 1)
+SURVEY = query.Query("compose", ProjectQuery, ComposeHost, 2 * engine.ANSWER_S + 1)
 
 
-async def _show_compose_project(cluster: Cluster, call: Call) -> ComposeProject:
+async def _show_compose_project(cluster: Cluster, call: RequestContext) -> ComposeProject:
     """List a Compose project's containers, volumes and data on all hosts."""
     given = {key: text.split(",") for key, text in call.request.query.items() if text}
     try:
         question = msgspec.convert(
-            {"project": call.path_value, "volumes": given.get("volumes", [])}, Question
+            {"project": call.path_value, "volumes": given.get("volumes", [])}, ProjectQuery
         )
     except msgspec.ValidationError as error:
         raise BadRequest(
@@ -70,7 +70,9 @@ async def _show_compose_project(cluster: Cluster, call: Call) -> ComposeProject:
         ) from None
     named = {host for name in given.get("hosts", ()) for host in hosts_named(cluster, name)}
     hosts = (named or {cluster.me, *cluster.members}) - cluster.gone()
-    answers, errors = await queries.gather(hosts, lambda host: _ask(cluster, host, question))
+    answers, errors = await queries.run_queries_concurrently(
+        hosts, lambda host: _survey_host(cluster, host, question)
+    )
     found = [msgspec.structs.replace(each, host=cluster.host_name(host)) for host, each in answers.items()]
     for host, reason in errors.items():
         name = cluster.host_name(host)
@@ -78,7 +80,7 @@ async def _show_compose_project(cluster: Cluster, call: Call) -> ComposeProject:
     return ComposeProject(sorted(found, key=lambda each: each.host))
 
 
-async def _ask(cluster: Cluster, host: HostId, question: Question) -> ComposeHost:
+async def _survey_host(cluster: Cluster, host: HostId, question: ProjectQuery) -> ComposeHost:
     if host != cluster.me:
         if (member := cluster.members.get(host)) is None or member.state is State.FAILED:
             raise Unavailable(UNREACHABLE)
@@ -86,18 +88,20 @@ async def _ask(cluster: Cluster, host: HostId, question: Question) -> ComposeHos
             raise Unavailable("it runs an earlier version of meshd")
     try:
         return await queries.ask(cluster, host, SURVEY, question)
-    except queries.Unanswered:
+    except queries.NoReplyError:
         raise Unavailable(UNREACHABLE) from None
 
 
-async def answer(cluster: Cluster, start_helper: StartHelper, question: Question) -> ComposeHost:
+async def describe_local_project(
+    cluster: Cluster, start_helper: StartHelper, question: ProjectQuery
+) -> ComposeHost:
     """Describe this host's part of a project. Raises Unavailable rather than leave anything out."""
     data = await trio.to_thread.run_sync(_recorded_data, question.project)
     try:
         found = await _inventory(cluster.settings.docker, start_helper, question)
     except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
         raise Unavailable(f"its Docker does not answer ({engine.describe_error(error)})") from None
-    attached = _attached(cluster, found)
+    attached = _attached_container_ids(cluster, found)
     containers = [msgspec.structs.replace(each, meshd=each.id in attached) for each in found.containers]
     containers.sort(key=lambda each: each.name)
     return ComposeHost(cluster.host_name(cluster.me), "", containers, found.volumes, data)
@@ -111,7 +115,9 @@ def _recorded_data(project: str) -> list[str]:
         raise Unavailable(f"its file {path} is not a world-readable JSON list of names") from None
 
 
-async def _inventory(settings: DockerSettings, start_helper: StartHelper, question: Question) -> Inventory:
+async def _inventory(
+    settings: DockerSettings, start_helper: StartHelper, question: ProjectQuery
+) -> Inventory:
     if not _has_docker(settings.socket):
         return Inventory()
     link = None
@@ -130,7 +136,7 @@ def _has_docker(socket: str) -> bool:
     return is_configured or os.path.exists(socket) or bool(shutil.which("dockerd", os.F_OK, DOCKERD_PATH))
 
 
-def _attached(tables: Tables, found: Inventory) -> set[str]:
+def _attached_container_ids(tables: Tables, found: Inventory) -> set[str]:
     """Return the ids of the containers with a live endpoint. One rebuilt from the kernel has only its MAC."""
     known = {
         text_mac(tables.endpoints[id_].mac) if is_recovered(each) else each.owner.rpartition("/")[2]

@@ -16,11 +16,11 @@ Strings = Annotated[dict[Text, Text], msgspec.Meta(max_length=64)]
 Labels = Annotated[dict[str, Any], msgspec.Meta(max_length=256)]
 
 
-class Empty(msgspec.Struct, frozen=True):
+class EmptyBody(msgspec.Struct, frozen=True):
     """A request whose body is not read, or an empty success response."""
 
 
-UNCHANGED = Empty()  # the response when there was nothing to do; such calls stay out of the audit log
+UNCHANGED = EmptyBody()  # the response when there was nothing to do; such calls stay out of the audit log
 
 
 class PoolData(msgspec.Struct, frozen=True):
@@ -32,13 +32,13 @@ class PoolData(msgspec.Struct, frozen=True):
     AuxAddresses: Strings | None = None
 
 
-class OfNetwork(msgspec.Struct, frozen=True):
+class NetworkIdRequest(msgspec.Struct, frozen=True):
     """A request that names a network, such as DeleteNetwork."""
 
     NetworkID: DockerId
 
 
-class CreateNetwork(OfNetwork, frozen=True):
+class CreateNetwork(NetworkIdRequest, frozen=True):
     """The request of CreateNetwork.
 
     ``Options`` holds Docker's own options. The user's -o options are nested in it under the key GENERIC.
@@ -49,7 +49,7 @@ class CreateNetwork(OfNetwork, frozen=True):
     IPv6Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
 
 
-class OfEndpoint(OfNetwork, frozen=True):
+class EndpointIdRequest(NetworkIdRequest, frozen=True):
     """A request that names an endpoint, such as DeleteEndpoint."""
 
     EndpointID: DockerId
@@ -63,20 +63,20 @@ class Addresses(msgspec.Struct, frozen=True):
     MacAddress: Text = ""
 
 
-class CreateEndpoint(OfEndpoint, frozen=True):
+class CreateEndpoint(EndpointIdRequest, frozen=True):
     """The request of CreateEndpoint. ``Options`` mixes Docker's own options with those of --driver-opt."""
 
     Interface: Addresses | None = None
     Options: Labels | None = None
 
 
-class Join(OfEndpoint, frozen=True):
+class Join(EndpointIdRequest, frozen=True):
     """The request of Join. ``SandboxKey`` is the path of the container's namespace, as dockerd sees it."""
 
     SandboxKey: Annotated[str, msgspec.Meta(max_length=4096)] = ""
 
 
-class Binding(msgspec.Struct, frozen=True):
+class PortBinding(msgspec.Struct, frozen=True):
     """One -p option of a container."""
 
     Proto: Annotated[int, msgspec.Meta(ge=0, le=255)]  # the IP protocol number
@@ -87,7 +87,7 @@ class Binding(msgspec.Struct, frozen=True):
     HostIP: Text = ""  # the host address to publish on, or "" for all of this host's addresses
 
 
-class External(OfEndpoint, frozen=True):
+class ExternalConnectivityRequest(EndpointIdRequest, frozen=True):
     """The request of ProgramExternalConnectivity, which publishes a container's ports."""
 
     Options: Labels | None = None
@@ -154,7 +154,7 @@ class StaticRoute(msgspec.Struct, frozen=True, omit_defaults=True):
     NextHop: str = ""
 
 
-class Joined(msgspec.Struct, frozen=True, omit_defaults=True):
+class JoinResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to Join."""
 
     InterfaceName: MovedDevice
@@ -165,7 +165,7 @@ class Joined(msgspec.Struct, frozen=True, omit_defaults=True):
     DisableGatewayService: bool = False
 
 
-class PoolGiven(msgspec.Struct, frozen=True):
+class RequestPoolResponse(msgspec.Struct, frozen=True):
     """The response to RequestPool. ``Data`` holds the gateway, if the network already has one."""
 
     PoolID: str

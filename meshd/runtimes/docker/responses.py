@@ -8,13 +8,13 @@ from meshd.system.http.exchange import Response
 PLUGIN_JSON = "application/vnd.docker.plugins.v1.2+json"
 
 
-def refuse(error: MeshdError) -> Response:
+def response_for_error(error: MeshdError) -> Response:
     """Build the response that shows an error and its hint to Docker's user."""
     sentence = f"{error.what}; {error.hint}" if error.hint else error.what
-    return refusal(" ".join(sentence.split()))
+    return error_text_response(" ".join(sentence.split()))
 
 
-def refusal(sentence: str, status: int = 200) -> Response:
+def error_text_response(sentence: str, status: int = 200) -> Response:
     """Build an error response. Docker reads Err from network drivers, and Error from IPAM drivers."""
     return response({"Err": sentence, "Error": sentence}, status)
 

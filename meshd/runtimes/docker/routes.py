@@ -9,7 +9,7 @@ from meshd.features.dns.server import Resolver
 from meshd.runtimes.docker import dnswarning
 from meshd.runtimes.docker.containernames import SOCKET
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import Call, Route
+from meshd.system.http.route import RequestContext, Route
 
 
 class DockerDnsShape(msgspec.Struct, frozen=True):
@@ -25,7 +25,7 @@ class DockerDnsShape(msgspec.Struct, frozen=True):
     problem: str
 
 
-async def _show_docker_dns(cluster: Cluster, resolver: Resolver, call: Call) -> DockerDnsShape:
+async def _show_docker_dns(cluster: Cluster, resolver: Resolver, call: RequestContext) -> DockerDnsShape:
     """Show how Docker's containers reach the name server."""
     return DockerDnsShape(
         os.access(Path(cluster.settings.host.run_dir, SOCKET), os.W_OK),

@@ -78,7 +78,7 @@ def _name_keys(sandbox: Sandbox) -> set[tuple[str, str]]:
     return {(network, name) for network, names in sandbox.names.items() for name in names}
 
 
-async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) -> None:
+async def watch_sandboxes(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) -> None:
     """Call ``tell`` with all running containers, and then with each that changes, until the events end.
 
     Raises engine.UNANSWERED or trio.TooSlowError, possibly in an exception group.
@@ -102,7 +102,7 @@ async def follow(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) ->
         return [] if found is None else [found]
 
     async with await engine.connect(path) as stream, trio.open_nursery() as nursery:
-        events = engine.Exchange(stream)
+        events = engine.EngineRequest(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
         listed = await engine.get(path, "/containers/json", list[engine.ContainerSummary])
         await tell([found for each in listed for found in await describe(each.Id)])
@@ -122,13 +122,13 @@ async def _inspect(path: str, container: str) -> Sandbox | None:
     """Describe a container, or return None if Docker does not. One that is gone also has a `die` event."""
     try:
         found = await engine.get(path, f"/containers/{quote(container, safe='')}/json", engine.Container)
-    except (engine.Refused, trio.TooSlowError):
+    except (engine.EngineResponseError, trio.TooSlowError):
         return None
     joined = {name: each for name, each in (found.NetworkSettings.Networks or {}).items() if each.EndpointID}
     return Sandbox(
         container,
         found.NetworkSettings.SandboxKey,
-        {each.NetworkID: _names(found.Name, network, each) for network, each in joined.items()},
+        {each.NetworkID: _resolvable_names(found.Name, network, each) for network, each in joined.items()},
         [re.split("[:/]", link)[-1].lower() for each in joined.values() for link in each.Links or ()],
         found.HostConfig.Dns or [],
         found.ResolvConfPath,
@@ -136,7 +136,7 @@ async def _inspect(path: str, container: str) -> Sandbox | None:
     )
 
 
-def _names(container: str, network: str, plugged: engine.NetworkAttachment) -> list[str]:
+def _resolvable_names(container: str, network: str, plugged: engine.NetworkAttachment) -> list[str]:
     if network == DEFAULT_BRIDGE:
         return []
     short = {container.removeprefix("/"), *(plugged.Aliases or ()), *(plugged.DNSNames or ())}
@@ -151,7 +151,7 @@ async def forwarders(path: str, container: str) -> list[str] | None:
     engine.UNANSWERED, trio.TooSlowError.
     """
     if (found := await _inspect(path, container)) is None:
-        raise engine.Refused(f"Docker does not describe the container {container[:12]}")
+        raise engine.EngineResponseError(f"Docker does not describe the container {container[:12]}")
     text = read_resolv_conf(found) or await fetch_resolv_conf(path, container)
     if listed := _FORWARDERS.search(text):
         return listed[1].decode(errors="replace").split()

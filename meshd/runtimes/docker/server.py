@@ -11,9 +11,9 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.runtimes.docker.feature import DockerFeature
-from meshd.runtimes.docker.responses import refuse
+from meshd.runtimes.docker.responses import response_for_error
 from meshd.system.agent.watchdog import Heartbeat
-from meshd.system.http.credentials import Access
+from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.exchange import Request, Response
 from meshd.system.http.listen import Listeners, open_listeners
 from meshd.system.http.server import ApiServer, Server
@@ -48,10 +48,10 @@ class DockerServer:
     ) -> None:
         self._docker = docker
         self._api: CnmApi | None = None
-        self._access = Access(os.geteuid(), None)
+        self._access = AccessPolicy(os.geteuid(), None)
         self._loop = loop or Heartbeat()
         self._server = Server(
-            self._handle, self._access.may_change, refuse=refuse,
+            self._handle, self._access.may_change, refuse=response_for_error,
             body_max_bytes=BODY_MAX_BYTES, connections=CONNECTIONS, loop=self._loop,
         )  # fmt: skip
         self._path = path

@@ -8,7 +8,7 @@ project's container would reach that container instead of its own project's.
 from collections.abc import Sequence, Set
 from typing import NamedTuple
 
-from meshd.core.state.compose import origin
+from meshd.core.state.compose import identity_from_labels
 from meshd.features.dns.server import Resolver
 from meshd.features.dns.zone import Client
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
@@ -17,7 +17,7 @@ from meshd.runtimes.docker import binding
 from meshd.system.agent.tables import Tables
 
 
-class Holder(NamedTuple):
+class NamedContainer(NamedTuple):
     """A local container to which Docker resolves the name."""
 
     endpoints: Set[EndpointId]  # on meshd's networks
@@ -31,14 +31,16 @@ def meshd_answers(
     caller: Set[EndpointId],
     client: Client,
     name: str,
-    holders: Sequence[Holder],
+    holders: Sequence[NamedContainer],
 ) -> bool:
     """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
     if any(each.endpoints == caller for each in holders):
         return False  # a program may look up its own name to bind to the address
-    services = _services(tables, service_table, client, name)
+    services = _services_named(tables, service_table, client, name)
     others = [
-        each for each in holders if not any(services & service_table.selecting(id_) for id_ in each.endpoints)
+        each
+        for each in holders
+        if not any(services & service_table.services_with_backend(id_) for id_ in each.endpoints)
     ]
     owners = [tables.attachments[id_].owner for id_ in caller if id_ in tables.attachments]
     if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
@@ -48,7 +50,9 @@ def meshd_answers(
         return has_stranger  # Docker knows a container of the caller's project that is no backend
     short = short_form(tables, client, name)
     named = resolver.directory.meaning(client, short).containers
-    in_project = client.project and any(origin(each.labels).project == client.project for each in named)
+    in_project = client.project and any(
+        identity_from_labels(each.labels).project == client.project for each in named
+    )
     return bool(services or (has_stranger and in_project) or resolver.directory.is_vacant(client, name))
 
 
@@ -59,7 +63,7 @@ def short_form(tables: Tables, client: Client, name: str) -> str:
     )
 
 
-def dockers_addresses(tables: Tables, holders: Sequence[Holder]) -> list[bytes]:
+def dockers_addresses(tables: Tables, holders: Sequence[NamedContainer]) -> list[bytes]:
     """Return Docker's answer if all holders are on one meshd network, and otherwise nothing."""
     if len({each.network for each in holders}) != 1:
         return []  # Docker chooses one of the networks
@@ -68,7 +72,7 @@ def dockers_addresses(tables: Tables, holders: Sequence[Holder]) -> list[bytes]:
     return [ip for id_ in there if id_ in tables.endpoints for ip in tables.endpoints[id_].ips]
 
 
-def _services(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
+def _services_named(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
     """Return the services that a client knows as NAME or NAME.NETWORK."""
     return {
         service_id(network, short)
@@ -79,4 +83,6 @@ def _services(tables: Tables, table: ServiceTable, client: Client, name: str) ->
 
 
 def _projects(tables: Tables, ids: Set[EndpointId]) -> set[str]:
-    return {origin(tables.endpoints[id_].labels).project for id_ in ids if id_ in tables.endpoints} - {""}
+    return {
+        identity_from_labels(tables.endpoints[id_].labels).project for id_ in ids if id_ in tables.endpoints
+    } - {""}

@@ -45,5 +45,8 @@ def _projects(tables: Tables, host: HostId) -> set[str]:
         if LABEL not in network.labels or network.driver != "overlay":
             continue
         if not any(tables.has_containers(id_, other) for other in endpoints.hosts_on(id_) - {host}):
-            found |= {compose.origin(endpoints[each].labels).project for each in endpoints.at(id_, host)}
+            found |= {
+                compose.identity_from_labels(endpoints[each].labels).project
+                for each in endpoints.at(id_, host)
+            }
     return found - {""}

@@ -21,7 +21,7 @@ TURN_S = 30.0  # the longest turn; the usual one ends within 0.1 s
 STOPPING_S = 30.0  # how long dockerd may call a container running after it has deleted one of its endpoints
 
 
-class Turns:
+class ContainerStartQueue:
     """Gives starting containers their turns, while ``run`` is running.
 
     ``lacks_address`` says whether a container's start has yet to request an address from meshd.
@@ -54,11 +54,13 @@ class Turns:
             self._watch = watch = OpenWatch(self.installation, stack)
             async with trio.open_nursery() as self._nursery:
                 await self._nursery.start(
-                    watch.run, lambda *args: self._nursery.start_soon(self._opened, *args), self._review
+                    watch.run,
+                    lambda *args: self._nursery.start_soon(self._on_file_opened, *args),
+                    self._prune_watched_containers,
                 )
                 task_status.started(self._nursery.cancel_scope)
 
-    def _review(self) -> None:
+    def _prune_watched_containers(self) -> None:
         """Stop watching the containers that run or were removed."""
         for container, path in self._watch.watched.copy().items():
             runs = ContainerFiles(self.installation, container).is_running()
@@ -79,7 +81,7 @@ class Turns:
                     self._passed.add(files.id)
                     self._enqueue(files)
 
-    def is_held(self, container: str) -> bool:
+    def is_awaiting_turn(self, container: str) -> bool:
         """Return whether a container cannot have sent a request, because it has not had its turn."""
         return container in self._watch.watched and container not in self._passed
 
@@ -92,12 +94,12 @@ class Turns:
         if container == self._current:
             self._scope.cancel()
 
-    async def _will_request(self, files: ContainerFiles) -> bool:
-        return files.may_request_next() and await self._lacks_address(files)
+    async def _will_request_address(self, files: ContainerFiles) -> bool:
+        return files.may_request_address_next() and await self._lacks_address(files)
 
-    async def _opened(self, container: str, fd: int) -> None:
+    async def _on_file_opened(self, container: str, fd: int) -> None:
         files = ContainerFiles(self.installation, container)
-        if await self._will_request(files) and container != self._current:
+        if await self._will_request_address(files) and container != self._current:
             self._passed.discard(container)
             self._enqueue(files).append(fd)
         else:
@@ -117,7 +119,7 @@ class Turns:
             for fd in self._queued.pop(files.id):
                 self._watch.resume(fd)
             with trio.move_on_after(TURN_S) as limit, trio.CancelScope() as self._scope:
-                while await self._will_request(files) and not await self._was_inspected(files):
+                while await self._will_request_address(files) and not await self._was_inspected(files):
                     pass
                 self._passed.discard(files.id)
             if limit.cancelled_caught:

@@ -15,7 +15,7 @@ import trio
 
 from meshd.runtimes.docker import engine
 from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, Installation
-from meshd.runtimes.docker.start_queue import Turns
+from meshd.runtimes.docker.start_queue import ContainerStartQueue
 
 T = TypeVar("T")
 
@@ -27,7 +27,7 @@ STARTS_MAX = 4096
 PING_S, BOOTING_PING_S = 2.0, 0.25
 
 
-class Question(msgspec.Struct, frozen=True):
+class ContainerStartQuery(msgspec.Struct, frozen=True):
     """The subject of the verbs "survey", "hold" and "stopped"."""
 
     installation: Installation
@@ -42,7 +42,7 @@ class Survey(msgspec.Struct, frozen=True):
 
     starting: dict[str, str] = {}
     unseen: dict[str, str] = {}  # those that may be asking without a trace
-    removed: tuple[str, ...] = ()  # those in the Question that no longer exist
+    removed: tuple[str, ...] = ()  # those in the ContainerStartQuery that no longer exist
 
 
 class _Network(msgspec.Struct, frozen=True):
@@ -50,7 +50,7 @@ class _Network(msgspec.Struct, frozen=True):
     Name: str
 
 
-class Starts:
+class StartingContainerFinder:
     """Answers the daemon's requests (dnshelper.py lists them). ``path`` is the path of Docker's socket."""
 
     nursery: trio.Nursery  # runs the turns; only the verb "hold" needs it
@@ -59,7 +59,7 @@ class Starts:
         self._path = path
         self._is_up = is_up  # false if dockerd may still be booting, when it leaves all requests unanswered
         self._networks = frozenset[str]()
-        self._turns: Turns | None = None
+        self._turns: ContainerStartQueue | None = None
         self._turns_scope = trio.CancelScope()
         self._lock = trio.Lock()
         # The networks on which each start of a container has yet to request an address.
@@ -71,42 +71,45 @@ class Starts:
             return await locked(self._path, subject.split(), PING_S if self._is_up() else BOOTING_PING_S)
         if verb == "installation":
             return [msgspec.json.encode(await engine.get(self._path, "/info", Installation)).decode()]
-        asked = msgspec.json.decode(subject, type=Question)
-        self._networks, installation = asked.networks, asked.installation.verified()
+        asked = msgspec.json.decode(subject, type=ContainerStartQuery)
+        self._networks, installation = asked.networks, asked.installation.with_verified_paths()
         running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
         if verb == "stopped":
             saved = {each.id: each.saved() for each in stopped if each.id in asked.containers}
             return [msgspec.json.encode({id_: each for id_, each in saved.items() if each.Name}).decode()]
         if verb == "survey":
-            return [msgspec.json.encode(await self._survey(asked, running, stopped)).decode()]
+            return [msgspec.json.encode(await self._find_candidates(asked, running, stopped)).decode()]
         async with self._lock:
             if asked.booting or self._turns is None or self._turns.installation != installation:
                 self._turns_scope.cancel()
-                self._turns, turns = None, Turns(installation, self._lacks_address, self._unlocked)
+                self._turns, turns = (
+                    None,
+                    ContainerStartQueue(installation, self._lacks_address, self._wait_until_unlocked),
+                )
                 self._turns_scope = await self.nursery.start(turns.run)
                 self._turns = turns
         ours = (each for each in stopped if {"", *asked.networks} & {*each.networks().values()})
         self._turns.hold(ours, filter(CONTAINER_ID.fullmatch, asked.containers))
         return []
 
-    async def _survey(
-        self, asked: Question, running: list[ContainerFiles], stopped: list[ContainerFiles]
+    async def _find_candidates(
+        self, asked: ContainerStartQuery, running: list[ContainerFiles], stopped: list[ContainerFiles]
     ) -> Survey:
         turns = self._turns
-        has_traces = asked.installation.leaves_traces
+        has_traces = asked.installation.has_visible_starts
         ids = {each.id for each in stopped}
         found = [
             each
             for each in stopped
-            if not (turns and turns.is_held(each.id))
+            if not (turns and turns.is_awaiting_turn(each.id))
             # A booting dockerd starts only containers that have run before, and so have networks' ids.
             if (each.is_starting() if has_traces else self._is_up() or any(each.networks().values()))
-            if asked.requested & await self._lacking(each)
+            if asked.requested & await self._networks_awaiting_address(each)
         ]
         if turns and self._is_up():  # the daemon can then check the result before the container runs
             found = [each for each in found if each.id not in turns.overdue] or found
         if has_traces and len(found) == 1:
-            (await self._lacking(found[0])).difference_update(asked.requested)
+            (await self._networks_awaiting_address(found[0])).difference_update(asked.requested)
             if turns and not await self._lacks_address(found[0]):
                 turns.finish(found[0].id)
         names = {each.id: each.name() for each in found[:LISTED_MAX]}
@@ -115,13 +118,13 @@ class Starts:
         removed = tuple(id_ for id_ in asked.containers if id_ not in ids and id_ not in unseen)
         return Survey(names, unseen, removed) if has_traces else Survey({}, names | unseen, removed)
 
-    async def _lacking(self, files: ContainerFiles) -> set[str]:
+    async def _networks_awaiting_address(self, files: ContainerFiles) -> set[str]:
         """Return the networks on which a container's current or next start has yet to request an address."""
         given = files.networks()  # dockerd may add these without the file's coarse time changing
         if (start := (files.id, files.saved_ns(), *given)) not in self._unrequested:
             ids = {*given.values()}
             if "" in ids:  # before its first start, a container has only the names or ids that the user gave
-                known = await self._get("/networks", list[_Network]) or ()
+                known = await self._get_from_engine("/networks", list[_Network]) or ()
                 ids |= {each.Id for each in known if given.keys() & {each.Name, each.Id, each.Id[:12]}}
             if len(self._unrequested) > STARTS_MAX:
                 del self._unrequested[next(iter(self._unrequested))]
@@ -129,13 +132,13 @@ class Starts:
         return self._unrequested[start]
 
     async def _lacks_address(self, files: ContainerFiles) -> bool:
-        return bool(self._networks & await self._lacking(files))
+        return bool(self._networks & await self._networks_awaiting_address(files))
 
-    async def _unlocked(self, container: str) -> None:
+    async def _wait_until_unlocked(self, container: str) -> None:
         # This request waits for the container's lock. Unlike an inspection, it opens no watched file.
-        await self._get(f"/containers/{container}/stats?stream=false&one-shot=true", object)
+        await self._get_from_engine(f"/containers/{container}/stats?stream=false&one-shot=true", object)
 
-    async def _get(self, what: str, form: type[T]) -> T | None:
+    async def _get_from_engine(self, what: str, form: type[T]) -> T | None:
         limit = trio.move_on_after(math.inf if self._is_up() else PING_S)
         with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError), limit:
             return await engine.get(self._path, what, form)

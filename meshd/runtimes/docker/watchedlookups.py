@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.features.dns import client, message
-from meshd.features.dns.resolvconf import servers
+from meshd.features.dns.resolvconf import parse_server_addresses
 from meshd.features.dns.server import Resolver
-from meshd.features.dns.watch import Watch
+from meshd.features.dns.watch import LookupWatcher
 
 
 class WatchedLookups:
@@ -24,7 +24,7 @@ class WatchedLookups:
     def __init__(
         self,
         resolver: Resolver,
-        watch: Callable[[], Watch | None],
+        watch: Callable[[], LookupWatcher | None],
         forwarders: Callable[[str], Awaitable[Sequence[str] | None]],
         addresses: Callable[[], Sequence[str]],
     ) -> None:
@@ -53,11 +53,11 @@ class WatchedLookups:
         found = list[str]()
         for each in forwarders or NAME_SERVERS[:1]:
             if each.startswith("host("):
-                found += servers([each.removeprefix("host(").removesuffix(")")])
+                found += parse_server_addresses([each.removeprefix("host(").removesuffix(")")])
             elif each in NAME_SERVERS:
                 found += resolver.upstream_for(each)
             else:
-                for server in filter(self._is_reachable, servers([each])):
+                for server in filter(self._is_reachable, parse_server_addresses([each])):
                     found += resolver.upstream_for(server) if server in resolver.redirected else [server]
         return [*dict.fromkeys(found)]
 

@@ -12,7 +12,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 
-from meshd.runtimes.kubernetes.protocol import Block
+from meshd.runtimes.kubernetes.protocol import IpBlock
 
 Span = tuple[int, int]
 """The first address of a range, and the first one after it."""
@@ -23,43 +23,47 @@ def number(ip: bytes) -> int:
     return int.from_bytes(b"\1" + ip)
 
 
-def packed(address: int) -> bytes:
+def int_to_packed_ip(address: int) -> bytes:
     """Return the packed form of an address's number."""
     return address.to_bytes(address.bit_length() // 8 + 1)[1:]
 
 
-def span(cidr: str) -> Span:
+def cidr_range(cidr: str) -> Span:
     """Return the addresses of a CIDR. Raises ValueError."""
     network = ipaddress.ip_network(cidr, strict=False)
     first = number(network.network_address.packed)
     return first, first + (1 << network.max_prefixlen - network.prefixlen)
 
 
-FAMILIES = {4: span("0.0.0.0/0"), 6: span("::/0")}
+FAMILIES = {4: cidr_range("0.0.0.0/0"), 6: cidr_range("::/0")}
 
 
-class BlockList:
-    """The addresses of a rule's ipBlocks. A malformed block has none. Create it with ``block_list``."""
+class IpBlockList:
+    """The addresses of a rule's ipBlocks. A malformed block has none. See ``shared_ip_block_list``."""
 
-    def __init__(self, blocks: Iterable[Block]) -> None:
+    def __init__(self, blocks: Iterable[IpBlock]) -> None:
         plain: list[Span] = []
         self._holed: list[tuple[Span, list[int]]] = []  # the blocks with exceptions, and the edges of those
         for block in blocks:
             with contextlib.suppress(ValueError):
                 if block.exceptions:
-                    self._holed.append((span(block.cidr), _edges(map(span, block.exceptions))))
+                    self._holed.append(
+                        (cidr_range(block.cidr), _range_boundaries(map(cidr_range, block.exceptions)))
+                    )
                 else:
-                    plain.append(span(block.cidr))
-        self._plain = _edges(plain)
-        self.edges = _edges([*plain, *(piece for each in self._holed for piece in _without(*each))])
+                    plain.append(cidr_range(block.cidr))
+        self._plain = _range_boundaries(plain)
+        self.edges = _range_boundaries(
+            [*plain, *(piece for each in self._holed for piece in _subtract_ranges(*each))]
+        )
         """The sorted addresses at which a matching range begins or has ended."""
 
     def __contains__(self, ip: bytes) -> bool:
-        return _within(self.edges, number(ip))
+        return _is_in_ranges(self.edges, number(ip))
 
     def ranges(self) -> Iterator[Span]:
         """Yield the matching ranges that are less than a whole address family, in order."""
-        return (each for each in _spans(self.edges) if each not in FAMILIES.values())
+        return (each for each in _boundaries_to_ranges(self.edges) if each not in FAMILIES.values())
 
     def covers(self, version: int) -> bool:
         """Return whether all addresses of an IP version match."""
@@ -72,37 +76,37 @@ class BlockList:
         """
         nics = [*map(number, own)]
         return any(
-            _within(self._plain, address)
+            _is_in_ranges(self._plain, address)
             or any(
-                first <= address < end and not any(_within(holes, each) for each in (address, *nics))
+                first <= address < end and not any(_is_in_ranges(holes, each) for each in (address, *nics))
                 for (first, end), holes in self._holed
             )
             for address in (number(ip), *nics)
-            if _within(self.edges, address)
+            if _is_in_ranges(self.edges, address)
         )
 
 
-_IN_USE = weakref.WeakValueDictionary[tuple[Block, ...], BlockList]()
+_IN_USE = weakref.WeakValueDictionary[tuple[IpBlock, ...], IpBlockList]()
 
 
-def block_list(blocks: tuple[Block, ...]) -> BlockList:
+def shared_ip_block_list(blocks: tuple[IpBlock, ...]) -> IpBlockList:
     """Return one object for all equal lists, because clusters often copy a list into every namespace."""
-    return _IN_USE.get(blocks) or _IN_USE.setdefault(blocks, BlockList(blocks))
+    return _IN_USE.get(blocks) or _IN_USE.setdefault(blocks, IpBlockList(blocks))
 
 
-def disjoint(lists: Iterable[BlockList]) -> Iterator[tuple[Span, frozenset[BlockList]]]:
+def disjoint_ranges(lists: Iterable[IpBlockList]) -> Iterator[tuple[Span, frozenset[IpBlockList]]]:
     """Yield ranges that do not overlap, each with the lists that match it. Whole families are left out."""
-    toggled: dict[int, list[BlockList]] = defaultdict(list)
+    toggled: dict[int, list[IpBlockList]] = defaultdict(list)
     for blocks in {*lists}:
         for edge in itertools.chain.from_iterable(blocks.ranges()):
             toggled[edge].append(blocks)
-    matching = frozenset[BlockList]()
+    matching = frozenset[IpBlockList]()
     for first, end in itertools.pairwise(sorted(toggled)):
         if matching := matching.symmetric_difference(toggled[first]):
             yield (first, end), matching
 
 
-def _edges(spans: Iterable[Span]) -> list[int]:
+def _range_boundaries(spans: Iterable[Span]) -> list[int]:
     edges: list[int] = []
     for first, end in sorted(spans):
         if edges and first <= edges[-1]:
@@ -112,15 +116,15 @@ def _edges(spans: Iterable[Span]) -> list[int]:
     return edges
 
 
-def _spans(edges: Sequence[int]) -> Iterator[Span]:
+def _boundaries_to_ranges(edges: Sequence[int]) -> Iterator[Span]:
     return zip(edges[::2], edges[1::2], strict=True)
 
 
-def _within(edges: Sequence[int], address: int) -> bool:
+def _is_in_ranges(edges: Sequence[int], address: int) -> bool:
     return bisect.bisect_right(edges, address) % 2 == 1
 
 
-def _without(whole: Span, holes: Sequence[int]) -> Iterator[Span]:
+def _subtract_ranges(whole: Span, holes: Sequence[int]) -> Iterator[Span]:
     first, end = whole
     edges = [first, *(min(max(each, first), end) for each in holes), end]
-    return (each for each in _spans(edges) if each[0] < each[1])
+    return (each for each in _boundaries_to_ranges(edges) if each[0] < each[1])

@@ -44,7 +44,7 @@ from meshd.features.policy.nftables.templates import (
     PORT,
     PROTOCOL,
     render,
-    words,
+    template_vars,
 )
 
 WAYS = {"ingress": IN, "egress": OUT}
@@ -261,12 +261,12 @@ def _inet_chains() -> str:
     text = _INET
     masqueraded = f"{OWN_CALL_TTL}-{MASQUERADED_TTL}"
     for version in ADDRESSES:
-        ip = words(IN, version)["ip"]
+        ip = template_vars(IN, version)["ip"]
         query = f"{ip} saddr . ct original {ip} daddr"
         nobody = f"{ip} saddr & {'0.0.0.0' if version == 4 else '::'}"
         text += render(
             _VERSION,
-            words(IN, version),
+            template_vars(IN, version),
             discovery=_DISCOVERY,
             name_port=names.NAME_PORT,
             query=query,
@@ -274,9 +274,11 @@ def _inet_chains() -> str:
         )
     for way, opened in itertools.product((IN, OUT), repeat=2):
         name = f"{opened}_{'request' if way == opened else 'reply'}"
-        text += render(_AUDIENCE, words(way, 4, opened), name=name)
+        text += render(_AUDIENCE, template_vars(way, 4, opened), name=name)
         for version, ttl in ((4, "ip ttl"), (6, "ip6 hoplimit")):
-            text += render(_ASK, words(way, version, opened), name=name, ttl=ttl, masqueraded=masqueraded)
+            text += render(
+                _ASK, template_vars(way, version, opened), name=name, ttl=ttl, masqueraded=masqueraded
+            )
     return text
 
 

@@ -18,10 +18,10 @@ from meshd.core.state.pods import full_name, is_primary
 from meshd.errors import Conflict, KernelError, StateError, Unavailable
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, NetworkId
 from meshd.runtimes.kubernetes import labels, protocol
-from meshd.runtimes.kubernetes.link import Link
+from meshd.runtimes.kubernetes.link import WatcherConnection
 from meshd.runtimes.kubernetes.pods import Pods
-from meshd.runtimes.kubernetes.protocol import Contact, LocalPod, Update
-from meshd.runtimes.kubernetes.saved import Confirmed, Entry, PortEntry, SavedRules
+from meshd.runtimes.kubernetes.protocol import ApiServerStatus, LocalPod, Update
+from meshd.runtimes.kubernetes.saved import ConfirmationTime, Entry, PortEntry, SavedRules
 from meshd.runtimes.kubernetes.tables import PodTables
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
@@ -50,13 +50,13 @@ class PodEnforcer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.tables = PodTables(self._attaching)
+        self.tables = PodTables(self._prepare_attach)
         self.pods: Pods | None = None  # None while enforcement is off
         # The Unix time at which the rules were last known to be current.
         self.confirmed_at: float | None = None
         self.since = 0.0  # the monotonic time at which enforcement was switched on, or the daemon started
-        self.link = self._new_link()
-        self._contact = Contact(None)
+        self.link = self._new_watcher_link()
+        self._contact = ApiServerStatus(None)
         self._switching = trio.Lock()
         self._running = trio.CancelScope()
         self._networks: set[NetworkId] = set()  # the pod networks
@@ -84,21 +84,21 @@ class PodEnforcer:
 
     def at_start(self) -> None:
         """Resume enforcement. Call this before the reconciler starts, or it would remove the barrier."""
-        if self._marker.exists() or self._saved.path.exists():
+        if self._enabled_marker_path.exists() or self._saved_rules.path.exists():
             self._start()
 
     def resume_if_set_up(self) -> None:
         """Resume enforcement if the watcher is set up, although this host has lost its state directory."""
-        if self.pods is not None or self._switching.locked() or self._obstacle():
+        if self.pods is not None or self._switching.locked() or self._why_unenforceable():
             return
-        if self.link.path.exists() and not self._marker.with_name(OFF_MARKER).exists():
+        if self.link.path.exists() and not self._enabled_marker_path.with_name(OFF_MARKER).exists():
             log.info("enforcing NetworkPolicy, because the watcher is set up")
             self._start()
 
     async def switch(self, *, on: bool) -> None:
         """Switch enforcement on or off, also for later boots. Raises Conflict, Unavailable or KernelError."""
         async with self._switching:
-            if on and (obstacle := self._obstacle()):
+            if on and (obstacle := self._why_unenforceable()):
                 what = f"NetworkPolicy cannot be enforced: {obstacle}; enforcement was not switched on"
                 raise Conflict(what, "run the pods on a network created with --kubernetes")
             self._cluster.check_bridge_netfilter()
@@ -106,7 +106,7 @@ class PodEnforcer:
                 what = f"NetworkPolicy cannot be enforced: {NO_BRIDGE_NETFILTER}; nothing was changed"
                 raise Unavailable(what, f"run: {LOAD_MODULE}")
             with trio.CancelScope(shield=True):
-                await self._mark(on=on)
+                await self._save_enabled_state(on=on)
                 if on and self.pods is None:
                     self._start()
                 elif not on:
@@ -117,7 +117,7 @@ class PodEnforcer:
             raise self.tables.error
 
     @contextlib.asynccontextmanager
-    async def admitting(self, pod: Pod) -> AsyncIterator[LocalPod]:
+    async def admit_with_rules(self, pod: Pod) -> AsyncIterator[LocalPod]:
         """Fetch a pod's rules, so that an attach inside the block enforces them. Raises Unavailable."""
         key = full_name(pod.name, pod.namespace)
         self._admitting[key] += 1
@@ -136,7 +136,7 @@ class PodEnforcer:
             yield entry
         finally:
             self._admitting -= Counter([key])
-            self.link.retrack()
+            self.link.update_tracked_pods()
             self._relabel_soon({key})
 
     def endpoint_changed(self, id_: EndpointId) -> None:
@@ -171,7 +171,7 @@ class PodEnforcer:
             for endpoint in self._cluster.endpoints.on(id_):
                 self.endpoint_changed(endpoint)
 
-    def _obstacle(self) -> str:
+    def _why_unenforceable(self) -> str:
         """Return why this node's pods are beyond the reach of the rules, or ""."""
         cluster = self._cluster
         if not any(is_kubernetes(each) and not each.removing for each in cluster.networks.values()):
@@ -190,18 +190,20 @@ class PodEnforcer:
                 await labels.relabel(cluster, id_, LocalPod(endpoint.pod_uid))
 
     @cached_property
-    def _saved(self) -> SavedRules:
+    def _saved_rules(self) -> SavedRules:
         return SavedRules(Path(self._cluster.settings.host.run_dir), self._snapshot)
 
     @property
-    def _marker(self) -> Path:
+    def _enabled_marker_path(self) -> Path:
         return Path(self._cluster.settings.host.state_dir, MARKER)
 
-    def _new_link(self) -> Link:
-        return Link(Path(self._cluster.settings.host.run_dir, protocol.SOCKET), self._wanted, self._receive)
+    def _new_watcher_link(self) -> WatcherConnection:
+        return WatcherConnection(
+            Path(self._cluster.settings.host.run_dir, protocol.SOCKET), self._pods_to_track, self._receive
+        )
 
     @contextlib.contextmanager
-    def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
+    def _prepare_attach(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
         if self.pods is not None and endpoint.network in self._networks:
             self.pods.put_endpoint(id_, endpoint, attachment.host_if)
         self._coming.add(id_)
@@ -211,10 +213,10 @@ class PodEnforcer:
             self._coming.remove(id_)
             self.endpoint_changed(id_)
 
-    async def _mark(self, *, on: bool) -> None:
+    async def _save_enabled_state(self, *, on: bool) -> None:
         def write() -> None:
-            off = self._marker.with_name(OFF_MARKER)
-            new, old = (self._marker, off) if on else (off, self._marker)
+            off = self._enabled_marker_path.with_name(OFF_MARKER)
+            new, old = (self._enabled_marker_path, off) if on else (off, self._enabled_marker_path)
             files.write(new, "")
             with files.as_state_errors(old):
                 old.unlink(missing_ok=True)
@@ -226,7 +228,7 @@ class PodEnforcer:
             raise Unavailable(f"{error.cause}; nothing was changed", error.hint) from None
 
     def _start(self) -> None:
-        entries = self._saved.read()
+        entries = self._saved_rules.read()
         self.since = self._cluster.clock.now()
         self.pods = pods = Pods(self.tables)
         for entry in entries:
@@ -242,17 +244,17 @@ class PodEnforcer:
             self.network_changed(network)
         self.tables.pending = pods.rules is None
         pods.on_interface = self._interface_changed
-        self._saved.rewrite()
+        self._saved_rules.rewrite()
         self._relabel_soon(pods.local())
-        self._running, self.link = trio.CancelScope(), self._new_link()
+        self._running, self.link = trio.CancelScope(), self._new_watcher_link()
         self._cluster.tasks.spawn(self._run, pods, self._running)
 
     def _stop(self) -> None:
         self._running.cancel()
         (self.pods or Pods(self.tables)).clear()
-        self.pods, self.confirmed_at, self._contact, self._networks = None, None, Contact(None), set()
+        self.pods, self.confirmed_at, self._contact, self._networks = None, None, ApiServerStatus(None), set()
         self.tables.pending = False
-        self._saved.delete()
+        self._saved_rules.delete()
 
     async def _run(self, pods: Pods, scope: trio.CancelScope) -> None:
         with scope:
@@ -261,13 +263,13 @@ class PodEnforcer:
                 while True:
                     self._wake = trio.Event()
                     try:
-                        await self._tend(pods)
+                        await self._maintain_labels_and_ports(pods)
                     except (KernelError, Unavailable) as error:
                         log.warning("cannot update the pods' records", error=error.what, seldom=True)
                     with trio.move_on_after(TEND_S):
                         await self._wake.wait()
 
-    async def _tend(self, pods: Pods) -> None:
+    async def _maintain_labels_and_ports(self, pods: Pods) -> None:
         """Copy changed labels to the endpoints, and forget the bridge ports that have been deleted."""
         cluster = self._cluster
         if ports := pods.unrecorded_ports():
@@ -283,41 +285,41 @@ class PodEnforcer:
             except Unavailable:
                 self._relabel.add(key)
                 raise
-        if not self._marker.exists():  # the state directory was lost while the pods kept running
+        if not self._enabled_marker_path.exists():  # the state directory was lost while the pods kept running
             async with self._switching:
-                await self._mark(on=True)
+                await self._save_enabled_state(on=True)
 
     def _relabel_soon(self, keys: set[str]) -> None:
         if keys:
             self._relabel |= keys
             self._wake.set()
 
-    def _wanted(self) -> set[str]:
+    def _pods_to_track(self) -> set[str]:
         return {*self._admitting, *(self.pods.local() if self.pods else ())}
 
     def _interface_changed(self, port: str) -> None:
         interface = self.pods.interfaces.get(port) if self.pods else None
-        self._saved.append(PortEntry(port, interface))
+        self._saved_rules.append(PortEntry(port, interface))
         if interface is not None and interface.ips:
             self.link.require(interface.pod)
             self._relabel_soon({interface.pod})
         else:
-            self.link.retrack()
+            self.link.update_tracked_pods()
 
-    def _receive(self, message: Update | Contact) -> None:
+    def _receive(self, message: Update | ApiServerStatus) -> None:
         if self.pods is None:
             return
         if isinstance(message, Update):
             self._relabel_soon(self.pods.apply(message))
             self.tables.pending = False
-            self._saved.append(message)
+            self._saved_rules.append(message)
             if not message.full:
                 return
-            message = Contact(0.0)
+            message = ApiServerStatus(0.0)
         self._contact = message
         if message.age_s is not None and self.pods.rules is not None:
             self.confirmed_at = self._now() - message.age_s
-            self._saved.append(Confirmed(self.confirmed_at))
+            self._saved_rules.append(ConfirmationTime(self.confirmed_at))
 
     def _snapshot(self) -> Iterator[Entry]:
         if self.pods is not None:
@@ -325,7 +327,7 @@ class PodEnforcer:
             if self.pods.rules is not None:
                 yield self.pods.rules.snapshot()
         if self.confirmed_at is not None:
-            yield Confirmed(self.confirmed_at)
+            yield ConfirmationTime(self.confirmed_at)
 
     def _now(self) -> float:
         return self._cluster.clock.wall_ms() / 1000

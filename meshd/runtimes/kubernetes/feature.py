@@ -11,7 +11,7 @@ from meshd.runtimes.kubernetes.verdicts import QUERY, Verdicts
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks, Job
 from meshd.system.http.route import Route
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
@@ -24,7 +24,7 @@ async def _routes() -> Sequence[Route]:
 class KubernetesFeature(Feature):
     """Enforces NetworkPolicy objects for this node's pods."""
 
-    routes = (Deferred(("/v1/kubernetes",), _routes),)
+    routes = (DeferredHandlers(("/v1/kubernetes",), _routes),)
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -49,5 +49,5 @@ class KubernetesFeature(Feature):
                 Job(partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing),
             ],
             queries=[QUERY.answered_by(self.verdicts.answer)],
-            checks=[partial(health.findings, cluster, enforcer)],
+            checks=[partial(health.doctor_findings, cluster, enforcer)],
         )

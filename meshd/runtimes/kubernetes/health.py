@@ -57,7 +57,7 @@ def state(enforcer: PodEnforcer) -> NetworkPolicyShape:
     )
 
 
-def findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding]:
+def doctor_findings(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Finding]:
     """Say whether policies are enforced, if there is a pod network. Alarms report all faults."""
     now = state(enforcer)
     if now.enforcing:
@@ -138,7 +138,11 @@ def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alarm]:
         for key, entry in sorted(running.items())
         for id_ in pods.local_endpoints(key)[:1]
         if entry and id_ in cluster.endpoints and id_ in cluster.attachments
-        if (omitted := labels.recombine(cluster.endpoints[id_], cluster.attachments[id_], entry).omitted)
+        if (
+            omitted := labels.replace_pod_labels(
+                cluster.endpoints[id_], cluster.attachments[id_], entry
+            ).omitted
+        )
     ]
     if incomplete:
         summary = (

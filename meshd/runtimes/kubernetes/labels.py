@@ -7,13 +7,13 @@ import msgspec
 
 from meshd.core.state import labels
 from meshd.core.state.labels import Labels
-from meshd.features.endpoints.records import next_version, own_item
+from meshd.features.endpoints.records import local_endpoint_record, next_version
 from meshd.model import Attachment, Endpoint, EndpointId, Kind
 from meshd.runtimes.kubernetes.protocol import LocalPod
 from meshd.system.agent.cluster import Cluster
 
 
-class Combined(NamedTuple):
+class CombinedLabels(NamedTuple):
     """An endpoint's labels, including those of its pod."""
 
     labels: Labels
@@ -21,7 +21,7 @@ class Combined(NamedTuple):
     omitted: tuple[str, ...]  # the keys of the pod's labels that exceed the limits of an endpoint
 
 
-def combine(given: Labels, of_pod: Mapping[str, str]) -> Combined:
+def combine(given: Labels, of_pod: Mapping[str, str]) -> CombinedLabels:
     """Add a pod's labels to those that the CNI request has ``given``, which take precedence.
 
     If not all fit, the shortest are kept, because controllers generate the long ones.
@@ -38,10 +38,10 @@ def combine(given: Labels, of_pod: Mapping[str, str]) -> Combined:
         if room >= 0 and len(found) < labels.LABELS_MAX:
             found.append(label)
             copied.append(key)
-    return Combined(tuple(sorted(found)), tuple(sorted(copied)), tuple(sorted(new.keys() - copied)))
+    return CombinedLabels(tuple(sorted(found)), tuple(sorted(copied)), tuple(sorted(new.keys() - copied)))
 
 
-def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Combined:
+def replace_pod_labels(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> CombinedLabels:
     """Replace the labels that an endpoint has copied from its pod."""
     given = tuple(each for each in endpoint.labels if each.partition("=")[0] not in attachment.pod_labels)
     return combine(given, pod.labels)
@@ -50,7 +50,7 @@ def recombine(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> Comb
 async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
     async with cluster.locks.endpoint_lock(id_):
-        first = own_item(cluster, id_)
+        first = local_endpoint_record(cluster, id_)
         second = cluster.store.get(Kind.ATTACHMENT, id_)
         if not (
             first and isinstance(first.body, Endpoint) and second and isinstance(second.body, Attachment)
@@ -58,7 +58,7 @@ async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
             return
         if first.body.pod_uid not in ("", pod.uid):
             return
-        combined = recombine(first.body, second.body, pod)
+        combined = replace_pod_labels(first.body, second.body, pod)
         bodies = (
             (first, msgspec.structs.replace(first.body, labels=combined.labels, pod_uid=pod.uid)),
             (second, msgspec.structs.replace(second.body, pod_labels=combined.copied)),

@@ -10,12 +10,12 @@ import trio
 
 from meshd.runtimes.kubernetes import protocol
 from meshd.runtimes.kubernetes.protocol import (
-    Answer,
-    Contact,
+    ApiServerStatus,
     FromDaemon,
     FromWatcher,
     Hello,
     Track,
+    TrackReply,
     Untrack,
     Update,
 )
@@ -26,14 +26,17 @@ CONNECT_S = 2.0  # how long CNI ADD waits for a watcher that is restarting
 NOT_RUNNING = "the watcher is not running"
 
 
-class Link:
+class WatcherConnection:
     """Keeps a connection to the watcher's socket.
 
     ``wanted`` returns the keys of the pods to track. ``receive`` gets the updates and contact reports.
     """
 
     def __init__(
-        self, path: Path, wanted: Callable[[], Iterable[str]], receive: Callable[[Update | Contact], None]
+        self,
+        path: Path,
+        wanted: Callable[[], Iterable[str]],
+        receive: Callable[[Update | ApiServerStatus], None],
     ) -> None:
         self.problem = NOT_RUNNING  # why there is no connection; empty while the watcher is answering
         self.path = path
@@ -70,7 +73,7 @@ class Link:
         finally:
             del self._waiting[request]
 
-    def retrack(self) -> None:
+    def update_tracked_pods(self) -> None:
         """Tell the watcher that ``wanted`` has changed."""
         if self._outbox is None:
             return
@@ -137,7 +140,7 @@ class Link:
                 if isinstance(message, Update) and not (has_full := has_full or message.full):
                     raise msgspec.DecodeError("the first update is not a full one")
                 self.problem = ""
-                if not isinstance(message, Answer):
+                if not isinstance(message, TrackReply):
                     self._receive(message)
                 elif waiting := self._waiting.get(message.request):
                     waiting.send_nowait(message.problem)

@@ -14,16 +14,16 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from meshd.core.plan.elements import Element, for_ip
+from meshd.core.plan.elements import Element, set_name_for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.nftables.chains import FIRST_CLASS
-from meshd.features.policy.nftables.classes import Index
+from meshd.features.policy.nftables.classes import SetMultimap
 from meshd.runtimes.kubernetes import blocks
-from meshd.runtimes.kubernetes.blocks import BlockList
+from meshd.runtimes.kubernetes.blocks import IpBlockList
 from meshd.runtimes.kubernetes.chains import WAYS
-from meshd.runtimes.kubernetes.ports import BLOCK_PORTS, EVERYTHING, Ports, pieces, resolve
+from meshd.runtimes.kubernetes.ports import BLOCK_PORTS, EVERYTHING, Ports, resolve, split_for_map_elements
 from meshd.runtimes.kubernetes.protocol import LocalPod, NamedPort
-from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Permit, Remote, Rules
+from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Permit, RemotePeer, Rules
 
 PermitKey = tuple[str, int]
 """A policy, and the position of one of its permits."""
@@ -38,19 +38,19 @@ _NFPROTO = {4: 2, 6: 10}
 _NUMBERS = range(FIRST_CLASS, 0xFFFF_0000)
 
 
-class _Subject(NamedTuple):
+class _LocalPodGroup(NamedTuple):
     """The local pods that one policy treats alike."""
 
     policy: str
     ports: tuple[NamedPort, ...]  # those of their ports that the policy's ingress rules name
 
 
-_Audience = frozenset[_Subject]
+_Audience = frozenset[_LocalPodGroup]
 
 T = TypeVar("T")
 
 
-class _Numbered(Generic[T]):
+class _SetNumberAllocator(Generic[T]):
     """Numbers sets for as long as an owner uses them.
 
     A number is a hash, so a restarted daemon computes those that the kernel already has.
@@ -58,11 +58,11 @@ class _Numbered(Generic[T]):
 
     def __init__(self, choices: range) -> None:
         self.numbers: dict[frozenset[T], int] = {}
-        self.containing: Index[T, frozenset[T]] = Index()
+        self.containing: SetMultimap[T, frozenset[T]] = SetMultimap()
         self._choices = choices
         self._taken: set[int] = set()
         self._used_by: dict[Hashable, tuple[frozenset[T], ...]] = {}
-        self._owners: Index[frozenset[T], Hashable] = Index()
+        self._owners: SetMultimap[frozenset[T], Hashable] = SetMultimap()
 
     def use(self, owner: Hashable, sets: set[frozenset[T]]) -> set[frozenset[T]]:
         """Replace the sets that an owner uses. Return those that have gained or lost their number."""
@@ -90,21 +90,21 @@ class Permissions:
 
     def __init__(self, ruleset: Ruleset) -> None:
         self._ruleset = ruleset
-        self._pods: dict[str, tuple[tuple[bytes, ...], set[_Subject]]] = {}  # by bridge port
-        self._ports_of: Index[_Subject, str] = Index()
-        self._subjects: Index[str, _Subject] = Index()  # by policy
+        self._pods: dict[str, tuple[tuple[bytes, ...], set[_LocalPodGroup]]] = {}  # by bridge port
+        self._ports_of: SetMultimap[_LocalPodGroup, str] = SetMultimap()
+        self._subjects: SetMultimap[str, _LocalPodGroup] = SetMultimap()  # by policy
         self._permits: dict[str, tuple[Permit, ...]] = {}  # by policy
-        self._permitting: Index[Selection, PermitKey] = Index()
-        self._blocks: dict[PermitKey, BlockList] = {}
-        self._naming: dict[PermitKey, BlockList] = {}  # those of the permits that name a destination's port
-        self._remotes: dict[bytes, Remote] = {}  # the nodes, and the pods that rules refer to
+        self._permitting: SetMultimap[Selection, PermitKey] = SetMultimap()
+        self._blocks: dict[PermitKey, IpBlockList] = {}
+        self._naming: dict[PermitKey, IpBlockList] = {}  # those of the permits that name a destination's port
+        self._remotes: dict[bytes, RemotePeer] = {}  # the nodes, and the pods that rules refer to
         # A failed lookup leaves the class where the rules expect an audience, so their numbers must differ.
-        self._classes = _Numbered[Selection | NamedPort](_NUMBERS[::2])
-        self._audiences = _Numbered[_Subject](_NUMBERS[1::2])
+        self._classes = _SetNumberAllocator[Selection | NamedPort](_NUMBERS[::2])
+        self._audiences = _SetNumberAllocator[_LocalPodGroup](_NUMBERS[1::2])
         self._stale_classes: set[_Class] = set()
         self._stale_ports: set[str] = set()
 
-    def put_remotes(self, remotes: Iterable[Remote]) -> None:
+    def put_remotes(self, remotes: Iterable[RemotePeer]) -> None:
         """Set the pods or nodes that have these addresses."""
         for remote in remotes:
             if remote.pod or remote.node:
@@ -116,10 +116,10 @@ class Permissions:
 
     def put_pods(self, pods: Mapping[str, tuple[tuple[bytes, ...], LocalPod | None]], rules: Rules) -> None:
         """Set the addresses and pods on these bridge ports. A changed policy's pods must all be given."""
-        touched: set[_Subject] = set()
+        touched: set[_LocalPodGroup] = set()
         for port, (ips, pod) in pods.items():
-            _, before = self._pods.pop(port, ((), set[_Subject]()))
-            after = {_subject(pod, policy, rules) for policy in pod.policies} if pod else set()
+            _, before = self._pods.pop(port, ((), set[_LocalPodGroup]()))
+            after = {_local_pod_group(pod, policy, rules) for policy in pod.policies} if pod else set()
             if after:
                 self._pods[port] = ips, after
             self._ports_of.remove(before, port)
@@ -167,7 +167,7 @@ class Permissions:
         new_naming = naming != self._naming
         self._blocks = lists
         self._naming = naming
-        self._put_anywhere()
+        self._put_any_address_classes()
         if any(any(each.ranges()) for _, each in new_lists):
             self._put_ranges()
         for remote in self._remotes.values() if new_lists or new_naming else ():
@@ -176,40 +176,40 @@ class Permissions:
 
     def _put_ranges(self) -> None:
         key = self._ruleset.key
-        users = Index[BlockList, PermitKey]()
+        users = SetMultimap[IpBlockList, PermitKey]()
         for permit, each in self._blocks.items():
             users.add([each], permit)
-        classes: dict[frozenset[BlockList], _Class] = {}
+        classes: dict[frozenset[IpBlockList], _Class] = {}
         found: dict[Element, _Class] = {}
-        for (first, end), lists in blocks.disjoint(self._blocks.values()):
+        for (first, end), lists in blocks.disjoint_ranges(self._blocks.values()):
             if lists not in classes:
                 classes[lists] = frozenset(permit for each in lists for permit in users[each])
-            low = blocks.packed(first)
-            high = blocks.packed(end - 1)
-            found[key(for_ip("ranges", low), (low, high))] = classes[lists]
-        self._assign("ranges", found)
+            low = blocks.int_to_packed_ip(first)
+            high = blocks.int_to_packed_ip(end - 1)
+            found[key(set_name_for_ip("ranges", low), (low, high))] = classes[lists]
+        self._assign_class_numbers("ranges", found)
 
-    def _put_anywhere(self) -> None:
+    def _put_any_address_classes(self) -> None:
         found: dict[Element, _Class] = {}
         for version, family in _NFPROTO.items():
             if covering := frozenset(permit for permit, each in self._blocks.items() if each.covers(version)):
                 found[self._ruleset.key("anywhere", family)] = covering
-        self._assign("anywhere", found)
+        self._assign_class_numbers("anywhere", found)
 
-    def _classify(self, remote: Remote) -> None:
+    def _classify(self, remote: RemotePeer) -> None:
         """Put an address into its class. Only the first and last member of a class change other elements."""
         ip = remote.ip
         key = self._ruleset.key
         found = dict[Element, _Class]()
         if remote.node:
             admitting = (permit for permit, each in self._blocks.items() if each.admits_node(ip, remote.node))
-            found = {key(for_ip("nodes", ip), ip): frozenset(admitting)} if self._blocks else {}
+            found = {key(set_name_for_ip("nodes", ip), ip): frozenset(admitting)} if self._blocks else {}
         elif pod := remote.pod:
             naming = (permit for permit, each in self._naming.items() if pod.ports and ip in each)
-            found = {key(for_ip("who", ip), ip): frozenset((*pod.groups, *naming, *pod.ports))}
-        self._assign(ip, found)
+            found = {key(set_name_for_ip("who", ip), ip): frozenset((*pod.groups, *naming, *pod.ports))}
+        self._assign_class_numbers(ip, found)
 
-    def _assign(self, owner: Hashable, classes: Mapping[Element, _Class]) -> None:
+    def _assign_class_numbers(self, owner: Hashable, classes: Mapping[Element, _Class]) -> None:
         used = {*classes.values()}
         self._stale_classes |= self._classes.use(owner, used)
         values = {each: self._ruleset.value("anywhere", self._classes.numbers[each]) for each in used}
@@ -220,19 +220,21 @@ class Permissions:
             self._put_class(self._stale_classes.pop())
         while self._stale_ports:
             port = self._stale_ports.pop()
-            ips, subjects = self._pods.get(port, ((), set[_Subject]()))
+            ips, subjects = self._pods.get(port, ((), set[_LocalPodGroup]()))
             audiences = {each for subject in subjects for each in self._audiences.containing[subject]}
             numbers = (self._audiences.numbers[each] for each in audiences)
             wanted = (
-                self._ruleset.key(for_ip("allowed", ip), ip, number) for number in numbers for ip in ips
+                self._ruleset.key(set_name_for_ip("allowed", ip), ip, number)
+                for number in numbers
+                for ip in ips
             )
             self._ruleset.put(("allowed", port), dict.fromkeys(wanted, b""))
 
     def _put_class(self, peers: _Class) -> None:
         found: dict[Element, _Audience] = {}
         for direction in DIRECTIONS if peers in self._classes.numbers else ():
-            for piece, audience in self._audiences_of(peers, direction).items():
-                name, fields = _map_for(piece)
+            for piece, audience in self._allowed_pods_by_port(peers, direction).items():
+                name, fields = _map_for_port_range(piece)
                 element = self._ruleset.key(
                     f"{name}_{WAYS[direction]}", self._classes.numbers[peers], *fields
                 )
@@ -245,18 +247,18 @@ class Permissions:
             peers, {element: value(element.set, numbers[each]) for element, each in found.items()}
         )
 
-    def _audiences_of(self, peers: _Class, direction: Direction) -> dict[Ports, _Audience]:
+    def _allowed_pods_by_port(self, peers: _Class, direction: Direction) -> dict[Ports, _Audience]:
         """Return a class's audience for each piece of the allowed ports."""
         named = [each for each in peers if isinstance(each, NamedPort)]
         keys = {key for each in peers if not isinstance(each, NamedPort) for key in self._permitting[each]}
-        allowed: dict[_Subject, list[Ports]] = defaultdict(list)
+        allowed: dict[_LocalPodGroup, list[Ports]] = defaultdict(list)
         for policy, position in keys:
             permit = self._permits[policy][position]
             for subject in self._subjects[policy] if permit.direction == direction else ():
                 allowed[subject] += resolve(permit.ports, subject.ports if direction == "ingress" else named)
-        exact: dict[Ports, set[_Subject]] = defaultdict(set)
+        exact: dict[Ports, set[_LocalPodGroup]] = defaultdict(set)
         for subject, ranges in allowed.items():
-            for piece in pieces(ranges):
+            for piece in split_for_map_elements(ranges):
                 exact[piece].add(subject)
         # The kernel stops at the narrowest piece that matches, so its audience includes those of wider ones.
         return {
@@ -270,7 +272,7 @@ class Permissions:
         }
 
 
-def _map_for(piece: Ports) -> tuple[str, tuple[int, ...]]:
+def _map_for_port_range(piece: Ports) -> tuple[str, tuple[int, ...]]:
     """Return the map that holds a piece of the allowed ports, and the fields that follow the class."""
     if piece.first == piece.last:
         return "ports", (piece.protocol, piece.first)
@@ -279,7 +281,7 @@ def _map_for(piece: Ports) -> tuple[str, tuple[int, ...]]:
     return ("protocols", (piece.protocol,)) if piece.protocol else ("all", ())
 
 
-def _subject(pod: LocalPod, policy: str, rules: Rules) -> _Subject:
+def _local_pod_group(pod: LocalPod, policy: str, rules: Rules) -> _LocalPodGroup:
     permits = rules.permits(policy) if pod.ports else ()
     names = {name for each in permits if each.direction == "ingress" for name in each.names}
-    return _Subject(policy, tuple(each for each in pod.ports if each.name in names))
+    return _LocalPodGroup(policy, tuple(each for each in pod.ports if each.name in names))

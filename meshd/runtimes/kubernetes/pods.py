@@ -6,10 +6,10 @@ import msgspec
 
 from meshd.core.plan import names
 from meshd.core.state import pods
-from meshd.features.policy.nftables.classes import Index
+from meshd.features.policy.nftables.classes import SetMultimap
 from meshd.model import Endpoint, EndpointId, HostId
 from meshd.runtimes.kubernetes.protocol import LocalPod, Update
-from meshd.runtimes.kubernetes.rules import Remote, Rules
+from meshd.runtimes.kubernetes.rules import RemotePeer, Rules
 from meshd.runtimes.kubernetes.tables import Interface, PodTables
 
 
@@ -25,12 +25,14 @@ class Pods:
         """Is called with each bridge port whose entry in ``interfaces`` has changed."""
         self._tables = tables
         self._endpoints: dict[EndpointId, Endpoint] = {}
-        self._named: Index[str, EndpointId] = Index()
-        self._holders: Index[bytes, EndpointId] = Index()
+        self._named: SetMultimap[str, EndpointId] = SetMultimap()
+        self._holders: SetMultimap[bytes, EndpointId] = SetMultimap()
         self._ports: dict[EndpointId, str] = {}  # of the local endpoints
         self._port_at: dict[bytes, str] = {}  # the bridge port in ``interfaces`` that has each address
         self._node: set[str] = set()
-        self._of_nodes: Index[HostId, EndpointId] = Index()  # the endpoints of the nodes themselves
+        self._of_nodes: SetMultimap[HostId, EndpointId] = (
+            SetMultimap()
+        )  # the endpoints of the nodes themselves
         self._nics: dict[HostId, tuple[bytes, ...]] = {}
 
     def local(self) -> set[str]:
@@ -72,16 +74,18 @@ class Pods:
             id_ for id_, port in self._ports.items() if port not in self.interfaces and port not in self._node
         ]
 
-    def remote(self, ip: bytes) -> Remote:
+    def remote(self, ip: bytes) -> RemotePeer:
         """Identify the owner of an address. An address that two records claim gets neither pod's rights."""
         if self.rules is None or len(self._holders[ip]) != 1:
-            return Remote(ip)
+            return RemotePeer(ip)
         (id_,) = self._holders[ip]
         endpoint = self._endpoints[id_]
         if id_ in self._of_nodes[endpoint.host] and id_ not in self._ports:
             own = self._nics.get(endpoint.host, ())
-            return Remote(ip, node=tuple(each for each in own if len(each) == len(ip)))
-        return Remote(ip, self.rules.peer(endpoint.name, endpoint.pod_uid) if pods.is_pod(endpoint) else None)
+            return RemotePeer(ip, node=tuple(each for each in own if len(each) == len(ip)))
+        return RemotePeer(
+            ip, self.rules.peer(endpoint.name, endpoint.pod_uid) if pods.is_pod(endpoint) else None
+        )
 
     def apply(self, update: Update) -> set[str]:
         """Enforce an update, and return the keys of the local pods that it has changed."""
@@ -119,7 +123,7 @@ class Pods:
             self._holders.remove(before.ips, id_)
             self._of_nodes.remove([before.host] * _is_node(before), id_)
         if former_port and former_port != port:
-            self._detached(former_port)
+            self._on_port_detached(former_port)
         if endpoint is not None:
             self._endpoints[id_] = endpoint
             self._named.add([endpoint.name], id_)
@@ -127,10 +131,10 @@ class Pods:
             self._of_nodes.add([endpoint.host] * _is_node(endpoint), id_)
             if port:
                 self._ports[id_] = port
-                self._attached(port, endpoint)
+                self._on_port_attached(port, endpoint)
             for other in {self._port_at.get(ip, port) for ip in endpoint.ips} - {port}:
                 if other not in self._ports.values():
-                    self._detached(other)
+                    self._on_port_detached(other)
         self._put_remotes(ip for each in (before, endpoint) if each for ip in each.ips)
 
     def put_interface(self, port: str, interface: Interface | None) -> None:
@@ -153,11 +157,11 @@ class Pods:
         """Remove all elements from the nftables sets. This object must not be used afterwards."""
         self._tables.put_interfaces(dict.fromkeys(self.interfaces), Rules())
         self._tables.permissions.put_remotes(
-            Remote(ip) for each in self._endpoints.values() for ip in each.ips
+            RemotePeer(ip) for each in self._endpoints.values() for ip in each.ips
         )
         self._tables.put_node(())
 
-    def _attached(self, port: str, endpoint: Endpoint) -> None:
+    def _on_port_attached(self, port: str, endpoint: Endpoint) -> None:
         if pods.is_pod(endpoint):
             self.put_interface(
                 port, Interface(endpoint.name, endpoint.pod_uid, endpoint.network, endpoint.mac, endpoint.ips)
@@ -170,7 +174,7 @@ class Pods:
             self._node.add(port)
             self._put_node()
 
-    def _detached(self, port: str) -> None:
+    def _on_port_detached(self, port: str) -> None:
         """Take a bridge port's addresses from it. If it is isolated, that closes it completely."""
         if port in self._tables.isolated:
             self.put_interface(port, msgspec.structs.replace(self.interfaces[port], ips=()))

@@ -52,7 +52,7 @@ def resolve(ports: tuple[Port, ...], named: Iterable[NamedPort]) -> Iterator[Por
             yield Ports(protocol)
 
 
-def merged(ports: Iterable[Ports]) -> list[Ports]:
+def merge_ranges(ports: Iterable[Ports]) -> list[Ports]:
     """Return the fewest ranges that cover the same ports, in order."""
     found: list[Ports] = []
     for each in sorted(ports):
@@ -65,9 +65,9 @@ def merged(ports: Iterable[Ports]) -> list[Ports]:
     return found
 
 
-def pieces(ranges: Iterable[Ports]) -> Iterator[Ports]:
+def split_for_map_elements(ranges: Iterable[Ports]) -> Iterator[Ports]:
     """Split ranges into the kinds that one map element can hold: a port, a block, a protocol, or all."""
-    for each in merged(ranges):
+    for each in merge_ranges(ranges):
         if each == Ports(each.protocol):
             yield each
             continue

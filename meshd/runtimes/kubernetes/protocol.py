@@ -10,7 +10,7 @@ directory, and the daemon connects to it while enforcement is on. Each message i
                             <--   Update(full=True), as soon as all objects are listed
                             <--   Update, with only the entries that have changed
     Track(a new pod)        -->
-                            <--   Update if necessary, then Answer
+                            <--   Update if necessary, then TrackReply
     Untrack(a former pod)   -->
                             <--   Update that removes the entries which are no longer needed
 
@@ -49,14 +49,14 @@ class NamedPort(msgspec.Struct, frozen=True, array_like=True):
     number: PortNumber
 
 
-class Block(msgspec.Struct, frozen=True, omit_defaults=True):
+class IpBlock(msgspec.Struct, frozen=True, omit_defaults=True):
     """An ipBlock. It also matches the addresses of pods."""
 
     cidr: str
     exceptions: tuple[str, ...] = ()
 
 
-ANYWHERE = (Block("0.0.0.0/0"), Block("::/0"))
+ANYWHERE = (IpBlock("0.0.0.0/0"), IpBlock("::/0"))
 """The blocks of a rule whose ``from`` or ``to`` is empty."""
 
 
@@ -66,7 +66,7 @@ class Rule(msgspec.Struct, frozen=True, omit_defaults=True):
     # A group stands for the pods that one entry of ``from`` or ``to`` selects. Its name is any text that is
     # equal for equal selections, such as the selectors in a canonical form.
     groups: tuple[str, ...] = ()
-    blocks: tuple[Block, ...] = ()
+    blocks: tuple[IpBlock, ...] = ()
     ports: tuple[Port, ...] = ()  # if empty, the rule allows all protocols and ports
 
 
@@ -112,14 +112,14 @@ class Update(msgspec.Struct, frozen=True, omit_defaults=True, tag="update"):
     peers: dict[str, PeerPod | None] = {}
 
 
-class Answer(msgspec.Struct, frozen=True, omit_defaults=True, tag="answer"):
+class TrackReply(msgspec.Struct, frozen=True, omit_defaults=True, tag="answer"):
     """The reply to a Track. Without a ``problem``, the updates so far hold the pod's current rules."""
 
     request: int
     problem: str = ""  # why the rules cannot be known, such as "the API server does not answer"
 
 
-class Contact(msgspec.Struct, frozen=True, omit_defaults=True, tag="contact"):
+class ApiServerStatus(msgspec.Struct, frozen=True, omit_defaults=True, tag="contact"):
     """The state of the watcher's connection to the API server. Also sent whenever ``problem`` changes."""
 
     # How long ago the updates so far were last known to be current: 0 while all watches are running, and
@@ -153,7 +153,7 @@ class Untrack(msgspec.Struct, frozen=True, tag="untrack"):
     pod: str
 
 
-FromWatcher = Update | Answer | Contact
+FromWatcher = Update | TrackReply | ApiServerStatus
 FromDaemon = Hello | Track | Untrack
 
 

@@ -4,15 +4,15 @@ from meshd.runtimes.kubernetes import health
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.runtimes.kubernetes.health import NetworkPolicyShape
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import Call, Route
+from meshd.system.http.route import RequestContext, Route
 
 
-async def _show_network_policy(enforcer: PodEnforcer, call: Call) -> NetworkPolicyShape:
+async def _show_network_policy(enforcer: PodEnforcer, call: RequestContext) -> NetworkPolicyShape:
     """Show whether this node enforces Kubernetes NetworkPolicy objects, and how old its rules are."""
     return health.state(enforcer)
 
 
-async def _enforce_network_policy(enforcer: PodEnforcer, call: Call) -> NetworkPolicyShape:
+async def _enforce_network_policy(enforcer: PodEnforcer, call: RequestContext) -> NetworkPolicyShape:
     """Enforce NetworkPolicy objects on this node, also after a reboot.
 
     From now on, a pod starts only once the watcher has supplied its rules.
@@ -21,7 +21,9 @@ async def _enforce_network_policy(enforcer: PodEnforcer, call: Call) -> NetworkP
     return health.state(enforcer)
 
 
-async def _ignore_network_policy(cluster: Cluster, enforcer: PodEnforcer, call: Call) -> NetworkPolicyShape:
+async def _ignore_network_policy(
+    cluster: Cluster, enforcer: PodEnforcer, call: RequestContext
+) -> NetworkPolicyShape:
     """Stop enforcing NetworkPolicy objects on this node, and remove their rules."""
     await enforcer.switch(on=False)
     health.update_alarms(cluster, enforcer)

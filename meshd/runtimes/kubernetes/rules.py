@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple, TypeVar
 
-from meshd.runtimes.kubernetes.blocks import BlockList, block_list
+from meshd.runtimes.kubernetes.blocks import IpBlockList, shared_ip_block_list
 from meshd.runtimes.kubernetes.ports import Ports, resolve
 from meshd.runtimes.kubernetes.protocol import LocalPod, PeerPod, Policy, Port, Rule, Update
 
@@ -13,7 +13,7 @@ Direction = Literal["ingress", "egress"]
 DIRECTIONS: tuple[Direction, ...] = ("ingress", "egress")
 
 
-class Remote(NamedTuple):
+class RemotePeer(NamedTuple):
     """The other end of a local pod's connection."""
 
     ip: bytes
@@ -27,10 +27,10 @@ class Permit(NamedTuple):
     direction: Direction
     ports: tuple[Port, ...]
     groups: frozenset[str]
-    blocks: BlockList
+    blocks: IpBlockList
     names: tuple[str, ...]  # of the named ones among ``ports``
 
-    def selects(self, remote: Remote) -> bool:
+    def selects(self, remote: RemotePeer) -> bool:
         """Return whether the rules apply to this end of a connection."""
         if remote.node and self.direction == "ingress":
             return self.blocks.admits_node(remote.ip, remote.node)
@@ -45,7 +45,7 @@ def permits_of(policy: Policy) -> Iterator[Permit]:
             alike.setdefault(rule.ports, []).append(rule)
         for ports, rules in alike.items():
             groups = frozenset(group for rule in rules for group in rule.groups)
-            blocks = block_list(tuple(block for rule in rules for block in rule.blocks))
+            blocks = shared_ip_block_list(tuple(block for rule in rules for block in rule.blocks))
             yield Permit(direction, ports, groups, blocks, tuple(each.name for each in ports if each.name))
 
 
@@ -101,11 +101,13 @@ class Rules:
         """Return what a policy allows. The result is the same object until the policy changes."""
         return self._permits.get(policy, ())
 
-    def isolating(self, pod: LocalPod, direction: Direction) -> list[str]:
+    def isolating_policies(self, pod: LocalPod, direction: Direction) -> list[str]:
         """Return the policies that isolate a pod in one direction."""
         return [key for key in sorted(pod.policies) if getattr(self.policies[key], direction) is not None]
 
-    def permitted(self, pod: LocalPod, direction: Direction, remote: Remote) -> dict[str, list[Ports]]:
+    def allowed_ports_by_policy(
+        self, pod: LocalPod, direction: Direction, remote: RemotePeer
+    ) -> dict[str, list[Ports]]:
         """Return the policies that isolate a pod, each with the ports that it allows for ``remote``."""
         named = pod.ports if direction == "ingress" else remote.pod.ports if remote.pod else ()
         return {
@@ -115,7 +117,7 @@ class Rules:
                 if permit.direction == direction and permit.selects(remote)
                 for ports in resolve(permit.ports, named)
             ]
-            for key in self.isolating(pod, direction)
+            for key in self.isolating_policies(pod, direction)
         }
 
 

@@ -27,13 +27,13 @@ class PortEntry(msgspec.Struct, frozen=True, tag="port"):
     interface: Interface | None
 
 
-class Confirmed(msgspec.Struct, frozen=True, tag="confirmed"):
+class ConfirmationTime(msgspec.Struct, frozen=True, tag="confirmed"):
     """The Unix time at which the rules were last known to be current."""
 
     at: float
 
 
-Entry = Update | PortEntry | Confirmed
+Entry = Update | PortEntry | ConfirmationTime
 
 
 class SavedRules:
@@ -57,24 +57,24 @@ class SavedRules:
 
     def append(self, entry: Entry) -> None:
         """Save an entry that ``snapshot`` already reflects."""
-        (line,) = _lines([entry])
+        (line,) = _encode_json_lines([entry])
         self._room -= len(line)
         if self._room < 0 or not self.path.exists():
             self.rewrite()
             return
-        with self._or_delete(), self.path.open("ab") as file:
+        with self._delete_on_write_error(), self.path.open("ab") as file:
             file.write(line)
 
     def rewrite(self) -> None:
         """Replace the log by a snapshot."""
-        with self._or_delete():
+        with self._delete_on_write_error():
             temporary = self.path.with_suffix(".tmp")
             temporary.touch(0o600)
-            self._room = SLACK_BYTES + temporary.write_bytes(b"".join(_lines(self._snapshot())))
+            self._room = SLACK_BYTES + temporary.write_bytes(b"".join(_encode_json_lines(self._snapshot())))
             temporary.replace(self.path)
 
     @contextlib.contextmanager
-    def _or_delete(self) -> Iterator[None]:
+    def _delete_on_write_error(self) -> Iterator[None]:
         """Delete the file if a write fails, because a later start must not bring back outdated rules."""
         try:
             yield
@@ -90,5 +90,5 @@ class SavedRules:
                 path.unlink()
 
 
-def _lines(entries: Iterable[Entry]) -> Iterator[bytes]:
+def _encode_json_lines(entries: Iterable[Entry]) -> Iterator[bytes]:
     return (msgspec.json.encode(each) + b"\n" for each in entries)

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, for_ip
+from meshd.core.plan.elements import Element, set_name_for_ip
 from meshd.core.plan.rulesets import OnAttach, Ruleset
 from meshd.model import Mac, NetworkId, PackedIp
 from meshd.runtimes.kubernetes.chains import CHAINS, SETS, WAYS
@@ -46,7 +46,7 @@ class PodTables(Ruleset):
         pods = {}
         for port, interface in interfaces.items():
             pod = rules.pod(interface.pod, interface.uid) if interface else None
-            directions = [each for each in DIRECTIONS if pod is None or rules.isolating(pod, each)]
+            directions = [each for each in DIRECTIONS if pod is None or rules.isolating_policies(pod, each)]
             wanted: list[Element] = []
             self.isolated.pop(port, None)
             if interface and directions:
@@ -60,10 +60,10 @@ class PodTables(Ruleset):
     def _isolation(self, port: str, interface: Interface, directions: list[Direction]) -> Iterator[Element]:
         for way in (WAYS[each] for each in directions):
             yield self.key(f"closed_{way}", port)
-            yield from (self.key(for_ip(f"isolated_{way}", ip), ip) for ip in interface.ips)
+            yield from (self.key(set_name_for_ip(f"isolated_{way}", ip), ip) for ip in interface.ips)
         for ip in interface.ips:
-            yield self.key(for_ip("isolated", ip), ip)
-            yield self.key(for_ip("selves", ip), ip, ip)
+            yield self.key(set_name_for_ip("isolated", ip), ip)
+            yield self.key(set_name_for_ip("selves", ip), ip, ip)
         if "ingress" in directions:
             yield self.key("pods_barred_in", port)
         if "egress" in directions:

@@ -9,33 +9,33 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 import trio
 
-from meshd.core.plan.elements import Element, Usage, key_fields
+from meshd.core.plan.elements import DynamicElementStats, Element, key_fields
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.pods import is_pod
-from meshd.core.state.rulings import Flow, Ruling
+from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
 from meshd.features.policy.audit import history
-from meshd.features.policy.audit.deniedsets import Denied
-from meshd.features.policy.audit.otherpolicy import Flows, Opinion
+from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
+from meshd.features.policy.audit.otherpolicy import Flows, OtherPolicyVerdict
 from meshd.features.policy.model import selectors
-from meshd.features.policy.model.peers import Role
+from meshd.features.policy.model.peers import PeerRole
 from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
 from meshd.runtimes.kubernetes import blocks
 from meshd.runtimes.kubernetes.chains import SETS, WAYS
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
 from meshd.runtimes.kubernetes.pods import Pods
-from meshd.runtimes.kubernetes.ports import EVERYTHING, Ports, merged
-from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Remote
+from meshd.runtimes.kubernetes.ports import EVERYTHING, Ports, merge_ranges
+from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, RemotePeer
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 NAMED_MAX = 5
 
 
-class Side(msgspec.Struct, frozen=True):
+class DirectedFlows(msgspec.Struct, frozen=True):
     """One direction of some flows, as the node of the pods at that end sees them."""
 
     direction: Direction
@@ -59,7 +59,7 @@ class SideVerdict(msgspec.Struct, frozen=True):
 
 
 # The answer has the first flow that is denied, or else one that is allowed for each side with isolated pods.
-QUERY = Query("networkpolicy-verdict", list[Side], list[SideVerdict])
+QUERY = Query("networkpolicy-verdict", list[DirectedFlows], list[SideVerdict])
 
 
 class Verdicts:
@@ -82,7 +82,7 @@ class Verdicts:
         """Return whether this node enforces NetworkPolicy."""
         return self._enforcer.pods is not None
 
-    async def judge(self, flow: Flow) -> Ruling | None:
+    async def judge(self, flow: Flow) -> PolicyVerdict | None:
         """Judge the flow that `meshctl trace` probes.
 
         A flow to an address that no endpoint has gets no denial. It may lead to a published port or one of
@@ -96,17 +96,19 @@ class Verdicts:
             selectors.Ports(protocol, flow.port, flow.port) if flow.port else selectors.Ports(selectors.ICMP)
         )
         # The trace itself reports a host that does not answer.
-        found, _ = await self._ask(end.network, [Flows([flow.source_ip], [flow.target_ip], ports)])
+        found, _ = await self._query_node_verdicts(
+            end.network, [Flows([flow.source_ip], [flow.target_ip], ports)]
+        )
         if not (denied := [each for each in found if not each.allowed]):
-            return Ruling(True, self._opinion(end.network, found).reason) if found else None
+            return PolicyVerdict(True, self._summarize_verdicts(end.network, found).reason) if found else None
         if flow.target is None:
             return None
-        opinion = self._opinion(end.network, denied)
-        return Ruling(False, opinion.reason, opinion.remedy)
+        opinion = self._summarize_verdicts(end.network, denied)
+        return PolicyVerdict(False, opinion.reason, opinion.remedy)
 
-    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> Opinion | None:
+    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> OtherPolicyVerdict | None:
         """Judge flows, or return None if no pod among their ends is isolated. Raises Unavailable."""
-        found, silent = await self._ask(network, flows)
+        found, silent = await self._query_node_verdicts(network, flows)
         denied = [each for each in found if not each.allowed]
         if silent and not denied:
             hosts = self._cluster.host_names(silent)
@@ -114,9 +116,9 @@ class Verdicts:
                 f"the NetworkPolicy verdict is not known, because {hosts} did not answer or has no rules yet",
                 "see meshctl members and that host's status, and try again",
             )
-        return self._opinion(network, denied or found) if found else None
+        return self._summarize_verdicts(network, denied or found) if found else None
 
-    async def answer(self, sides: list[Side]) -> list[SideVerdict]:
+    async def answer(self, sides: list[DirectedFlows]) -> list[SideVerdict]:
         """Judge flows at this node's pods. Raises Unavailable."""
         if self._enforcer.pods and self._enforcer.pods.rules is None:
             raise Unavailable("there are no NetworkPolicy rules yet")
@@ -129,16 +131,18 @@ class Verdicts:
                 await trio.lowlevel.checkpoint()
         return [*found.values()]
 
-    async def denied(self) -> Mapping[Element, Denied | None]:
+    async def denied(self) -> Mapping[Element, KernelDeniedFlow | None]:
         """Read the denied flows from the kernel. Raises KernelError."""
-        found: dict[Element, Denied | None] = {}
+        found: dict[Element, KernelDeniedFlow | None] = {}
         for direction in DIRECTIONS if self._enforcer.tables.isolated else ():
             for version in (4, 6):
                 learned = await self._cluster.reconciler.learned(
                     self.tables, f"denied_{WAYS[direction]}{version}"
                 )
                 found |= {
-                    each: self._parse(direction, each, use) for each, use in learned.items() if use.packets
+                    each: self._parse_denied_element(direction, each, use)
+                    for each, use in learned.items()
+                    if use.packets
                 }
         return found
 
@@ -150,7 +154,7 @@ class Verdicts:
         ports = selectors.Ports(flow.protocol, flow.port, flow.port)
         masqueraded = flow.direction == "ingress" and not any(other.ip)
         others = self._enforcer.pods.other_nodes() if masqueraded else [other.ip]
-        side = Side(flow.direction, [text_ip(own.ip)], [*map(text_ip, others)], ports, masqueraded)
+        side = DirectedFlows(flow.direction, [text_ip(own.ip)], [*map(text_ip, others)], ports, masqueraded)
         return next(
             (each.policies for each in _verdicts(self._enforcer.pods, side) if not each.allowed), None
         )
@@ -158,23 +162,27 @@ class Verdicts:
     def has_ended(self, flow: history.Flow) -> bool:
         """Return whether a pod at one end of a flow is gone."""
         pods = self._enforcer.pods
-        ends = (each for each in (flow.source, flow.destination) if each.role is Role.ENDPOINT)
+        ends = (each for each in (flow.source, flow.destination) if each.role is PeerRole.ENDPOINT)
         return pods is not None and any(pods.name_at(each.ip or b"") != each.name for each in ends)
 
-    def _parse(self, direction: Direction, element: Element, usage: Usage) -> Denied | None:
+    def _parse_denied_element(
+        self, direction: Direction, element: Element, usage: DynamicElementStats
+    ) -> KernelDeniedFlow | None:
         own, other, (protocol,), port = key_fields(element, SETS)
         if self._enforcer.pods is None or not (device := self._enforcer.pods.port_at(own)):
             return None
-        return Denied(
+        return KernelDeniedFlow(
             device, direction, other, selectors.protocol_name(protocol), int.from_bytes(port), False,
             usage.packets, max(DENIED_S - usage.expires_s, 0), by_other=True,
         )  # fmt: skip
 
-    async def _ask(self, network: NetworkId, flows: Sequence[Flows]) -> tuple[list[SideVerdict], set[HostId]]:
+    async def _query_node_verdicts(
+        self, network: NetworkId, flows: Sequence[Flows]
+    ) -> tuple[list[SideVerdict], set[HostId]]:
         """Return the nodes' verdicts, and the nodes that did not answer."""
         cluster = self._cluster
-        sides = dict[HostId, list[Side]]()
-        owners = self._owners(network) if self.covers(network) else {}
+        sides = dict[HostId, list[DirectedFlows]]()
+        owners = self._endpoints_by_address(network) if self.covers(network) else {}
         for sources, destinations, ports, directions, masqueraded in flows:
             for direction, own, others in (
                 ("egress", sources, destinations),
@@ -186,41 +194,46 @@ class Verdicts:
                         by_host.setdefault(endpoint.host, []).append(ip)
                 for host, ips in by_host.items():
                     if host in cluster.members:
-                        side = Side(direction, ips, [*others], ports, masqueraded)  # type: ignore[arg-type]
+                        side = DirectedFlows(direction, ips, [*others], ports, masqueraded)  # type: ignore[arg-type]
                         sides.setdefault(host, []).append(side)
         alive = sides.keys() & set(cluster.alive())
-        answers, _ = await queries.gather(alive, lambda host: queries.ask(cluster, host, QUERY, sides[host]))
+        answers, _ = await queries.run_queries_concurrently(
+            alive, lambda host: queries.ask(cluster, host, QUERY, sides[host])
+        )
         found = [each for host in sorted(answers) for each in answers[host]]
         return sorted(found, key=lambda each: each.direction), sides.keys() - answers.keys()
 
-    def _owners(self, network: NetworkId) -> dict[str, Endpoint]:
+    def _endpoints_by_address(self, network: NetworkId) -> dict[str, Endpoint]:
         endpoints = (self._cluster.endpoints[id_] for id_ in self._cluster.endpoints.on(network))
         return {text_ip(ip): each for each in endpoints for ip in each.ips}
 
-    def _opinion(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> Opinion:
+    def _summarize_verdicts(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> OtherPolicyVerdict:
         """Describe the first of some denials, or else the policies that allow the flows."""
         first = verdicts[0]
-        owners = self._owners(network)
+        owners = self._endpoints_by_address(network)
         if first.allowed:
             allowing = sorted({policy for each in verdicts for policy in each.policies})
-            return Opinion(True, f"{_named(allowing)} allow{'s' * (len(allowing) == 1)} it", (*allowing,))
+            return OtherPolicyVerdict(
+                True, f"{_format_policy_names(allowing)} allow{'s' * (len(allowing) == 1)} it", (*allowing,)
+            )
         pod, remote = (owners[ip].name if ip in owners else ip for ip in (first.pod, first.remote))
         flow = f"{pod} to {remote}" if first.direction == "egress" else f"{remote} to {pod}"
         why = f"{pod} is cut off, because the API server does not know it"
         if first.policies:
             why = (
-                f"{pod} is isolated for {first.direction} by {_named(first.policies)}, and no rule allows it"
+                f"{pod} is isolated for {first.direction} by {_format_policy_names(first.policies)}, "
+                "and no rule allows it"
             )
         remedy = f"add an {first.direction} rule for this flow to a NetworkPolicy that selects the pod"
         why += f"; {first.problem}" if first.problem else ""
-        return Opinion(False, f"{flow}, {first.ports}: {why}", first.policies, remedy)
+        return OtherPolicyVerdict(False, f"{flow}, {first.ports}: {why}", first.policies, remedy)
 
 
-def _named(policies: Sequence[str]) -> str:
+def _format_policy_names(policies: Sequence[str]) -> str:
     return f"NetworkPolicy {text_first([*policies], NAMED_MAX)}"
 
 
-def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
+def _verdicts(pods: Pods, side: DirectedFlows) -> Iterator[SideVerdict]:
     """Yield the verdicts on the flows that policies restrict, one for all that they treat alike."""
     for own in side.pods:
         ip = ipaddress.ip_address(own).packed
@@ -228,23 +241,23 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
             continue
         pod = pods.entry(interface)
         judged = set[object]()
-        isolating = pods.rules.isolating(pod, side.direction) if pod else []
+        isolating = pods.rules.isolating_policies(pod, side.direction) if pod else []
         if pod and not isolating:
             continue
         permits = (each for key in isolating for each in pods.rules.permits(key))
         lists = {each.blocks for each in permits if each.direction == side.direction and each.blocks.edges}
         problem = next((f"{key} {why}" for key in isolating if (why := pods.rules.policies[key].problem)), "")
-        asked = _asked(side.ports, len(ip))
-        for other in (each for cidr in side.remotes for each in _samples(cidr, lists, len(ip))):
-            remote = Remote(other) if side.masqueraded else pods.remote(other)
+        asked = _to_port_range(side.ports, len(ip))
+        for other in (each for cidr in side.remotes for each in _sample_addresses(cidr, lists, len(ip))):
+            remote = RemotePeer(other) if side.masqueraded else pods.remote(other)
             within = frozenset(each for each in lists if other in each)
             kind = within, remote.node, remote.pod and (remote.pod.groups, remote.pod.ports)
             if other == ip or (side.direction == "ingress" and pods.is_node(other)) or kind in judged:
                 continue
             judged.add(kind)
-            permitted = pods.rules.permitted(pod, side.direction, remote) if pod else {}
+            permitted = pods.rules.allowed_ports_by_policy(pod, side.direction, remote) if pod else {}
             allowed = any(
-                each.covers(asked) for each in merged(p for ports in permitted.values() for p in ports)
+                each.covers(asked) for each in merge_ranges(p for ports in permitted.values() for p in ports)
             )
             named = [
                 key for key, ports in permitted.items() if not allowed or any(map(asked.overlaps, ports))
@@ -252,16 +265,16 @@ def _verdicts(pods: Pods, side: Side) -> Iterator[SideVerdict]:
             yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,), problem)
 
 
-def _asked(ports: selectors.Ports, size: int) -> Ports:
+def _to_port_range(ports: selectors.Ports, size: int) -> Ports:
     if not ports.protocol:
         return EVERYTHING
     return Ports(ports.protocol_number(4 if size == 4 else 6), ports.first, ports.last)
 
 
-def _samples(cidr: str, lists: set[blocks.BlockList], size: int) -> list[bytes]:
+def _sample_addresses(cidr: str, lists: set[blocks.IpBlockList], size: int) -> list[bytes]:
     """Return a CIDR's first address, and those within it at which an ipBlock begins or has ended."""
-    first, end = blocks.span(cidr)
-    if len(blocks.packed(first)) != size:
+    first, end = blocks.cidr_range(cidr)
+    if len(blocks.int_to_packed_ip(first)) != size:
         return []
     edges = {edge for each in lists if "/" in cidr for edge in each.edges if first < edge < end}
-    return [*map(blocks.packed, (first, *sorted(edges)))]
+    return [*map(blocks.int_to_packed_ip, (first, *sorted(edges)))]

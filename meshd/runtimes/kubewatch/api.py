@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from meshd import __version__
-from meshd.runtimes.kubewatch.decoding import Unreadable, decode, envelope
+from meshd.runtimes.kubewatch.decoding import UnreadableObject, decode, decode_envelope
 from meshd.runtimes.kubewatch.objects import Metadata, Object, Status
 
 T = TypeVar("T", bound=Object)
@@ -58,7 +58,7 @@ class Event(NamedTuple):
     object: Object
 
 
-class _Line(msgspec.Struct):
+class _WatchEventLine(msgspec.Struct):
     type: str
     object: msgspec.Raw
 
@@ -73,7 +73,7 @@ class Listing(Generic[T]):
 
     def __init__(self, kind: type[T]) -> None:
         self.kind = kind
-        self.objects: list[T | Unreadable] = []
+        self.objects: list[T | UnreadableObject] = []
         self.next_page = ""  # the server's continue token
         self.limit = PAGE_ITEMS
 
@@ -114,7 +114,7 @@ class Api:
                 if body is None:
                     listing.limit = max(listing.limit // 4, 1)
                     continue
-                page = envelope(body, _Page)
+                page = decode_envelope(body, _Page)
                 listing.objects += [decode(each, listing.kind) for each in page.items or ()]
                 listing.next_page = page.metadata.next_page
             if not listing.next_page:
@@ -145,12 +145,14 @@ class Api:
             with trio.fail_after(seconds):
                 async with self._client.stream("GET", path, params=query, headers=headers) as response:
                     if response.status_code != HTTPStatus.OK:
-                        raise _refusal(response, await response.aread())
+                        raise _error_from_response(response, await response.aread())
                     yield response
         except (trio.TooSlowError, httpx.TimeoutException):
             raise Disconnected(f"the API server at {self._server} does not answer", SILENT) from None
         except (httpx.HTTPError, OSError) as error:
-            raise Disconnected(f"the connection to {self._server} failed: {_cause(error)}") from None
+            raise Disconnected(
+                f"the connection to {self._server} failed: {_root_cause_text(error)}"
+            ) from None
         except msgspec.DecodeError as error:
             raise ApiError(f"the API server's response for {path} is invalid: {error}") from None
 
@@ -188,7 +190,7 @@ async def _read_events(
             *lines, rest = (rest + chunk).split(b"\n")
             try:
                 for line in () if failure else filter(None, lines):
-                    on_event(_event(line, kind))
+                    on_event(_decode_watch_event(line, kind))
             except (ApiError, msgspec.DecodeError) as error:
                 failure = error
                 scope.cancel()  # unlike leaving the loop, this also closes httpx's nested generators
@@ -196,8 +198,8 @@ async def _read_events(
         raise failure
 
 
-def _event(text: bytes, kind: type[Object]) -> Event:
-    line = envelope(text, _Line)
+def _decode_watch_event(text: bytes, kind: type[Object]) -> Event:
+    line = decode_envelope(text, _WatchEventLine)
     if line.type == "ERROR":
         status = msgspec.json.decode(line.object, type=Status)
         raise ApiError(f"the API server ended a watch: {status.message}", status.code)
@@ -205,7 +207,7 @@ def _event(text: bytes, kind: type[Object]) -> Event:
     return Event(line.type, decode(line.object, Object if line.type == "BOOKMARK" else kind))
 
 
-def _refusal(response: httpx.Response, body: bytes) -> ApiError:
+def _error_from_response(response: httpx.Response, body: bytes) -> ApiError:
     try:
         message = msgspec.json.decode(body, type=Status).message
     except msgspec.DecodeError:  # from a load balancer, for example
@@ -218,7 +220,7 @@ def _refusal(response: httpx.Response, body: bytes) -> ApiError:
     )
 
 
-def _cause(error: BaseException) -> str:
+def _root_cause_text(error: BaseException) -> str:
     """Return the most specific description in a chain of exceptions. httpx's own is often empty."""
     words = str(error) or type(error).__name__
     while inner := error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__:

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from meshd.runtimes.kubewatch.objects import (
-    Expression,
     LabelSelector,
+    MatchExpression,
     Metadata,
     NetworkPolicy,
     Object,
@@ -23,13 +23,13 @@ DEPTH_MAX = 32  # no field that matters is nested as deeply
 _STRING_OR_BRACKET = re.compile(rb'"(?:[^"\\]++|\\.)*+"|(?P<open>[\[{])|(?P<close>[\]}])')
 
 
-class Unreadable(Object, frozen=True):
+class UnreadableObject(Object, frozen=True):
     """A pod or namespace of which only the name and version are known."""
 
     problem: str
 
 
-def envelope(text: bytes | bytearray, kind: type[E]) -> E:
+def decode_envelope(text: bytes | bytearray, kind: type[E]) -> E:
     """Decode a page or an event. Raises DecodeError.
 
     An object's managedFields may be nested more deeply than Python can follow, even to skip them.
@@ -38,11 +38,11 @@ def envelope(text: bytes | bytearray, kind: type[E]) -> E:
         # The extra levels ensure that the parts can be decoded from deeper in the call stack too.
         msgspec.json.decode(b"[" * DEPTH_MAX + text + b"]" * DEPTH_MAX, type=msgspec.Raw)
     except RecursionError:
-        text = _pruned(text)
+        text = _limit_json_depth(text)
     return msgspec.json.decode(text, type=kind)
 
 
-def _pruned(text: bytes | bytearray) -> bytes:
+def _limit_json_depth(text: bytes | bytearray) -> bytes:
     """Return JSON with null in place of all values below DEPTH_MAX."""
     kept = []
     start = 0
@@ -55,19 +55,19 @@ def _pruned(text: bytes | bytearray) -> bytes:
     return b"null".join([*kept, text[start:]])
 
 
-def decode(text: msgspec.Raw, kind: type[T]) -> T | Unreadable:
+def decode(text: msgspec.Raw, kind: type[T]) -> T | UnreadableObject:
     """Decode an object. Raises DecodeError only if not even its name can be read."""
     with contextlib.suppress(msgspec.ValidationError):
         return msgspec.json.decode(text, type=kind)
-    document = _without_nulls(msgspec.json.decode(_pruned(bytes(text)), type=dict))
+    document = _without_nulls(msgspec.json.decode(_limit_json_depth(bytes(text)), type=dict))
     try:
         return msgspec.convert(document, kind)
     except msgspec.ValidationError as error:
-        identity = {**_part(document, "metadata", dict), "labels": {}, "annotations": {}}
+        identity = {**_field_or_empty(document, "metadata", dict), "labels": {}, "annotations": {}}
         metadata = msgspec.convert(identity, Metadata)
         if kind is NetworkPolicy:
-            return _policy(metadata, _part(document, "spec", dict))  # type: ignore[return-value]
-        return Unreadable(metadata, str(error))
+            return _decode_partial_policy(metadata, _field_or_empty(document, "spec", dict))  # type: ignore[return-value]
+        return UnreadableObject(metadata, str(error))
 
 
 def _without_nulls(value: Any) -> Any:
@@ -77,7 +77,7 @@ def _without_nulls(value: Any) -> Any:
     return [*map(_without_nulls, value)] if isinstance(value, list) else value
 
 
-def _policy(metadata: Metadata, spec: dict[str, Any]) -> NetworkPolicy:
+def _decode_partial_policy(metadata: Metadata, spec: dict[str, Any]) -> NetworkPolicy:
     """Read as much of a policy as is safe.
 
     An unknown field in a rule or selector may narrow it, so no rule is kept. An unknown field beside the
@@ -89,23 +89,25 @@ def _policy(metadata: Metadata, spec: dict[str, Any]) -> NetworkPolicy:
         return NetworkPolicy(metadata, msgspec.convert(known, PolicySpec), unknown_fields=unknown)
     except msgspec.ValidationError as error:
         problem = str(error).replace("`$", "`spec").replace(" - at ", " at ")
-    listed = _part(spec, "policyTypes", list) or DIRECTIONS[: 1 + bool(spec.get("egress"))]
+    listed = _field_or_empty(spec, "policyTypes", list) or DIRECTIONS[: 1 + bool(spec.get("egress"))]
     types = [each for each in DIRECTIONS if each in listed] or DIRECTIONS
-    subjects = _widened(_part(spec, "podSelector", dict))
+    subjects = _without_unknown_conditions(_field_or_empty(spec, "podSelector", dict))
     return NetworkPolicy(metadata, PolicySpec(subjects, tuple(types)), problem)  # type: ignore[arg-type]
 
 
-def _widened(selector: dict[str, Any]) -> LabelSelector:
+def _without_unknown_conditions(selector: dict[str, Any]) -> LabelSelector:
     """Return a selector without its unknown conditions. It matches every pod that may have been meant."""
     labels = {
-        key: each for key, each in _part(selector, "matchLabels", dict).items() if isinstance(each, str)
+        key: each
+        for key, each in _field_or_empty(selector, "matchLabels", dict).items()
+        if isinstance(each, str)
     }
     expressions = []
-    for each in _part(selector, "matchExpressions", list):
+    for each in _field_or_empty(selector, "matchExpressions", list):
         with contextlib.suppress(msgspec.ValidationError):
-            expressions.append(msgspec.convert(each, Expression))
+            expressions.append(msgspec.convert(each, MatchExpression))
     return LabelSelector(labels, tuple(expressions))
 
 
-def _part(document: dict[str, Any], key: str, kind: type) -> Any:
+def _field_or_empty(document: dict[str, Any], key: str, kind: type) -> Any:
     return found if isinstance(found := document.get(key), kind) else kind()

@@ -11,7 +11,7 @@ from meshd.core.state.pods import full_name
 from meshd.runtimes.kubernetes.protocol import LocalPod, PeerPod, Policy, Update
 from meshd.runtimes.kubewatch import objects
 from meshd.runtimes.kubewatch.inventory import Inventory, Pod
-from meshd.runtimes.kubewatch.policies import Translated, translate
+from meshd.runtimes.kubewatch.policies import TranslatedPolicy, translate
 from meshd.runtimes.kubewatch.selectors import NAMESPACE_NAME, Selector, SelectorIndex
 
 T = TypeVar("T")
@@ -22,14 +22,14 @@ class Evaluator:
 
     def __init__(self) -> None:
         self._inventory = Inventory()
-        self._policies: dict[str, Translated] = {}
+        self._policies: dict[str, TranslatedPolicy] = {}
         self._by_subject: SelectorIndex[str] = SelectorIndex()  # all policies
         self._tracked: set[str] = set()
 
         # What the daemon has been told. A policy is active while it selects a tracked pod.
         self._told_anything = False
         self._local: dict[str, LocalPod] = {}
-        self._active: dict[str, Translated] = {}
+        self._active: dict[str, TranslatedPolicy] = {}
         self._peers: dict[str, PeerPod] = {}
 
         self._policy_uses: Counter[str] = Counter()  # by tracked pods
@@ -91,23 +91,23 @@ class Evaluator:
         """Return what has changed since the last call, if anything. The first call returns everything."""
         full = not self._told_anything
         self._told_anything = True
-        pods = self._update_local()
+        pods = self._update_local_pods()
         policies, toggled_groups = self._update_policies()
         peers = self._update_peers(toggled_groups)
         return Update(full, policies, pods, peers) if full or policies or pods or peers else None
 
-    def _update_local(self) -> dict[str, LocalPod | None]:
+    def _update_local_pods(self) -> dict[str, LocalPod | None]:
         changes: dict[str, LocalPod | None] = {}
-        for key in _drain(self._stale_local):
+        for key in _pop_all(self._stale_local):
             old = self._local.get(key)
             new = None
             if key in self._tracked and (pod := self._inventory.pods.get(key)):
                 selecting = self._by_subject.matching({NAMESPACE_NAME: pod.namespace}, pod.labels)
                 new = LocalPod(pod.uid, pod.labels, tuple(sorted(selecting)), pod.ports)
-            if _replace(self._local, key, new):
+            if _set_or_remove_entry(self._local, key, new):
                 changes[key] = new
                 before, after = (set(each.policies if each else ()) for each in (old, new))
-                self._stale_policies |= _recount(self._policy_uses, before, after)
+                self._stale_policies |= _update_use_counts(self._policy_uses, before, after)
         return changes
 
     def _update_policies(self) -> tuple[dict[str, Policy | None], dict[str, Selector]]:
@@ -115,20 +115,20 @@ class Evaluator:
         changes: dict[str, Policy | None] = {}
         toggled: dict[str, Selector] = {}
         toggled_ports: set[str] = set()
-        for name in _drain(self._stale_policies):
+        for name in _pop_all(self._stale_policies):
             old = self._active.get(name)
             new = self._policies[name] if name in self._policy_uses else None
-            if not _replace(self._active, name, new):
+            if not _set_or_remove_entry(self._active, name, new):
                 continue
             changes[name] = new.rules if new else None
             before, after = (each.groups if each else {} for each in (old, new))
-            for group in _recount(self._group_uses, set(before), set(after)):
+            for group in _update_use_counts(self._group_uses, set(before), set(after)):
                 selector = after.get(group) or before[group]
                 (self._groups.add if group in after else self._groups.remove)(group, selector)
                 if toggled.pop(group, None) is None:  # a group that only moves between policies is unchanged
                     toggled[group] = selector
             ports_before, ports_after = (set(each.port_names if each else ()) for each in (old, new))
-            toggled_ports ^= _recount(self._port_names, ports_before, ports_after)
+            toggled_ports ^= _update_use_counts(self._port_names, ports_before, ports_after)
         if toggled_ports:
             pods = self._inventory.pods.items()
             self._stale_peers |= {key for key, pod in pods if any(p.name in toggled_ports for p in pod.ports)}
@@ -144,12 +144,12 @@ class Evaluator:
                 if key not in groups:
                     groups[key] = list(self._peers[key].groups if key in self._peers else ())
                 (groups[key].append if group in self._group_uses else groups[key].remove)(group)
-        for key in _drain(self._stale_peers):
+        for key in _pop_all(self._stale_peers):
             groups[key] = self._groups_of(self._inventory.pods.get(key))
         changes: dict[str, PeerPod | None] = {}
         for key, its_groups in groups.items():
-            new = self._peer(self._inventory.pods.get(key), its_groups)
-            if _replace(self._peers, key, new):
+            new = self._to_peer_pod(self._inventory.pods.get(key), its_groups)
+            if _set_or_remove_entry(self._peers, key, new):
                 changes[key] = new
         return changes
 
@@ -159,7 +159,7 @@ class Evaluator:
             return []
         return list(self._groups.matching(namespace, pod.labels))
 
-    def _peer(self, pod: Pod | None, groups: list[str]) -> PeerPod | None:
+    def _to_peer_pod(self, pod: Pod | None, groups: list[str]) -> PeerPod | None:
         if pod is None or pod.finished:
             return None
         if groups or any(port.name in self._port_names for port in pod.ports):
@@ -167,13 +167,13 @@ class Evaluator:
         return None
 
 
-def _drain(stale: set[str]) -> list[str]:
+def _pop_all(stale: set[str]) -> list[str]:
     found = list(stale)
     stale.clear()
     return found
 
 
-def _replace(table: dict[str, T], key: str, new: T | None) -> bool:
+def _set_or_remove_entry(table: dict[str, T], key: str, new: T | None) -> bool:
     """Store or remove an entry, and return whether it differs from the former one."""
     if table.get(key) == new:
         return False
@@ -184,7 +184,7 @@ def _replace(table: dict[str, T], key: str, new: T | None) -> bool:
     return True
 
 
-def _recount(uses: Counter[str], before: set[str], after: set[str]) -> set[str]:
+def _update_use_counts(uses: Counter[str], before: set[str], after: set[str]) -> set[str]:
     """Count one user's change from ``before`` to ``after``. Return the names that gained or lost all use."""
     toggled = {name for name in after - before if name not in uses}
     uses.update(after - before)

@@ -7,7 +7,14 @@ from typing import NamedTuple, cast, get_args
 from meshd.core.state.indexed import discard_nested
 from meshd.runtimes.kubernetes.protocol import NamedPort, Protocol
 from meshd.runtimes.kubewatch import objects
-from meshd.runtimes.kubewatch.selectors import NAMESPACE_NAME, Labels, Selector, Term, all_hold, anchors
+from meshd.runtimes.kubewatch.selectors import (
+    NAMESPACE_NAME,
+    Labels,
+    Selector,
+    Term,
+    index_labels,
+    labels_match,
+)
 
 PROTOCOLS = get_args(Protocol)
 
@@ -81,19 +88,19 @@ class Inventory:
 
     def select(self, selector: Selector) -> Iterator[str]:
         """Yield the keys of the pods that a selector matches, except in namespaces that are not known yet."""
-        terms = anchors(selector.namespace)
+        terms = index_labels(selector.namespace)
         named = terms and terms[0][0] == NAMESPACE_NAME
         names: Iterable[str] = [name for _, name in terms] if named else self.namespaces
         namespaces = {
             name
             for name in names
-            if name in self.namespaces and all_hold(selector.namespace, self.namespaces[name])
+            if name in self.namespaces and labels_match(selector.namespace, self.namespaces[name])
         }
         candidates = [self.pods_in(name) for name in namespaces]
-        if labelled := [self._with_label.get(term, set()) for term in anchors(selector.pod)]:
+        if labelled := [self._with_label.get(term, set()) for term in index_labels(selector.pod)]:
             candidates = min(candidates, labelled, key=lambda sets: sum(map(len, sets)))
         for keys in candidates:
             for key in keys:
                 pod = self.pods[key]
-                if pod.namespace in namespaces and all_hold(selector.pod, pod.labels):
+                if pod.namespace in namespaces and labels_match(selector.pod, pod.labels):
                     yield key

@@ -15,22 +15,22 @@ PortNumber = Annotated[int, Meta(ge=1, le=65535)]
 PortName = Annotated[str, Meta(min_length=1)]
 
 
-class _Part(Struct, frozen=True, rename="camel", gc=False):
+class _ApiStruct(Struct, frozen=True, rename="camel", gc=False):
     """Base class for the parts of an object. They form no cycles, so garbage collection can ignore them."""
 
 
-class _Strict(_Part, frozen=True, forbid_unknown_fields=True):
+class _StrictApiStruct(_ApiStruct, frozen=True, forbid_unknown_fields=True):
     """Base class for the parts of a policy, where a skipped field could change the meaning."""
 
 
-class Annotations(_Part, frozen=True):
+class Annotations(_ApiStruct, frozen=True):
     """An object's annotations."""
 
     # On the mirror of a static pod: the UID by which kubelet and the container runtime know the pod.
     mirror: str = field(name="kubernetes.io/config.mirror", default="")
 
 
-class Metadata(_Part, frozen=True):
+class Metadata(_ApiStruct, frozen=True):
     """The metadata of an object or of a list."""
 
     name: str = ""
@@ -42,7 +42,7 @@ class Metadata(_Part, frozen=True):
     next_page: str = field(name="continue", default="")
 
 
-class Object(_Part, frozen=True):
+class Object(_ApiStruct, frozen=True):
     """Any API object."""
 
     metadata: Metadata
@@ -52,7 +52,7 @@ class Namespace(Object, frozen=True):
     """A namespace. Only its name and labels matter."""
 
 
-class ContainerPort(_Part, frozen=True):
+class ContainerPort(_ApiStruct, frozen=True):
     """A port that a container declares."""
 
     container_port: int = 0
@@ -60,14 +60,14 @@ class ContainerPort(_Part, frozen=True):
     protocol: str = "TCP"
 
 
-class Container(_Part, frozen=True):
+class Container(_ApiStruct, frozen=True):
     """A container of a pod."""
 
     ports: tuple[ContainerPort, ...] = ()
     restart_policy: str = ""  # "Always" makes an init container a sidecar, which runs as long as the pod
 
 
-class PodSpec(_Part, frozen=True):
+class PodSpec(_ApiStruct, frozen=True):
     """A pod's specification."""
 
     node_name: str = ""
@@ -76,7 +76,7 @@ class PodSpec(_Part, frozen=True):
     init_containers: tuple[Container, ...] = ()
 
 
-class PodStatus(_Part, frozen=True):
+class PodStatus(_ApiStruct, frozen=True):
     """A pod's status."""
 
     phase: str = ""
@@ -89,7 +89,7 @@ class Pod(Object, frozen=True):
     status: PodStatus = PodStatus()
 
 
-class Expression(_Strict, frozen=True):
+class MatchExpression(_StrictApiStruct, frozen=True):
     """One of a selector's matchExpressions."""
 
     key: str
@@ -97,21 +97,21 @@ class Expression(_Strict, frozen=True):
     values: tuple[str, ...] = ()
 
 
-class LabelSelector(_Strict, frozen=True):
+class LabelSelector(_StrictApiStruct, frozen=True):
     """A label selector. An empty one matches everything."""
 
     match_labels: dict[str, str] = {}
-    match_expressions: tuple[Expression, ...] = ()
+    match_expressions: tuple[MatchExpression, ...] = ()
 
 
-class IpBlock(_Strict, frozen=True):
+class IpBlock(_StrictApiStruct, frozen=True):
     """A range of addresses, without some of its subranges."""
 
     cidr: str
     excepted: tuple[str, ...] = field(name="except", default=())
 
 
-class Peer(_Strict, frozen=True):
+class Peer(_StrictApiStruct, frozen=True):
     """An entry of a rule's `from` or `to`. An absent selector differs from an empty one."""
 
     pod_selector: LabelSelector | None = None
@@ -119,7 +119,7 @@ class Peer(_Strict, frozen=True):
     ip_block: IpBlock | None = None
 
 
-class Port(_Strict, frozen=True):
+class Port(_StrictApiStruct, frozen=True):
     """An entry of a rule's `ports`."""
 
     protocol: Protocol = "TCP"
@@ -131,7 +131,7 @@ class Port(_Strict, frozen=True):
             raise ValueError("endPort needs a port number that is not greater")
 
 
-class Rule(_Strict, frozen=True):
+class Rule(_StrictApiStruct, frozen=True):
     """An ingress or egress rule. Without peers it allows every peer, and without ports every port."""
 
     sources: tuple[Peer, ...] = field(name="from", default=())
@@ -139,7 +139,7 @@ class Rule(_Strict, frozen=True):
     ports: tuple[Port, ...] = ()
 
 
-class PolicySpec(_Strict, frozen=True):
+class PolicySpec(_StrictApiStruct, frozen=True):
     """A NetworkPolicy's specification."""
 
     pod_selector: LabelSelector = field(default_factory=LabelSelector)
@@ -157,7 +157,7 @@ class NetworkPolicy(Object, frozen=True):
     unknown_fields: tuple[str, ...] = field(name="meshd unknown", default=())  # skipped fields of ``spec``
 
 
-class Status(_Part, frozen=True):
+class Status(_ApiStruct, frozen=True):
     """The API server's description of an error."""
 
     code: int = 0

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshd.runtimes.kubernetes import blocks, protocol
-from meshd.runtimes.kubernetes.ports import pieces, resolve
+from meshd.runtimes.kubernetes.ports import resolve, split_for_map_elements
 from meshd.runtimes.kubernetes.rules import permits_of
 from meshd.runtimes.kubewatch import objects
-from meshd.runtimes.kubewatch.selectors import Selector, in_namespace, requirements
+from meshd.runtimes.kubewatch.selectors import Selector, namespace_requirements, requirements
 
 LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9a-fA-F])")
 MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
@@ -25,7 +25,7 @@ GROUP_CLASSES = 40  # an estimate of how many classes the pods that a rule admit
 PROBLEM_MAX_CHARS = 300
 
 
-class Translated(NamedTuple):
+class TranslatedPolicy(NamedTuple):
     """A policy, and the pods that it depends on."""
 
     subjects: Selector  # the pods that it isolates
@@ -35,7 +35,7 @@ class Translated(NamedTuple):
     port_names: frozenset[str]
 
 
-def translate(policy: objects.NetworkPolicy) -> Translated:
+def translate(policy: objects.NetworkPolicy) -> TranslatedPolicy:
     """Translate a policy. If that is impossible, it still isolates its pods, but allows nothing."""
     spec = policy.spec
     namespace = policy.metadata.namespace
@@ -45,7 +45,7 @@ def translate(policy: objects.NetworkPolicy) -> Translated:
     )
     try:
         found = _translate(spec, namespace)
-        if any(count > ELEMENTS_MAX for count in accumulate(_elements(found.rules))):
+        if any(count > ELEMENTS_MAX for count in accumulate(_estimate_element_counts(found.rules))):
             why = "its address ranges and ports need too many nftables elements"
     except ValueError as error:
         why = str(error)
@@ -58,20 +58,20 @@ def translate(policy: objects.NetworkPolicy) -> Translated:
     return found._replace(rules=replace(found.rules, problem=problem))
 
 
-def _elements(policy: protocol.Policy) -> Iterator[int]:
+def _estimate_element_counts(policy: protocol.Policy) -> Iterator[int]:
     """Yield numbers that add up to about the elements that a policy needs (kubernetes/permissions.py)."""
-    ports = Counter[blocks.BlockList]()
+    ports = Counter[blocks.IpBlockList]()
     for permit in permits_of(policy):
-        count = len(permit.names) + sum(1 for _ in pieces(resolve(permit.ports, ())))
+        count = len(permit.names) + sum(1 for _ in split_for_map_elements(resolve(permit.ports, ())))
         yield count + (GROUP_CLASSES * len(permit.ports) if permit.groups else 0)
         ports[permit.blocks] += count
     classes = {frozenset([each]) for each in ports}  # these have been counted
-    for _, lists in blocks.disjoint(ports):
+    for _, lists in blocks.disjoint_ranges(ports):
         yield RANGE_WEIGHT + (0 if lists in classes else sum(ports[each] for each in lists))
         classes.add(lists)
 
 
-def _translate(spec: objects.PolicySpec, namespace: str) -> Translated:
+def _translate(spec: objects.PolicySpec, namespace: str) -> TranslatedPolicy:
     """Translate the rules of the directions in policyTypes. Raises ValueError for an invalid CIDR."""
     types = spec.policy_types
     groups: dict[str, Selector] = {}
@@ -79,7 +79,7 @@ def _translate(spec: objects.PolicySpec, namespace: str) -> Translated:
     def rule(peers: tuple[objects.Peer, ...], ports: tuple[objects.Port, ...]) -> protocol.Rule:
         selectors = {_group_name(found): found for peer in peers if (found := _selector(peer, namespace))}
         groups.update(selectors)
-        ranges = tuple(_block(peer.ip_block) for peer in peers if peer.ip_block)
+        ranges = tuple(_translate_ip_block(peer.ip_block) for peer in peers if peer.ip_block)
         return protocol.Rule(
             tuple(selectors), ranges if peers else protocol.ANYWHERE, tuple(map(_port, ports))
         )
@@ -87,8 +87,8 @@ def _translate(spec: objects.PolicySpec, namespace: str) -> Translated:
     ingress = tuple(rule(each.sources, each.ports) for each in spec.ingress) if "Ingress" in types else None
     egress = tuple(rule(each.destinations, each.ports) for each in spec.egress) if "Egress" in types else None
     port_names = {port.name for each in egress or () if each.blocks for port in each.ports if port.name}
-    subjects = Selector(in_namespace(namespace), requirements(spec.pod_selector))
-    return Translated(subjects, protocol.Policy(ingress, egress), groups, frozenset(port_names))
+    subjects = Selector(namespace_requirements(namespace), requirements(spec.pod_selector))
+    return TranslatedPolicy(subjects, protocol.Policy(ingress, egress), groups, frozenset(port_names))
 
 
 def _selector(peer: objects.Peer, namespace: str) -> Selector | None:
@@ -96,7 +96,7 @@ def _selector(peer: objects.Peer, namespace: str) -> Selector | None:
     if peer.namespace_selector is not None:
         return Selector(requirements(peer.namespace_selector), requirements(peer.pod_selector))
     if peer.pod_selector is not None:
-        return Selector(in_namespace(namespace), requirements(peer.pod_selector))
+        return Selector(namespace_requirements(namespace), requirements(peer.pod_selector))
     return None
 
 
@@ -113,8 +113,8 @@ def _port(entry: objects.Port) -> protocol.Port:
     return protocol.Port(entry.protocol, entry.port, entry.end_port or entry.port)
 
 
-def _block(block: objects.IpBlock) -> protocol.Block:
-    return protocol.Block(_cidr(block.cidr), tuple(map(_cidr, block.excepted)))
+def _translate_ip_block(block: objects.IpBlock) -> protocol.IpBlock:
+    return protocol.IpBlock(_cidr(block.cidr), tuple(map(_cidr, block.excepted)))
 
 
 def _cidr(text: str) -> str:

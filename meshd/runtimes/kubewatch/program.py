@@ -27,10 +27,10 @@ def main(folder: Path) -> NoReturn:
         raise ConfigError(
             "stdin is not a listening socket", "systemctl start meshd-kubernetes.socket"
         ) from None
-    trio.run(_serve, listener, _api(folder))
+    trio.run(_serve, listener, _load_api_client(folder))
 
 
-def _api(folder: Path) -> Api:
+def _load_api_client(folder: Path) -> Api:
     path = folder / "server"
     try:
         server = path.read_text("latin-1").strip()

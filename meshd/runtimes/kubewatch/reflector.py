@@ -9,7 +9,7 @@ import structlog
 import trio
 
 from meshd.runtimes.kubewatch.api import OPENED, SILENT, Api, ApiError, Disconnected, Event, Listing, T
-from meshd.runtimes.kubewatch.decoding import Unreadable
+from meshd.runtimes.kubewatch.decoding import UnreadableObject
 from meshd.runtimes.kubewatch.objects import Object
 
 log = structlog.get_logger()
@@ -174,7 +174,7 @@ class Reflector(Generic[T]):
             self.versions.pop(key, None)
         else:
             self.versions[key] = new.metadata.resource_version
-        if isinstance(new, Unreadable):
+        if isinstance(new, UnreadableObject):
             log.warning("kubernetes.unreadable", path=self._path, object="/".join(key), error=new.problem)
             new = None
         self._on_change(key, cast("T | None", new))

@@ -31,15 +31,15 @@ class Requirement(NamedTuple):
         """Return whether the labels meet the condition."""
         match self.operator:
             case "In":
-                return self._lists(labels.get(self.key))
+                return self._has_value(labels.get(self.key))
             case "NotIn":  # also holds if the label is missing
-                return not self._lists(labels.get(self.key))
+                return not self._has_value(labels.get(self.key))
             case "Exists":
                 return self.key in labels
             case "DoesNotExist":
                 return self.key not in labels
 
-    def _lists(self, value: str | None) -> bool:
+    def _has_value(self, value: str | None) -> bool:
         at = bisect.bisect_left(self.values, value or "")
         return self.values[at : at + 1] == (value,)
 
@@ -57,17 +57,17 @@ def requirements(selector: LabelSelector | None) -> Requirements:
     return tuple(sorted(found))
 
 
-def in_namespace(name: str) -> Requirements:
+def namespace_requirements(name: str) -> Requirements:
     """Return the conditions that select one namespace."""
     return (Requirement(NAMESPACE_NAME, "In", (name,)),)
 
 
-def all_hold(conditions: Requirements, labels: Labels) -> bool:
+def labels_match(conditions: Requirements, labels: Labels) -> bool:
     """Return whether the labels meet every condition."""
     return all(each.holds(labels) for each in conditions)
 
 
-def anchors(conditions: Requirements) -> list[Term]:
+def index_labels(conditions: Requirements) -> list[Term]:
     """Return labels of which everything that matches has one, or an empty list if there are none."""
     choices = [each for each in conditions if each.operator == "In" and len(each.values) <= ANCHORS_MAX]
     if not choices:
@@ -84,7 +84,7 @@ class Selector(NamedTuple):
 
     def matches(self, namespace: Labels, pod: Labels) -> bool:
         """Return whether a pod with these labels is selected."""
-        return all_hold(self.pod, pod) and all_hold(self.namespace, namespace)
+        return labels_match(self.pod, pod) and labels_match(self.namespace, namespace)
 
 
 class SelectorIndex(Generic[T]):
@@ -117,4 +117,4 @@ class SelectorIndex(Generic[T]):
 
 
 def _buckets_of(selector: Selector) -> Iterator[tuple[Term, Term]]:
-    return itertools.product(anchors(selector.namespace) or [_ANY], anchors(selector.pod) or [_ANY])
+    return itertools.product(index_labels(selector.namespace) or [_ANY], index_labels(selector.pod) or [_ANY])

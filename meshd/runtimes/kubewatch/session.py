@@ -31,7 +31,7 @@ class Session:
         self._api = api
         self._stream = stream
         self._news = trio.Event()
-        self._answers: list[protocol.Answer] = []
+        self._answers: list[protocol.TrackReply] = []
         self._outdated_since: float | None = None  # None before the first rules; infinite while current
         self._evaluator = evaluator = Evaluator()
         self._policies = Reflector(
@@ -53,13 +53,13 @@ class Session:
                             self._evaluator.track(key)
                         for reflector in self._reflectors:
                             nursery.start_soon(reflector.run)
-                        nursery.start_soon(self._report)
+                        nursery.start_soon(self._send_updates)
                     case protocol.Hello():
                         log.error("kubernetes.wrong_version", daemon=message.version, own=protocol.VERSION)
                         break
                     case protocol.Track():
                         self._evaluator.track(full_name(message.name, message.namespace))
-                        nursery.start_soon(self._answer, message)
+                        nursery.start_soon(self._answer_track_request, message)
                     case protocol.Untrack():
                         self._evaluator.untrack(message.pod)
                 self._wake()
@@ -81,7 +81,7 @@ class Session:
     def _wake(self) -> None:
         self._news.set()
 
-    async def _report(self) -> None:
+    async def _send_updates(self) -> None:
         """Send updates, answers and the state of the contact. Changes accumulate while the daemon is busy."""
         told_problem = None
         contact_due = 0.0
@@ -95,11 +95,11 @@ class Session:
                 update = self._evaluator.update() if current else None
                 messages: list[protocol.FromWatcher] = [update] if update else []
                 if current or problem:  # otherwise a watch is just being resumed
-                    messages += (protocol.Answer(a.request, a.problem or problem) for a in self._answers)
+                    messages += (protocol.TrackReply(a.request, a.problem or problem) for a in self._answers)
                     self._answers.clear()
                 if current:
                     self._outdated_since = math.inf
-                contact = protocol.Contact(self._age_s(), problem)
+                contact = protocol.ApiServerStatus(self._rules_age_s(), problem)
                 if contact.problem != told_problem or trio.current_time() >= contact_due:
                     told_problem, contact_due = contact.problem, trio.current_time() + protocol.CONTACT_S
                     messages.append(contact)
@@ -111,7 +111,7 @@ class Session:
     def _problem(self) -> str:
         return next((each.problem for each in self._reflectors if each.problem), "")
 
-    def _age_s(self) -> float | None:
+    def _rules_age_s(self) -> float | None:
         """Return how long ago the rules that were sent were last known to be current."""
         behind = [each.current_at for each in self._reflectors if each.problem]
         if self._outdated_since is None:
@@ -121,7 +121,7 @@ class Session:
         self._outdated_since = min(self._outdated_since, *behind)
         return trio.current_time() - self._outdated_since
 
-    async def _answer(self, track: protocol.Track) -> None:
+    async def _answer_track_request(self, track: protocol.Track) -> None:
         """Answer once the pod's rules are known. kubelet may hear of a pod before our own watch does."""
         problem = "the API server does not answer"
         pause_s = RECHECK_S
@@ -132,7 +132,7 @@ class Session:
                     reflector.renew()
                 await trio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RECHECK_MAX_S)
-        self._answers.append(protocol.Answer(track.request, problem))
+        self._answers.append(protocol.TrackReply(track.request, problem))
         self._wake()
 
     async def _why_unknown(self, track: protocol.Track) -> str:

@@ -30,7 +30,7 @@ class Activity:
         """Whether nothing has happened lately."""
         return self._now() - self._noted_at >= QUIET_AFTER_S and not self._alarms
 
-    async def while_quiet(self) -> None:
+    async def wait_for_activity(self) -> None:
         """If the daemon is quiet, wait for the next change to a record or the next event."""
         if self.is_quiet:
             await self._waiting.park()

@@ -23,17 +23,17 @@ from meshd.core.node import (
     FetchWanted,
     Node,
     NodeEvent,
-    Renewed,
+    RecordWithdrawn,
+    SessionRenewed,
     StreamProbeWanted,
     SyncWanted,
-    Withdrawn,
 )
 from meshd.core.plan import tunnel
-from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.plan.view import View
 from meshd.core.state.addresses.layout import clear_network_caches
 from meshd.core.state.addresses.singles import pseudo_network_id
-from meshd.core.state.dormant import CONTENTS, DormantFilter
+from meshd.core.state.dormant import CONTENTS, RemovedNetworkFilter
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change, Store
 from meshd.core.swim.members import Member
@@ -73,7 +73,7 @@ log = structlog.get_logger()
 REMOVALS_CACHED = 32
 
 
-class Drivers(NamedTuple):
+class IoDrivers(NamedTuple):
     """The objects through which a cluster reaches the other hosts and the kernel."""
 
     gossip: Gossip
@@ -109,7 +109,7 @@ class Cluster(LiveTables):
         operator: bytes,
         bound: Address,
         kernel: Namespace,
-        connect: Callable[["Cluster"], Drivers],
+        connect: Callable[["Cluster"], IoDrivers],
         former_operators: tuple[bytes, ...] = (),
         tunnel_key: bytes = b"",
     ) -> None:
@@ -128,7 +128,7 @@ class Cluster(LiveTables):
         self.alarms = Alarms(self._publish_alarm)
         self.activity = Activity(clock.now, self.alarms)
         self.hooks = Registry(self.activity.note)
-        self._dormant = DormantFilter(store, self._index)
+        self._dormant = RemovedNetworkFilter(store, self._index)
         self._removals_cached = 0  # the networks that were removed since the caches were last emptied
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
@@ -137,7 +137,7 @@ class Cluster(LiveTables):
         self.bound = bound  # the address to which the gossip sockets were bound at start-up
         self.tasks = Tasks()
         self.locks = Locks()
-        self.forwarding: Forwarding | None = None
+        self.forwarding: ForwardingSettings | None = None
         self.ready = False
         self._keeps_tunnel = False
         self.held: dict[EndpointId, Item] = {}
@@ -157,7 +157,7 @@ class Cluster(LiveTables):
             self._register(hooks)
         self._load(item for item in self.store.everything() if item.kind not in CONTENTS)
         # Retire the removed networks first, so that no tables are built for their contents.
-        self._dormant.retire(self._has_users)
+        self._dormant.mark_removed_networks_dormant(self._has_users)
         self._load(item for kind in CONTENTS for item in self.store.all(kind))
 
     def _index(self, change: Change) -> None:
@@ -171,7 +171,7 @@ class Cluster(LiveTables):
 
     def free_removed_networks(self) -> None:
         """Free the lookup tables and caches of removed networks. Their records stay. Call periodically."""
-        retired = self._dormant.retire(self._has_users)
+        retired = self._dormant.mark_removed_networks_dormant(self._has_users)
         self._dormant.unindex(retired)
         live = {*self.claims, *map(pseudo_network_id, self.claims)}
         self.grants.trim(live)
@@ -271,7 +271,9 @@ class Cluster(LiveTables):
             return None
         called = self._callers(encrypted) if self.settings.gossip.advertise is not None else ()
         port = self.settings.wireguard.port
-        wanted = tunnel.wanted(self.me, self.tunnel_key, port, self.mark, self.hosts, called, topology)
+        wanted = tunnel.desired_tunnel(
+            self.me, self.tunnel_key, port, self.mark, self.hosts, called, topology
+        )
         if wanted is not None and self._keeps_tunnel and not encrypted:
             return msgspec.structs.replace(wanted, only_kept=True)
         return wanted
@@ -307,7 +309,7 @@ class Cluster(LiveTables):
                 self._changed(event)
             case Alarm():
                 self.alarms.report(event)
-            case Withdrawn():
+            case RecordWithdrawn():
                 log.warning(
                     "record withdrawn after an expulsion", kind=event.item.kind, id=text_id(event.item.id)
                 )
@@ -322,7 +324,7 @@ class Cluster(LiveTables):
                 self.tasks.spawn(self.peers.streams.fetch, event.peer, event.address, event.keys)
             case StreamProbeWanted():
                 self.tasks.spawn(self.peers.streams.probe, event.peer, event.address, event.nonce)
-            case Renewed():
+            case SessionRenewed():
                 self.peers.streams.drop()
         self.hooks.on_event(event)
 
@@ -343,7 +345,7 @@ class Cluster(LiveTables):
         elif screened := running.visible_change(self, self.held, change):
             self._follow(screened, event.source)
 
-    def let_go(self, endpoint: EndpointId) -> None:
+    def release_held_endpoint(self, endpoint: EndpointId) -> None:
         """Remove a record in ``held`` from the lookup tables, because its endpoint is no longer attached."""
         held = self.held.pop(endpoint)
         self._follow(Change(held.key, self.store.lookup(held.key), held), None)

@@ -38,14 +38,14 @@ class Request(msgspec.Struct, frozen=True):
     release: bool = False
 
 
-class Answer(msgspec.Struct, frozen=True):
+class LockReply(msgspec.Struct, frozen=True):
     """The arbiter's answer to a ``Request``."""
 
     granted: bool
     previous: HostId = b""  # the host that held the lock before, if that was recently
 
 
-QUERY = Query("lock", Request, Answer)
+QUERY = Query("lock", Request, LockReply)
 
 
 class _Lease(NamedTuple):
@@ -87,13 +87,13 @@ class ClusterLock:
         finally:
             released.set()
             with trio.CancelScope(shield=True):
-                await self._ask(arbiter, msgspec.structs.replace(request, release=True))
+                await self._ask_arbiter(arbiter, msgspec.structs.replace(request, release=True))
 
-    async def answer(self, request: Request) -> Answer:
+    async def answer(self, request: Request) -> LockReply:
         """Answer another host's request as the arbiter."""
-        return self._decide(request)
+        return self._decide_lock_request(request)
 
-    def _decide(self, request: Request) -> Answer:
+    def _decide_lock_request(self, request: Request) -> LockReply:
         now = trio.current_time()
         lease = self._leases.get(request.lock)
         if lease is None:
@@ -103,11 +103,11 @@ class ClusterLock:
         else:
             refused = request.release or now < lease.expires
         if refused:
-            return Answer(granted=False)
+            return LockReply(granted=False)
         self._leases = {key: each for key, each in self._leases.items() if now < each.expires + REMEMBERED_S}
         lease = self._leases.get(request.lock)
         self._leases[request.lock] = _Lease(request, now if request.release else now + LEASE_S)
-        return Answer(granted=True, previous=b"" if lease is None else lease.holder.host)
+        return LockReply(granted=True, previous=b"" if lease is None else lease.holder.host)
 
     async def _take(self, request: Request, wait_s: float) -> tuple[HostId, HostId] | None:
         """Wait for a lock. Return its arbiter and its previous holder, or None if it was not granted."""
@@ -115,7 +115,7 @@ class ClusterLock:
         pause = POLL_FIRST_S
         while trio.current_time() < deadline:
             arbiter = self.arbiter()
-            answer = await self._ask(arbiter, request)
+            answer = await self._ask_arbiter(arbiter, request)
             if answer is None:
                 break
             if answer.granted:
@@ -130,12 +130,12 @@ class ClusterLock:
                 await released.wait()
             if released.is_set():
                 return
-            await self._ask(arbiter, request)
+            await self._ask_arbiter(arbiter, request)
 
-    async def _ask(self, arbiter: HostId, request: Request) -> Answer | None:
+    async def _ask_arbiter(self, arbiter: HostId, request: Request) -> LockReply | None:
         cluster = self._cluster
         if arbiter == cluster.me:
-            return self._decide(request)
+            return self._decide_lock_request(request)
         if (address := cluster.node.address_of(arbiter)) is None:
             return None
         try:
@@ -143,6 +143,6 @@ class ClusterLock:
                 replies = await cluster.peers.streams.query(
                     arbiter, address, messages.Query(QUERY.name, msgspec.json.encode(request))
                 )
-            return msgspec.json.decode(replies[0].body, type=Answer)
+            return msgspec.json.decode(replies[0].body, type=LockReply)
         except (*FAILURES, msgspec.DecodeError):
             return None

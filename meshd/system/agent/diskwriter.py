@@ -33,7 +33,7 @@ class DiskWriter:
         self._worker = Worker("meshd-disk")
         self.trouble = ""  # the current write error, or "" if the disk works
         self._deferred: dict[Key, Entry] = {}
-        self._waiters: list[_Waiter] = []
+        self._waiters: list[_PendingCommit] = []
         self._wake = trio.Event()
         self._awaited = trio.Event()
         self._ended = False
@@ -52,7 +52,7 @@ class DiskWriter:
 
         Raises Unavailable, with nothing written, if the write fails or the daemon is stopping.
         """
-        waiter = _Waiter(list(entries), then)
+        waiter = _PendingCommit(list(entries), then)
         self._waiters.append(waiter)
         self._wake.set()
         self._awaited.set()
@@ -143,7 +143,7 @@ class DiskWriter:
             error = refused
             self.trouble = refused.strerror or str(refused)
             self._deferred = noted | self._deferred
-        written = waiters if error is None else await self._write_releases(waiters, error)
+        written = waiters if error is None else await self._write_deletions_to_reserve(waiters, error)
         for waiter in waiters:
             waiter.written = waiter in written
             waiter.error = None if waiter.written else error
@@ -153,7 +153,9 @@ class DiskWriter:
         # Remove the waiters last, so that ``run`` still wakes them if an exception occurs above.
         del self._waiters[: len(waiters)]
 
-    async def _write_releases(self, waiters: list["_Waiter"], error: OSError) -> list["_Waiter"]:
+    async def _write_deletions_to_reserve(
+        self, waiters: list["_PendingCommit"], error: OSError
+    ) -> list["_PendingCommit"]:
         """On a full disk, write commits that only delete records to the reserved space, and return them."""
         releases = [waiter for waiter in waiters if waiter.only_deletes]
         if not releases or error.errno not in _FULL:
@@ -175,7 +177,7 @@ class DiskWriter:
 _FULL = (errno.ENOSPC, errno.EDQUOT)
 
 
-class _Waiter:
+class _PendingCommit:
     def __init__(self, entries: list[Entry], then: Callable[[], None]) -> None:
         # True if the commit only deletes records, so that it may use the reserved space on a full disk.
         self.only_deletes = bool(entries) and all(isinstance(each, Key) or each.dead for each in entries)

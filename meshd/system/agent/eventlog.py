@@ -7,7 +7,7 @@ from typing import get_args
 import structlog
 
 from meshd.alarms import AlarmKind
-from meshd.core.node import NodeEvent, Renewed
+from meshd.core.node import NodeEvent, SessionRenewed
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
 from meshd.core.plan.objects import Chain
@@ -153,7 +153,7 @@ class EventLog:
             name = network.name if network is not None else names.get(network_id, text_id(network_id))
             one, other = (cluster.host_name(holder) for holder in bad.holders)
             text = (
-                f"{self._range(network_id, bad.start, bad.size)} of network {name}: "
+                f"{self._format_address_range(network_id, bad.start, bad.size)} of network {name}: "
                 f"host {cluster.host_name(bad.donor)} gave it to both {one} and {other}, "
                 "because of old or cloned state; these addresses are no longer allocated, "
                 "but existing endpoints keep theirs"
@@ -164,7 +164,7 @@ class EventLog:
                 "conflict", alarm=QUARANTINE.code, network=name, hosts=[one, other], text=alarm.text
             )
 
-    def _range(self, network_id: NetworkId, start: int, size: int) -> str:
+    def _format_address_range(self, network_id: NetworkId, start: int, size: int) -> str:
         """Format a range of address indices as its first and last IP address."""
         network = self._cluster.networks.get(network_id)
         layout = Layout.build(network_id, network) if network is not None else None
@@ -176,43 +176,45 @@ class EventLog:
         return first if first == last else f"{first} to {last}"
 
     # --- members --------------------------------------------------------------------------------------------
-    def membership(self, event: NodeEvent) -> None:
+    def report_membership_change(self, event: NodeEvent) -> None:
         """Report a change in a member's state, and the effect on that member's endpoints."""
         match event:
             case swim.MemberAlive():
                 # ``was`` is None for a new member.
-                self._member("member-alive", event.id, was=event.was or None)
+                self._publish_member_event("member-alive", event.id, was=event.was or None)
                 if event.was == State.FAILED:
-                    self._endpoints("endpoint-up", event.id)
+                    self._publish_endpoint_events("endpoint-up", event.id)
             case swim.MemberSuspect():
-                self._member("member-suspect", event.id, accuser=self._cluster.host_name(event.accuser))
+                self._publish_member_event(
+                    "member-suspect", event.id, accuser=self._cluster.host_name(event.accuser)
+                )
             case swim.MemberFailed():
-                self._member("member-failed", event.id)
-                self._endpoints("endpoint-stale", event.id)
+                self._publish_member_event("member-failed", event.id)
+                self._publish_endpoint_events("endpoint-stale", event.id)
             case swim.MemberLeft():
-                self._member("member-left", event.id)
+                self._publish_member_event("member-left", event.id)
             case swim.MemberChanged():
-                self._member("member-changed", event.id, restarted=event.restarted)
+                self._publish_member_event("member-changed", event.id, restarted=event.restarted)
             case swim.MemberDegraded():
-                self._member("member-degraded", event.id, degraded=event.degraded)
+                self._publish_member_event("member-degraded", event.id, degraded=event.degraded)
             case swim.MemberRestarting():
-                self._member("member-restarting", event.id, duration_s=event.duration_s)
+                self._publish_member_event("member-restarting", event.id, duration_s=event.duration_s)
             case swim.Paused():
                 log.warning("this host was paused", seconds=round(event.duration_s, 3))
             case swim.SelfAccused() | swim.WildClaim():
                 log.info("refuted", claim=type(event).__name__, incarnation=event.incarnation)
 
-    def renewed(self, why: str) -> None:
+    def report_new_session(self, why: str) -> None:
         """Report that this host has started a new session."""
         log.warning("session renewed", why=why)
         self._publish("session-renewed", why=why)
 
-    def _member(self, kind: str, host: HostId, **fields: object) -> None:
+    def _publish_member_event(self, kind: str, host: HostId, **fields: object) -> None:
         name = self._cluster.bare_name(host)
         log.info(kind, host=name, id=text_id(host), **fields)
         self._publish(kind, host=name, id=text_id(host), **fields)
 
-    def _endpoints(self, kind: str, host: HostId) -> None:
+    def _publish_endpoint_events(self, kind: str, host: HostId) -> None:
         """Publish one event for each of a host's endpoints. Those beyond STALE_EVENTS_MAX share an event."""
         endpoints = self._cluster.endpoints
         found = [*endpoints.of(host)]
@@ -252,12 +254,12 @@ def hooks(events: EventLog) -> Hooks:
         index={Kind.GRANT: grant_stored},
         on_record=dict.fromkeys(reported, events.changed),
         on_event={
-            **dict.fromkeys(get_args(swim.SwimEvent), events.membership),
-            Renewed: lambda event: events.renewed(event.why),
+            **dict.fromkeys(get_args(swim.SwimEvent), events.report_membership_change),
+            SessionRenewed: lambda event: events.report_new_session(event.why),
             reports.SubnetsChanged: lambda event: events.network_updated(*event),
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
             reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
-            reports.KernelFight: lambda event: events.report_flapping(event.objects),
+            reports.ContestedObjectsChanged: lambda event: events.report_flapping(event.objects),
             reports.ForwardAcceptsChanged: lambda event: events.accept_rules_changed(*event),
         },
     )

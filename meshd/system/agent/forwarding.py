@@ -13,8 +13,8 @@ from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import Network
 from meshd.system.agent import reports
-from meshd.system.kernel.firewall.accept_rules import Edit, Openings, named
-from meshd.system.kernel.host.transit import Transit
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleChange, AcceptRuleManager, rules_display_name
+from meshd.system.kernel.host.transit import ForwardingSysctls
 
 log = structlog.get_logger("meshd.kernel")
 
@@ -25,7 +25,7 @@ class ForwardingManager:
     Methods run in the kernel thread, except where noted.
     """
 
-    def __init__(self, openings: Openings, transit: Transit) -> None:
+    def __init__(self, openings: AcceptRuleManager, transit: ForwardingSysctls) -> None:
         self._openings = openings
         self._transit = transit
         self._in_use = False  # whether this host has any of meshd's bridges
@@ -47,7 +47,7 @@ class ForwardingManager:
         relay_device = names.tunnel(view.me) if view.me in view.topology.relays else ""
         self._transit.relay_device = self._openings.relay_device = relay_device
         if len(self._for_networks) < 2:
-            self._for_networks |= _versions(networks)
+            self._for_networks |= _ip_versions(networks)
         if self.relay_device and not relay_device and 6 not in self._for_networks:
             self._enabled.discard(6)
             with self._logging_errors():
@@ -69,7 +69,7 @@ class ForwardingManager:
         Pass the cluster's networks, not just this host's. A change of the switch resets settings of all
         interfaces, so it should not follow containers that come and go.
         """
-        for version in self._transit.limited - _versions(networks) - ({6} if self.relay_device else set()):
+        for version in self._transit.limited - _ip_versions(networks) - ({6} if self.relay_device else set()):
             self._for_networks.discard(version)
             self._enabled.discard(version)
             with self._logging_errors():
@@ -83,8 +83,8 @@ class ForwardingManager:
         with self._logging_errors():
             forwards = self._in_use or bool(self.relay_device)
             edits = self._openings.ensure("forward", wanted=forwards and self._may_open)
-            self._note_edits(edits)
-            repaired += [named(chain) for chain, kind in edits if kind == "restored"]
+            self._record_firewall_edits(edits)
+            repaired += [rules_display_name(chain) for chain, kind in edits if kind == "restored"]
             internal = self._openings.unfiltered_bridges() if self._in_use else set()
             self._openings.repair_queries()
             self._openings.ensure("output", wanted=self._in_use and self._may_open)
@@ -126,8 +126,10 @@ class ForwardingManager:
             self.failed = True
             log.warning("the host's firewalls could not be updated", error=error.what, seldom=True)
 
-    def _note_edits(self, edits: list[Edit]) -> None:
-        self.blocked = {named(chain): error for chain, error in self._openings.blocked["forward"].items()}
+    def _record_firewall_edits(self, edits: list[AcceptRuleChange]) -> None:
+        self.blocked = {
+            rules_display_name(chain): error for chain, error in self._openings.blocked["forward"].items()
+        }
         self._reports += [
             reports.ForwardAcceptsChanged(chain, kind == "added")
             for chain, kind in edits
@@ -135,5 +137,5 @@ class ForwardingManager:
         ]
 
 
-def _versions(networks: Iterable[Network]) -> set[int]:
+def _ip_versions(networks: Iterable[Network]) -> set[int]:
     return {6 if ":" in subnet.cidr else 4 for each in networks for subnet in each.subnets}

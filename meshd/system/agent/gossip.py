@@ -60,12 +60,12 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
     return sock
 
 
-def keep_junk_out(sock: socket.socket, tag: bytes) -> None:
+def attach_session_filter(sock: socket.socket, tag: bytes) -> None:
     """Attach a socket filter that drops datagrams not meant for this session (wire/filter.py)."""
     eventfilter.attach_program(sock, packet_filter.program(tag))
 
 
-def _realm(address: Address) -> bytes:
+def _reachability_scope(address: Address) -> bytes:
     """Return a key that two addresses share if a socket on one can send to the other."""
     packed = address.packed
     return tunnel.prefix(packed) if packed.startswith(tunnel.SITE) else bytes([len(packed)])
@@ -106,7 +106,7 @@ class Gossip:
         self._tag = b""
         self._receive_bytes = DATAGRAM_MAX_BYTES
         self._realm = bytes([4 if sock.family == socket.AF_INET else 16])
-        self._others: dict[bytes, socket.socket] = {}  # the sockets of ``also_use``, by realm
+        self._others: dict[bytes, socket.socket] = {}  # the sockets of ``serve_extra_socket``, by realm
 
     def now(self) -> float:
         """Return monotonic seconds. This is the only clock that the core sees."""
@@ -135,10 +135,10 @@ class Gossip:
         trio.lowlevel.notify_closing(before)
         before.close()
 
-    async def also_use(self, sock: socket.socket) -> None:
+    async def serve_extra_socket(self, sock: socket.socket) -> None:
         """Use a further socket until cancelled: one inside the tunnel, or one of the other IP version."""
-        realm = _realm(Address(*sock.getsockname()[:2]))
-        keep_junk_out(sock, self.node.sealer.tag)
+        realm = _reachability_scope(Address(*sock.getsockname()[:2]))
+        attach_session_filter(sock, self.node.sealer.tag)
         self._others[realm] = sock
         try:
             while True:
@@ -149,7 +149,7 @@ class Gossip:
             if self._others.get(realm) is sock:
                 del self._others[realm]
 
-    def stream_ends(self, peer: HostId, usual: Address) -> tuple[str, Address]:
+    def stream_addresses(self, peer: HostId, usual: Address) -> tuple[str, Address]:
         """Return the local and the remote address for a TCP stream to a peer. Raises OSError."""
         address = self.node.routes.stream_address(peer, usual)
         if (sock := self._socket_for(address)) is None:
@@ -157,7 +157,7 @@ class Gossip:
         return sock.getsockname()[0], address
 
     def _socket_for(self, address: Address) -> socket.socket | None:
-        realm = _realm(address)
+        realm = _reachability_scope(address)
         return self._sock if realm == self._realm else self._others.get(realm)
 
     def pump(self) -> None:
@@ -181,7 +181,7 @@ class Gossip:
                 if self._tag != self.node.sealer.tag:
                     self._tag = self.node.sealer.tag
                     for sock in (self._sock, *self._others.values()):
-                        keep_junk_out(sock, self._tag)
+                        attach_session_filter(sock, self._tag)
                 if probes:
                     self._send_unfragmented(probes)
                 for datagram, address in datagrams:
@@ -192,7 +192,7 @@ class Gossip:
                     self._on_event(event)
         finally:
             self._pumping = False
-        self._arm()
+        self._reschedule_timer()
 
     def send(self, datagram: bytes, address: Address) -> None:
         """Send a datagram from the socket that can reach ``address``. Without such a socket, it is lost."""
@@ -271,7 +271,7 @@ class Gossip:
         while True:
             self._loop.beat()
             self._timer = trio.CancelScope()
-            self._arm()
+            self._reschedule_timer()
             with self._timer:  # ``pump`` can move the deadline during the sleep
                 await trio.sleep_forever()
             woken(self.now() - self._timer.deadline)
@@ -280,9 +280,9 @@ class Gossip:
                 self._read(sock)
             self.node.tick(self.now())
             self.pump()
-            wakeups.follow_probes(self.node.swim.next_probe)
+            wakeups.set_next_probe_time(self.node.swim.next_probe)
 
-    def _arm(self) -> None:
+    def _reschedule_timer(self) -> None:
         """Move the timer to the node's next deadline, or to the periodic wake-up if that comes first.
 
         A timer that has already expired is left alone, so that it still fires.

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from meshd.core.node import Received
+from meshd.core.node import FeatureMessageReceived
 from meshd.core.plan import objects
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.rulesets import Ruleset
@@ -15,7 +15,7 @@ from meshd.core.plan.view import View
 from meshd.core.state.store import Change
 from meshd.model import Address, HostId, NetworkId
 from meshd.system.agent.query import Handler
-from meshd.system.process.ondemand import Deferred
+from meshd.system.process.ondemand import DeferredHandlers
 
 K = TypeVar("K")
 T = TypeVar("T")
@@ -38,7 +38,7 @@ class Finding(msgspec.Struct, frozen=True):
     host: str = ""
 
 
-class Update(Change, frozen=True):
+class RecordUpdate(Change, frozen=True):
     """A change to a record, as ``Hooks.on_record`` receives it."""
 
     sender: HostId | None  # the peer that sent the record, or None if this host made the change
@@ -66,7 +66,7 @@ class Hooks:
     The function is called for each stored record at start-up, in any order, and then for each change.
     The services, rules and isolations of a removed network are reported as gone (state/dormant.py).
     """
-    on_record: Mapping[int, Callable[[Update], None]] = field(default_factory=dict)
+    on_record: Mapping[int, Callable[[RecordUpdate], None]] = field(default_factory=dict)
     """Maps a record kind to a function that reacts to a changed record.
 
     The function runs once all lookup tables reflect the change. It is not called at start-up.
@@ -105,7 +105,7 @@ class Hooks:
     """Functions that run before a host that knows no member syncs with a peer. False prevents the sync."""
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
-    queries: Sequence[Handler | Deferred[Handler]] = ()
+    queries: Sequence[Handler | DeferredHandlers[Handler]] = ()
     """The queries that the feature answers for other hosts, each from ``Query.answered_by`` (query.py)."""
 
 
@@ -118,7 +118,7 @@ class Registry:
     def __init__(self, on_activity: Callable[[], None] = lambda: None) -> None:
         self._on_activity = on_activity
         self._index: dict[int, list[Callable[[Change], None]]] = defaultdict(list)
-        self._on_record: dict[int, list[Callable[[Update], None]]] = defaultdict(list)
+        self._on_record: dict[int, list[Callable[[RecordUpdate], None]]] = defaultdict(list)
         self._on_event: dict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self._on_message: dict[type, list[Callable[[HostId, Any], None]]] = defaultdict(list)
         self._waiting_tasks: list[Task] = []
@@ -132,14 +132,14 @@ class Registry:
         self.blocks_deletions: list[Callable[[], bool]] = []
         self.allows_first_sync: list[Callable[[HostId, Address], Awaitable[bool]]] = []
         self.checks: list[Callable[[], Iterable[Finding]]] = []
-        self.queries: dict[str, Handler | Deferred[Handler]] = {}
+        self.queries: dict[str, Handler | DeferredHandlers[Handler]] = {}
 
     def add(self, hooks: Hooks) -> None:
         """Register one feature."""
-        _extend(self._index, hooks.index)
-        _extend(self._on_record, hooks.on_record)
-        _extend(self._on_event, hooks.on_event)
-        _extend(self._on_message, hooks.on_message)
+        _append_handlers(self._index, hooks.index)
+        _append_handlers(self._on_record, hooks.on_record)
+        _append_handlers(self._on_event, hooks.on_event)
+        _append_handlers(self._on_message, hooks.on_message)
         for task in hooks.tasks:
             self._spawn(task)
         self._hand_over += hooks.hand_over
@@ -153,7 +153,7 @@ class Registry:
         self.checks += hooks.checks
         for each in hooks.queries:
             self.queries |= dict.fromkeys(
-                each.names if isinstance(each, Deferred) else [each.query.name], each
+                each.names if isinstance(each, DeferredHandlers) else [each.query.name], each
             )
 
     def start_tasks(self, spawn: Callable[[Task], None]) -> None:
@@ -178,7 +178,7 @@ class Registry:
     def on_record(self, change: Change, sender: HostId | None) -> None:
         """Let the features react to a changed record."""
         self._on_activity()
-        update = Update(change.key, change.item, change.before, sender)
+        update = RecordUpdate(change.key, change.item, change.before, sender)
         for react in self._on_record[change.key.kind]:
             react(update)
 
@@ -186,13 +186,13 @@ class Registry:
         """Let the features react to an event."""
         for handle in self._on_event[type(event)]:
             handle(event)
-        if isinstance(event, Received):
+        if isinstance(event, FeatureMessageReceived):
             for receive in self._on_message[type(event.message)]:
                 receive(event.peer, event.message)
         else:
             self._on_activity()
 
 
-def _extend(handlers: dict[K, list[T]], added: Mapping[K, T]) -> None:
+def _append_handlers(handlers: dict[K, list[T]], added: Mapping[K, T]) -> None:
     for key, handler in added.items():
         handlers[key].append(handler)

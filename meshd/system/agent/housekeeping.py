@@ -33,7 +33,7 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: A
     rest = HOUSEKEEPING_S
     cost = 0.0
     while True:
-        await trio.sleep_until(wakeups.after(rest))
+        await trio.sleep_until(wakeups.aligned_deadline_after(rest))
         now = trio.current_time()
         used = time.process_time()
         if activity.is_quiet and now + rest - full_round_at <= QUIET_S + wakeups.SHIFT_S and in_sync(now):
@@ -47,14 +47,14 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: A
                 not job.needs_sync or in_sync(now)
             ):
                 last_run[number] = now
-                await _attempt(job, activity)
+                await _run_job(job, activity)
         # Other tasks and threads run during a round, so a single expensive round says nothing about the jobs.
         before = cost
         cost = time.process_time() - used
-        rest = rest_after(min(before, cost))
+        rest = pause_after_round(min(before, cost))
 
 
-async def _attempt(job: Job, activity: Activity) -> None:
+async def _run_job(job: Job, activity: Activity) -> None:
     try:
         if (result := job.run()) is not None and inspect.isawaitable(result):
             await result
@@ -63,6 +63,6 @@ async def _attempt(job: Job, activity: Activity) -> None:
         activity.note()
 
 
-def rest_after(used: float) -> float:
+def pause_after_round(used: float) -> float:
     """Return how long to pause after a round of periodic jobs that took ``used`` seconds of CPU time."""
     return max(HOUSEKEEPING_S, min(REST * used, REST_AT_MOST_S))

@@ -22,7 +22,7 @@ class Lag:
             self._worst.pop()
         self._worst.append((now, lag))
 
-    def worst_s(self, now: float) -> float:
+    def max_recent_lag_s(self, now: float) -> float:
         """Return the largest lag in the LAG_WINDOW_S before ``now``, or 0.0 if none was recorded."""
         while self._worst and now - self._worst[0][0] > LAG_WINDOW_S:
             self._worst.popleft()

@@ -82,20 +82,20 @@ class LiveTables(Tables):
             case Kind.MEMBER if _member_name(change.former) != _member_name(body):
                 self._hosts_by_name = None
             case Kind.FORGOTTEN:
-                _set(self.forgotten, item_id, body)
+                _set_or_remove(self.forgotten, item_id, body)
                 self.follow_host(item_id)
             case Kind.HOST:
                 self.follow_host(item_id, item)
             case Kind.NETWORK | Kind.LOCAL_NETWORK:
                 recorded = body if isinstance(body, Network) else None
                 known = None if recorded is None else self._known(item_id, recorded)
-                _set(self.claims, item_id, known or recorded)
-                _set(self.networks, item_id, known)
+                _set_or_remove(self.claims, item_id, known or recorded)
+                _set_or_remove(self.networks, item_id, known)
                 self.reprogram(item_id)
             case Kind.ATTACHMENT:
-                _set(self.attachments, item_id, body if isinstance(body, Attachment) else None)
+                _set_or_remove(self.attachments, item_id, body if isinstance(body, Attachment) else None)
             case Kind.LOCAL_BRIDGE:
-                _set(self.bridges, item_id, body if isinstance(body, Bridge) else None)
+                _set_or_remove(self.bridges, item_id, body if isinstance(body, Bridge) else None)
                 self.reprogram(item_id)
 
     def follow_host(self, host: HostId, item: Item | None = None) -> None:
@@ -109,13 +109,13 @@ class LiveTables(Tables):
         before = self.hosts.get(host)
         if host == self.me and facts is not None:
             facts = msgspec.structs.replace(facts, vtep=self._own_vtep)
-        _set(self.hosts, host, facts)
-        if _programmed(before) != _programmed(facts):
+        _set_or_remove(self.hosts, host, facts)
+        if _kernel_relevant_fields(before) != _kernel_relevant_fields(facts):
             self.reprogram(None)
 
     def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         before = self.endpoints.get(id_)
-        _set(self.endpoints, id_, endpoint)
+        _set_or_remove(self.endpoints, id_, endpoint)
         if endpoint is not None and endpoint.host == self.me:
             self.published.put(id_, endpoint.published)
         elif before is not None:
@@ -154,7 +154,7 @@ class LiveTables(Tables):
             self._report(SubnetsChanged(network_id, network))
 
 
-def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
+def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
     """Return the fields of a host's record that affect the kernel's desired state."""
     return (
         None
@@ -163,7 +163,7 @@ def _programmed(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] |
     )
 
 
-def _set(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]
+def _set_or_remove(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]
     if value is None:
         mapping.pop(key, None)
     else:

@@ -19,7 +19,7 @@ from meshd.model import ContainerRef, EndpointId, NetworkId
 QUERY_STREAMS = 128
 
 
-class Reserved(msgspec.Struct, frozen=True):
+class ReservedAddresses(msgspec.Struct, frozen=True):
     """Addresses reserved for an endpoint that a container runtime will create (endpoints/reserved.py)."""
 
     network: NetworkId
@@ -104,7 +104,7 @@ class Locks:
         self.parents: Counter[str] = Counter()
         """The number of macvlan and ipvlan endpoints being created on each parent interface."""
         self.docker_network_lock = trio.Lock()  # held while a Docker network is mapped to a meshd network
-        self.reserved: dict[EndpointId, Reserved] = {}
+        self.reserved: dict[EndpointId, ReservedAddresses] = {}
         """Address reservations, by the id of the future endpoint."""
         self.left: set[EndpointId] = set()
         """Endpoints whose container may have stopped, with the device moved back to the host's namespace."""
@@ -160,7 +160,7 @@ class Locks:
             self._closing.discard(network)
 
     @contextmanager
-    def fetching(self, network: NetworkId) -> Iterator[bool]:
+    def prefetch_guard(self, network: NetworkId) -> Iterator[bool]:
         """Let only one task at a time prefetch address blocks for a network.
 
         Yields True if the calling task may prefetch, and False if another task is already doing so.

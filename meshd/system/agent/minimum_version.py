@@ -27,7 +27,10 @@ def old_members(tables: Tables) -> list[Member]:
 def require(tables: Tables, action: str) -> None:
     """Raise OldVersion if a member is too old. ``action`` completes the phrase "cannot ..."."""
     if members := old_members(tables):
-        raise OldVersion(f"cannot {action}: {_problem(members)}; nothing was changed", _advice(members))
+        raise OldVersion(
+            f"cannot {action}: {_describe_old_members(members)}; nothing was changed",
+            _upgrade_advice(members),
+        )
 
 
 def alarm(tables: Tables) -> Alarm | None:
@@ -36,19 +39,20 @@ def alarm(tables: Tables) -> Alarm | None:
     if not members:
         return None
     return OLD_VERSION(
-        f"{_problem(members)}, which may not enforce all policy or reach all services and hosts, so this "
+        f"{_describe_old_members(members)}, which may not enforce all policy "
+        "or reach all services and hosts, so this "
         "host refuses new policy, service changes and address transfers",
-        _advice(members),
+        _upgrade_advice(members),
     )
 
 
-def _problem(members: Sequence[Member]) -> str:
+def _describe_old_members(members: Sequence[Member]) -> str:
     names = text_first(members, HOSTS_NAMED, member_text)
     verb = "runs" if len(members) == 1 else "run"
     return f"{names} {verb} a version of meshd before {MINIMUM_VERSION}"
 
 
-def _advice(members: Sequence[Member]) -> str:
+def _upgrade_advice(members: Sequence[Member]) -> str:
     if any(member.state is State.FAILED for member in members):
         return "upgrade meshd there, or remove a host that will not return with: meshctl forget HOST"
     return "upgrade meshd there"

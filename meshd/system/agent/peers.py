@@ -11,7 +11,7 @@ from meshd.system.agent.gossip import Gossip
 from meshd.system.agent.query import Handler
 from meshd.system.agent.streams import Streams
 from meshd.system.agent.tables import Tables
-from meshd.system.process.ondemand import Deferred
+from meshd.system.process.ondemand import DeferredHandlers
 
 
 @dataclass
@@ -21,7 +21,7 @@ class Peers:
     tables: Tables  # names the hosts in errors
     gossip: Gossip
     streams: Streams
-    handlers: Mapping[str, Handler | Deferred[Handler]]  # the queries that this host answers, by name
+    handlers: Mapping[str, Handler | DeferredHandlers[Handler]]  # the queries that this host answers, by name
     query_streams: trio.CapacityLimiter  # limits the streams that queries use at one time
 
     def address_of(self, host: HostId) -> Address | None:

@@ -16,7 +16,7 @@ class SubnetsChanged(NamedTuple):
     network: Network
 
 
-class Outranked(NamedTuple):
+class RecordSuperseded(NamedTuple):
     """A record that this host has committed was not stored, because a higher version arrived meanwhile."""
 
     item: Item
@@ -34,7 +34,7 @@ class ExtrasRepaired(NamedTuple):
     objects: Sequence[Named]
 
 
-class KernelFight(NamedTuple):
+class ContestedObjectsChanged(NamedTuple):
     """The kernel objects that another program keeps changing are now ``objects``, which may be empty."""
 
     objects: Set[Named]
@@ -52,7 +52,7 @@ class PortsChanged(NamedTuple):
     ports: Set[str] | None  # None if any may have
 
 
-class DevicesCutOff(NamedTuple):
+class OrphanDevicesDeleted(NamedTuple):
     """The reconciler has deleted these containers' devices, because no endpoint record matched them."""
 
     devices: Sequence[str]

@@ -58,7 +58,7 @@ class RouteSets:
         return released
 
 
-class RouteKeeper:
+class RouteReconciler:
     """Adds, repairs and deletes the entries of the route sets. Runs in the kernel thread.
 
     ``host_is_shared`` returns whether another cluster runs on this host.
@@ -147,12 +147,12 @@ class RouteKeeper:
         if not self._wanted:
             return
         found = self._compare()
-        for entry in _sorted(found.missing - self._inapplicable):
+        for entry in _sort_routes_before_rules(found.missing - self._inapplicable):
             other = found.altered.get(entry)
             why = f"differs: the kernel has {other.named[1]} proto {other.protocol}" if other else WHY_ABSENT
             findings["missing"].append(finding(entry, why))
         surplus = found.surplus.keys() - found.altered.values()
-        findings["stale"] += (finding(each, WHY_SURPLUS) for each in _sorted(surplus))
+        findings["stale"] += (finding(each, WHY_SURPLUS) for each in _sort_routes_before_rules(surplus))
         findings["foreign"] += (finding(each, "was not created by meshd") for each in found.foreign())
 
     def _add_missing(self, *, as_repair: bool = True) -> Difference | None:
@@ -162,7 +162,9 @@ class RouteKeeper:
         except KernelError as error:
             self.error = error
             return None
-        refused = self._kernel.add(_sorted(found.missing - found.taken), found.state.devices)
+        refused = self._kernel.add(
+            _sort_routes_before_rules(found.missing - found.taken), found.state.devices
+        )
         added = found.missing - found.taken - refused.keys()
         self._invalidate_caches(added, found.present)
         for replaced in added & found.altered.keys():
@@ -217,7 +219,7 @@ def _rulesets_are_written(routes: RouteSet) -> bool:
     return all(each.active and each.error is None for each in routes.needed_by)
 
 
-def _sorted(entries: Iterable[Entry]) -> list[Entry]:
+def _sort_routes_before_rules(entries: Iterable[Entry]) -> list[Entry]:
     """Sort entries by name. That puts routes before rules, so that a new rule finds its table complete."""
     return sorted(entries, key=lambda each: each.named)
 

@@ -50,7 +50,9 @@ class Rulesets:
 
     def failed(self) -> int:
         """Return how many rulesets could not be written, without those that the host does without."""
-        return sum(ruleset.error is not None and not ruleset.given_up for ruleset in self._tables)
+        return sum(
+            ruleset.error is not None and not ruleset.is_skipped_as_unsupported for ruleset in self._tables
+        )
 
     def marks_packets(self) -> bool:
         """Return whether the rules on which the policy barrier depends were written without an error.
@@ -67,14 +69,14 @@ class Rulesets:
         """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""
         return any(each.pending for each in self._tables)
 
-    def has_inherited(self) -> bool:
+    def has_pre_restart_elements(self) -> bool:
         """Return whether nftables sets hold elements from before the daemon's restart that await review.
 
         Once this host is in sync with its peers, the elements that no feature wants are deleted.
         """
         return any(tables.inherited for tables in self._tables.values())
 
-    def offer_inherited(self) -> None:
+    def review_pre_restart_elements(self) -> None:
         """Ask each ruleset which of the set elements from before the daemon's restart it wants to keep.
 
         Call this on the event loop, while the kernel thread is not writing rulesets.

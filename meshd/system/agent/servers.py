@@ -4,7 +4,7 @@ from meshd.core.swim.members import Member
 from meshd.system.agent.cluster import Cluster
 
 
-def servers_of(cluster: Cluster) -> list[Member]:
+def members_called_through_nat(cluster: Cluster) -> list[Member]:
     """Return the members at other sites that this host calls from behind NAT, including failed ones.
 
     A member that is behind NAT itself counts only if its public address is one of this host's seeds.

@@ -19,10 +19,10 @@ import trio
 from msgspec.structs import replace
 
 from meshd.config import STREAM_RECORD_BYTES, SYNC_TIMEOUT_S
-from meshd.core.node.sync import SyncSession, pages, wants
+from meshd.core.node.sync import SyncSession, paginate_records, record_request_messages
 from meshd.core.spread import repair
 from meshd.core.state.store import Store
-from meshd.core.wire.codec import decode_messages, encode_message, join
+from meshd.core.wire.codec import decode_messages, encode_message, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.items import is_ip
 from meshd.core.wire.stream import Channel
@@ -101,7 +101,7 @@ class Streams:
                 with trio.CancelScope() as self._accepting:
                     await trio.serve_listeners(self._serve_one, [self._listener], handler_nursery=handlers)
 
-    async def also_serve(self, listener: trio.SocketListener) -> None:
+    async def serve_extra_listener(self, listener: trio.SocketListener) -> None:
         """Accept streams on a further listener until cancelled."""
         await trio.serve_listeners(self._serve_one, [listener])
 
@@ -119,7 +119,7 @@ class Streams:
             scope.cancel()
 
     @contextmanager
-    def _droppable(self) -> Iterator[None]:
+    def _abort_on_drop(self) -> Iterator[None]:
         """Run the ``with`` block so that ``drop``, which aborts all streams, makes it raise WireError."""
         with trio.CancelScope() as scope:
             self._open_scopes.add(scope)
@@ -138,20 +138,20 @@ class Streams:
             await stream.aclose()
             return
         try:
-            with ExitStack() as slot, self._droppable():
+            with ExitStack() as slot, self._abort_on_drop():
                 slot.callback(self._inbound.release)
                 async with stream:
-                    conversation = Conversation(stream, self._make_channel(None))
+                    conversation = EncryptedMessageStream(stream, self._make_channel(None))
                     await conversation.establish(self._node.patience)
                     await self._answer(conversation, release_slot=slot.close)
         except FAILURES as error:
             self._node.counters[f"stream: {getattr(error, 'reason', type(error).__name__)}"] += 1
 
-    async def _answer(self, conversation: "Conversation", release_slot: Callable[[], None]) -> None:
+    async def _answer(self, conversation: "EncryptedMessageStream", release_slot: Callable[[], None]) -> None:
         async for message in conversation:
             match message:
                 case Want():
-                    for page in pages(repair.requested_records(self._node.store, message)):
+                    for page in paginate_records(repair.requested_records(self._node.store, message)):
                         await conversation.send([page])
                     # Keep the stream open, because the peer may request more records before it sends Done.
                     continue
@@ -170,7 +170,7 @@ class Streams:
             await conversation.finish()
             return
 
-    async def _answer_sync(self, conversation: "Conversation", message: SyncOpen) -> None:
+    async def _answer_sync(self, conversation: "EncryptedMessageStream", message: SyncOpen) -> None:
         peer = conversation.peer
         if peer in self._outbound_syncs and self._node.me < peer:
             self._node.counters["syncs left to the other stream"] += 1
@@ -182,7 +182,7 @@ class Streams:
             self._inbound_syncs[peer] -= 1
 
     async def _run_sync(
-        self, conversation: "Conversation", session: SyncSession, first: Message | None = None
+        self, conversation: "EncryptedMessageStream", session: SyncSession, first: Message | None = None
     ) -> None:
         if first is not None:
             await self._handle_sync_message(conversation, session, first)
@@ -193,7 +193,7 @@ class Streams:
         raise WireError("cut-short")
 
     async def _handle_sync_message(
-        self, conversation: "Conversation", session: SyncSession, message: Message
+        self, conversation: "EncryptedMessageStream", session: SyncSession, message: Message
     ) -> None:
         """Process a sync message in small parts, sending each answer as it is produced.
 
@@ -241,7 +241,7 @@ class Streams:
         """Fetch records that are too large for a datagram from ``peer``, over TCP."""
         try:
             async with self._open(peer, address) as conversation:
-                await conversation.send([*wants(keys), Done()])
+                await conversation.send([*record_request_messages(keys), Done()])
                 async for message in conversation:
                     if not isinstance(message, News):
                         raise WireError("out-of-turn")
@@ -273,7 +273,7 @@ class Streams:
         """
         facts = None
         async with self._open(peer, address) as conversation:
-            await conversation.send([*wants([Key(Kind.MEMBER, peer)]), StreamPing(nonce=0)])
+            await conversation.send([*record_request_messages([Key(Kind.MEMBER, peer)]), StreamPing(nonce=0)])
             async for message in conversation:
                 match message:
                     case News(items=[Item(body=MemberFacts() as found)]) if facts is None:
@@ -291,7 +291,7 @@ class Streams:
         async with self._open(peer, address) as conversation:
             await conversation.send(session.open())
             async for message in conversation:
-                await self._handle_sync_message(conversation, session, _only(kinds, message))
+                await self._handle_sync_message(conversation, session, _filter_record_kinds(kinds, message))
                 if session.finished:
                     await conversation.finish()
                     return found
@@ -332,7 +332,7 @@ class Streams:
 
     async def _query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         parts: list[Reply] = []
-        async with self._authenticated(peer, address) as conversation:
+        async with self._open_authenticated_stream(peer, address) as conversation:
             await conversation.send([query])
             async for message in conversation:
                 if not isinstance(message, Reply):
@@ -345,22 +345,24 @@ class Streams:
         raise WireError("cut-short")
 
     @asynccontextmanager
-    async def _open(self, peer: HostId, address: Address) -> AsyncIterator["Conversation"]:
+    async def _open(self, peer: HostId, address: Address) -> AsyncIterator["EncryptedMessageStream"]:
         """Open one of the STREAMS_OUTBOUND streams. Raises trio.WouldBlock if none is free."""
         self._outbound.acquire_nowait()
         try:
-            async with self._authenticated(peer, address) as conversation:
+            async with self._open_authenticated_stream(peer, address) as conversation:
                 yield conversation
         finally:
             self._outbound.release()
 
     @asynccontextmanager
-    async def _authenticated(self, peer: HostId, address: Address) -> AsyncIterator["Conversation"]:
+    async def _open_authenticated_stream(
+        self, peer: HostId, address: Address
+    ) -> AsyncIterator["EncryptedMessageStream"]:
         """Open a stream on which ``peer`` has authenticated."""
         stream = await self._connect(peer, address)
-        with self._droppable():
+        with self._abort_on_drop():
             async with stream:
-                conversation = Conversation(stream, self._make_channel(peer))
+                conversation = EncryptedMessageStream(stream, self._make_channel(peer))
                 try:
                     await conversation.establish(self._node.patience)
                 except (_ClosedError, trio.BrokenResourceError):
@@ -379,7 +381,7 @@ class Streams:
         return stream
 
 
-class Conversation:
+class EncryptedMessageStream:
     """Sends and receives messages through an encrypted channel on a TCP stream."""
 
     def __init__(self, stream: trio.SocketStream, channel: Channel) -> None:
@@ -403,7 +405,7 @@ class Conversation:
     async def send(self, messages: Sequence[Message]) -> None:
         """Encrypt and send each message separately. The handshake (``establish``) must be complete."""
         for message in messages:
-            self._channel.send(join([encode_message(message)]))
+            self._channel.send(join_messages([encode_message(message)]))
             await self._flush()
 
     async def finish(self) -> None:
@@ -411,7 +413,7 @@ class Conversation:
         self._channel.finish()
         await self._flush()
 
-    def __aiter__(self) -> "Conversation":
+    def __aiter__(self) -> "EncryptedMessageStream":
         return self
 
     async def __anext__(self) -> Message:
@@ -465,7 +467,7 @@ def _split_message(message: Message) -> Iterator[Message]:
         yield News(items=message.items[start : start + ITEMS_AT_ONCE])
 
 
-def _only(kinds: Collection[int], message: Message) -> Message:
+def _filter_record_kinds(kinds: Collection[int], message: Message) -> Message:
     """Drop the other kinds from a sync's list of records, so that they are not requested."""
     if not isinstance(message, Stamps):
         return message

@@ -4,13 +4,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Set
 
 from meshd.core.plan import names
-from meshd.core.plan.publish import Published
+from meshd.core.plan.publish import LocalPublishedPorts
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.usage import Usage
 from meshd.core.state.attachments import AttachmentIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.store import Store
 from meshd.core.swim.members import Member, State, hosts_by_name
 from meshd.model import (
@@ -42,12 +42,12 @@ class Tables(ABC):
         self.mark = mark  # identifies this cluster in the aliases of its devices
         self.store = store
         self.networks = NetworkIndex(self._in_use)
-        self.claims = Claims()  # the names, VNIs and subnets that networks use
+        self.claims = NetworkResourceIndex()  # the names, VNIs and subnets that networks use
         self.grants = GrantBook()  # which host owns which addresses
         self.usage = Usage()  # which addresses are in use
         self.endpoints = EndpointIndex()
         self.attachments = AttachmentIndex()  # the namespaces and devices of this host's endpoints
-        self.published = Published()  # the ports that this host's endpoints publish
+        self.published = LocalPublishedPorts()  # the ports that this host's endpoints publish
         self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
         self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}

@@ -50,7 +50,9 @@ class Tasks:
         """Return an event handler that passes its arguments to ``job``, and runs it in the background."""
         return lambda *args: self.background(job, *args)
 
-    def batched(self, job: Callable[[], None], delay_s: Callable[[], float]) -> Callable[[object], None]:
+    def batching_handler(
+        self, job: Callable[[], None], delay_s: Callable[[], float]
+    ) -> Callable[[object], None]:
         """Return an event handler that runs ``job`` after a delay, once for all events that arrive in it."""
         due = False
 

@@ -86,7 +86,7 @@ class Tunnels:
             return []
         if time.monotonic() - self._told_at > tunnel.SILENT_S:
             self.unanswered = tunnel.unanswered(want, seen)
-        return [(each.object, each.what) for each in tunnel.findings(want, seen)]
+        return [(each.object, each.what) for each in tunnel.diff_findings(want, seen)]
 
     def _former_devices(self) -> list[int]:
         """Return the ifindexes of the tunnel devices that this machine created under another host id."""
@@ -122,4 +122,4 @@ class Tunnels:
 
     def findings(self, want: Tunnel) -> list[Finding]:
         """Return the differences between the tunnel and ``want``, for diagnosis. Raises KernelError."""
-        return [*tunnel.findings(want, self._kernel.look(want))]
+        return [*tunnel.diff_findings(want, self._kernel.look(want))]

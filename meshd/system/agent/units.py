@@ -66,21 +66,28 @@ class _Systemd:
         if not (await self._read(37)).startswith(b"OK "):  # then the server's id and CR LF
             raise PermissionError
         if uid:
-            await self._call(_DBUS, "/org/freedesktop/DBus", _DBUS, "Hello")
+            await self._call_dbus_method(_DBUS, "/org/freedesktop/DBus", _DBUS, "Hello")
 
     async def state(self, unit: str) -> str:
-        return (await self._get(unit, "Unit", "SubState"))[8:-1].decode()  # after its type and length
+        return (await self._get_unit_property(unit, "Unit", "SubState"))[
+            8:-1
+        ].decode()  # after its type and length
 
     async def listens(self, unit: str, path: str) -> bool:
         if await self.state(unit) not in ("listening", "running"):
             return False
-        return os.fsencode(os.path.realpath(path)) + b"\0" in await self._get(unit, "Socket", "Listen")  # noqa: ASYNC240
+        real_path = os.fsencode(os.path.realpath(path))  # noqa: ASYNC240
+        return real_path + b"\0" in await self._get_unit_property(unit, "Socket", "Listen")
 
-    async def _get(self, unit: str, interface: str, name: str) -> bytes:
+    async def _get_unit_property(self, unit: str, interface: str, name: str) -> bytes:
         path = f"/org/freedesktop/systemd1/unit/{unit.replace('.', '_2e')}"
-        return await self._call(_SYSTEMD, path, f"{_DBUS}.Properties", "Get", f"{_SYSTEMD}.{interface}", name)
+        return await self._call_dbus_method(
+            _SYSTEMD, path, f"{_DBUS}.Properties", "Get", f"{_SYSTEMD}.{interface}", name
+        )
 
-    async def _call(self, service: str, path: str, interface: str, method: str, *arguments: str) -> bytes:
+    async def _call_dbus_method(
+        self, service: str, path: str, interface: str, method: str, *arguments: str
+    ) -> bytes:
         """Call a method whose arguments are strings, and return the packed result."""
         fields = body = b""
         for code, text in {
@@ -89,13 +96,15 @@ class _Systemd:
             _MEMBER: method,
             _DESTINATION: service,
         }.items():
-            fields += _padded(bytes([code, 1]) + (b"o\0" if code == _PATH else b"s\0") + _string(text), 8)
+            fields += _pad_to_alignment(
+                bytes([code, 1]) + (b"o\0" if code == _PATH else b"s\0") + _pack_dbus_string(text), 8
+            )
         fields += bytes([_SIGNATURE, 1]) + b"g\0" + bytes([len(arguments)]) + b"s" * len(arguments) + b"\0"
         for each in arguments:
-            body = _padded(body, 4) + _string(each)
+            body = _pad_to_alignment(body, 4) + _pack_dbus_string(each)
         self._serial += 1
         header = struct.pack(f"<{_HEADER}", b"l", _CALL, 0, 1, len(body), self._serial, len(fields))
-        await self._sock.send(header + _padded(fields, 8) + body)
+        await self._sock.send(header + _pad_to_alignment(fields, 8) + body)
         while True:  # signals are skipped
             header = await self._read(len(header))
             _, kind, _, _, size, _, skip = struct.unpack(
@@ -117,9 +126,9 @@ class _Systemd:
         return data
 
 
-def _string(text: str) -> bytes:
+def _pack_dbus_string(text: str) -> bytes:
     return struct.pack("<I", len(text)) + text.encode() + b"\0"
 
 
-def _padded(data: bytes, size: int) -> bytes:
+def _pad_to_alignment(data: bytes, size: int) -> bytes:
     return data + bytes(-len(data) % size)

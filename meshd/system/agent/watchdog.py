@@ -40,9 +40,9 @@ class Heartbeat:
         self.every_s = every_s
         self.last = 0.0  # when the loop last reported, on trio's clock
 
-    def rest_s(self) -> float:
+    def idle_sleep_s(self) -> float:
         """Return how long an idle loop may sleep now. The sleep ends when the daemon wakes up anyway."""
-        return wakeups.within(self.every_s) - trio.current_time()
+        return wakeups.aligned_deadline_within(self.every_s) - trio.current_time()
 
     def beat(self) -> None:
         """Tell the watchdog that the loop has made progress."""
@@ -97,4 +97,4 @@ class Watchdog:
                     log.error("watchdog notifications stopped: these loops have stalled", loops=stalled)
                 else:
                     log.warning("watchdog notifications resumed")
-            await trio.sleep_until(wakeups.within(self.period_s * WATCHDOG_FEED_SHARE))
+            await trio.sleep_until(wakeups.aligned_deadline_within(self.period_s * WATCHDOG_FEED_SHARE))

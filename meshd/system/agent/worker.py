@@ -33,7 +33,7 @@ class Worker:
         await trio.lowlevel.checkpoint_if_cancelled()
         if not self._started:
             self._started = True
-            threading.Thread(target=_work, args=(self._jobs,), name=self._name, daemon=True).start()
+            threading.Thread(target=_run_jobs, args=(self._jobs,), name=self._name, daemon=True).start()
             weakref.finalize(self, self._jobs.put, None)
         job = _Job(partial(function, *args))
         self._jobs.put(job)
@@ -72,7 +72,7 @@ class _Job(Generic[T]):
         return self._returned[0]
 
 
-def _work(jobs: "queue.SimpleQueue[_Job[Any] | None]") -> None:
+def _run_jobs(jobs: "queue.SimpleQueue[_Job[Any] | None]") -> None:
     while (job := jobs.get()) is not None:
         job.do()
         del job  # free the job's objects without waiting for the next job

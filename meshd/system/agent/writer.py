@@ -9,7 +9,7 @@ from meshd.core.wire.codec import decode_item, encode_item
 from meshd.model import HostId, Item, Key, Version, carries_authority
 from meshd.system.agent.diskwriter import DiskWriter
 from meshd.system.agent.gossip import Gossip
-from meshd.system.agent.reports import Outranked
+from meshd.system.agent.reports import RecordSuperseded
 
 
 class RecordWriter:
@@ -26,7 +26,7 @@ class RecordWriter:
         disk: DiskWriter,
         gossip: Gossip,
         dropped: Callable[[Change], None],
-        report: Callable[[Outranked], None],
+        report: Callable[[RecordSuperseded], None],
     ) -> None:
         self._me = me
         self._store = store
@@ -69,7 +69,7 @@ class RecordWriter:
             self._durable.clear()
             for item in items:
                 if (stored := self._store.lookup(item.key)) is not None and stored.version > item.version:
-                    self._report(Outranked(item))
+                    self._report(RecordSuperseded(item))
 
         with trio.CancelScope(shield=True):
             await self._disk.commit([*items, *forget], put)

@@ -41,7 +41,7 @@ class PassedSockets:
 
 
 @contextlib.contextmanager
-def passed(
+def inherit_systemd_sockets(
     environ: MutableMapping[str, str] = os.environ, first_fd: int = FIRST_FD
 ) -> Iterator[PassedSockets]:
     """Yield the sockets passed to this process, and close the unclaimed ones on exit.
@@ -56,13 +56,13 @@ def passed(
         if pid == str(os.getpid()) and count.isdecimal():
             named = (names.split(":") if names else []) + ["unknown"] * int(count)
             for offset in range(int(count)):
-                found._sockets.append((named[offset], _adopt(first_fd + offset, named[offset])))
+                found._sockets.append((named[offset], _socket_from_fd(first_fd + offset, named[offset])))
         yield found
     finally:
         found.close()
 
 
-def _adopt(fd: int, name: str) -> socket.socket:
+def _socket_from_fd(fd: int, name: str) -> socket.socket:
     """Wrap a descriptor in a socket. Raises Unavailable if it is the wrong kind of socket for ``name``."""
     try:
         os.set_inheritable(fd, False)

@@ -28,7 +28,7 @@ def decode(body: bytes, form: type[T]) -> T:
         raise BadRequest("the request has no body", "send a JSON object")
     if body.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         body = body.decode("utf-16", "replace").encode()
-    if depth(body, JSON_DEPTH) > JSON_DEPTH:
+    if json_nesting_depth(body, JSON_DEPTH) > JSON_DEPTH:
         raise BadRequest(f"body: nested deeper than {JSON_DEPTH}")
     try:
         return msgspec.json.decode(body, type=form)
@@ -66,7 +66,7 @@ def _quote_position(body: bytes, message: str) -> str:
     return f": found {there!a}" if there else ""
 
 
-def depth(body: bytes, enough: int) -> int:
+def json_nesting_depth(body: bytes, enough: int) -> int:
     """Return the nesting depth of arrays and objects, stopping at the first depth above ``enough``.
 
     Call this before parsing, because deeply nested input would exhaust the JSON parser's stack.
@@ -95,12 +95,12 @@ def _split_message(message: str, form: Any) -> tuple[str, str]:
     if named := re.search(r"(unknown|required) field `([^`]*)`", what):
         field = f"{field}.{named[2]}" if field else named[2]
         what = "unknown field" if named[1] == "unknown" else "missing"
-    if "matching regex" in what and (words := _description(form, field)):
+    if "matching regex" in what and (words := _field_description(form, field)):
         what = f"not {words}"
     return field or "body", what
 
 
-def _description(form: Any, field: str) -> str:
+def _field_description(form: Any, field: str) -> str:
     """Return the description that the type ``form`` declares for a field, if any.
 
     ``field`` is a path such as "netns.path" or "aliases[1]".
@@ -109,7 +109,7 @@ def _description(form: Any, field: str) -> str:
     wanted = next((f.type for f in msgspec.structs.fields(form) if f.encode_name == name), None)
     if inner:
         is_struct = isinstance(wanted, type) and issubclass(wanted, msgspec.Struct)
-        return _description(wanted, inner) if is_struct else ""
+        return _field_description(wanted, inner) if is_struct else ""
     unseen = [wanted]
     while unseen:
         kind = unseen.pop()

@@ -31,7 +31,7 @@ LINGER_S = 1.0
 QUERY_FIELDS = 16
 
 
-class Owner(Protocol):
+class ServerInterface(Protocol):
     """What a connection needs from its server (server.py)."""
 
     handle: Handler
@@ -55,7 +55,9 @@ class Owner(Protocol):
 class Connection:
     """One client connection. Requests are handled one at a time until either side closes it."""
 
-    def __init__(self, server: Owner, stream: trio.SocketStream, sock: socket.socket, peer: Peer) -> None:
+    def __init__(
+        self, server: ServerInterface, stream: trio.SocketStream, sock: socket.socket, peer: Peer
+    ) -> None:
         self.server = server
         self.stream = stream
         self.sock = sock
@@ -67,7 +69,7 @@ class Connection:
         """Serve requests until the client or the server closes the connection."""
         while True:
             try:
-                request = await self._request()
+                request = await self._read_request()
             except MeshdError as error:
                 await self._refuse(error)
                 return
@@ -92,7 +94,7 @@ class Connection:
         """
         response = await self._run_handler(request)
         with self.server.sending(response) if request.method == "GET" else nullcontext(response) as answer:
-            await self._answer(answer)
+            await self._send_response(answer)
 
     async def _run_handler(self, request: Request) -> Response:
         """Run the handler, and turn any exception into an error response."""
@@ -107,7 +109,7 @@ class Connection:
             )
 
     # --- reading ----------------------------------------------------------------------------------------
-    async def _request(self) -> Request | None:
+    async def _read_request(self) -> Request | None:
         """Read one complete request, or return None if the client has closed or was idle too long.
 
         Raises MeshdError or h11.RemoteProtocolError if the request must be rejected.
@@ -123,8 +125,10 @@ class Connection:
         names = [name for name, _ in head.headers]
         if b"content-length" in names and b"transfer-encoding" in names:
             raise BadRequest("both Content-Length and Transfer-Encoding given")
-        path, query = _target(head.target)
-        body = await self._body(head, self.server.larger_body(self.peer, path) or self.server.body_max_bytes)
+        path, query = _parse_request_target(head.target)
+        body = await self._read_body(
+            head, self.server.larger_body(self.peer, path) or self.server.body_max_bytes
+        )
         return Request(self.peer, head.method.decode("ascii"), path, query, body)
 
     async def _read_head(self) -> h11.Request | None:
@@ -132,12 +136,12 @@ class Connection:
         self.bodiless = False
         if not self.http.trailing_data[0]:
             with self.server.silent(self.peer) as scope:
-                if not await self._fill():
+                if not await self._read_from_socket():
                     return None
             if scope.cancelled_caught:
                 return None
         try:
-            event = await self._event(trio.current_time() + config.API_HEADER_S)
+            event = await self._next_http_event(trio.current_time() + config.API_HEADER_S)
         except trio.TooSlowError:
             raise TimedOut(f"no complete request header within {config.API_HEADER_S:g} s") from None
         if not isinstance(event, h11.Request):
@@ -145,7 +149,7 @@ class Connection:
         self.bodiless = event.method == b"HEAD"
         return event
 
-    async def _body(self, head: h11.Request, limit: int) -> bytes:
+    async def _read_body(self, head: h11.Request, limit: int) -> bytes:
         """Read a body of at most ``limit`` bytes within REQUEST_S."""
         too_large = TooLarge(f"request body larger than {limit} bytes")
         for name, value in head.headers:
@@ -156,7 +160,7 @@ class Connection:
         body = bytearray()
         until = trio.current_time() + REQUEST_S
         try:
-            while isinstance(event := await self._event(until), h11.Data):
+            while isinstance(event := await self._next_http_event(until), h11.Data):
                 body += event.data
                 if len(body) > limit:
                     raise too_large
@@ -164,21 +168,21 @@ class Connection:
             raise TimedOut(f"no complete request body within {REQUEST_S:g} s") from None
         return bytes(body)
 
-    async def _event(self, until: float) -> object:
+    async def _next_http_event(self, until: float) -> object:
         """Return the next h11 event. Raises trio.TooSlowError at the deadline ``until`` (trio's clock)."""
         while (event := self.http.next_event()) is h11.NEED_DATA:
             with trio.fail_at(until):
-                await self._fill()
+                await self._read_from_socket()
         return event
 
-    async def _fill(self) -> bool:
+    async def _read_from_socket(self) -> bool:
         """Read from the socket once. Return False at EOF."""
         data = await self.stream.receive_some(config.API_READ_BYTES)
         self.http.receive_data(data)
         return bool(data)
 
     # --- answering --------------------------------------------------------------------------------------
-    async def _answer(self, response: Response) -> None:
+    async def _send_response(self, response: Response) -> None:
         """Send a response. If the response is a stream, the connection is closed afterwards."""
         headers = [("Content-Type", response.content_type), *response.headers]
         if response.stream is not None:
@@ -238,7 +242,7 @@ class Connection:
         audit(self.server.log, self.peer, "request", "", trio.current_time(), error.code, error.what)
         if self.http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             response = self.server.refuse(error)
-            await self._answer(
+            await self._send_response(
                 Response(response.status, response.body, headers=(*response.headers, ("Connection", "close")))
             )
         await self.stream.send_eof()
@@ -260,7 +264,7 @@ class Connection:
                     await self.stream.send_all(data[start : start + WRITE_BYTES])
 
 
-def _target(target: bytes) -> tuple[str, dict[str, str]]:
+def _parse_request_target(target: bytes) -> tuple[str, dict[str, str]]:
     """Split a request target into path and query. Raises BadRequest unless it is a plain absolute path."""
     path, _, query = target.decode("ascii").partition("?")
     if not path.startswith("/") or path.startswith("//"):

@@ -45,7 +45,7 @@ def credentials(sock: socket.socket) -> Peer:
     return Peer(uid, gid, pid, (gid, *groups))
 
 
-class Access(NamedTuple):
+class AccessPolicy(NamedTuple):
     """The access policy: root and the daemon's user may do everything, and group ``readers`` may read."""
 
     own_uid: int

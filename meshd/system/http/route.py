@@ -8,7 +8,7 @@ A handler's signature is the route's contract, from which the OpenAPI descriptio
 The parameters before ``call`` are the handler's dependencies: each receives the attribute of that name of
 the feature that lists the route. ``body``, if present, is decoded from the request's JSON, and is optional if
 it has a default. The result is encoded as JSON. A handler that encodes its own answer returns
-``Annotated[Response, Content(...)]``.
+``Annotated[Response, ResponseContent(...)]``.
 """
 
 import functools
@@ -44,7 +44,7 @@ class RemovedShape(msgspec.Struct, frozen=True):
 NOTHING, REMOVED = EmptyShape(), RemovedShape(removed=True)
 
 
-class Call(NamedTuple):
+class RequestContext(NamedTuple):
     """The context passed to a handler."""
 
     request: Request
@@ -70,7 +70,7 @@ class CreateResult(NamedTuple, Generic[T]):
     new: bool  # true if the object was created (HTTP 201), false if it already existed (HTTP 200)
 
 
-class Content(NamedTuple):
+class ResponseContent(NamedTuple):
     """Describes the content of a Response that a handler builds itself."""
 
     form: Any  # the type of the response body, or of each line if the response is a stream
@@ -78,7 +78,7 @@ class Content(NamedTuple):
     statuses: tuple[int, ...] = (200,)
 
 
-class Query(NamedTuple):
+class QueryParameter(NamedTuple):
     """A parameter in the query string."""
 
     name: str
@@ -88,7 +88,7 @@ class Query(NamedTuple):
 
 
 SWITCH = ("0", "1")
-ALL_HOSTS = Query("all", "1 asks every live host.", SWITCH)
+ALL_HOSTS = QueryParameter("all", "1 asks every live host.", SWITCH)
 
 
 class Route(NamedTuple):
@@ -98,7 +98,7 @@ class Route(NamedTuple):
     path: str  # the URL path; its last segment may be a variable, such as {network}
     handler: Callable[..., Awaitable[Any]]
     verb: str = ""  # the action's name in the audit log; set if the route changes state or reveals a secret
-    query: tuple[Query, ...] = ()
+    query: tuple[QueryParameter, ...] = ()
 
     @property
     def needs_root(self) -> bool:
@@ -106,24 +106,24 @@ class Route(NamedTuple):
         return bool(self.verb)
 
     @property
-    def variable(self) -> str:
+    def path_variable_name(self) -> str:
         """The name of the path's variable segment, or ""."""
         return self.path.partition("{")[2].removesuffix("}")
 
     @property
-    def contract(self) -> "Contract":
+    def handler_types(self) -> "HandlerTypes":
         """The handler's request and response types."""
-        return _contract(self.handler)
+        return _inspect_handler_types(self.handler)
 
     def dependencies(self, feature: object) -> list[object]:
         """Return the attributes of ``feature`` that the handler's parameters before ``call`` name."""
         parameters = inspect.unwrap(self.handler).__code__.co_varnames
         return [getattr(feature, name) for name in parameters[: parameters.index("call")]]
 
-    async def answer(self, feature: object, call: Call) -> Response:
+    async def answer(self, feature: object, call: RequestContext) -> Response:
         """Validate the request, run the handler, and encode its result. Raises MeshdError."""
         self._check_query(call.request.query)
-        body, optional, _ = self.contract
+        body, optional, _ = self.handler_types
         if body is None or (optional and not call.request.body):
             result = await self.handler(*self.dependencies(feature), call)
         else:
@@ -146,26 +146,26 @@ class Route(NamedTuple):
                 raise BadRequest(f"{each.name}: not {' or '.join(each.values)}")
 
 
-class Contract(NamedTuple):
+class HandlerTypes(NamedTuple):
     """The request and response types that a handler's signature declares."""
 
     body: Any  # the type of the request's body; None if it has none
     optional: bool  # whether the request may omit its body
-    answer: Content
+    answer: ResponseContent
 
 
 @functools.cache
-def _contract(handler: Callable[..., Any]) -> Contract:
+def _inspect_handler_types(handler: Callable[..., Any]) -> HandlerTypes:
     hints = typing.get_type_hints(handler, include_extras=True)
     body = inspect.signature(handler).parameters.get("body")
     result = hints["return"]
     if typing.get_origin(result) is typing.Annotated:
         answer = result.__metadata__[0]
     elif typing.get_origin(result) is CreateResult:
-        answer = Content(typing.get_args(result)[0], statuses=(200, 201))
+        answer = ResponseContent(typing.get_args(result)[0], statuses=(200, 201))
     else:
-        answer = Content(result)
-    return Contract(hints.get("body"), body is not None and body.default is not body.empty, answer)
+        answer = ResponseContent(result)
+    return HandlerTypes(hints.get("body"), body is not None and body.default is not body.empty, answer)
 
 
 def json_response(value: object, status: int = 200) -> Response:

@@ -168,7 +168,7 @@ class Server:
         """
         while not self.stopping:
             self._loop.beat()
-            with self.waiting(self._loop.rest_s()) as scope:
+            with self.waiting(self._loop.idle_sleep_s()) as scope:
                 await trio.lowlevel.wait_readable(listener)
             if scope.cancelled_caught:  # the server is stopping, or the wait for a connection timed out
                 continue

@@ -52,19 +52,19 @@ def dump(
     matches ``expected`` is removed from ``expected`` and omitted from the result.
     """
     found = Dump(ours=Kernel())
-    ours = _links(link, mark, container_devices, found)
+    ours = _collect_links(link, mark, container_devices, found)
     # Skip bridges that have the host's NICs as ports: their addresses belong to the host, not to meshd.
     devices = {index: seen for index, seen in ours.items() if not names.is_lan_bridge(seen.alias)}
-    _addresses(link, devices, found)
-    _routes(link, devices, found)
+    _collect_addresses(link, devices, found)
+    _collect_routes(link, devices, found)
     up = {seen.name: index for index, seen in devices.items() if seen.up and not seen.master}
     found.lost_routes = subnetroutes.missing(link, found.ours.addrs, up)
     _gateway_routes(link, vxlan_port, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
     expected_on = {name: kernel for kernel in expected for name in kernel.links}
-    _neighbours(link, devices, expected_on, found)
+    _collect_neighbours(link, devices, expected_on, found)
     found.ours.firewall, found.ours.elements = firewall.current(text)
-    _fdb(fdb, devices, expected_on, found)
+    _collect_fdb_entries(fdb, devices, expected_on, found)
     return found
 
 
@@ -74,7 +74,7 @@ def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices)
     Raises KernelError.
     """
     found = Dump(ours=Kernel())
-    _links(link, mark, container_devices, found)
+    _collect_links(link, mark, container_devices, found)
     return found.ours.links
 
 
@@ -82,7 +82,7 @@ def _add_foreign(found: Dump, kind: str, what: str, why: str = "was not created 
     found.foreign.append(Finding(kind, what, why))
 
 
-def _links(
+def _collect_links(
     link: netlink.Netlink, mark: str, container_devices: ContainerDevices, found: Dump
 ) -> dict[int, LinkInfo]:
     """Add our devices to ``found``, and also return them by ifindex.
@@ -112,14 +112,14 @@ def _links(
             ours[seen.ifindex] = seen
             found.ours.links[seen.name] = value
     for seen in everything:
-        if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.is_marked(seen)):
+        if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.has_meshd_alias(seen)):
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
             continue  # the container end of one of our veth pairs, not yet moved into its namespace
         if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
             continue  # managed by kernel/wireguard
         unmarked = "is named like a meshd device but lacks meshd's mark"
-        why = f"carries the mark {seen.alias}" if linkdump.is_marked(seen) else unmarked
+        why = f"carries the mark {seen.alias}" if linkdump.has_meshd_alias(seen) else unmarked
         _add_foreign(found, "link", seen.name, why)
     # Search the containers last. A device that moves from the host into a container during this dump is then
     # seen in at least one of the two places.
@@ -129,7 +129,7 @@ def _links(
     return ours
 
 
-def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
+def _collect_addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
     everything = addresses.read(link)
     told = addresses.reports_protocols(everything)
     for address in everything:
@@ -143,7 +143,7 @@ def _addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Du
             _add_foreign(found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}")
 
 
-def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
+def _collect_routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
     """Read our routes from the host to containers, including those for the name server's replies.
 
     A routing daemon may have filled a routing table with a million routes. So a table is dumped only if one
@@ -152,7 +152,7 @@ def _routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump)
     own = (names.SHIM, names.HOST)
     shims = {index: seen.name for index, seen in devices.items() if seen.name.startswith(own)}
     bridges = {index: seen.name for index, seen in devices.items() if seen.kind == "bridge"}
-    encrypted = any(recovered.is_tunnelled(each) for each in found.ours.links.values())
+    encrypted = any(recovered.is_encrypted_vxlan(each) for each in found.ours.links.values())
     local = _FAMILIES if encrypted else _FAMILIES[:1] if bridges else ()  # published services use IPv4's
     for table, named, family in (
         *((0, shims, family) for family in _FAMILIES if shims),
@@ -180,7 +180,7 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
                 found.ours.routes[Route(device, route.ip, b"", via=route.via, metric=metric)] = None
 
 
-def _fdb(
+def _collect_fdb_entries(
     chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
     """Add the dumped FDB entries to ``found``. Their flags tell ours from those of other programs."""
@@ -208,19 +208,19 @@ def _pop_if_expected(expected: dict[K, V], key: K, value: V) -> bool:
     return True
 
 
-def _fdb_is_the_kernels(row: neighbours.Row, own_macs: set[bytes]) -> bool:
+def _fdb_is_the_kernels(row: neighbours.NeighbourOrFdbEntry, own_macs: set[bytes]) -> bool:
     """Return whether the kernel added an FDB entry itself, for a device's own MAC or multicast filter."""
     if row.master:
         return bool(row.state & neighbours.NUD_PERMANENT) and row.mac in own_macs
     return row.dst is None and row.nhid is None and bool(row.mac[:1] and row.mac[0] & 1)
 
 
-def _fdb_text(key: FdbKey, row: neighbours.Row) -> str:
+def _fdb_text(key: FdbKey, row: neighbours.NeighbourOrFdbEntry) -> str:
     where = f"nhid {row.nhid} " if row.nhid is not None else f"dst {text_ip(row.dst)} " if row.dst else ""
     return f"{text_mac(key.mac)} dev {key.dev} {where}{key.where}"
 
 
-def _neighbours(
+def _collect_neighbours(
     link: netlink.Netlink, devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
 ) -> None:
     neigh = found.ours.neigh

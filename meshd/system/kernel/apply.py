@@ -25,16 +25,16 @@ from meshd.core.plan.changes.ops import (
     PutAddr,
     PutElement,
     PutFdb,
+    PutFdbNeighBatch,
     PutLink,
-    PutRows,
     RemakeLink,
     RenameLink,
     SetFirewall,
 )
 from meshd.core.plan.changes.stale_flows import (
-    after_element_changes,
-    after_table_recreation,
     bridges,
+    flow_changes_after_recreation,
+    flow_changes_for_elements,
     is_forwarded,
     unpublished_udp_ports,
 )
@@ -111,11 +111,11 @@ class Applier:
                 continue
             self._rows(together, failures, there)
             together = []
-            if kind is PutRows:
+            if kind is PutFdbNeighBatch:
                 self._write_bulk(same, failures, there)
                 continue
             if kept:
-                guards = [op for op in same if _unguards_device(op, kept)]
+                guards = [op for op in same if _removes_device_restrictions(op, kept)]
                 words = "the object that it protects still exists"
                 failures += [(op, KernelError(kinds.text(op.named), words=words)) for op in guards]
                 same = [op for op in same if op not in guards]
@@ -127,7 +127,7 @@ class Applier:
                 elif isinstance(op, PutLink):
                     there.add(op.key)
         self._rows(together, failures, there)
-        self._error_of(self._release_link_local, ops)
+        self._catch_kernel_error(self._release_link_local, ops)
         return failures
 
     def _release_link_local(self, ops: Sequence[Op]) -> None:
@@ -135,7 +135,7 @@ class Applier:
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
         if (elements or macs) and (claimants := self._firewall.learned("claimants")):
-            self._firewall.unlearn(linklocal.reserved_for_removed(claimants, elements, macs))
+            self._firewall.unlearn(linklocal.stale_address_reservations(claimants, elements, macs))
 
     def _apply_singly(
         self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
@@ -154,11 +154,11 @@ class Applier:
                 outcome[i] = error
             return outcome
         if kind in (PutElement, DelElement):
-            return [self._error_of(self._change_elements, kind, ops)] * len(ops)
-        return [self._error_of(self._set_firewall, op) for op in ops]
+            return [self._catch_kernel_error(self._change_elements, kind, ops)] * len(ops)
+        return [self._catch_kernel_error(self._set_firewall, op) for op in ops]
 
     @staticmethod
-    def _error_of(call: Callable[..., None], *args: object) -> KernelError | None:
+    def _catch_kernel_error(call: Callable[..., None], *args: object) -> KernelError | None:
         try:
             call(*args)
         except KernelError as error:
@@ -174,16 +174,18 @@ class Applier:
         ended = {of: value for of, value in gone.items() if of not in self._firewall.foreign}
         ports = unpublished_udp_ports({of: value for of, value in ended.items() if of in have})
         self._firewall.change(puts, gone)
-        self._conntrack.forget(after_element_changes(puts, ended, self._firewall.elements), self._local)
+        self._conntrack.forget(flow_changes_for_elements(puts, ended, self._firewall.elements), self._local)
         if ports:
-            self._conntrack.forget_udp({port for port, *_ in ports}, functools.partial(is_forwarded, ports))
+            self._conntrack.delete_stale_udp_flows(
+                {port for port, *_ in ports}, functools.partial(is_forwarded, ports)
+            )
 
     def _set_firewall(self, op: SetFirewall) -> None:
         whole = dict(op.elements)
         if self._firewall.set(op.text, whole):
             ours = {*self._links.indices(bridges(whole), set()).values()}
             subnets = {(at.ip, at.prefix) for at in addresses.read(self._netlink) if at.ifindex in ours}
-            self._conntrack.forget(after_table_recreation(whole, sorted(subnets)), self._local)
+            self._conntrack.forget(flow_changes_after_recreation(whole, sorted(subnets)), self._local)
 
     def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
         """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""
@@ -200,11 +202,13 @@ class Applier:
             )
             sent += known
             if kind is PutAddr:
-                self._delete_unmarked([op.key for op in known], index)
+                self._delete_foreign_addresses([op.key for op in known], index)
             if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
                 answers += self._netlink.transact(messages)
                 messages = []
-                answers += self._write_runs(kind, [op.key for op in known], [op.value for op in known], index)
+                answers += self._write_entry_batches(
+                    kind, [op.key for op in known], [op.value for op in known], index
+                )
             else:
                 messages += self._pack_and_expect(kind, known, index)
         answers += self._netlink.transact(messages)
@@ -216,15 +220,15 @@ class Applier:
                 continue
             if error.errno == errno.EEXIST and isinstance(op, PutFdb):
                 taken.append(op)
-            elif not _is_gone(op, error):
+            elif not _is_already_deleted(op, error):
                 failures.append((op, _op_error(op, error)))
         if taken:
             self._replace(taken, index, failures)
 
-    def _delete_unmarked(self, addrs: Sequence[Addr], index: Index) -> None:
+    def _delete_foreign_addresses(self, addrs: Sequence[Addr], index: Index) -> None:
         """Delete those ``addrs`` that another program has added, so that we can add them again as meshd's."""
         with contextlib.suppress(KernelError):  # on failure, the next reconciliation retries
-            ops = [DelAddr(addr) for addr in addresses.unmarked(self._netlink, addrs, index)]
+            ops = [DelAddr(addr) for addr in addresses.added_by_other_programs(self._netlink, addrs, index)]
             self._netlink.transact(self._pack_and_expect(DelAddr, ops, index))
 
     def _write_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
@@ -236,12 +240,12 @@ class Applier:
             devices = {key.dev for key in keys}
             index = self._links.indices([*devices], there)
             if index.keys() >= devices:
-                refused = self._write_runs(kind, keys, values, index)
+                refused = self._write_entry_batches(kind, keys, values, index)
                 keys = itertools.compress(keys, refused)
                 values = itertools.compress(values, refused)
             self._rows([(kind, [*map(kind, keys, values)])], failures, there)
 
-    def _write_runs(
+    def _write_entry_batches(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
     ) -> list[KernelError | None]:
         """Write many FDB or neighbour entries, packing similar entries into a single buffer.
@@ -253,12 +257,12 @@ class Applier:
         is_fdb = issubclass(kind, PutFdb)
         filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
 
-        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.Run | None]:
+        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.RequestBatch | None]:
             some = keys[start : start + PACKED_ROWS]
             of_some = values[start : start + PACKED_ROWS]
             return some, of_some, pack(some, of_some, index)
 
-        with self._own_events.filling(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
+        with self._own_events.suppress_fdb_events(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
             for some, of_some, run in packer.map(packed, range(0, len(keys), PACKED_ROWS)):
                 if run is None:
                     messages = self._pack_and_expect(kind, [*map(kind, some, of_some)], index)
@@ -266,7 +270,7 @@ class Applier:
                         answers += self._netlink.transact(messages[at : at + RUN_ROWS])
                     continue
                 if is_fdb and index[some[0].dev] != filled:
-                    self._expect_run(some[0], of_some[0], run, index)
+                    self._expect_batch_events(some[0], of_some[0], run, index)
                 answers += self._netlink.transact_run(run.data, len(some), RUN_ROWS)
         return answers
 
@@ -280,9 +284,11 @@ class Applier:
             return messages.pack(keys, index)
         return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
 
-    def _expect_run(self, key: FdbKey, target: FdbTarget, run: bulk.Run, index: Index) -> None:
+    def _expect_batch_events(
+        self, key: FdbKey, target: FdbTarget, run: bulk.RequestBatch, index: Index
+    ) -> None:
         if run.vteps:
-            self._own_events.expect_run(key.where, True, index[key.dev], run.macs, run.vteps)
+            self._own_events.expect_fdb_batch(key.where, True, index[key.dev], run.macs, run.vteps)
         else:
             self._own_events.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
 
@@ -321,14 +327,14 @@ def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> li
     return [op for op in ops if op.device in index]
 
 
-def _unguards_device(op: Op, devices: Set[str]) -> bool:
+def _removes_device_restrictions(op: Op, devices: Set[str]) -> bool:
     """Return whether an op deletes nftables tables or set elements that restrict one of ``devices``."""
     if isinstance(op, DelElement):
         return op.device in devices
     return isinstance(op, SetFirewall) and not op.text
 
 
-def _is_gone(op: Op, error: KernelError) -> bool:
+def _is_already_deleted(op: Op, error: KernelError) -> bool:
     """Return whether a delete failed only because the object no longer exists.
 
     When a device leaves its bridge, the kernel removes the bridge's FDB entries for that device. A later

@@ -15,9 +15,9 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.ops import Op
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConnection
 from meshd.core.plan.elements import Elements
-from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.plan.host.ownaddress import AddressCriteria
-from meshd.core.plan.objects import Dump, Finding, Kernel, Link, PeerDevice, Route
+from meshd.core.plan.objects import ContainerInterface, Dump, Finding, Kernel, Link, Route
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state import kubeservices
 from meshd.model import NetworkId
@@ -26,11 +26,11 @@ from meshd.system.kernel.apply import Applier, Failures
 from meshd.system.kernel.devices import peer_device, supported, vxlans
 from meshd.system.kernel.devices.bridging import Bridging
 from meshd.system.kernel.devices.containers import ContainerDevices
-from meshd.system.kernel.devices.lan import Lan
+from meshd.system.kernel.devices.lan import LanDevices
 from meshd.system.kernel.devices.links import Links, PeerSpec
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
 from meshd.system.kernel.firewall import nfttool, secondpass
-from meshd.system.kernel.firewall.accept_rules import Openings
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleManager
 from meshd.system.kernel.firewall.barrier import Barrier
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.firewall.nameserver import NameServerAccess
@@ -38,7 +38,7 @@ from meshd.system.kernel.firewall.nft import Firewall, ForeignPort
 from meshd.system.kernel.firewall.packetwatch import PacketWatch
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
-from meshd.system.kernel.host.transit import Transit
+from meshd.system.kernel.host.transit import ForwardingSysctls
 from meshd.system.kernel.host.underlay import HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -68,15 +68,19 @@ class Namespace:
         self._own_events.port(self._netlink.port_id)
         self._container_devices = ContainerDevices(self._netlink)
         self._links = Links(self._netlink, self._own_events, self._container_devices)
-        self.lan = Lan(self._netlink, self._container_devices)  # the devices of macvlan and ipvlan networks
+        self.lan = LanDevices(
+            self._netlink, self._container_devices
+        )  # the devices of macvlan and ipvlan networks
         self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
         self._table = names.table(vxlan_port)
         self._firewall = Firewall(self._own_events, self._table)
         self._conntrack = Conntrack()
         self._applier = Applier(self._netlink, self._links, self._firewall, self._own_events, self._conntrack)
         # meshd's rules in other programs' firewalls
-        self.openings = Openings(self._own_events, self._firewall.socket.foreign_generation, self._table)
-        self.transit = Transit(self._netlink, self._firewall)  # IP forwarding
+        self.openings = AcceptRuleManager(
+            self._own_events, self._firewall.socket.foreign_generation, self._table
+        )
+        self.transit = ForwardingSysctls(self._netlink, self._firewall)  # IP forwarding
         self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
         self.routing = Routing(self._netlink)  # the features' routing rules and routes
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
@@ -174,11 +178,11 @@ class Namespace:
 
     def kube_proxy(
         self, source: bytes, destination: bytes, protocol: int, port: int
-    ) -> kubeservices.Forwarding:
+    ) -> kubeservices.KubeProxyForwarding:
         """Say what kube-proxy's rules do with a call. Any thread may ask. Raises KernelError."""
         from meshd.system.kernel.firewall import kubeproxy
 
-        return kubeproxy.forwarding(source, destination, protocol, port)
+        return kubeproxy.read_service_forwarding(source, destination, protocol, port)
 
     def links_exist(self, names: Iterable[str]) -> set[str]:
         """Return those of ``names`` that are devices in this namespace. Raises KernelError."""
@@ -192,7 +196,7 @@ class Namespace:
         """
         return self._container_devices.ended(ends)
 
-    def far_end(self, device: str) -> PeerDevice | None:
+    def far_end(self, device: str) -> ContainerInterface | None:
         """Read an endpoint's interface inside its container, or return None if it is not found.
 
         ``device`` is the host end of the endpoint's veth pair, or the name of its macvlan or ipvlan device.
@@ -230,11 +234,11 @@ class Namespace:
 
     def second_pass(self, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
         """Give these networks the tc filters for narrow paths. The rest of ``ours`` lose them."""
-        secondpass.ensure(self._netlink, wanted, ours)
+        secondpass.sync_redirect_filters(self._netlink, wanted, ours)
 
     def missing_second_pass(self, wanted: Set[NetworkId]) -> list[Finding]:
         """List the tc filters for narrow paths that these networks lack. Raises KernelError."""
-        return secondpass.missing(self._netlink, wanted)
+        return secondpass.missing_filters(self._netlink, wanted)
 
     def forget_connections(self, changed: FlowChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""
@@ -248,7 +252,7 @@ class Namespace:
         ``is_stale`` is called with the entry and this host's packed addresses.
         """
         local = self.local_addresses()
-        self._conntrack.forget_udp(ports, lambda flow: is_stale(flow, local))
+        self._conntrack.delete_stale_udp_flows(ports, lambda flow: is_stale(flow, local))
 
     def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
         """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError."""
@@ -279,7 +283,7 @@ class Namespace:
 
     def lacking(self) -> dict[str, str]:
         """Map each device kind or option that this kernel lacks to its feature. Raises KernelError."""
-        options = [*self._firewall.socket.options.all_missing(), *buildconfig.missing()]
+        options = [*self._firewall.socket.options.all_missing(), *buildconfig.missing_kernel_options()]
         return supported.missing_kinds(self._netlink) | {
             f"CONFIG_{each.name}": each.needed_for for each in options
         }
@@ -288,7 +292,7 @@ class Namespace:
         """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""
         return nfttool.run(self._own_events, ["list", "ruleset"], about="the firewall cannot be listed")
 
-    def forwarding(self) -> Forwarding:
+    def forwarding(self) -> ForwardingSettings:
         """Read the IP forwarding and router advertisement settings. Raises KernelError."""
         found = forwarding.read_forwarding(self._netlink)
         return msgspec.structs.replace(found, limited=frozenset(self.transit.limited))

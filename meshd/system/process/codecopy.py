@@ -36,7 +36,7 @@ _SKIPPED_FOLDERS = ("__pycache__", "_tests", "_tools", "test")
 _PYC_HEADER = struct.Struct("<4sIII")  # PEP 552: magic number, flags, and the source's mtime and size
 
 
-class _Entry(NamedTuple):
+class _ModuleLocation(NamedTuple):
     """Locates a module in the copy."""
 
     path: str  # the installed source file or extension module
@@ -59,7 +59,7 @@ class _Finder:
     def __init__(self, packages: Collection[str], file: int) -> None:
         self._packages = packages
         self._file = file
-        self._entries: dict[str, _Entry] = {}
+        self._entries: dict[str, _ModuleLocation] = {}
         try:
             self._write()
         except OSError:
@@ -72,7 +72,7 @@ class _Finder:
             for name, path in _files([*self._packages, *STANDARD]):
                 if name not in sys.modules:
                     size = copy.write(_bytecode_or_source(path) if path.endswith(".py") else _read(path))
-                    self._entries[name] = _Entry(path, offset, size)
+                    self._entries[name] = _ModuleLocation(path, offset, size)
                     offset += size
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
@@ -81,11 +81,11 @@ class _Finder:
                 raise ModuleNotFoundError(f"No module named {name!r}", name=name)
             return None
         if not entry.path.endswith(".py"):
-            return self._extension(name, entry)
+            return self._find_extension_module(name, entry)
         loader = _Loader(name, entry, self._file)
         return importlib.util.spec_from_file_location(name, entry.path, loader=loader)
 
-    def _extension(self, name: str, entry: _Entry) -> ModuleSpec | None:
+    def _find_extension_module(self, name: str, entry: _ModuleLocation) -> ModuleSpec | None:
         """Find an extension module. Prefer the installed file, which may find libraries by its own path."""
         path = entry.path
         if not os.path.exists(path):
@@ -98,7 +98,7 @@ class _Finder:
 class _Loader(SourceFileLoader):
     """Loads a module from the copy. Its ``__file__`` still names the installed file."""
 
-    def __init__(self, name: str, entry: _Entry, file: int) -> None:
+    def __init__(self, name: str, entry: _ModuleLocation, file: int) -> None:
         super().__init__(name, entry.path)
         self._entry = entry
         self._file = file

@@ -12,24 +12,28 @@ from meshd.errors import Unavailable
 _KEY = bytes(range(32))
 
 
-def _blake2b() -> object:
+def _try_blake2b() -> object:
     return hashlib.blake2b(key=_KEY, digest_size=8, person=b"meshd").digest()
 
 
-def _x25519() -> object:
+def _try_x25519() -> object:
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
     key = X25519PrivateKey.from_private_bytes(_KEY)
     return key.exchange(key.public_key())
 
 
-def _ed25519() -> object:
+def _try_ed25519() -> object:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     return Ed25519PrivateKey.from_private_bytes(_KEY).sign(b"")
 
 
-ALGORITHMS: dict[str, Callable[[], object]] = {"BLAKE2b": _blake2b, "X25519": _x25519, "Ed25519": _ed25519}
+ALGORITHMS: dict[str, Callable[[], object]] = {
+    "BLAKE2b": _try_blake2b,
+    "X25519": _try_x25519,
+    "Ed25519": _try_ed25519,
+}
 
 
 def check() -> None:

@@ -20,7 +20,7 @@ _OPENSSL_HASHES = "_hashlib"
 _OWN_SHA256 = "_sha256" if sys.version_info < (3, 12) else "_sha2"
 
 
-class _Deferred(ModuleType):
+class _LazyModule(ModuleType):
     """Stands in for a module. importlib's LazyLoader would load it at the next ``import`` statement."""
 
     def __getattr__(self, name: str) -> Any:
@@ -36,7 +36,7 @@ def sparingly() -> Iterator[None]:
     """Defer the optional modules for the imports within. Later imports work as usual."""
     if sys.version_info >= (3, 12):
         logging.logAsyncioTasks = False  # otherwise the log record that structlog creates would load asyncio
-    placeholders: dict[str, Any] = {name: _Deferred(name) for name in DEFERRED}
+    placeholders: dict[str, Any] = {name: _LazyModule(name) for name in DEFERRED}
     placeholders["rich"] = None  # structlog imports it if it is installed, to colour tracebacks
     # hashlib then uses Python's own implementations, unless the distribution has left them out.
     if all(map(importlib.util.find_spec, ("_md5", "_sha1", _OWN_SHA256, "_sha3"))):

@@ -18,7 +18,7 @@ PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "exception": 3, "
 """The syslog(3) priority of each log level."""
 
 
-class Entry(bytes):
+class JournaldEntry(bytes):
     """One log entry, encoded as a datagram for journald. ``line`` is the entry's readable message."""
 
     line: str
@@ -43,26 +43,31 @@ def connect(environment: Mapping[str, str]) -> socket.socket | None:
     return sock
 
 
-def entry(event: Mapping[str, Any]) -> Entry:
+def entry_from_event(event: Mapping[str, Any]) -> JournaldEntry:
     """Convert a structlog event to a journal entry. The journal adds the timestamp."""
     values = {key: value for key, value in event.items() if key not in ("event", "level", "timestamp")}
     said = str(event.get("event", ""))
     line = " ".join(
-        [said, *(f"{key}={_plain(value)}" for key, value in values.items() if value not in ("", None))]
+        [
+            said,
+            *(f"{key}={_quote_if_needed(value)}" for key, value in values.items() if value not in ("", None)),
+        ]
     )
     fields = {
         "MESSAGE": line,
         "PRIORITY": str(PRIORITIES.get(str(event.get("level")), PRIORITIES["info"])),
         "SYSLOG_IDENTIFIER": IDENTIFIER,
         "MESHD_EVENT": said,
-        **{f"MESHD_{_name(key)}": str(value) for key, value in values.items()},
+        **{f"MESHD_{_journal_field_name(key)}": str(value) for key, value in values.items()},
     }
-    made = Entry(b"".join(_field(name, value.encode(errors="replace")) for name, value in fields.items()))
+    made = JournaldEntry(
+        b"".join(_encode_field(name, value.encode(errors="replace")) for name, value in fields.items())
+    )
     made.line = line
     return made
 
 
-def send(sock: socket.socket, made: Entry) -> None:
+def send(sock: socket.socket, made: JournaldEntry) -> None:
     """Send a log entry to journald. If it is too large or journald's queue is full, print it to stderr."""
     try:
         sock.send(made, socket.MSG_DONTWAIT)
@@ -71,16 +76,16 @@ def send(sock: socket.socket, made: Entry) -> None:
             print(made.line, file=sys.stderr, flush=True)
 
 
-def _plain(value: object) -> str:
+def _quote_if_needed(value: object) -> str:
     text = str(value)
     return repr(text) if not text or re.search(r"\s", text) else text
 
 
-def _name(key: str) -> str:
+def _journal_field_name(key: str) -> str:
     return re.sub(r"[^A-Z0-9_]", "_", key.upper())
 
 
-def _field(name: str, value: bytes) -> bytes:
+def _encode_field(name: str, value: bytes) -> bytes:
     if b"\n" in value:
         return b"%s\n%s%s\n" % (name.encode(), len(value).to_bytes(8, "little"), value)
     return b"%s=%s\n" % (name.encode(), value)

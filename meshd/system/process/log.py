@@ -39,9 +39,9 @@ class _Output:
         console = settings.format == "console" or (settings.format == "auto" and terminal)
         if console:
             render = structlog.dev.ConsoleRenderer(colors=terminal)
-            self.render = lambda logger, method, line: render(logger, method, _visible(line))
+            self.render = lambda logger, method, line: render(logger, method, _escape_unprintable(line))
         elif settings.format == "auto" and self.journal is not None:
-            self.render = lambda _logger, _method, line: ((journald.entry(line),), {})
+            self.render = lambda _logger, _method, line: ((journald.entry_from_event(line),), {})
         else:
             self.render = structlog.processors.JSONRenderer()
 
@@ -51,7 +51,7 @@ class _Output:
             raise structlog.DropEvent
         return line
 
-    def hold_back(self, logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
+    def rate_limit_line(self, logger: WrappedLogger, method: str, line: EventDict) -> EventDict:
         """Write a line marked ``seldom=True`` at most once per SELDOM_S.
 
         Such lines come from operations that are retried every few seconds and keep failing in the same way.
@@ -69,12 +69,12 @@ class _Output:
         """Render a line in the configured format."""
         return self.render(logger, method, line)
 
-    def msg(self, made: str | journald.Entry) -> None:
+    def msg(self, made: str | journald.JournaldEntry) -> None:
         """Output a rendered line. structlog uses this object as its underlying logger.
 
         If the write fails (full disk, closed pipe), the line is lost: logging must not interrupt the caller.
         """
-        if isinstance(made, journald.Entry) and self.journal is not None:
+        if isinstance(made, journald.JournaldEntry) and self.journal is not None:
             journald.send(self.journal, made)
         else:
             with contextlib.suppress(OSError):
@@ -83,7 +83,7 @@ class _Output:
     debug = info = warning = error = exception = critical = msg
 
 
-def _visible(line: EventDict) -> EventDict:
+def _escape_unprintable(line: EventDict) -> EventDict:
     """Escape unprintable characters, so that names from clients and peers cannot control a terminal.
 
     Tracebacks keep their line breaks.
@@ -107,7 +107,7 @@ def configure(settings: LogSettings) -> None:
     structlog.configure(
         processors=[
             _output.drop,
-            _output.hold_back,
+            _output.rate_limit_line,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
             structlog.processors.format_exc_info,

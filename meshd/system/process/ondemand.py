@@ -31,7 +31,7 @@ _loads_in_progress = 0
 
 
 @dataclass(frozen=True)
-class Deferred(Generic[T]):
+class DeferredHandlers(Generic[T]):
     """Stands for some of a feature's routes or query handlers until one of them is requested."""
 
     names: tuple[str, ...]  # the names of the queries, or the routes' resources, such as "/v1/policy"
@@ -46,7 +46,7 @@ def on_demand(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coro
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
         nonlocal loaded
         if not loaded:
-            await import_for(function)
+            await preload_function_imports(function)
             loaded = True
         return await function(*args, **kwargs)
 
@@ -63,7 +63,7 @@ def _import_statements(code: CodeType) -> Iterator[_Import]:
             yield module, [instruction.argval]
 
 
-async def import_for(function: Callable[..., object]) -> None:
+async def preload_function_imports(function: Callable[..., object]) -> None:
     """Run a function's import statements in a thread, so that calling the function does not block."""
     global _loads_in_progress
     imports = [*_import_statements(function.__code__)]

@@ -106,9 +106,9 @@ class BootCopy:
             return "it is damaged (a wrong format number)"
         except ValueError as error:
             return f"it is damaged ({error})"
-        current = self._last_incarnation(held) > self._last_incarnation(kept) or _contents(held) == _contents(
-            kept
-        )
+        current = self._last_incarnation(held) > self._last_incarnation(kept) or _digest_and_local_records(
+            held
+        ) == _digest_and_local_records(kept)
         return "" if current else "it is older than the last state written"
 
     def begin(self, state_dir: Path) -> None:
@@ -139,7 +139,7 @@ class BootCopy:
                 if os.write(self._fd, record) != len(record):
                     raise OSError("no room for a record")
 
-    def compacted(self, state_dir: Path) -> None:
+    def recopy_after_compaction(self, state_dir: Path) -> None:
         """Copy the snapshot and the journal from ``state_dir`` again, after a compaction."""
         if self._fd >= 0:
             with self._disable_on_error():
@@ -223,7 +223,7 @@ def _read_intact(folder: Path) -> list[Entry]:
     return read_snapshot(folder / "snapshot") + journal.entries
 
 
-def _contents(entries: Iterable[Entry]) -> tuple[bytes, dict[tuple[int, bytes], Item]]:
+def _digest_and_local_records(entries: Iterable[Entry]) -> tuple[bytes, dict[tuple[int, bytes], Item]]:
     """Return the digest of the cluster-wide records in ``entries``, and the host-local records by key."""
     store = replay(entries, b"")
     return store.digest, {item.key: item for item in store.everything() if item.kind >= FIRST_LOCAL_KIND}

@@ -19,7 +19,7 @@ from meshd.system.storage import files
 Hex32 = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")]
 
 
-class Founding(msgspec.Struct, frozen=True):
+class ClusterJoinInfo(msgspec.Struct, frozen=True):
     """The contents of ``cluster.toml``."""
 
     # The operator's public key, or "" if this host was not given it.
@@ -58,16 +58,16 @@ class Founding(msgspec.Struct, frozen=True):
         return bytes.fromhex(self.secret) or keys.cluster_secret(key)
 
 
-def read(keyring: Path) -> Founding:
+def read(keyring: Path) -> ClusterJoinInfo:
     """Read the ``cluster.toml`` in the directory of ``keyring``. Raises ConfigError.
 
     If there is no such file, return the defaults.
     """
     path = keyring.with_name("cluster.toml")
     if not path.exists():
-        return Founding()
+        return ClusterJoinInfo()
     try:
-        return msgspec.convert(toml.read(files.read_config_text(path), str(path)), Founding)
+        return msgspec.convert(toml.read(files.read_config_text(path), str(path)), ClusterJoinInfo)
     except msgspec.ValidationError as error:
         hint = "restore it from a backup, or copy it from another host of this cluster"
         raise ConfigError(f"{path}: {error}; nothing was started", hint) from None

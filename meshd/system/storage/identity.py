@@ -92,7 +92,7 @@ def load(
                 _write(path, found, machine)
             return found
         cloned, secret = True, found.secret  # a clone stays in the original's cluster
-        _set_aside(state_dir)
+        _move_foreign_state_aside(state_dir)
     elif left := [name for name in _STATE if (state_dir / name).exists()]:
         raise StateError(f"{path}: missing, but {left[0]} exists; nothing was changed", RESTORE)
     made = Identity(entropy(ID_BYTES), secret, entropy(KEY_BYTES), cloned=cloned, new=True)
@@ -106,7 +106,7 @@ def is_empty(state_dir: Path) -> bool:
         return not any((state_dir / name).exists() for name in ("identity", *_STATE))
 
 
-def stamp(state_dir: Path) -> int:
+def state_dir_fingerprint(state_dir: Path) -> int:
     """Return a number that changes when state_dir is unpacked from an archive or copied, or 0 on an error.
 
     The identity file then gets another inode, or loses the nanoseconds of its modification time. A restored
@@ -195,7 +195,7 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
     raise StateError(f"{path}: not a valid identity file; nothing was changed", RESTORE)
 
 
-def _set_aside(state_dir: Path) -> None:
+def _move_foreign_state_aside(state_dir: Path) -> None:
     """Move another machine's state into a new subdirectory.
 
     The identity is moved last, so that after a crash halfway the next start still detects the clone.

@@ -98,7 +98,7 @@ class Journal:
     def _put(self, path: Path, data: bytes) -> None:
         """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""
         os.close(write_new(path.with_suffix(".tmp"), data))
-        _link_as(path, REPLACED)
+        _hardlink_with_suffix(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
         sync_dir(self.directory)
 
@@ -185,10 +185,10 @@ class Journal:
         os.close(write_new(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
         fd = write_new(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
         try:
-            _link_as(self._snapshot, ".prev")
+            _hardlink_with_suffix(self._snapshot, ".prev")
             self._snapshot.with_suffix(".tmp").replace(self._snapshot)
             sync_dir(self.directory)
-            _link_as(self._path, ".prev")
+            _hardlink_with_suffix(self._path, ".prev")
             self._path.with_suffix(".tmp").replace(self._path)
         except BaseException:
             os.close(fd)
@@ -198,7 +198,7 @@ class Journal:
         with contextlib.suppress(OSError):  # if this fsync fails, the next ``append`` retries it
             self._sync_rename()
         if self._copy is not None:
-            self._copy.compacted(self.directory)
+            self._copy.recopy_after_compaction(self.directory)
 
     def _sync_rename(self) -> None:
         """Fsync the directory if the journal was just replaced. Raises OSError.
@@ -234,7 +234,7 @@ class Journal:
             self._copy.close()
 
 
-def _link_as(path: Path, suffix: str) -> None:
+def _hardlink_with_suffix(path: Path, suffix: str) -> None:
     """Hard-link a file under another suffix, replacing any existing file of that name."""
     if path.exists():
         second = path.with_suffix(".link")

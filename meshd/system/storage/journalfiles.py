@@ -128,7 +128,7 @@ def read_snapshot(path: Path) -> list[Entry]:
         raise LaterFormatError(f"written in format {version}, this version reads {_FORMAT}")
     if len(body) != length or _sha256(body) != digest:
         raise ValueError("checksum does not match")
-    return _entries(body)
+    return _decode_verified_body(body)
 
 
 def read_journal(path: Path) -> JournalRead:
@@ -155,7 +155,9 @@ def read_journal(path: Path) -> JournalRead:
         else:
             damaged = damaged or f"damaged at byte {offset} of {len(data)}"
             offset = _next_record(data, offset + 1)
-    entries = [entry for start, end in records for entry in _entries(data[start + _RECORD.size : end])]
+    entries = [
+        entry for start, end in records for entry in _decode_verified_body(data[start + _RECORD.size : end])
+    ]
     mended = JOURNAL_MAGIC + b"".join(data[start:end] for start, end in records) if damaged else b""
     return JournalRead(entries, offset, len(data) - offset, damaged, mended)
 
@@ -201,7 +203,7 @@ def _check_magic(magic: bytes, ours: bytes, *, any_record: bool = False) -> None
         raise ValueError("not a meshd file")
 
 
-def _entries(body: bytes) -> list[Entry]:
+def _decode_verified_body(body: bytes) -> list[Entry]:
     """Decode a body whose checksum is valid. Raises LaterFormatError if it cannot be decoded."""
     try:
         return list(unpack_entries(body))

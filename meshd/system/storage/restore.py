@@ -15,27 +15,27 @@ from meshd.system.storage.bootcopy import BootCopy, nearly_equal, replay
 from meshd.system.storage.journalfiles import LaterFormatError
 
 
-class Restored(NamedTuple):
+class RestoreResult(NamedTuple):
     """What ``restore`` has found."""
 
     problem: str = ""  # why files were restored, or "" if none was
     was_empty: bool = False  # state_dir had neither an identity nor any state
 
 
-def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> Restored:
+def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> RestoreResult:
     """Restore a damaged or missing identity or keyring. ``seed`` is the operator's keyring file.
 
     Raises StateError, ConfigError.
     """
     if not identity.is_empty(state_dir):
         of_identity = identity.restore(state_dir, copy)
-        return Restored(_restore_ring(state_dir, copy, seed) or of_identity)
+        return RestoreResult(_restore_keyring(state_dir, copy, seed) or of_identity)
     if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
-        return Restored()
+        return RestoreResult()
     for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
         if kept := copy.read(name):
             files.restore_text(state_dir / name, kept)
-    return Restored("it was empty", was_empty=True)
+    return RestoreResult("it was empty", was_empty=True)
 
 
 def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
@@ -59,14 +59,14 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
     copy's keyring. Raises ConfigError.
     """
     who = identity.from_boot_copy(copy)
-    live = _ring(copy.read("keyring"))
+    live = _try_parse_keyring(copy.read("keyring"))
     if who is None:
         return False
     key = keys.parse_keyring(files.read_config_text(seed), str(seed)).primary
     return founding.read(seed).cluster_secret(key) == who.secret or (live is not None and key in live.keys)
 
 
-def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
+def _restore_keyring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     """Restore a damaged, outdated or missing keyring in state_dir from the copy in run_dir.
 
     Nothing is restored unless both directories hold the same identity.
@@ -78,7 +78,11 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     path = state_dir / "keyring"
     kept = copy.read("keyring")
     text = files.read(path)
-    if text == kept or _ring(kept) is None or files.read(state_dir / "identity") != copy.read("identity"):
+    if (
+        text == kept
+        or _try_parse_keyring(kept) is None
+        or files.read(state_dir / "identity") != copy.read("identity")
+    ):
         return ""
     try:
         with files.as_state_errors(state_dir):
@@ -87,7 +91,7 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
         return ""
     if text is None:
         wrong = "missing" if not seed.exists() or _same_cluster(copy, seed) else ""
-    elif _ring(text) is None or nearly_equal(text, kept):
+    elif _try_parse_keyring(text) is None or nearly_equal(text, kept):
         wrong = "damaged"
     else:
         wrong = "older than the last one written" if behind else ""
@@ -97,7 +101,7 @@ def _restore_ring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
     return f"its keyring is {wrong}"
 
 
-def _ring(text: bytes) -> keys.Keyring | None:
+def _try_parse_keyring(text: bytes) -> keys.Keyring | None:
     try:
         return keys.parse_keyring(text.decode(errors="replace"), "keyring")
     except ConfigError:

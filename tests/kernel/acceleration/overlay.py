@@ -15,7 +15,7 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.reserved_numbers import SAMPLED_PRIORITY
 from meshd.core.plan.view import View
 from meshd.features.acceleration import filters, loader
@@ -341,7 +341,7 @@ class Overlay:
             each.id: Attachment("boot", number, "/ns", "eth0", each.port, names.peer(each.id))
             for number, each in enumerate(host.containers, 1)
         }
-        want = desired(
+        want = desired_kernel_state(
             View(host.id, MARK, {NETWORK: network}, endpoints, hosts, attachments, VXLAN_PORT, 7947)
         )
         with contextlib.closing(host.netns.call(Namespace)) as kernel:

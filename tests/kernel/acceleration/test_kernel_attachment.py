@@ -112,7 +112,7 @@ def test_uninstalling_detaches_what_a_stopped_daemon_has_left(device, others, fl
 
 
 def test_the_policy_barrier_shares_the_qdisc(device):
-    wanted = {barrier.Slot("dev0", hook, 1): barrier.PASS for hook in ("ingress", "egress")}
+    wanted = {barrier.FilterAttachPoint("dev0", hook, 1): barrier.PASS for hook in ("ingress", "egress")}
     index = {"dev0": device.index}
     device.attach()
     assert tcfilters.put(device.link, wanted, index) == {}

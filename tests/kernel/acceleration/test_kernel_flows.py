@@ -357,10 +357,10 @@ def test_the_vxlan_device_sends_packets_whose_route_leaves_by_another_nic(overla
 
 def test_the_vxlan_device_sends_all_packets_of_a_host_that_does_not_forward(overlay):
     first = overlay.first
-    assert first.netns.call(underlay.obstacle, NIC) == ""
+    assert first.netns.call(underlay.why_nic_unsupported, NIC) == ""
     sysctl(first.netns, "ipv4/conf/lo/forwarding", 0)
     try:
-        assert "forwarding is off" in first.netns.call(underlay.obstacle, NIC)
+        assert "forwarding is off" in first.netns.call(underlay.why_nic_unsupported, NIC)
         with overlay.connection(4, SOCK_DGRAM) as ends:
             assert count_talk(overlay, ends, first) == {"redirected": 5, "decapsulated": 5}
     finally:
@@ -368,12 +368,12 @@ def test_the_vxlan_device_sends_all_packets_of_a_host_that_does_not_forward(over
 
 
 def test_an_interface_of_another_type_than_ethernet_is_an_obstacle(netns):
-    assert "not Ethernet" in netns.call(underlay.obstacle, "lo")
+    assert "not Ethernet" in netns.call(underlay.why_nic_unsupported, "lo")
 
 
 def test_an_interface_without_arp_is_an_obstacle(netns):
     ip_batch(netns, "link add dev0 arp off type veth peer name peer0")
-    assert "dummy" in netns.call(underlay.obstacle, "dev0")
+    assert "dummy" in netns.call(underlay.why_nic_unsupported, "dev0")
 
 
 @pytest.mark.parametrize(
@@ -389,7 +389,7 @@ def test_an_interface_without_arp_is_an_obstacle(netns):
 )
 def test_another_programs_rule_for_a_firewall_mark_is_an_obstacle(netns, rule, is_obstacle):
     ip_batch(netns, "link add dev0 type veth peer name peer0", f"rule add {rule}")
-    assert ("firewall mark" in netns.call(underlay.obstacle, "dev0")) == is_obstacle
+    assert ("firewall mark" in netns.call(underlay.why_nic_unsupported, "dev0")) == is_obstacle
 
 
 def test_an_accelerated_flow_notices_that_its_next_hop_has_a_new_mac(overlay):

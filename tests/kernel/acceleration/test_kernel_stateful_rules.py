@@ -39,7 +39,9 @@ def nft(body):
 def test_a_rule_is_reported_if_only_accelerated_connections_meet_it(netns, command, reported):
     def examine(*, br_netfilter):
         sysctl(netns, "bridge/bridge-nf-call-iptables", br_netfilter)
-        return netns.call(firewalls.examine, foreign.Firewalls(OwnEvents(), 1), {"mo1": [ip("10.7.0.2")]})
+        return netns.call(
+            firewalls.conflicting_rule_alarm, foreign.Firewalls(OwnEvents(), 1), {"mo1": [ip("10.7.0.2")]}
+        )
 
     netns.run("sh", "-c", command)
     alarm = examine(br_netfilter=1)
@@ -48,7 +50,7 @@ def test_a_rule_is_reported_if_only_accelerated_connections_meet_it(netns, comma
 
 
 def test_the_table_for_closes_loads_from_a_saved_ruleset(netns, make_netns):
-    netns.run("nft", "-f", "-", input=rules.Closing().text("meshd_closing"))
+    netns.run("nft", "-f", "-", input=rules.ConnectionCloseRules().text("meshd_closing"))
     saved, rebooted = netns.run("nft", "list", "ruleset").stdout, make_netns()
     rebooted.run("nft", "-f", "-", input=saved)
     assert sorted(rebooted.run("nft", "list", "ruleset").stdout) == sorted(saved)  # a set has no order

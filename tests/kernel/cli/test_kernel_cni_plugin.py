@@ -23,7 +23,7 @@ from tests.kernel.conftest import Netns
 
 V4, V6, GATEWAY = (ipaddress.ip_address(ip).packed for ip in ("10.1.0.2", "fd00::2", "10.1.0.1"))
 DEFAULT = inside.Route(ipaddress.ip_network("0.0.0.0/0"), GATEWAY)
-DONE = records.done(b'{"ips": []}')
+DONE = records.success_response(b'{"ips": []}')
 PIECE = 50  # bytes that one read or write moves
 
 
@@ -135,7 +135,7 @@ def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
     runtime, container, damage, says
 ):
     steps = inside.plumb("mp1", "eth0", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=False)
-    runtime("ADD", records.done(b"{}", steps))
+    runtime("ADD", records.success_response(b"{}", steps))
     runtime.config["prevResult"] = {
         "interfaces": [{"name": "mh1"}, {"name": "eth0", "mac": "02:00:00:00:00:07", "sandbox": "/ns"}],
         "ips": [{"address": address, "interface": 1} for address in ("10.1.0.2/24", "fd00::2/64")],
@@ -155,10 +155,13 @@ def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
 def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_is_there(runtime, container):
     for moved in (False, True):
         steps = inside.plumb("mp1", "net10", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=moved)
-        assert runtime("ADD", records.done(b'{"ips": []}', steps), CNI_IFNAME="net10") == (0, {"ips": []})
+        assert runtime("ADD", records.success_response(b'{"ips": []}', steps), CNI_IFNAME="net10") == (
+            0,
+            {"ips": []},
+        )
     many = [f"address add 10.2.0.{number}/32 dev lo" for number in range(200)]  # a dump of several reads
     container.run("ip", "-batch", "-", input="\n".join(many))
-    assert runtime("CHECK", records.done(), CNI_IFNAME="net10") == (0, None)
+    assert runtime("CHECK", records.success_response(), CNI_IFNAME="net10") == (0, None)
     (link,) = container.json("ip", "-j", "link", "show", "net10")
     assert (link["mtu"], runtime.calls[0].link) == (1400, b"")
     with container.call(socket.socket) as there:
@@ -179,7 +182,7 @@ def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_i
 def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container, made, announces):
     runtime.host.run("ip", "link", "set", "mp1", "name", made)
     steps = inside.plumb(made, "eth0", 1400, [(V4, 24), (V6, 64)], [], moved=False)
-    assert runtime("ADD", records.done(b"{}", steps)) == (0, {})
+    assert runtime("ADD", records.success_response(b"{}", steps)) == (0, {})
     settings = ("/proc/sys/net/ipv4/conf/eth0/arp_notify", "/proc/sys/net/ipv6/conf/eth0/ndisc_notify")
     assert container.run("cat", *settings).stdout.split() == [announces] * 2
 
@@ -196,12 +199,12 @@ def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container
 )  # fmt: skip
 def test_a_refusal_is_told_in_the_kernels_words_and_the_add_taken_back(runtime, steps, said):
     error = {"cniVersion": "0.4.0", "code": 100, "msg": said, "details": "this attempt was rolled back"}
-    assert runtime("ADD", records.done(b"{}", steps), DONE) == (1, error)
+    assert runtime("ADD", records.success_response(b"{}", steps), DONE) == (1, error)
     assert (runtime.commands(), runtime.queued()) == (["ADD", "DEL"], [])
 
 
 def test_an_add_looks_again_and_for_sockets_when_the_daemon_asks(runtime):
-    assert runtime("ADD", records.recheck(), records.ask_socket_owner([1]), DONE) == (0, {"ips": []})
+    assert runtime("ADD", records.recheck_response(), records.ask_socket_owner([1]), DONE) == (0, {"ips": []})
     assert [(call.turn, call.looks) for call in runtime.calls] == [(1, True), (2, True), (2, False)]
 
 
@@ -286,6 +289,8 @@ def test_a_del_belongs_to_the_queues_owner_and_overwrites_no_file(runtime, tmp_p
 
 def test_the_daemon_is_told_which_of_the_sockets_that_it_named_are_the_containers(runtime, monkeypatch):
     monkeypatch.setattr(plugin, "own_sockets", {b"7,8": b"8"}.__getitem__)
-    sent, pack = [], plugin.pack
-    monkeypatch.setattr(plugin, "pack", lambda request: sent.append(dict(request)[b"S"]) or pack(request))
+    sent, pack = [], plugin.pack_records
+    monkeypatch.setattr(
+        plugin, "pack_records", lambda request: sent.append(dict(request)[b"S"]) or pack(request)
+    )
     assert (runtime("ADD", records.ask_socket_owner([7, 8]), DONE), sent) == ((0, {"ips": []}), [b"", b"8"])

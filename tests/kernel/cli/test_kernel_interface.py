@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.errors import Failed
 from meshctl.namespaces.interface import configure
-from meshctl.namespaces.netns import opened
+from meshctl.namespaces.netns import open_namespace
 from meshctl.setup.interfaces import host_network
 from meshctl.setup.token import decode
 from tests.support.steps import steps_answer
@@ -36,7 +36,7 @@ def attach(netns):
             "addresses": [f"10.{number}.0.2/24", f"fd0{number}::2/64"],
             "routes": [{"dst": "default", "via": f"{prefix.format(number)}1"} for prefix in PREFIX.values()],
         }  # fmt: skip
-        with opened(f"/run/netns/{netns.name}") as namespace:
+        with open_namespace(f"/run/netns/{netns.name}") as namespace:
             netns.call(plumb, wanted | more, namespace)
 
     return run
@@ -129,7 +129,7 @@ def test_a_link_is_not_taken_for_ours_by_its_name_or_while_ours_is_still_outside
 def test_a_link_that_cannot_be_moved_is_not_said_to_be_gone(netns, make_netns):
     netns.run("ip", "link", "add", "mp1", "type", "bridge")
     with (
-        opened(f"/run/netns/{make_netns().name}") as namespace,
+        open_namespace(f"/run/netns/{make_netns().name}") as namespace,
         pytest.raises(Failed, match="mp1 cannot be moved"),
     ):
         netns.call(plumb, {"link": "mp1", "ifname": "eth0"}, namespace)

@@ -107,11 +107,11 @@ def test_the_links_mtu_counts_and_not_what_the_kernel_believes_of_the_path(netns
 def test_probes_go_on_until_the_body_ends(netns, icmp, server, monkeypatch):
     monkeypatch.setattr(probe, "AGAIN_S", 0.001)
     before = set(threading.enumerate())
-    with probe.probing(netns.call, HERE, THERE, 80):
+    with probe.probe_in_background(netns.call, HERE, THERE, 80):
         for _ in range(2):
             with server.accept()[0] as connection:
                 assert connection.getpeername()[0] == HERE
-    with probe.probing(netns.call, HERE, THERE, 0):
+    with probe.probe_in_background(netns.call, HERE, THERE, 0):
         assert icmp.recvfrom(100)[1][0] == HERE
     assert set(threading.enumerate()) <= before
 
@@ -126,7 +126,9 @@ def test_the_search_for_a_mac_passes_over_what_is_no_namespace(netns, monkeypatc
     monkeypatch.setattr(probe, "glob", SimpleNamespace(iglob=lambda place: sorted(glob.glob(place))))
 
     def found():
-        with probe.namespace_of({"id": "", "mac": "02:00:00:00:5e:07", "ip": "10.8.0.7"}) as within:
+        with probe.endpoint_namespace_runner(
+            {"id": "", "mac": "02:00:00:00:5e:07", "ip": "10.8.0.7"}
+        ) as within:
             return within and within(socket.if_nameindex)[-1][1]
 
     assert found() == "sought"
@@ -141,11 +143,11 @@ def test_containers_are_sought_by_name_among_dockers_and_by_process(path):
 
 def test_a_connection_is_ignored_until_the_server_accepts_and_closes_it(netns, server, monkeypatch):
     monkeypatch.setattr(probe, "CLOSED_S", 0.05)
-    assert netns.call(probe.is_ignored, HERE, THERE, 80)
+    assert netns.call(probe.is_connection_ignored, HERE, THERE, 80)
     monkeypatch.setattr(probe, "CLOSED_S", 30)
     serving = threading.Thread(target=lambda: [server.accept()[0].close() for _ in range(2)])
     serving.start()
-    assert not netns.call(probe.is_ignored, HERE, THERE, 80)
+    assert not netns.call(probe.is_connection_ignored, HERE, THERE, 80)
     serving.join()
 
 

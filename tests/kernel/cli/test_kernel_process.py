@@ -91,7 +91,7 @@ def test_held_signals_are_dropped_and_a_child_is_heard_of_even_where_that_was_ig
 
 
 def test_the_thread_inside_a_namespace_takes_no_signal(netns):
-    with namespaces.opened(f"/run/netns/{netns.name}") as there:
+    with namespaces.open_namespace(f"/run/netns/{netns.name}") as there:
         assert namespaces.inside(there.fd, there.path, blocked) >= {signal.SIGTERM, signal.SIGCHLD}
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import PutLink
-from meshd.core.plan.host.bridges import Move, lan_link
+from meshd.core.plan.host.bridges import NicMoveRequest, desired_bridge_link
 from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import KernelError
 from meshd.model import Bridge
@@ -67,7 +67,7 @@ class BridgeHost:
                 ns.run("ip", "link", "set", nic, "up")
         self.kernel = self.ns.call(Namespace)
         self.bridging = self.kernel.bridging
-        link = lan_link(MARK, BRIDGE_ID, Bridge("br0", OWN_MAC))
+        link = desired_bridge_link(MARK, BRIDGE_ID, Bridge("br0", OWN_MAC))
         assert self.kernel.apply([PutLink(link)]) == []
 
     def give(self, script=ALL_THERE_IS):
@@ -79,14 +79,14 @@ class BridgeHost:
 
     def move(self, **more):
         nic = self.bridging.nic("eth0")
-        return Move("eth0", "br0", nic.mac, index=nic.index, **more)
+        return NicMoveRequest("eth0", "br0", nic.mac, index=nic.index, **more)
 
     def joins(self):
         """Join as the shell does; returns how to leave."""
         eth0, br0 = (self.bridging.nic(name) for name in ("eth0", "br0"))
         had, before = (self.bridging.device_configuration(nic.index) for nic in (eth0, br0))
         self.bridging.join(self.move())
-        return Move("eth0", "br0", OWN_MAC, eth0.index, had.packed, before.packed)
+        return NicMoveRequest("eth0", "br0", OWN_MAC, eth0.index, had.packed, before.packed)
 
     def master(self):
         return self.ns.json("ip", "-j", "link", "show", "dev", "eth0")[0].get("master", "")
@@ -191,7 +191,9 @@ def test_what_a_deleted_bridge_took_along_is_put_back(host):
     host.ns.run("ip", "link", "del", "br0")
     assert host.on("eth0") == []
     assert (
-        host.bridging.leave(Move(**{f: getattr(back, f) for f in back.__struct_fields__} | {"restore": True}))
+        host.bridging.leave(
+            NicMoveRequest(**{f: getattr(back, f) for f in back.__struct_fields__} | {"restore": True})
+        )
         == []
     )
     assert host.on("eth0") == before
@@ -204,7 +206,7 @@ def test_an_address_that_has_expired_meanwhile_does_not_come_back(host):
     back = host.give(script).joins()
     host.ns.run("ip", "link", "del", "br0")
     fields = {f: getattr(back, f) for f in back.__struct_fields__}
-    assert host.bridging.leave(Move(**fields | {"restore": True, "elapsed_s": 599})) == []
+    assert host.bridging.leave(NicMoveRequest(**fields | {"restore": True, "elapsed_s": 599})) == []
     (one, two) = [
         a
         for a in host.ns.json("ip", "-j", "addr", "show", "dev", "eth0")[0]["addr_info"]
@@ -212,7 +214,7 @@ def test_an_address_that_has_expired_meanwhile_does_not_come_back(host):
     ]
     assert (one["local"], two["local"], two["valid_life_time"]) == ("192.0.2.1", "192.0.2.2", 1)
     host.ns.run("ip", "addr", "del", "192.0.2.2/24", "dev", "eth0")
-    assert host.bridging.leave(Move(**fields | {"restore": True, "elapsed_s": 600})) == []
+    assert host.bridging.leave(NicMoveRequest(**fields | {"restore": True, "elapsed_s": 600})) == []
     assert not any('"192.0.2.2"' in line for line in host.on("eth0"))
 
 
@@ -301,6 +303,6 @@ def test_a_device_of_another_name_is_named_by_labels_that_fit():
         )
         for label in (b"eth0", b"eth0:web", b"odd", b"eth0:0123456789")
     ]
-    messages = configuration.put(things, Device(5, "eth0"), Device(6, "lanbridge0"))
+    messages = configuration.copy_requests(things, Device(5, "eth0"), Device(6, "lanbridge0"))
     told = [re.search(rb"(lanbridge0[^\0]*|odd)\0", message).group(1) for message in messages]
     assert told == [b"lanbridge0", b"lanbridge0:web", b"odd", b"lanbridge0"]

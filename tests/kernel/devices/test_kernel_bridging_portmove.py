@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd import config
-from meshd.core.plan.host.bridges import DeviceConfiguration, Move, Nic
+from meshd.core.plan.host.bridges import DeviceConfiguration, Nic, NicMoveRequest
 from meshd.system.kernel.devices import bridging, configuration, portmove
 from tests.kernel.inplace import (
     DELADDR,
@@ -25,7 +25,7 @@ from tests.kernel.inplace import (
 from tests.kernel.layout import ip
 
 MAC = bytes.fromhex("020000000005")
-MOVE = Move("eth0", "br0", MAC, 5)
+MOVE = NicMoveRequest("eth0", "br0", MAC, 5)
 NEIGHBOUR = "neigh add 10.1.0.{} lladdr 02:00:00:00:00:40 dev eth0 nud stale"
 
 
@@ -50,7 +50,7 @@ def clock(here, monkeypatch):
         return {ip(f"fd01::{n}") for n in (1, 2, 3) if n > 1 or clock.now >= clock.works_at}
 
     monkeypatch.setattr(portmove, "time", clock)
-    monkeypatch.setattr(configuration, "local_v6", local_v6)
+    monkeypatch.setattr(configuration, "usable_ipv6_addresses", local_v6)
     return clock
 
 

@@ -81,7 +81,7 @@ def test_a_thing_is_the_same_after_its_way_over_the_disk_to_another_device(here,
     things = configuration.unpack(configuration.pack(give(here, "link set lo up", script)))
     before = shown()
     answers = here.link.transact(
-        [*configuration.put(things[::-1], ETH0, ETH1), *configuration.delete_requests(things, ETH0)]
+        [*configuration.copy_requests(things[::-1], ETH0, ETH1), *configuration.delete_requests(things, ETH0)]
     )
     assert {error.errno for error in answers if error} <= {errno.EEXIST}  # an address brings its prefix route
     assert shown() == sorted(line.replace("eth0", "eth1") for line in before)
@@ -102,7 +102,7 @@ def test_what_is_the_kernels_or_on_another_device_is_left_out(here, filtered):
         f"neigh add 10.1.0.4 {MAC} dev eth0\nneigh add 10.2.0.4 {MAC} dev eth1",
         f"neigh add 10.1.0.5 {MAC} dev eth0 nud stale\nneigh add 224.0.0.9 {MAC} dev eth0",
     )
-    assert texts(configuration.ordered(things)) == [
+    assert texts(configuration.in_dependency_order(things)) == [
         "address 10.1.0.1/24",
         "address fd01::1/64",
         "nexthop id 7",
@@ -175,7 +175,9 @@ def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may
 
 def test_of_two_addresses_in_one_prefix_only_the_one_named_is_replaced_or_taken_off(here):
     _, second = give(here, *(f"addr add 10.1.0.{n}/24 dev eth0 noprefixroute" for n in (1, 2)))
-    messages = configuration.put([second], ETH0, ETH0) + configuration.delete_requests([second], ETH0)
+    messages = configuration.copy_requests([second], ETH0, ETH0) + configuration.delete_requests(
+        [second], ETH0
+    )
     assert (here.link.transact(messages), here.addresses()) == ([None, None], {"eth0": ["10.1.0.1/24"]})
 
 
@@ -221,7 +223,7 @@ def test_things_that_differ_in_one_respect_have_different_keys(here):
 @pytest.mark.parametrize("attribute", [5, 9, 18], ids=["gateway", "ways", "gateway of the other family"])
 def test_a_route_by_a_gateway_comes_after_the_direct_ones(attribute):
     far = route((attribute, bytes(8)))
-    assert configuration.ordered([far, route()]) == [route(), far]
+    assert configuration.in_dependency_order([far, route()]) == [route(), far]
 
 
 def test_link_local_are_addresses_and_routes_of_fe80_10():
@@ -246,13 +248,15 @@ def test_link_local_are_addresses_and_routes_of_fe80_10():
     ids=["settled", "tentative", "optimistic", "flags in the head", "IPv4"],
 )
 def test_only_an_address_that_was_being_checked_is_checked_again(thing, flags):
-    (put,) = configuration.unpack(*configuration.put([thing], ETH0, ETH1))
+    (put,) = configuration.unpack(*configuration.copy_requests([thing], ETH0, ETH1))
     assert put.get(8) == u32(flags)
 
 
 @pytest.mark.parametrize(("label", "moved"), [(b"eth0:0123456789", b"eth1:0123456789"), (b"eth01", b"eth01")])
 def test_an_address_keeps_its_protocol_and_a_label_of_full_length(label, moved):
-    (put,) = configuration.unpack(*configuration.put([address((3, label + b"\0"), (11, b"\7"))], ETH0, ETH1))
+    (put,) = configuration.unpack(
+        *configuration.copy_requests([address((3, label + b"\0"), (11, b"\7"))], ETH0, ETH1)
+    )
     assert (put.get(3), put.get(11)) == (moved + b"\0", b"\7")
 
 
@@ -289,7 +293,7 @@ def test_only_the_ways_of_a_route_follow_a_device_to_its_new_number():
         return route((9, b"".join(struct.pack("=HBBi", 8, 0, 2, index) for index in indices)))
 
     others = [route(), address((9, u32(5)))]
-    assert [configuration.moved_to(thing, ETH0, ETH1) for thing in (ways(5, 7), *others)] == [
+    assert [configuration.with_moved_next_hops(thing, ETH0, ETH1) for thing in (ways(5, 7), *others)] == [
         ways(6, 7),
         *others,
     ]
@@ -300,7 +304,9 @@ def test_learnt_neighbours_are_stale_on_another_device(here):
     rows = (f"neigh add 10.1.0.{n} {MAC} dev eth0 nud {state}" for n, state in enumerate(states, 1))
     give(here, *rows, f"neigh add fd01::1 {MAC} dev eth0 nud stale router")
     assert not any(
-        here.link.transact(configuration.put(configuration.learned_neighbours(here.link, 5), ETH0, ETH1))
+        here.link.transact(
+            configuration.copy_requests(configuration.learned_neighbours(here.link, 5), ETH0, ETH1)
+        )
     )
     assert sorted(here.ip("neigh show dev eth1")) == [
         f"10.1.0.1 {MAC} STALE",
@@ -322,4 +328,4 @@ def test_an_ipv6_address_works_on_the_device_that_has_its_local_route(here):
         "route add local fd01::2 dev eth1",
         "route add fd01::3 dev eth0",
     )
-    assert configuration.local_v6(here.link, 5) == {ip("fd01::1")}
+    assert configuration.usable_ipv6_addresses(here.link, 5) == {ip("fd01::1")}

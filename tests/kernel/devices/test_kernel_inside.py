@@ -216,7 +216,7 @@ def test_what_comes_in_is_limited_on_the_host_and_what_goes_out_inside(here, int
     ],
 )
 def test_a_bucket_holds_a_packet_or_10_ms_and_the_queue_25_ms_more(asked, rate, burst, queue):
-    message = shaping.limit(*asked)
+    message = shaping.rate_limit_request(*asked)
     options = frames.attributes(message, 36, len(message))[2]
     assert frames.attributes(options, 0, len(options)) == {
         1: struct.pack("=xB6xI12xI8x", 1, min(rate, 2**32 - 1), queue),

@@ -9,7 +9,7 @@ from meshd.core.plan.host.parents import Parent
 from meshd.errors import Unavailable
 from meshd.system.kernel.devices import lanlinks
 from meshd.system.kernel.devices.containers import ContainerDevices
-from meshd.system.kernel.devices.lan import ContainerDevice, Lan
+from meshd.system.kernel.devices.lan import ContainerDevice, LanDevices
 from meshd.system.kernel.devices.linkwrite import NO_LINK_LOCAL
 from meshd.system.kernel.rtnetlink import addresses
 from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, nic, refusal
@@ -24,7 +24,7 @@ DEVICE = ContainerDevice(
 def lan(here):
     here.ip(nic("eth0", 5))
     here.containers = ContainerDevices(here.link)
-    return Lan(here.link, here.containers)
+    return LanDevices(here.link, here.containers)
 
 
 def test_a_new_device_is_looked_for_in_containers_though_there_were_none(here, lan):
@@ -96,7 +96,7 @@ def test_only_a_parents_own_ipv6_link_local_address_lets_it_solicit(here, monkey
         addresses.AddressInfo(index, ip(text), 16, scope, each, None) for index, text, scope, each in held
     ]
     monkeypatch.setattr(addresses, "read", lambda _link: told)
-    parent = Lan(here.link, None).parent("lo")
+    parent = LanDevices(here.link, None).parent("lo")
     assert (parent.solicits, parent.addresses) == (
         solicits,
         ("169.254.0.1/16", "fd01::1/16", *["fe80::1/16"] * len(flags)),

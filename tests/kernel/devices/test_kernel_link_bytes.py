@@ -9,7 +9,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
 from meshd.core.plan.desired import VXLAN_PORT
-from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
 from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite
 from meshd.system.kernel.host import conflict
 
@@ -95,7 +95,7 @@ def test_asking_for_an_address_is_said_as_pyroute2_says_it(text):
 
 
 # --- veth pairs, and what every device of ours is told --------------------------------------------------------------
-PORT = Port(hairpin=True, isolated=True)
+PORT = BridgePortFlags(hairpin=True, isolated=True)
 VETH = Link("mv01234567", "veth", "meshd:c1:n1:e1", 1400, master="mo01234567", port=PORT)
 BRIDGE = Link("mo01234567", "bridge", "meshd:c1:n1", 1400, mac=MAC)
 NAMED, SIZED, MARKED = ("IFLA_IFNAME", VETH.name), ("IFLA_MTU", 1400), ("IFLA_IFALIAS", VETH.alias)
@@ -183,7 +183,10 @@ def test_a_flag_that_the_kernel_does_not_have_is_not_missed():
     """Linux before 5.18 ignores that a port is to be locked, and says nothing of it."""
     told = {at: b"\0" for field, at in linkdump.PORT_FLAGS.items() if field != "locked"}
     told[linkdump.PORT_FLAGS["neigh_suppress"]] = b"\1"
-    for kind, wanted in (("vxlan", VXLAN_PORT), ("veth", Port(mcast_flood=False, bcast_flood=False))):
+    for kind, wanted in (
+        ("vxlan", VXLAN_PORT),
+        ("veth", BridgePortFlags(mcast_flood=False, bcast_flood=False)),
+    ):
         seen = linkdump.LinkInfo(
             5, "mv01234567", "", kind, True, 1400, MAC, 4, 0, linkdump.NOT_ELSEWHERE, False, b"", {}, told
         )

@@ -15,7 +15,7 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
-from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, Kernel, Link, Port, Vxlan
+from meshd.core.plan.objects import BROADCAST, Addr, BridgePortFlags, FdbKey, FdbTarget, Kernel, Link, Vxlan
 from meshd.errors import KernelError
 from meshd.system.kernel.devices.linkdump import RTM_NEWLINK
 from meshd.system.kernel.namespace import Namespace
@@ -287,7 +287,9 @@ def test_a_veth_pair_is_made_with_its_peer_and_goes_with_it(host):
 
 def test_many_devices_go_together_and_nothing_else_goes(host):
     bring_up(host)
-    ends = [Link(f"mh0000000{n}", "veth", ALIAS, MTU, master=BRIDGE, port=Port()) for n in range(4)]
+    ends = [
+        Link(f"mh0000000{n}", "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags()) for n in range(4)
+    ]
     for n, end in enumerate(ends):
         make_pair(host.kernel, end, f"mp0000000{n}", mac(0), MTU)
     host.run("ip", "link", "add", "x0", "type", "veth", "peer", "name", "x1")
@@ -358,7 +360,7 @@ def test_a_plain_veth_is_adjusted_to_a_port_of_the_bridge(host):
     bring_up(host)
     make_pair(host.kernel, Link(VETH, "veth", ALIAS, MTU), PEER, mac(0), MTU)
     assert "master" not in devices(host)[VETH]
-    assert put(host, Link(VETH, "veth", ALIAS, MTU, master=BRIDGE, port=Port())) == []
+    assert put(host, Link(VETH, "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags())) == []
     assert devices(host)[VETH]["master"] == BRIDGE
     assert devices(host)[VETH]["linkinfo"]["info_slave_data"]["learning"] is False
 
@@ -374,7 +376,7 @@ def test_many_devices_are_made_in_one_call(host):
                 ALIAS,
                 MTU,
                 master=f"mo{n:08x}",
-                port=Port(neigh_suppress=True),
+                port=BridgePortFlags(neigh_suppress=True),
                 vxlan=Vxlan(5000 + n, bytes((192, 0, 2, 1)), 4789),
             )
         )
@@ -445,7 +447,7 @@ def test_a_pair_with_both_ends_here_is_made_narrow_kept_and_made_again(netns):
     want = Kernel(
         links={
             BRIDGE: Link(BRIDGE, "bridge", ALIAS, MTU, mac=names.gateway_mac(NETWORK), narrow=True),
-            near: Link(near, "veth", ALIAS, MTU, master=BRIDGE, port=Port(), peer=far),
+            near: Link(near, "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags(), peer=far),
             far: Link(far, "veth", ALIAS, MTU, mac=mac(0), peer=near, narrow=True),
         },
         addrs={

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
 from meshd.system.kernel.devices import linkdump, linkwrite, vxlans
 from meshd.system.kernel.devices import links as module
 from meshd.system.kernel.devices.containers import ContainerDevices
@@ -20,9 +20,16 @@ from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 
 BRIDGE = Link("mo0", "bridge", ALIAS, 1400, mac=b"\2" * 6, localnet=True)
 VXLAN = Link(
-    "mv0", "vxlan", ALIAS, 1400, b"\4" * 6, "mo0", Port(locked=True), Vxlan(7, ip("192.0.2.1"), 4789)
+    "mv0",
+    "vxlan",
+    ALIAS,
+    1400,
+    b"\4" * 6,
+    "mo0",
+    BridgePortFlags(locked=True),
+    Vxlan(7, ip("192.0.2.1"), 4789),
 )
-NEAR = Link("mh0", "veth", ALIAS, 1400, b"\6" * 6, "mo0", Port(hairpin=True), peer="mox0")
+NEAR = Link("mh0", "veth", ALIAS, 1400, b"\6" * 6, "mo0", BridgePortFlags(hairpin=True), peer="mox0")
 FAR = Link("mox0", "veth", ALIAS, 1400, b"\10" * 6, peer="mh0", narrow=True, localnet=True)
 SHIM = Link("ms0", "macvlan", ALIAS, 1400, b"\12" * 6, parent="eth0", mode="private")
 
@@ -97,7 +104,7 @@ def test_settings_that_a_port_has_from_the_hosts_defaults_do_not_count(here, lin
 
 @pytest.mark.parametrize("local", ["192.0.2.1", "2001:db8::1"])
 def test_only_what_differs_is_asked_for_before_a_device_is_settled(here, links, local):
-    vxlan = replace(VXLAN, vxlan=Vxlan(7, ip(local), 4789), port=Port())
+    vxlan = replace(VXLAN, vxlan=Vxlan(7, ip(local), 4789), port=BridgePortFlags())
     links.ensure([BRIDGE, vxlan])
     for changed in (replace(vxlan, mtu=1300), replace(vxlan, mac=None)):
         assert (links.ensure([changed]), len(here.link.sent[-1])) == ([None], 2)
@@ -217,7 +224,7 @@ def test_devices_are_deleted_in_groups_and_each_change_is_noted_as_ours(here, li
     monkeypatch.setattr(secrets, "randbits", lambda _: 0)  # group 0 has all other devices
     monkeypatch.setattr("meshd.system.kernel.netlink.own_events.ECHO_DEVICE_S", 3600)
     links.ensure(bridges(6))
-    assert here.own_events.take_device("mo0", *bridges(1))
+    assert here.own_events.consume_device_event("mo0", *bridges(1))
     here.link.sent.clear()
     here.link.asked.clear()
     assert links.delete(["mo0", "gone", "mo1", "mo2", "mo4", "mo5"]) == [None] * 6
@@ -279,7 +286,7 @@ def test_a_port_of_a_bond_has_no_flags_of_a_bridges():
     )
     message = linkwrite.change(info + frames.attribute(20, b"meshd2:\xff\0"), 5)
     found = linkdump.parse(message)
-    assert (found.port, found.alias, linkdump.is_marked(found)) == (None, "meshd2:\ufffd", False)
+    assert (found.port, found.alias, linkdump.has_meshd_alias(found)) == (None, "meshd2:\ufffd", False)
 
 
 def test_only_a_macvlan_or_ipvlan_with_an_endpoints_mark_is_its_device(here):

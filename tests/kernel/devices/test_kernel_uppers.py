@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.errors import Conflict, KernelError
 from meshd.system.kernel.devices import nsids
 from meshd.system.kernel.devices.lan import ContainerDevice
@@ -89,14 +89,16 @@ def test_a_device_that_would_be_deleted_with_an_interface_is_found(host, kind, w
 def test_the_mode_of_an_ipvlan_is_read_without_changing_it(host, mode, where):
     host.add_theirs(f"ipvlan mode {mode}", where)
     before = host.devices()
-    assert host.lan.ipvlan_on(host.index) == Upper("ipvlan", "theirs", mode, elsewhere=where != "here")
+    assert host.lan.ipvlan_on(host.index) == StackedDevice(
+        "ipvlan", "theirs", mode, elsewhere=where != "here"
+    )
     assert host.devices() == before
 
 
 @ipvlan
 def test_an_ipvlan_out_of_sight_has_an_unknown_mode(host):
     host.add_theirs("ipvlan mode l2", "hidden")
-    assert host.lan.ipvlan_on(host.index) == Upper("ipvlan")
+    assert host.lan.ipvlan_on(host.index) == StackedDevice("ipvlan")
 
 
 @ipvlan

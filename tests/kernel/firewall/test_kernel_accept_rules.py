@@ -14,7 +14,7 @@ from meshd.core.plan.marks import OWN
 from meshd.core.plan.objects import Chain
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nfttool
-from meshd.system.kernel.firewall.accept_rules import Edit
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleChange
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import refusal
@@ -165,12 +165,12 @@ def test_a_zone_of_firewalld_2_that_claims_the_containers_addresses_is_reported(
 
 def test_each_change_is_named_and_shows_in_the_findings_first(host):
     load(host, f"table ip filter {{ chain FORWARD {{ {SHUT} }}; }}")
-    assert ensure(host) == [Edit(FILTER, "added")]
+    assert ensure(host) == [AcceptRuleChange(FILTER, "added")]
     for change, counts, edits in (
         ("add rule ip filter FORWARD tcp dport 25 drop", [1, 0], []),
         ("insert rule ip filter FORWARD tcp dport 26 drop", [0, 0], []),
-        ("flush chain ip filter FORWARD", [1, 0], [Edit(FILTER, "restored")]),
-        ("chain ip filter FORWARD { policy accept; }", [0, 1], [Edit(FILTER, "removed")]),
+        ("flush chain ip filter FORWARD", [1, 0], [AcceptRuleChange(FILTER, "restored")]),
+        ("chain ip filter FORWARD { policy accept; }", [0, 1], [AcceptRuleChange(FILTER, "removed")]),
     ):
         host.run("nft", change)
         assert [*map(len, findings(host))] == counts, change
@@ -326,7 +326,7 @@ def test_a_refused_change_is_reported_and_tried_again(host, monkeypatch):
         assert "ENOMEM" in findings(host)[0][0]
         with pytest.raises(KernelError, match="ENOMEM"):
             host.call(host.kernel.names.open)
-    assert ensure(host) == [Edit(FILTER, "added")]
+    assert ensure(host) == [AcceptRuleChange(FILTER, "added")]
     host.call(host.kernel.openings.repair_queries)
     assert host.kernel.openings.blocked == {"forward": {}, "input": {}}
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshd.core.plan import elements
-from meshd.core.plan.changes.stale_flows import FlowChanges, Published, after_element_changes
+from meshd.core.plan.changes.stale_flows import FlowChanges, PublishedPort, flow_changes_for_elements
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
@@ -118,7 +118,7 @@ def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, fam
 
     @functools.cache
     def now(to):
-        return after_element_changes(
+        return flow_changes_for_elements(
             {
                 of._replace(key=of.key.replace(key[1], port.to_bytes(2, "big"))): elements.data(
                     of.set, ip(to), (port - 8000).to_bytes(2, "big")
@@ -183,7 +183,7 @@ def test_connections_to_elsewhere_with_the_same_port_stay(site):
     with bound(site.asker, 4, PORT) as out, bound(site.servers[0], 4, 8080) as server:
         out.sendto(b"through", ("10.0.2.2", 8080))
         assert server.recv(100) == b"through"
-        published = Published(None, UDP, 8080, ip("10.0.3.2"), 80)
+        published = PublishedPort(None, UDP, 8080, ip("10.0.3.2"), 80)
         assert site.forget(FlowChanges((published,)), "10.0.1.1") == 0
         assert site.forget(FlowChanges((published._replace(address=ip("10.0.1.1")),))) == 0
         assert site.forget(FlowChanges((published._replace(protocol=6),)), "10.0.2.2") == 0
@@ -194,7 +194,7 @@ def test_nothing_in_doubt_asks_nothing(monkeypatch):
     no_sockets(monkeypatch, errno.EMFILE)
     assert Conntrack().forget(FlowChanges(), set) == 0
     assert (
-        after_element_changes(
+        flow_changes_for_elements(
             {elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")]
         )
         == FlowChanges()

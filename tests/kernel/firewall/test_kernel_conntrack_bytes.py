@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from meshd.core.plan.changes.stale_flows import FlowChanges, Published
+from meshd.core.plan.changes.stale_flows import FlowChanges, PublishedPort
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.netlink.frames import attribute, nested, request
@@ -17,7 +17,7 @@ NEW, GET, DELETE = 0x100, 0x101, 0x102
 HOST, CLIENT, WEB, OLD = map(ip, ("192.0.2.1", "198.51.100.9", "10.0.0.2", "10.0.0.3"))
 CLIENT6, WEB6 = ip("2001:db8::9"), ip("fd00::2")
 SUBNETS = ((WEB, 24), (WEB6, 64))
-PORT = Published(None, 17, 53, WEB, 5353)
+PORT = PublishedPort(None, 17, 53, WEB, 5353)
 GIVEN_UP = FlowChanges(released_ips=frozenset({WEB}))
 UDP_53 = nested(2, attribute(1, b"\x11") + attribute(3, b"\0\x35"))
 

@@ -10,7 +10,7 @@ import pytest
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.firewall import link_local
 from meshd.core.plan.objects import FdbKey
 from tests.kernel.iproute2 import ip_batch
@@ -376,7 +376,7 @@ def test_a_machine_of_the_lan_cannot_send_with_a_container_s_address(site, famil
 
 def test_a_flush_is_undone_and_a_forgery_is_dropped_again(site):
     s = site()
-    want = desired(s.view)
+    want = desired_kernel_state(s.view)
     with packet_socket(s.boxes[1], "eth0") as out, packet_socket(s.boxes[2], "eth0") as into:
 
         def forged():

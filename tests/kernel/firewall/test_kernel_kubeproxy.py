@@ -5,7 +5,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from meshd.core.state.kubeservices import IPVS_DEVICE, Forward
+from meshd.core.state.kubeservices import IPVS_DEVICE, ServicePortBackend
 from meshd.errors import KernelError
 from meshd.features.diagnose import kubernetes
 from meshd.system.kernel.firewall import kubeproxy
@@ -73,7 +73,7 @@ CHOICES = {
 
 def forwards(netns, prefix, last, protocol=0, port=0):
     ends = (ip_address(f"{prefix}{each}").packed for each in (4, last))
-    return netns.call(kubeproxy.forwarding, *ends, protocol, port).forwards
+    return netns.call(kubeproxy.read_service_forwarding, *ends, protocol, port).forwards
 
 
 @pytest.mark.guest
@@ -86,7 +86,7 @@ def test_every_backend_is_found(netns, ip, form):
     netns.run("ip", "address", "add", f"{p}3", "dev", "lo")
     if form in CHOICES:
         netns.run("nft", "-f", "-", input=NFTABLES.format(**words, choice=CHOICES[form].format(**words)))
-        assert forwards(netns, p, 25, TCP, 80) == [Forward("", TCP, 80, "")]
+        assert forwards(netns, p, 25, TCP, 80) == [ServicePortBackend("", TCP, 80, "")]
     else:
         if shutil.which(restore := f"{ip}tables-{form}-restore") is None:
             pytest.skip(f"needs {restore}")
@@ -96,12 +96,18 @@ def test_every_backend_is_found(netns, ip, form):
         assert done.returncode == 0, done.stderr
 
     def web(port, *, masqueraded):
-        return [Forward("shop/web", TCP, port, f"{p}{5 + n}", 8080 + n, masqueraded) for n in (0, 1)]
+        return [
+            ServicePortBackend("shop/web", TCP, port, f"{p}{5 + n}", 8080 + n, masqueraded) for n in (0, 1)
+        ]
 
     for asked in ((TCP, 80), (), (TCP, 8080), (UDP, 80), (SCTP, 80)):
         assert forwards(netns, p, 1, *asked) == web(80, masqueraded=False)
     assert forwards(netns, p, 3, TCP, 30080) == web(30080, masqueraded=True)
-    assert forwards(netns, p, 2) == forwards(netns, p, 2, UDP, 53) == [Forward("shop/none", UDP, 53, "")]
+    assert (
+        forwards(netns, p, 2)
+        == forwards(netns, p, 2, UDP, 53)
+        == [ServicePortBackend("shop/none", UDP, 53, "")]
+    )
     for other in ((3, TCP, 22), (3,), (9, TCP, 30080), (9,), (30,)):
         assert forwards(netns, p, *other) == []
 
@@ -120,6 +126,6 @@ def test_the_ipvs_mode_is_reported_until_its_device_is_gone(netns):
     with pytest.raises(KernelError, match="ipvs mode is not supported"):
         forwards(netns, "10.9.0.", 1, TCP, 80)
     assert forwards(netns, "10.9.0.", 9, TCP, 80) == []
-    assert "not supported with NetworkPolicy" in netns.call(next, kubernetes._proxy_mode()).detail
+    assert "not supported with NetworkPolicy" in netns.call(next, kubernetes._check_kube_proxy_mode()).detail
     netns.run("ip", "link", "del", IPVS_DEVICE)
-    assert netns.call(list, kubernetes._proxy_mode()) == []
+    assert netns.call(list, kubernetes._check_kube_proxy_mode()) == []

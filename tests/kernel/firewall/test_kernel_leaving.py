@@ -12,7 +12,7 @@ import handmade as frames
 import pytest
 
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket, token
 from tests.support.safety import promise
@@ -173,7 +173,7 @@ def test_a_flow_that_began_while_the_tables_were_flushed_is_masqueraded_once_the
     """By `systemctl restart nftables`, say. A remembered connection is asked nothing again as long as it goes on."""
     s = site(family)
     open_outward(s)
-    want = desired(s.view)
+    want = desired_kernel_state(s.view)
     with packet_socket(s.lan, "u1") as wire, datagrams(s, s.boxes[1]) as inside:
 
         def source():

@@ -44,8 +44,10 @@ SHUT = {
 def test_only_rules_that_take_all_packets_of_our_bridges_decide(netns, command, ip):
     for rules, shut in SHUT.items():
         load(netns, command, rules.format(ip=ip))
-        assert [each.command for each in netns.call(legacy.closed_forward)] == [command] * shut, rules
-        assert netns.call(legacy.closed_input) == []
+        assert [each.command for each in netns.call(legacy.blocking_forward_chains)] == [command] * shut, (
+            rules
+        )
+        assert netns.call(legacy.dns_blocking_firewalls) == []
 
 
 @pytest.mark.parametrize("command", [V4, V6])
@@ -53,33 +55,35 @@ def test_only_rules_that_take_all_packets_of_our_bridges_decide(netns, command, 
 def test_the_printed_commands_put_the_accepts_behind_all_explicit_rules(netns, command, default):
     explicit = ["-A FORWARD -j site", "-A FORWARD -o br-1 -j DOCKER", "-A FORWARD -p tcp -j DROP"]
     load(netns, command, "; ".join([":FORWARD DROP", ":DOCKER -", *explicit, default]))
-    (closed,) = netns.call(legacy.closed_forward)
+    (closed,) = netns.call(legacy.blocking_forward_chains)
     netns.run("sh", "-ec", remedies.iptables_accept_forwarded(*closed))
     added = [
         f"-A FORWARD {rule}" for rule in ("-i mo+ -o br-1 -j DROP", "-i mo+ -j ACCEPT", "-o mo+ -j ACCEPT")
     ]
     listed = netns.run(command, "-S", "FORWARD").stdout.splitlines()
     assert listed[1:] == [*explicit, *added, *filter(None, [default])]
-    assert netns.call(legacy.closed_forward) == []
+    assert netns.call(legacy.blocking_forward_chains) == []
 
 
 @pytest.mark.parametrize("command", [V4, V6])
 def test_an_input_chain_that_drops_what_our_bridges_bring_is_named_by_its_command(netns, command):
-    assert netns.call(legacy.closed_input) == []
+    assert netns.call(legacy.dns_blocking_firewalls) == []
     assert netns.run("sh", "-c", "cat /proc/net/ip*_tables_names", check=False).stdout == ""
     load(netns, command, ":INPUT DROP")
-    assert netns.call(legacy.closed_input) == [command]
+    assert netns.call(legacy.dns_blocking_firewalls) == [command]
     elsewhere = "192.0.2.0/24" if command == V4 else "2001:db8::/32"
     load(netns, command, f":INPUT DROP; -A INPUT -i mo+ -d {elsewhere} -j ACCEPT")
-    assert netns.call(legacy.closed_input) == [command]
-    (error,) = netns.call(lambda: blockers.of_queries(foreign.Firewalls(OwnEvents(), None), {})).values()
+    assert netns.call(legacy.dns_blocking_firewalls) == [command]
+    (error,) = netns.call(
+        lambda: blockers.dns_blocking_chains(foreign.Firewalls(OwnEvents(), None), {})
+    ).values()
     netns.run("sh", "-c", error.remedy)
-    assert netns.call(legacy.closed_input) == []
+    assert netns.call(legacy.dns_blocking_firewalls) == []
     load(netns, command, ":INPUT DROP; -A INPUT -i mo+ -j ACCEPT")
-    assert netns.call(legacy.closed_input) == []
-    assert netns.call(legacy.closed_input, "docker0") == [command]
+    assert netns.call(legacy.dns_blocking_firewalls) == []
+    assert netns.call(legacy.dns_blocking_firewalls, "docker0") == [command]
     load(netns, command, ":INPUT DROP; -A INPUT -i docker0 -j ACCEPT")
-    assert netns.call(legacy.closed_input, "docker0") == []
+    assert netns.call(legacy.dns_blocking_firewalls, "docker0") == []
 
 
 def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(netns, monkeypatch):
@@ -88,7 +92,7 @@ def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(
             return SimpleNamespace(read_text=raising(error), exists=lambda: name in files)
 
         monkeypatch.setattr(legacy, "Path", path)
-        return [chain.command for chain in netns.call(legacy.closed_forward)]
+        return [chain.command for chain in netns.call(legacy.blocking_forward_chains)]
 
     for command in (V4, V6):
         load(netns, command, ":FORWARD DROP")
@@ -100,7 +104,7 @@ def test_without_the_list_of_tables_one_is_read_only_where_that_loads_no_module(
 
 def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(netns, monkeypatch):
     load(netns, V4, ":FORWARD DROP")
-    assert netns.call(legacy.closed_forward)
+    assert netns.call(legacy.blocking_forward_chains)
     libc, errors = ctypes.CDLL(None, use_errno=True), []
 
     def getsockopt(fd, level, option, *rest):
@@ -112,7 +116,7 @@ def test_a_table_that_is_replaced_while_it_is_read_is_read_again_a_few_times(net
     monkeypatch.setattr(legacy, "_libc", SimpleNamespace(getsockopt=getsockopt))
     for failures, chains in (([errno.EAGAIN] * 4, 1), ([errno.EAGAIN] * 5, 0), ([errno.EPERM], 0)):
         errors[:] = failures
-        assert len(netns.call(legacy.closed_forward)) == chains
+        assert len(netns.call(legacy.blocking_forward_chains)) == chains
 
 
 def test_an_entry_without_a_length_ends_the_table():

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
-from meshd.core.plan.elements import declarations, element
-from meshd.core.plan.firewall import member_elements, render, script
+from meshd.core.plan.elements import element, set_declarations
+from meshd.core.plan.firewall import member_vtep_elements, render, script
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nfttool, packetwatch
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
@@ -24,7 +24,7 @@ WAIT_S = 60.0
 TEXT = render(gossip_port=7947, vxlan_port=4789)
 OTHER = render(gossip_port=7000, vxlan_port=4789)
 FIRST, SECOND, THIRD = (bytes((192, 0, 2, n)) for n in (1, 2, 3))
-MEMBERS = member_elements([FIRST, SECOND])
+MEMBERS = member_vtep_elements([FIRST, SECOND])
 PORT = element("everywhere4", b"\x06", (8080).to_bytes(2, "big"))
 LEADS = bytes((10, 1, 0, 2)) + (80).to_bytes(2, "big") + bytes(2)
 ELEMENTS = {**MEMBERS, PORT: LEADS}
@@ -135,7 +135,7 @@ def test_a_table_that_another_process_owns_is_seen_to_be_so_and_taken_back_once_
 
 
 ELEMENTS_CHANGED = {
-    "add element inet meshd m_members4 { 192.0.2.3 }": {**ELEMENTS, **member_elements([THIRD])},
+    "add element inet meshd m_members4 { 192.0.2.3 }": {**ELEMENTS, **member_vtep_elements([THIRD])},
     "delete element inet meshd m_members4 { 192.0.2.1 }": {
         k: v for k, v in ELEMENTS.items() if k.key != FIRST
     },
@@ -186,9 +186,9 @@ def test_elements_are_added_changed_and_deleted_without_nft(host, monkeypatch):
     host.call(host.firewall.set, TEXT, MEMBERS | OTHER_PORT)
     monkeypatch.setattr(shutil, "which", lambda *_, **__: None)
     steps = [
-        ({PORT: LEADS, **member_elements([THIRD])}, {}, ["192.0.2.3", "10.1.0.2 . 80"]),
+        ({PORT: LEADS, **member_vtep_elements([THIRD])}, {}, ["192.0.2.3", "10.1.0.2 . 80"]),
         ({PORT: LEADS[:3] + b"\x09" + LEADS[4:]}, {}, ["192.0.2.3", "10.1.0.9 . 80"]),
-        ({}, {PORT: b"", **member_elements([FIRST])}, ["192.0.2.3"]),
+        ({}, {PORT: b"", **member_vtep_elements([FIRST])}, ["192.0.2.3"]),
     ]
     want = MEMBERS | OTHER_PORT
     for puts, deletes, seen in steps:
@@ -208,15 +208,15 @@ def test_somebody_elses_commit_has_all_of_it_read_again(host):
     host.call(host.firewall.set, TEXT, MEMBERS)
     host.run("nft", "delete element inet meshd m_members4 { 192.0.2.1 }")
     host.call(host.firewall.change, {PORT: LEADS}, {})
-    assert host.call(host.firewall.current) == (TEXT, {PORT: LEADS, **member_elements([SECOND])})
+    assert host.call(host.firewall.current) == (TEXT, {PORT: LEADS, **member_vtep_elements([SECOND])})
 
 
 @pytest.mark.parametrize("damage", ["flush ruleset", "delete element inet meshd m_members4 { 192.0.2.1 }"])
 def test_a_change_that_meets_damage_makes_the_tables_anew(host, damage):
     host.call(host.firewall.set, TEXT, MEMBERS)
     host.run("nft", damage)
-    host.call(host.firewall.change, {PORT: LEADS}, member_elements([FIRST]))
-    assert host.call(host.firewall.current) == (TEXT, {PORT: LEADS, **member_elements([SECOND])})
+    host.call(host.firewall.change, {PORT: LEADS}, member_vtep_elements([FIRST]))
+    assert host.call(host.firewall.current) == (TEXT, {PORT: LEADS, **member_vtep_elements([SECOND])})
 
 
 def test_a_change_of_tables_that_are_known_to_be_gone_is_refused(host):
@@ -249,7 +249,7 @@ def test_one_more_element_is_the_same_messages_at_10_and_at_10_000(host):
 
     told = []
     for many in (10, 10_000):
-        members = member_elements(struct.pack(">I", 0x0A000000 + n) for n in range(many - 1))
+        members = member_vtep_elements(struct.pack(">I", 0x0A000000 + n) for n in range(many - 1))
         host.call(host.firewall.set, TEXT, members | OTHER_PORT)
         with host.call(listen) as sock:
             host.call(host.firewall.change, {PORT: LEADS}, {})
@@ -359,20 +359,23 @@ def test_a_socket_of_ours_is_known_by_its_port(host):
     own_events = OwnEvents()
     firewall = Firewall(own_events)
     host.call(firewall.socket.generation)
-    assert own_events.is_port(firewall.socket.link().port_id)
+    assert own_events.is_own_port_id(firewall.socket.link().port_id)
     firewall.close()
 
 
 def test_no_rule_needs_the_file_of_protocols_names_that_minimal_systems_lack(netns):
     """Debian has it in netbase. nft itself knows tcp, udp, icmp and icmpv6."""
     tables = TEXT
-    for match in (*packetwatch.bare(FIRST, FIRST), *packetwatch.bare(bytes(16), bytes(16))):
+    for match in (
+        *packetwatch.match_plain_probes(FIRST, FIRST),
+        *packetwatch.match_plain_probes(bytes(16), bytes(16)),
+    ):
         tables += f"add rule inet meshd m_input {match}\n"
     load = "mount --bind /dev/null /etc/protocols && exec nft -f -"
     netns.run("unshare", "--mount", "sh", "-c", load, input=tables)
 
 
-SMALL = "table inet meshd {\n" + "".join(declarations("inet")) + "chain c { counter; }\n}\n"
+SMALL = "table inet meshd {\n" + "".join(set_declarations("inet")) + "chain c { counter; }\n}\n"
 """The sets without the rules, which is quick to load."""
 
 
@@ -382,7 +385,7 @@ def test_tables_are_set_and_elements_written_only_where_they_differ(host):
     assert [host.call(firewall.set, *step) for step in steps] == [True, False, True]
     host.call(firewall.current)[1].clear()  # the caller's own copy
     before = host.call(firewall.socket.generation)
-    host.call(firewall.change, ELEMENTS, member_elements([THIRD]))
+    host.call(firewall.change, ELEMENTS, member_vtep_elements([THIRD]))
     assert (host.call(firewall.socket.generation), firewall.elements) == (before, ELEMENTS)
 
 
@@ -471,7 +474,7 @@ def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(
 
 
 def test_elements_beyond_one_transaction_are_each_written_once(host, monkeypatch):
-    puts = member_elements([THIRD]) | {PORT: bytes(8)}
+    puts = member_vtep_elements([THIRD]) | {PORT: bytes(8)}
     host.call(host.firewall.set, SMALL, ELEMENTS)
     for module in ("meshd.config", "meshd.system.kernel.firewall.nftsocket"):
         monkeypatch.setattr(f"{module}.NETLINK_BATCH_BYTES", 10)

@@ -13,9 +13,9 @@ from meshd.core.plan.firewall import render
 from meshd.core.plan.host import transit
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.features.acceleration.rules import Closing, Sampling
+from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
 from meshd.features.dns.redirect import Redirect
-from meshd.features.feeds.guard import Guard
+from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.features.lanaddress import rules as lanrules
 from meshd.features.monitor import frames
 from meshd.features.policy.enforce import ledger
@@ -43,14 +43,14 @@ RULESETS = (
     rules.published(),
     Redirect(),
     frames.ruleset(),
-    Guard(999),
+    FeedPortFirewall(999),
     *Tables().rulesets,
     hostaccess.ruleset(),
     clamp.ruleset(4789),
     Redirect().labels,
-    transit.Guard(),
-    Sampling(),
-    Closing(),
+    transit.ForwardingGuardTable(),
+    SampleNotrackRules(),
+    ConnectionCloseRules(),
     RelayRules(),
     lanrules.ruleset(),
     Ruleset("kubeproxy", kubeproxy.SETS, kubeproxy.CHAINS),
@@ -106,7 +106,7 @@ def assert_exact(netns, firewall):
     """Check all tables with a Firewall that has cached nothing."""
     assert netns.call(firewall.current, TEXT) == (TEXT, examples(SETS))
     for ruleset in RULESETS:
-        sibling = firewall.sibling(ruleset.name, ruleset.sets)
+        sibling = firewall.for_feature_tables(ruleset.name, ruleset.sets)
         text = ruleset.text(sibling.table)
         assert netns.call(sibling.current, text) == (text, examples(ruleset.sets))
 
@@ -118,7 +118,7 @@ def test_tracked_connections_stay_while_the_policys_tables_change_form(netns, st
     tables = RulesetTables(model.tables, start())
 
     def write():
-        model.tables.shrink()
+        model.tables.remove_unneeded_parts()
         netns.call(tables.change, model.tables.take_changes())
         assert netns.call(tables.findings, None) == ([], [])
         return [usage.expires_s <= 3600 for usage in netns.call(tables.counters, "open_in4").values()]
@@ -160,7 +160,9 @@ def test_all_tables_are_exact_after_a_load_and_after_a_saved_ruleset_is_restored
     netns.run("nft", "-f", "-", input=saved)
     # The tables that drop packets must be right even before the daemon starts.
     assert netns.call(start().read_elements) == examples(SETS)
-    assert netns.call(start().sibling(POLICY.name, POLICY.sets).read_elements) == examples(POLICY.sets)
+    assert netns.call(start().for_feature_tables(POLICY.name, POLICY.sets).read_elements) == examples(
+        POLICY.sets
+    )
     converge(netns, start())
     assert_exact(netns, start())
 
@@ -175,7 +177,7 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
     assert netns.call(start().read_elements) == examples(SETS)
     # Also fill the sets that rules fill, because their elements are carried over when the rules change.
     filled = {name: spec._replace(learned=False) for name, spec in POLICY.sets.items()}
-    policy = start().sibling(POLICY.name, filled)
+    policy = start().for_feature_tables(POLICY.name, filled)
     netns.call(policy.set, POLICY.text(policy.table), examples(filled))
     assert netns.call(policy.read_elements) == examples(filled)
 
@@ -226,8 +228,8 @@ def test_other_versions_of_nft_read_all_tables(netns, start, monkeypatch, writer
         netns.call(firewall.socket.run, form.text(f"meshd_form{number}"))
     matches = []
     for ip in ends:
-        matches += packetwatch.in_tunnel(ip, ip, 4789) + packetwatch.bare(ip, ip, 80)
-        matches += packetwatch.resolution(ip)
+        matches += packetwatch.match_vxlan_probes(ip, ip, 4789) + packetwatch.match_plain_probes(ip, ip, 80)
+        matches += packetwatch.match_neighbour_discovery(ip)
     watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
     netns.call(watch.begin, "1", {"probes": matches}, ["lo"])
     try:
@@ -243,7 +245,7 @@ def test_sets_that_crash_an_older_nft_are_recreated_in_place(netns, start, monke
     nfts.use(monkeypatch, release)
     nft = nfts.program(release)
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(nftsocket, "portable", str)
+        earlier_release.setattr(nftsocket, "rewrite_for_older_nft", str)
         converge(netns, start())
     assert netns.call(nfttool.unportable_sets)
     netns.run(nft, "add element bridge meshd_policy m_masqueraded4 { 12:34 : 192.0.2.1 }")
@@ -295,7 +297,7 @@ def test_elements_that_nft_stores_wrongly_are_corrected(netns, start, monkeypatc
     flushed, flush = [], nftelements.flush
     monkeypatch.setattr(nftelements, "flush", lambda *args: flushed.append(args) or flush(*args))
     nfts.use_faulty(monkeypatch, tmp_path, FAULTS[fault])
-    policy, wanted = start().sibling(POLICY.name, POLICY.sets), examples(POLICY.sets)
+    policy, wanted = start().for_feature_tables(POLICY.name, POLICY.sets), examples(POLICY.sets)
     netns.call(policy.set, POLICY.text(policy.table), wanted)
     assert netns.call(policy.read_elements) == wanted
     assert flushed, "the fault must have had an effect"

@@ -22,7 +22,7 @@ def test_nft_gets_arguments_and_script_and_its_process_is_known_as_ours(program)
     own_events = OwnEvents()
     pid, *said = nfttool.run(own_events, ["-f", "-"], "script\n").split()
     assert said == ["-f", "-", "script"]
-    assert own_events.is_port(int(pid))
+    assert own_events.is_own_port_id(int(pid))
 
 
 def test_nft_is_found_where_the_path_lacks_sbin(program):

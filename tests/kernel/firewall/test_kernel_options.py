@@ -7,7 +7,7 @@ import pytest
 
 from meshd.core.plan import clamp
 from meshd.core.plan.firewall import render
-from meshd.core.plan.kerneloptions import OPTIONS, MissingOptionError, trial
+from meshd.core.plan.kerneloptions import OPTIONS, MissingOptionError, option_probe_script
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.features.policy.nftables import chains
@@ -43,7 +43,7 @@ def refuse(monkeypatch, tmp_path):
 @pytest.mark.parametrize("release", RELEASES)
 def test_this_kernel_passes_every_trial_and_keeps_no_table(netns, firewall, monkeypatch, release):
     nfts.use(monkeypatch, release)
-    netns.call(nfttool.run, OwnEvents(), ["-c", "-f", "-"], trial(OPTIONS))
+    netns.call(nfttool.run, OwnEvents(), ["-c", "-f", "-"], option_probe_script(OPTIONS))
     assert netns.call(firewall.socket.options.all_missing) == []
     assert netns.run("nft", "list", "tables").stdout == ""
 

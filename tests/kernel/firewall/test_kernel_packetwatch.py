@@ -58,8 +58,8 @@ def test_a_probe_in_a_tunnel_is_seen_up_to_the_rule_that_drops_it(host, family):
     netns, kernel = host
     source, target = ENDS[family]
     flows = {
-        "out": packetwatch.in_tunnel(source, target, PORT),
-        "back": packetwatch.in_tunnel(target, source, PORT),
+        "out": packetwatch.match_vxlan_probes(source, target, PORT),
+        "back": packetwatch.match_vxlan_probes(target, source, PORT),
     }
     for rules, stages, dropped in (
         ("", {"sent", "leaves", "arrives", "taken"}, ""),
@@ -81,7 +81,7 @@ def test_a_policy_that_drops_is_named_and_two_watches_do_not_disturb_each_other(
     netns.run("nft", "add table inet meshd_watch_dead")  # a killed daemon's
     here = bytes([127, 0, 0, 1])
     for name in "ab":
-        netns.call(kernel.packets.begin, name, {"plain": packetwatch.bare(here, here)})
+        netns.call(kernel.packets.begin, name, {"plain": packetwatch.match_plain_probes(here, here)})
     assert "_watch_dead" not in netns.run("nft", "list", "tables").stdout
     netns.run("ping", "-c", "1", "-W", "1", "127.0.0.1", check=False)
     for name in "ab":
@@ -121,7 +121,7 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
         "-",
         input="table ip nat {\n chain out {\n type nat hook postrouting priority 100; masquerade\n }\n}\n",
     )
-    flows = {"out": packetwatch.bare(bytes([10, 1, 0, 2]), bytes([10, 2, 0, 2]))}
+    flows = {"out": packetwatch.match_plain_probes(bytes([10, 1, 0, 2]), bytes([10, 2, 0, 2]))}
     reject = DROP.replace("input", "forward").replace(
         "udp dport 4789 drop", "ip daddr 10.2.0.2 reject with icmp admin-prohibited"
     )
@@ -140,8 +140,8 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
 
 
 def test_packets_between_hosts_are_matched_by_the_peers_address_and_the_receivers_port():
-    assert packetwatch.between_hosts("192.0.2.2", 7, sent=True) == "ip daddr 192.0.2.2 udp dport 7"
-    assert packetwatch.between_hosts("fd00::2", 7, sent=False) == "ip6 saddr fd00::2 udp dport 7"
+    assert packetwatch.match_udp_between_hosts("192.0.2.2", 7, sent=True) == "ip daddr 192.0.2.2 udp dport 7"
+    assert packetwatch.match_udp_between_hosts("fd00::2", 7, sent=False) == "ip6 saddr fd00::2 udp dport 7"
 
 
 FLOWS = {"out": [f"udp dport {PORT}"]}

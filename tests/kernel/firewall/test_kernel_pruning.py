@@ -10,7 +10,7 @@ from meshd.core.plan.firewall import render
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.features.policy.nftables import chains
-from meshd.features.policy.nftables.needs import reduced_forms
+from meshd.features.policy.nftables.needs import rulesets_without_verdicts
 from meshd.system.kernel.firewall import nfttool
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -85,7 +85,7 @@ def test_a_container_that_restarts_reloads_no_rules(netns, firewall):
 
 
 def test_elements_that_packets_have_added_outlast_a_change_of_rules(netns, firewall):
-    netns.call(firewall.change, linklocal.scope_elements("mh1", "mo12345678"), {})
+    netns.call(firewall.change, linklocal.address_claim_elements("mh1", "mo12345678"), {})
     netns.run("nft", "add element bridge meshd m_claim_rates { 02:00:00:00:00:01 }")
     netns.call(firewall.change, PUBLISHED, {})
     netns.call(firewall.change, {}, PUBLISHED)
@@ -106,8 +106,8 @@ def test_the_policys_marks_are_guarded_while_this_cluster_has_its_table(netns, f
 
 def test_tracking_trusts_a_mark_only_while_the_main_table_guards_it(netns, firewall):
     policy = Ruleset("policy", chains.SETS, chains.CHAINS)
-    tracking = firewall.sibling(policy.name, policy.sets)
-    netns.call(tracking.set, reduced_forms(policy)[0].text(tracking.table), {})
+    tracking = firewall.for_feature_tables(policy.name, policy.sets)
+    netns.call(tracking.set, rulesets_without_verdicts(policy)[0].text(tracking.table), {})
     for command in ("add", "delete"):
         netns.run("nft", f"{command} table inet meshd_kubeproxy")
         netns.call(firewall.follow_tables)

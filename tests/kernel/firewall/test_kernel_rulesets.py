@@ -6,7 +6,7 @@ import random
 import pytest
 
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.rulesets import Expiring, Ruleset
+from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nfttool
 from meshd.system.kernel.namespace import Namespace
@@ -194,7 +194,7 @@ def test_a_learned_value_is_replaced_only_if_it_is_still_the_one_that_was_read(n
     daemon = start(CHAINS, {**SETS, "pins": pins})
     daemon.ports("mh1")
     key = daemon.rules.key("pins", LOCALHOST)
-    first, second, third = ({key: Expiring(daemon.rules.value("pins", n), 60)} for n in (1, 2, 3))
+    first, second, third = ({key: ExpiringElement(daemon.rules.value("pins", n), 60)} for n in (1, 2, 3))
 
     def held():
         return [each.data for each in netns.call(daemon.tables.expiring, "pins").values()]

@@ -30,8 +30,8 @@ def host(netns):
     watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
     netns.call(firewall.set, TEXT, ELEMENTS)
     flows = {
-        "tunnel": packetwatch.in_tunnel(bytes(4), bytes(4), 4789),
-        "vxlan": packetwatch.bare(bytes(16), bytes(16)),
+        "tunnel": packetwatch.match_vxlan_probes(bytes(4), bytes(4), 4789),
+        "vxlan": packetwatch.match_plain_probes(bytes(16), bytes(16)),
     }
     netns.call(watch.begin, "a", flows)
     yield netns

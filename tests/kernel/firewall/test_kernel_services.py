@@ -20,10 +20,10 @@ from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.stale_flows import FlowChanges
 from meshd.core.plan.objects import Kernel, Link
 from meshd.core.plan.reserved_numbers import NAME_TABLE
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.plan.view import View
 from meshd.core.state.endpoints import EndpointIndex
-from meshd.core.state.pathcheck import limit_of
+from meshd.core.state.pathcheck import direct_path_limit
 from meshd.features.hosts.pathlimits import PathLimits
 from meshd.features.monitor import frames
 from meshd.features.services.balancing.balancer import Balancer
@@ -81,7 +81,7 @@ class Host:
 
 def program(host, me, network, endpoints, settings):
     """Write a host's desired state into its namespace."""
-    table, served = ServiceTable({NET: network}, endpoints), Served()
+    table, served = ServiceTable({NET: network}, endpoints), ServiceIndex()
     host.served = served
     host.balancer = balancer = Balancer(me, table, served, {NET: network}, endpoints)
     balancer.set_hosts(FACTS)
@@ -96,7 +96,7 @@ def program(host, me, network, endpoints, settings):
     )  # fmt: skip
     peers = {names.veth(id_): PeerSpec(names.peer(id_), each.mac, 1450) for id_, each in local.items()}
     presumed = Kernel(links={name: Link(name, "veth", "", 0, up=False) for name in peers})
-    steps = diff(desired.desired(view), presumed, deletions=False)
+    steps = diff(desired.desired_kernel_state(view), presumed, deletions=False)
     assert list(host.call(host.kernel.apply, steps, peers)) == []
     for ruleset in balancer.rulesets:
         host.write(ruleset)
@@ -289,7 +289,7 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
     own_ways = [(lab.hosts[1].ns, wires.address(2, version), 8080) for version in (4, 6)]
     ways = ways_from_second_host(lab) + own_ways + [(lab.caller, ip, 8000) for ip in BACKEND]
     opened = {way: lab.stack.enter_context(connect(*way)) for way in ways}
-    limit, daemons = limit_of(lab.network, bytes(4), NARROW, fragments=False), []
+    limit, daemons = direct_path_limit(lab.network, bytes(4), NARROW, fragments=False), []
     for host, (me, peer) in zip(lab.hosts, itertools.permutations(HOSTS), strict=True):
         own, other = packed(wires.address(HOSTS[me]), wires.address(HOSTS[peer]))
         host.call(write_tunnel_mtus, host.kernel, own, {other: NARROW})

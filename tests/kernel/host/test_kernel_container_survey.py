@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from meshd.features.diagnose import inside
-from meshd.features.diagnose.inside import Inquiry
+from meshd.features.diagnose.inside import ContainerSurveyRequest
 
 ADDRESS = "127.0.0.1"
 
@@ -19,18 +19,23 @@ def server(netns, monkeypatch):
 
 
 def test_connections_count_as_unaccepted_only_while_they_wait(netns, server):
-    asked = Inquiry(ADDRESS, ADDRESS, 80, serves=True)
+    asked = ContainerSurveyRequest(ADDRESS, ADDRESS, 80, serves=True)
     with netns.call(socket.create_connection, (ADDRESS, 80)):
-        assert netns.call(inside.examine, asked).unaccepted == 1
+        assert netns.call(inside.survey_container, asked).unaccepted == 1
         server.accept()[0].close()
-        assert netns.call(inside.examine, asked).unaccepted == 0
+        assert netns.call(inside.survey_container, asked).unaccepted == 0
 
 
 @pytest.mark.parametrize("udp", [False, True])
 def test_the_port_range_is_reported_only_if_no_port_is_free(netns, server, udp):
     netns.call(Path("/proc/sys/net/ipv4/ip_local_port_range").write_text, "40000 40000")
-    assert netns.call(inside.examine, Inquiry(ADDRESS, ADDRESS, 81, False, udp)).exhausted_ports is None
+    assert (
+        netns.call(
+            inside.survey_container, ContainerSurveyRequest(ADDRESS, ADDRESS, 81, False, udp)
+        ).exhausted_ports
+        is None
+    )
     with netns.call(socket.socket, socket.AF_INET, socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) as other:
         other.connect((ADDRESS, 80))
-        found = netns.call(inside.examine, Inquiry(ADDRESS, ADDRESS, 80, False, udp))
+        found = netns.call(inside.survey_container, ContainerSurveyRequest(ADDRESS, ADDRESS, 80, False, udp))
     assert found.exhausted_ports == (40000, 40000)

@@ -73,17 +73,17 @@ def test_the_token_of_a_first_host_names_where_its_daemon_is(host, made, bind, a
     host.run("ip", "-batch", "-", input="\n".join(made))
     if address is None:
         with pytest.raises(Failed, match="nothing was changed"):
-            host.call(ownaddress.of_first_host, bind)
+            host.call(ownaddress.choose_first_host_address, bind)
         with pytest.raises(ConfigError):
             host.call(host.kernel.underlay, AddressCriteria(bind), MARK)
         return
     assert host.call(host.kernel.underlay, AddressCriteria(bind), MARK).address == address
-    assert host.call(ownaddress.of_first_host, bind).address == address
+    assert host.call(ownaddress.choose_first_host_address, bind).address == address
 
 
 def test_init_knows_which_other_addresses_hosts_may_be_reached_at(host):
     host.run("ip", "-batch", "-", input="\n".join([PUBLIC, *V6, PRIVATE, BY_PUBLIC]))
-    found = host.call(ownaddress.of_first_host, None)
+    found = host.call(ownaddress.choose_first_host_address, None)
     assert (found.interface, found.others) == ("eth0", ["10.0.0.2 (eth1)"])
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.core.plan.host.forwarding import Device, Forwarding, advice
+from meshd.core.plan.host.forwarding import Device, ForwardingSettings, advice
 from meshd.system.kernel.host.forwarding import read_forwarding
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ALIAS
@@ -260,6 +260,6 @@ def test_the_hosts_own_devices_are_told_by_name_each_with_what_routers_gave_it(h
         Device("routed", False, 2, True, False),
         Device("static", False, 1, False, False),
     )
-    assert read_forwarding(here.link) == Forwarding(True, False, devices)
+    assert read_forwarding(here.link) == ForwardingSettings(True, False, devices)
     here.link.refuse(82, errno.EOPNOTSUPP)  # RTM_GETNETCONF
-    assert read_forwarding(here.link) == Forwarding(False, False, devices)
+    assert read_forwarding(here.link) == ForwardingSettings(False, False, devices)

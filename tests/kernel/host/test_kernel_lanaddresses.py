@@ -48,7 +48,9 @@ def test_an_announcement_corrects_a_neighbours_cache(pair, kernel, monkeypatch, 
     (host, neighbour), ip, ruleset = pair, ip_address(text).packed, rules.ruleset()
     nfts.use(monkeypatch, release)
     nic = kernel.survey([ip], "mark").nics[ip]
-    held = elements.commands(rules.of_held(ruleset, ip, nic), "meshd_lan", ruleset.sets)
+    held = elements.add_element_commands(
+        rules.held_address_elements(ruleset, ip, nic), "meshd_lan", ruleset.sets
+    )
     host.run("nft", "-f", "-", input=ruleset.text("meshd_lan") + held)
     if saved:
         host.run("nft", "-f", "-", input="flush ruleset\n" + host.run("nft", "list", "ruleset").stdout)
@@ -89,7 +91,9 @@ def test_only_an_advertisement_from_the_lan_itself_silences_the_holder(pair, ker
     nic = kernel.survey([ip], "mark").nics[ip]
 
     def is_silenced(hop_limit, held_on):
-        held = elements.commands(rules.of_held(ruleset, ip, nic._replace(name=held_on)), "lan", ruleset.sets)
+        held = elements.add_element_commands(
+            rules.held_address_elements(ruleset, ip, nic._replace(name=held_on)), "lan", ruleset.sets
+        )
         host.run("nft", "-f", "-", input="flush ruleset\n" + ruleset.text("lan") + held)
         with neighbour.call(socket.socket, socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as raw:
             raw.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, hop_limit)

@@ -109,16 +109,16 @@ def test_networkd_leaves_our_devices_alone_and_makes_a_bridge_as_told(netns, alo
     assert all(addresses(netns, name) == [] for name in ours)
     assert files.owner(Nic("mo01234567", index=index["mo01234567"]), alone.root) is None
     owner = files.owner(Nic("eth0", index=index["eth0"]), alone.root)
-    assert owner == managers.Owner(managers.NETWORKD, "/etc/systemd/network/50-all.network")
+    assert owner == managers.InterfaceManager(managers.NETWORKD, "/etc/systemd/network/50-all.network")
 
     assert alone.state(index["mobile0"]).startswith("config")
     for command in managers.unmanage_commands(owner, "mobile0")[:-1]:
         alone.run(command)
-    _, _, *commands, reload = managers.have_it_make(owner, "br0", "eth0", mac)
+    _, _, *commands, reload = managers.create_bridge_instructions(owner, "br0", "eth0", mac)
     assert reload == "networkctl reload"
     for command in commands:
         alone.run(command)
-    assert files.bridge_creator("br0", alone.root) == managers.Owner(
+    assert files.bridge_creator("br0", alone.root) == managers.InterfaceManager(
         managers.NETWORKD, "/etc/systemd/network/10-br0.netdev"
     )
     alone.start()

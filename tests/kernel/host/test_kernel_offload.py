@@ -123,8 +123,8 @@ def test_below_a_device_are_its_ports_and_its_parent_in_this_namespace():
         device(7, "mv0", "vxlan", master=2),
         device(8, "guest", "macvlan", peer=1, nsid=0),
     ]
-    assert module.stack(seen, [2]) == ["br0", "bond0.7", "bond0", "eth0"]
-    assert module.stack(seen, [99, 8, 6]) == ["guest", "mh0"]
+    assert module.with_lower_devices(seen, [2]) == ["br0", "bond0.7", "bond0", "eth0"]
+    assert module.with_lower_devices(seen, [99, 8, 6]) == ["guest", "mh0"]
 
 
 @pytest.fixture

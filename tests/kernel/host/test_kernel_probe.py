@@ -27,7 +27,7 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
     one, two, mac = pair
 
     def found(source, target, port=0, mtu=0):
-        with probe.namespace_of({"id": "", "mac": mac, "ip": source}) as within:
+        with probe.endpoint_namespace_runner({"id": "", "mac": mac, "ip": source}) as within:
             return within(lambda: probe.try_path(source, target, port, mtu))
 
     for source, target in (("10.8.0.1", "10.8.0.2"), ("fd00::1", "fd00::2")):
@@ -40,7 +40,7 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
     assert found("10.8.0.1", "10.8.0.2", mtu=1500)["full"] is False
     two.run("ip", "address", "flush", "dev", "eth0")
     assert found("10.8.0.1", "10.8.0.2")["answer"] == "silent"
-    with probe.namespace_of({"id": "", "mac": "02:00:00:00:00:00", "ip": "10.8.0.1"}) as nowhere:
+    with probe.endpoint_namespace_runner({"id": "", "mac": "02:00:00:00:00:00", "ip": "10.8.0.1"}) as nowhere:
         assert nowhere is None
 
 
@@ -54,7 +54,7 @@ def test_an_endpoint_that_shares_its_parents_mac_is_found_by_its_alias(pair, mak
     )
 
     def devices(endpoint):
-        with probe.namespace_of({"id": endpoint, "mac": mac, "ip": "10.8.0.9"}) as within:
+        with probe.endpoint_namespace_runner({"id": endpoint, "mac": mac, "ip": "10.8.0.9"}) as within:
             return within and [name for _, name in within(socket.if_nameindex)]
 
     assert host.call(devices, endpoint) == ["lo", "shared"]

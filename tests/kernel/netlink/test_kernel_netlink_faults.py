@@ -179,9 +179,11 @@ def test_the_kernels_words_are_found_in_each_form_of_a_refusal(sockets, link, ki
 
 def test_a_large_transaction_is_cut_by_bytes_and_ends_at_a_refused_part(sockets, link, monkeypatch):
     monkeypatch.setattr(config, "NETLINK_BATCH_BYTES", 40)
-    assert link.atomically([], NOOP, NOOP) == []
-    assert link.atomically([frames.request(1, 0, bytes(100)), NOOP], NOOP, NOOP) == []
-    assert numbers(link.atomically([UNKNOWN, UNKNOWN, NOOP, NOOP], NOOP, NOOP)) == [errno.EOPNOTSUPP] * 2
+    assert link.send_transaction([], NOOP, NOOP) == []
+    assert link.send_transaction([frames.request(1, 0, bytes(100)), NOOP], NOOP, NOOP) == []
+    assert (
+        numbers(link.send_transaction([UNKNOWN, UNKNOWN, NOOP, NOOP], NOOP, NOOP)) == [errno.EOPNOTSUPP] * 2
+    )
     assert sends(sockets) == [[1, -2, 3], [4, -5, 6], [7, 8, -9, 10]]
 
 
@@ -196,7 +198,7 @@ def test_a_large_transaction_is_cut_by_bytes_and_ends_at_a_refused_part(sockets,
 )
 def test_a_transaction_without_an_acknowledgement_has_failed(sockets, link, script, refused):
     sockets.script += script
-    assert numbers(link.atomically([NOOP], NOOP, NOOP)) == refused
+    assert numbers(link.send_transaction([NOOP], NOOP, NOOP)) == refused
 
 
 def test_a_whole_run_of_the_applier_may_be_refused_and_no_reason_is_lost(link):

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import Link
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.reconcile.schedule import DUMP_AGAIN_S
@@ -100,7 +100,7 @@ def test_bursts_that_overrun_the_buffer_cost_one_dump_a_second_and_nothing_stays
 
     with netns.call(Namespace) as namespace:
         dumped, overruns = netns.call(trio.run, main, namespace)
-        assert netns.call(namespace.dump, MARK).ours.fdb == desired(world.view()).fdb
+        assert netns.call(namespace.dump, MARK).ours.fdb == desired_kernel_state(world.view()).fdb
     assert overruns >= BURSTS
     gaps = [later - earlier for earlier, later in itertools.pairwise(dumped)]
     assert min(gaps) >= 0.9 * DUMP_AGAIN_S  # seen a little after each was decided on

@@ -430,7 +430,9 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
     lost, again = host.call(trio.run, main)
     assert Overrun() in lost
     assert len(lost) < 3000
-    assert not host.kernel._own_events.take_entry(ours), "its event may be lost, and would hide somebody's"
+    assert not host.kernel._own_events.consume_entry_event(ours), (
+        "its event may be lost, and would hide somebody's"
+    )
     assert [(event.what, event.name) for event in again] == [("link", VXLAN)]
 
 

@@ -300,7 +300,7 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
     ]
     with Watch(own_events, port_id=US):
         announce(*dropped)
-        with own_events.filling(6):
+        with own_events.suppress_fdb_events(6):
             announce(fdb(), *dropped, *passed)
         announce(fdb())
         assert [sockets.opened[0].recv(1000) for _ in range(len(passed) + 1)] == [*passed, fdb()]

@@ -7,8 +7,17 @@ import pytest
 from meshd.core.plan import firewall
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.nftables import chains, kubeproxy
-from meshd.runtimes.kubernetes.protocol import ANYWHERE, Block, LocalPod, PeerPod, Policy, Port, Rule, Update
-from meshd.runtimes.kubernetes.rules import Remote, Rules
+from meshd.runtimes.kubernetes.protocol import (
+    ANYWHERE,
+    IpBlock,
+    LocalPod,
+    PeerPod,
+    Policy,
+    Port,
+    Rule,
+    Update,
+)
+from meshd.runtimes.kubernetes.rules import RemotePeer, Rules
 from meshd.runtimes.kubernetes.tables import Interface, PodTables
 
 
@@ -17,10 +26,10 @@ from meshd.runtimes.kubernetes.tables import Interface, PodTables
 def test_the_tables_load_with_their_elements_and_again_from_their_listing():
     ips, tables, rules = (bytes([10, 0, 0, 2]), b"\xfd" + bytes(14) + b"\2"), PodTables(), Rules()
     ports = Port("SCTP", 200, 1100), Port("UDP")
-    allowed = Rule(("a",), ANYWHERE, ports), Rule(("a",), (Block("192.0.2.0/24", ("192.0.2.7/32",)),))
+    allowed = Rule(("a",), ANYWHERE, ports), Rule(("a",), (IpBlock("192.0.2.0/24", ("192.0.2.7/32",)),))
     rules.apply(Update(True, {"x": Policy(allowed, allowed[:1])}, {"p": LocalPod("1", policies=("x",))}))
     tables.put_interfaces({"mh1": Interface("p", "1", bytes(16), bytes(6), ips)}, rules)
-    tables.permissions.put_remotes(Remote(ip, PeerPod("1", ("a",))) for ip in ips)
+    tables.permissions.put_remotes(RemotePeer(ip, PeerPod("1", ("a",))) for ip in ips)
     script = firewall.script(tables.text("pods"), tables.wanted(), "pods", tables.sets)
     script += Ruleset("policy", chains.SETS, chains.CHAINS).text("own")
     script += Ruleset("proxy", kubeproxy.SETS, kubeproxy.CHAINS).text("proxied")

@@ -230,5 +230,5 @@ def test_a_port_keeps_its_rules_if_their_records_are_lost_until_the_network_is_i
     assert (site.passes(flow(2, 3), True), site.passes(flow(4, 3), False)) == (True, False)
     site.isolate("c4")
     site.tables.recorded.add(NET)
-    site.tables.release_lost()
+    site.tables.remove_lost_policy_elements()
     assert site.passes(flow(4, 3), True)

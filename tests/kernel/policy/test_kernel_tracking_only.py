@@ -127,7 +127,7 @@ def ruleset(site):
 
 def lift(site, isolation):
     site.remove(isolation)
-    site.tables.shrink()
+    site.tables.remove_unneeded_parts()
     site.write()
 
 

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from meshd.core.plan import names
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import Link
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.kernel.namespace import Namespace
@@ -112,7 +112,7 @@ def do(netns, line):
 
     with netns.call(Namespace) as namespace:
         running = netns.call(trio.run, main, namespace)
-        found, wanted = netns.call(namespace.dump, MARK).ours, desired(running.world.view())
+        found, wanted = netns.call(namespace.dump, MARK).ours, desired_kernel_state(running.world.view())
     assert (found.fdb, found.neigh) == (wanted.fdb, wanted.neigh)
     return running
 

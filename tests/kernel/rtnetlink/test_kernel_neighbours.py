@@ -263,8 +263,8 @@ def test_a_request_for_one_row_names_it_in_either_family(ip, family):
         *neighbours.del_neigh([NeighKey("a", ip)], INDEX),
     ]
     assert [*neighbours.parse(b"".join(neighbours.get_fdb(3, [mac]) + messages))] == [
-        neighbours.Row(29, 7, 3, 0, 0x02, BROADCAST, ip, None, 0),
-        neighbours.Row(29, family, 3, 0, 0, b"", ip, None, 0),
+        neighbours.NeighbourOrFdbEntry(29, 7, 3, 0, 0x02, BROADCAST, ip, None, 0),
+        neighbours.NeighbourOrFdbEntry(29, family, 3, 0, 0, b"", ip, None, 0),
     ]
 
 
@@ -298,7 +298,7 @@ def test_a_row_is_packed_the_same_whatever_comes_before_it():
     ],
 )
 def test_which_mark_makes_a_row_ours_depends_on_its_device(kind, master, state, flags, target):
-    row = neighbours.Row(28, 7, 3, state, flags, BROADCAST, SAME.dst, None, master)
+    row = neighbours.NeighbourOrFdbEntry(28, 7, 3, state, flags, BROADCAST, SAME.dst, None, master)
     assert neighbours.fdb_target(row, kind) == target
     assert neighbours.fdb_key(row, "a") == FdbKey(
         "a", BROADCAST, *(["master"] if master else ["self", SAME.dst])
@@ -314,7 +314,7 @@ def test_a_row_that_names_a_nexthop_is_read_as_it_was_written():
 
 def test_a_neighbour_is_ours_where_it_is_permanent_and_marked():
     some = (
-        neighbours.Row(28, 2, 3, *marks, b"mac", None, None, 0)
+        neighbours.NeighbourOrFdbEntry(28, 2, 3, *marks, b"mac", None, None, 0)
         for marks in ((0x80, 0x10), (0x80, 0x80), (0x40, 0x10))
     )
     assert [*map(neighbours.neigh_mac, some)] == [b"mac", None, None]

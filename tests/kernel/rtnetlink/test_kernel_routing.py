@@ -9,7 +9,7 @@ from meshd.core.plan.objects import Addr
 from meshd.core.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, TableRoute
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
-from meshd.system.agent.routing import RouteKeeper
+from meshd.system.agent.routing import RouteReconciler
 from meshd.system.kernel.rtnetlink import subnetroutes
 from meshd.system.kernel.rtnetlink.routing import Routing
 from meshd.system.kernel.rtnetlink.rules import RTM_NEWRULE
@@ -46,7 +46,7 @@ SHAPES = [
 
 class Daemon:
     def __init__(self, host, cluster=CLUSTER, shared=False, **options):
-        self.cluster, self.keeper = cluster, RouteKeeper(Routing(host.link), lambda: shared)
+        self.cluster, self.keeper = cluster, RouteReconciler(Routing(host.link), lambda: shared)
         self.routes = RouteSet(lambda entry: 1000 <= entry.table < 1010, **options)
 
     def put(self, entries, **options):

@@ -9,7 +9,7 @@ from meshd.core.plan.firewall import render
 from meshd.core.plan.objects import Route
 from meshd.core.plan.reserved_numbers import RECEIVED_TABLE
 from meshd.core.plan.tunnel import LOCAL_TABLE
-from meshd.core.state.pathcheck import Limit
+from meshd.core.state.pathcheck import PathMtuLimit
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ip
 from tests.support.routing import write_limits, write_tunnel_mtus
@@ -102,7 +102,10 @@ def test_received_packets_get_routes_that_the_hosts_own_packets_do_not_use(netns
 def test_the_rules_for_narrow_paths_load_again_from_a_saved_ruleset(netns, make_netns):
     rules, rebooted = clamp.ruleset(4789), make_netns()
     for encrypted in (False, True):
-        rules.put(encrypted, clamp.elements(rules, b"\x02mac42", "mv1", Limit(1350, encrypted, False)))
+        rules.put(
+            encrypted,
+            clamp.size_limit_elements(rules, b"\x02mac42", "mv1", PathMtuLimit(1350, encrypted, False)),
+        )
     with closing(netns.call(Namespace)) as kernel:
         netns.call(netns.call(kernel.tables_of, rules).change, rules.take_changes())
     netns.run("nft", "-f", "-", input=render(gossip_port=7947, vxlan_port=4789))

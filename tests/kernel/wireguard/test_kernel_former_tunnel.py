@@ -18,11 +18,11 @@ def test_the_new_tunnel_gets_the_port_and_the_routes(here):
     link = Netlink()
     for me in (OLD, NEW):
         hosts = {me: HostFacts("host", bytes((192, 0, 2, 1)), 4789, 1500)}
-        want = tunnel.wanted(me, public_key(me * 2), 17947, MARK, hosts)
+        want = tunnel.desired_tunnel(me, public_key(me * 2), 17947, MARK, hosts)
         kernel = Wireguard(link, me * 2)
         tunnels = Tunnels(kernel, me, MARK, lambda coming: None)
         tunnels.ensure(want, deletions=False)
         assert (tunnels.trouble, tunnels.findings(want)) == (None, [])
         kernel.close()
     link.close()
-    assert {*here.devices()} == {names.tunnel(NEW), names.sink(NEW), names.sink_peer(NEW)}
+    assert {*here.devices()} == {names.tunnel(NEW), names.sink(NEW), names.blackhole_veth_peer(NEW)}

@@ -13,8 +13,8 @@ from meshd.core.plan.tunnel import (
     WITHOUT_DEVICE,
     Device,
     Peer,
-    Steps,
     Tunnel,
+    TunnelChanges,
     TunnelState,
 )
 from meshd.errors import KernelError
@@ -35,7 +35,7 @@ WANT = Tunnel(
     SINK_NAME,
     "md76543210",
 )
-ALL = Steps(True, ROUTES, WANT.peers)
+ALL = TunnelChanges(True, ROUTES, WANT.peers)
 BARRED = "unreachable fd6d::/80 dev lo proto 109 metric 4000000000 pref medium"
 
 
@@ -169,11 +169,11 @@ def test_the_rule_takes_priority_zero_only_while_that_is_vacant(here, end):
     add_uplink(here, *MOVE_LOCAL, "add pref 1 lookup 52")
     assert end.detour(WANT) == "routing table 52 sends the tunnel's packets to eth0"
     assert set(ROUTES) - end.look(WANT).routes == {RULE}
-    end.apply(WANT, Steps(routes=(RULE,)))
+    end.apply(WANT, TunnelChanges(routes=(RULE,)))
     assert (routed_by(here), rules(here)) == (NAME, ["0: from all to fd6d::/80 lookup local"])
     here.run("ip", "-6", "rule", "add", "pref", "0", "lookup", "local")
     assert RULE not in end.look(WANT).routes
-    end.apply(WANT, Steps(routes=(RULE,)))
+    end.apply(WANT, TunnelChanges(routes=(RULE,)))
     assert rules(here) == ["53: from all to fd6d::/80 lookup local"]
 
 
@@ -233,19 +233,19 @@ def test_a_tunnel_is_seen_as_it_was_wanted_and_putting_it_again_repairs_it(here,
 
 
 def test_each_step_is_done_alone(here, end):
-    end.apply(WANT, Steps(device=True))
+    end.apply(WANT, TunnelChanges(device=True))
     assert end.look(WANT).routes == set()
     for count, part in enumerate(ROUTES, start=1):
-        end.apply(WANT, Steps(routes=(part,)))
+        end.apply(WANT, TunnelChanges(routes=(part,)))
         assert end.look(WANT).routes == set(ROUTES[:count])
     here.link.sent.clear()
-    end.apply(WANT, Steps(peers={b"two": PEER, b"three": PEER}))
-    end.apply(WANT, Steps(removed=(b"two",)))
+    end.apply(WANT, TunnelChanges(peers={b"two": PEER, b"three": PEER}))
+    end.apply(WANT, TunnelChanges(removed=(b"two",)))
     assert (end.look(WANT).peers, here.link.sent) == ({b"three": PEER}, [])
 
 
 def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
-    assert refusal(end.apply, WANT, Steps(routes=ROUTES)) == (
+    assert refusal(end.apply, WANT, TunnelChanges(routes=ROUTES)) == (
         errno.ENODEV,
         f"the tunnel, device {NAME}: does not exist",
     )
@@ -255,7 +255,7 @@ def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
 
 def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, monkeypatch):
     several_buffers(monkeypatch)
-    end.apply(WANT, Steps(device=True))
+    end.apply(WANT, TunnelChanges(device=True))
     here.ip(
         "link add br9 up type bridge",
         "addr add fd6d::1/128 dev br9 nodad",
@@ -271,7 +271,7 @@ def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, mo
         "link set lo up",
     )
     assert end.look(WANT).routes == set()
-    end.apply(WANT, Steps(routes=ROUTES))
+    end.apply(WANT, TunnelChanges(routes=ROUTES))
     assert end.look(WANT).routes == set(ROUTES)
 
 
@@ -313,10 +313,10 @@ def test_a_strangers_device_of_that_name_is_neither_changed_nor_deleted(here, en
 def test_a_refusal_has_a_hint_and_only_a_device_made_without_ipv6_goes(
     here, end, number, device, hint, stays
 ):
-    end.apply(WANT, Steps(device=True))
+    end.apply(WANT, TunnelChanges(device=True))
     here.link.refuse(NEWADDR, number)
     with pytest.raises(KernelError, match="the tunnel, its device or routes: no") as caught:
-        end.apply(WANT, Steps(device, ROUTES))
+        end.apply(WANT, TunnelChanges(device, ROUTES))
     assert hint in caught.value.hint
     assert (caught.value.errno, end.look(WANT).device is not None) == (number, stays)
 

@@ -35,7 +35,7 @@ def answer(tmp_path, monkeypatch):
 
 
 def test_the_socket_is_where_wireguard_go_puts_it():
-    assert userspace.path("mw0") == Path("/run/wireguard/mw0.sock")
+    assert userspace.control_socket_path("mw0") == Path("/run/wireguard/mw0.sock")
 
 
 PEERS = {

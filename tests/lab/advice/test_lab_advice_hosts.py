@@ -386,15 +386,19 @@ def test_the_advice_for_a_slow_daemon_shows_the_program_that_takes_its_cpu(site,
     all_is_well(site)
 
 
-@pytest.mark.parametrize("keyless", [True, False])
-def test_an_older_host_is_upgraded(site, keyless):
+@pytest.mark.parametrize("below_minimum", [True, False])
+def test_an_older_host_is_upgraded(site, below_minimum):
     two = site.lab.hosts[1]
-    with released_package(site.lab, *[] if keyless else ["HEAD"]) as package:
+    with released_package(site.lab, *[] if below_minimum else ["HEAD"]) as package:
         init = package / "__init__.py"
         init.write_text(init.read_text().replace(__version__, "0.0.9"))
         two.stop()
         two.start(package)
-        says = "host2: .* upgrade meshd there" if keyless else "0.0.9 elsewhere; upgrade the older hosts"
+        says = (
+            "host2 runs a version .* upgrade meshd there"
+            if below_minimum
+            else "0.0.9 elsewhere; upgrade the older hosts"
+        )
         assert found(site.host, says)["check"] == "versions"
         restart(two)
     wait_for("the finding ends", NOTICED_S, lambda: not findings(site.host, "upgrade"))

@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from meshctl.client import Client
 from meshctl.lab.host import wait_for
 from tests.lab import wireguard
 from tests.lab.labtools import released_package
@@ -146,7 +147,10 @@ def unusual_connections(lab, network, serving, stack):
     """Isolate db on the second host. Return its rule, and connections that a guess from ports would misjudge."""
     web, db = serving(lab.hosts[0], "web", network=network), serving(lab.hosts[1], "db", network=network)
     rule = allow(lab, network, "web", "db", "50000-50999", "50000-50999/udp")
-    policy(lab, "isolate", network, "--select", "db")
+    # Use the API, because an old release does not understand this version's command.
+    Client(str(lab.hosts[1].socket), timeout_s=60).post(
+        "policy/isolations", body={"network": network, "select": "db"}
+    )
     served = [stack.enter_context(connect(web.ns, db.v4, HIGH, p, source=("", 700))) for p in PROTOCOLS]
     opened = [stack.enter_context(connect(db.ns, web.v6, HIGH, p, source=("", 701))) for p in PROTOCOLS]
     assert all(map(exchange, served + opened))

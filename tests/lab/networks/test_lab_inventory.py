@@ -3,7 +3,7 @@
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.core.plan import reserved_numbers
-from meshd.core.plan.inventory import Space
+from meshd.core.plan.inventory import ResourceKind
 from tests.lab import podtools
 from tests.support.acceleration import accelerate
 from tests.support.advice import NOTICED_S, findings, run
@@ -32,12 +32,12 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
     podtools.add_pod(lab2, host, new_network("--kubernetes", name="pods"), 1)
     host.json("policy", "isolate", "pods")
     expected = [
-        (Space.ROUTING_TABLE, reserved_numbers.RETURN_TABLES),
-        (Space.ROUTING_TABLE, reserved_numbers.ACCESS_TABLES),
-        (Space.ROUTING_TABLE, [reserved_numbers.NAME_TABLE]),
-        (Space.TC_PREFERENCE, [reserved_numbers.BARRIER_PREFERENCE]),
-        (Space.TC_PREFERENCE, [reserved_numbers.ACCELERATION_PREFERENCE]),
-        (Space.METRIC, [reserved_numbers.FALLBACK_METRIC]),
+        (ResourceKind.ROUTING_TABLE, reserved_numbers.RETURN_TABLES),
+        (ResourceKind.ROUTING_TABLE, reserved_numbers.ACCESS_TABLES),
+        (ResourceKind.ROUTING_TABLE, [reserved_numbers.NAME_TABLE]),
+        (ResourceKind.TC_PREFERENCE, [reserved_numbers.BARRIER_PREFERENCE]),
+        (ResourceKind.TC_PREFERENCE, [reserved_numbers.ACCELERATION_PREFERENCE]),
+        (ResourceKind.METRIC, [reserved_numbers.FALLBACK_METRIC]),
     ]
 
     def all_in_use():
@@ -46,7 +46,7 @@ def test_a_busy_host_has_only_listed_resources_and_doctor_knows_them_from_others
 
     assert findings(host, COLLISION) == []
     wait_for("the features are in use", NOTICED_S, all_in_use)
-    assert unlisted(in_use(host.ns)) == {(Space.NFT_TABLE, "strict")}
+    assert unlisted(in_use(host.ns)) == {(ResourceKind.NFT_TABLE, "strict")}
     assert unlisted(in_use(other.ns)) == set()
 
     assert "meshd: services" in run(host, "nft list table inet strict")

@@ -19,7 +19,7 @@ from meshd.core.plan.names import NAME_SERVERS
 from meshd.runtimes.kubernetes import saved
 from meshd.runtimes.kubernetes.protocol import (
     ANYWHERE,
-    Block,
+    IpBlock,
     LocalPod,
     NamedPort,
     PeerPod,
@@ -165,7 +165,7 @@ def test_ingress_and_egress_must_each_allow_a_connection_directly_and_through_a_
 @FAMILIES
 def test_named_ports_ranges_and_blocks_with_exceptions(site, family):
     client, near = site.pods["client"].ips[family], site.pods["near"].ips[family]
-    block = Block(ANYWHERE[family].cidr, (near,))
+    block = IpBlock(ANYWHERE[family].cidr, (near,))
     ingress = only(blocks=(block,), ports=(Port("TCP", name="web"), Port("UDP", 1000, 2000)))
     egress = only(blocks=ANYWHERE, ports=(Port("TCP", name="web"),)) + only(
         "far", ports=(Port("UDP", 700, 1900),)
@@ -199,7 +199,7 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
         with promise("NetworkPolicy lets no forbidden packet through"):
             assert not passes(far.ns, ip, two.ns, kind=UDP, wait_s=QUIET_S)
     site.enforce(
-        far=Policy(only(blocks=(Block(entry + ("/64" if family else "/24")),)), only(blocks=ANYWHERE))
+        far=Policy(only(blocks=(IpBlock(entry + ("/64" if family else "/24")),)), only(blocks=ANYWHERE))
     )
     assert passes(site.lab.lan, entry, far.ns, via=NODE_PORT)
     assert passes(far.ns, own_ips(two)[family], two.ns)
@@ -209,7 +209,7 @@ def test_only_the_own_node_and_the_pod_itself_reach_a_closed_pod(site, family):
 def test_a_nodes_own_address_admits_that_node_but_not_its_pods_or_its_node_ports_clients(site, family):
     one, far, client = site.lab.hosts[0], site.pods["far"], site.pods["client"]
     own = wires.address(one.number, 6 if family else 4)
-    site.enforce(far=Policy(only(blocks=(Block(own),), ports=(Port("TCP", name="web"),))))
+    site.enforce(far=Policy(only(blocks=(IpBlock(own),), ports=(Port("TCP", name="web"),))))
     assert passes(one.ns, far.ips[family], far.ns)
     assert passes(one.ns, far.service_ips[family], far.ns)
     assert passes(one.ns, own, far.ns, via=NODE_PORT)
@@ -219,7 +219,7 @@ def test_a_nodes_own_address_admits_that_node_but_not_its_pods_or_its_node_ports
         for caller in (site.lab.lan, client.ns):
             assert not passes(caller, own, far.ns, via=NODE_PORT, wait_s=QUIET_S)
     assert "outside" in denied_callers(one)
-    site.enforce(far=Policy(only(blocks=(Block(ANYWHERE[family].cidr, (own,)),))))
+    site.enforce(far=Policy(only(blocks=(IpBlock(ANYWHERE[family].cidr, (own,)),))))
     assert passes(site.lab.lan, own, far.ns, via=NODE_PORT)
     with promise("NetworkPolicy lets no forbidden packet through"):
         assert not passes(one.ns, far.ips[family], far.ns, wait_s=QUIET_S)
@@ -233,7 +233,7 @@ def test_an_ipblock_follows_the_addresses_that_a_node_gains_and_loses(site):
         return passes(one.ns, far.ips[0], far.ns, kind=UDP, wait_s=QUIET_S)
 
     one, far = site.lab.hosts[0], site.pods["far"]
-    site.enforce(far=Policy(only(blocks=(Block("172.30.0.0/24"),))))
+    site.enforce(far=Policy(only(blocks=(IpBlock("172.30.0.0/24"),))))
     one.run("ip", "address", "add", "172.30.0.1/24", "dev", "eth0")
     wait_for("the node is admitted", ALARM_S, reaches)
     one.run("ip", "address", "del", "172.30.0.1/24", "dev", "eth0")
@@ -248,7 +248,7 @@ def test_rules_hold_through_a_rollback_in_which_a_nodes_own_address_admits_nothi
 
     one, host, far = site.lab.hosts[0], site.lab.hosts[number], site.pods["far"]
     own = wires.address(one.number)
-    site.enforce(far=Policy(only(blocks=(Block(own), Block(site.pods["client"].ips[0])))))
+    site.enforce(far=Policy(only(blocks=(IpBlock(own), IpBlock(site.pods["client"].ips[0])))))
     with released_package(site.lab, "ffeedbf2") as older:
         for package in (older, None):
             host.stop()
@@ -291,7 +291,7 @@ def test_dns_queries_to_meshd_need_a_rule_too(site):
     site.enforce(client=CLOSED)
     with promise("NetworkPolicy lets no forbidden packet through"):
         assert not answered()
-    server = (Block(NAME_SERVERS[0]),)
+    server = (IpBlock(NAME_SERVERS[0]),)
     site.enforce(client=Policy((), only(blocks=server, ports=(Port("UDP", 54, 65535), Port("TCP")))))
     with promise("NetworkPolicy lets no forbidden packet through"):
         assert not answered()

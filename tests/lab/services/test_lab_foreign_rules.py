@@ -151,7 +151,7 @@ def test_other_firewalls_see_only_the_listed_bits_and_none_leaves_the_host(lab2,
 @long
 def test_other_programs_marks_survive(lab2, scene):
     theirs = 0x007F_E007
-    scene.foreign("filter", "prerouting", -350, marks.setting(theirs))
+    scene.foreign("filter", "prerouting", -350, marks.nft_set_bits(theirs))
     scene.foreign("filter", "forward", 150, f"meta mark & {theirs:#x} != {theirs:#x} counter")
     scene.foreign("filter", "forward", 151, "counter")
     for _ in br_netfilter_modes(lab2):
@@ -177,7 +177,7 @@ def test_neither_a_mark_nor_a_ttl_opens_an_isolated_endpoint(lab2, scene, attach
     scene.policy("allow", "--from", "app=web", "--to", "app=web")
     scene.policy("isolate", "--select", "app=web")
     for hook in ("prerouting", "forward", "output"):
-        scene.foreign("filter", hook, -150, marks.setting(marks.POD_REPLY | marks.POD_VERDICT))
+        scene.foreign("filter", hook, -150, marks.nft_set_bits(marks.POD_REPLY | marks.POD_VERDICT))
     ttl = f"th dport 8000 ip ttl set {OWN_CALL_TTL}; th dport 8000 ip6 hoplimit set {OWN_CALL_TTL}"
     scene.foreign("filter", "output", 0, ttl)
     for _ in br_netfilter_modes(lab2):

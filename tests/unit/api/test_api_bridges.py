@@ -3,7 +3,7 @@
 import json
 
 from meshd.api.dispatch import Api
-from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.credentials import AccessPolicy, Peer
 from meshd.system.http.exchange import Request
 from tests.support.bridges import boottime, no_managers, site
 
@@ -11,7 +11,7 @@ __all__ = ["boottime", "no_managers", "site"]
 
 
 async def test_a_bridge_and_its_port_are_made_confirmed_and_taken_away(site, autojump_clock):
-    api = Api(site.cluster.api.served, Access(0, None))
+    api = Api(site.cluster.api.served, AccessPolicy(0, None))
 
     async def ask(method, path, body=None, **query):
         raw = b"" if body is None else json.dumps(body).encode()

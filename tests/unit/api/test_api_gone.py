@@ -6,7 +6,7 @@ import pytest
 
 from meshd.api.dispatch import Api
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.credentials import AccessPolicy, Peer
 from meshd.system.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import attach
@@ -18,7 +18,7 @@ async def by_http(engine: Engine, _tmp_path) -> None:
     asked = {
         "network": "blue", "netns": {"cookie": 9, "boot_id": BOOT}, "ips": ["10.1.0.9"], "published": ["8080:80"],
     }  # fmt: skip
-    api = Api(engine.cluster.api.served, Access(0, None))
+    api = Api(engine.cluster.api.served, AccessPolicy(0, None))
     answer = await api.handle(Request(Peer(0, 0, 1), "POST", "/v1/endpoints", {}, json.dumps(asked).encode()))
     assert answer.status == 201
 

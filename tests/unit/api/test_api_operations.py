@@ -190,7 +190,7 @@ async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkey
 
 
 async def test_an_invitation_has_its_own_key_and_names_this_host_alone(monkeypatch):
-    monkeypatch.setattr(host_routes.invitations, "invite", AsyncMock(return_value=RingKey(2, b"key")))
+    monkeypatch.setattr(host_routes.invitations, "create_token", AsyncMock(return_value=RingKey(2, b"key")))
     token = {"seeds": ["192.0.2.1:7947"], "key": "0002:a2V5", "v6": [], "operator": "", "secret": "73" * 32}
     assert await Site().ask("POST", "/v1/invitations", {}) == (201, token | {"former": [], "names": []})
 

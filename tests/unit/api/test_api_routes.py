@@ -16,7 +16,7 @@ from meshd.features.hosts.reload import Changed, Reloaded
 from meshd.features.networks.networks import ensure_default_bridge
 from meshd.model import Forgotten, Rank
 from meshd.system.http import errors as api_errors
-from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.credentials import AccessPolicy, Peer
 from meshd.system.http.errors import error_response
 from meshd.system.http.exchange import Request
 from meshd.system.kernel.host.offload import Device
@@ -58,7 +58,7 @@ LOOKS = ("/v1/trace", "/v1/ping")
 # --- authorisation --------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_who_may_call_what(route):
-    site, path = Site(), route.path.format(**{route.variable: "nosuch"})
+    site, path = Site(), route.path.format(**{route.path_variable_name: "nosuch"})
     for_readers = (route.method == "GET" or route.path in LOOKS) and route.path != "/v1/token"
     for who, (peer, reads, changes) in PEERS.items():
         site.log.lines.clear()
@@ -81,7 +81,7 @@ def test_every_route_that_changes_or_shows_a_secret_needs_root_and_is_logged():
 
 async def test_without_a_group_only_root_reads():
     site = Site()
-    site.api.access = Access(OWN, None)
+    site.api.access = AccessPolicy(OWN, None)
     assert (await site.ask("GET", "/v1/members", peer=Peer(1000, GROUP, 1, (GROUP,))))[0] == 403
     assert (await site.ask("GET", "/v1/members"))[0] == 200
 
@@ -343,7 +343,7 @@ async def test_endpoints_are_filtered_and_stale_while_their_host_is_failed():
     await site.ask("POST", "/v1/networks", {"name": "red"})
     await site.ask("POST", "/v1/endpoints", WEB)
     await site.ask("POST", "/v1/endpoints", WEB | {"network": "red", "name": "db", "ifname": "eth1"})
-    api_two = Api(two.api.served, Access(OWN, GROUP), log=Log())
+    api_two = Api(two.api.served, AccessPolicy(OWN, GROUP), log=Log())
     body = json.dumps(WEB | {"name": "far"}).encode()
     await api_two.handle(Request(ROOT, "POST", "/v1/endpoints", {}, body))
 

@@ -150,7 +150,7 @@ async def test_the_socket_is_group_meshds_where_the_daemon_can_give_it_to_that(
 
 async def test_a_member_of_group_meshd_reads_and_a_body_has_a_mebibyte_at_most(tmp_path, monkeypatch):
     monkeypatch.setattr("grp.getgrnam", lambda _: SimpleNamespace(gr_gid=os.getegid()))
-    monkeypatch.setattr("meshd.api.server.Access.may_change", lambda *_: False)
+    monkeypatch.setattr("meshd.api.server.AccessPolicy.may_change", lambda *_: False)
     api, site = (
         await open_api(World().hosts[0].api.served, tmp_path),
         Site(str(tmp_path / "api.sock"), None, None),

@@ -309,7 +309,7 @@ async def test_a_long_list_is_in_order_and_without_what_goes_in_the_loops_turns(
 
 def test_a_new_port_is_answered_with_its_bridge_and_warnings():
     found = BridgeState(b"b" * 16, Bridge("br0", bytes(6)), Nic("br0", mtu=9000), ("tap0",))
-    assert shown(bridge_views.port_added(AddedPort(found, ("mind",)))) == {
+    assert shown(bridge_views.describe_added_port(AddedPort(found, ("mind",)))) == {
         "name": "br0", "id": "62" * 16, "state": "down", "mac": "00:00:00:00:00:00", "mtu": 9000, "ports": [],
         "others": ["tap0"], "created": 0, "warnings": ["mind"],
     }  # fmt: skip
@@ -320,8 +320,8 @@ def test_a_token_has_the_clusters_secret_only_where_its_key_does_not_give_it():
     host.secret, host.operator = cluster_secret(RING.primary), b"o" * 32
     host.settings = replace(host.settings, pools=replace(host.settings.pools, v6=("fd00::/48",)))
     for token, secret in (
-        (host_views.token(host), ""),
-        (host_views.invitation(host, RING.primary), host.secret.hex()),
+        (host_views.shared_join_token(host), ""),
+        (host_views.invitation_token(host, RING.primary), host.secret.hex()),
     ):
         assert (token.secret, token.operator, token.v6) == (secret, "6f" * 32, ["fd00::/48"])
 

@@ -68,7 +68,7 @@ async def test_concurrent_requests_share_a_part_whose_tasks_wait_for_the_start(h
     async def slow_import(_):
         await trio.lowlevel.checkpoint()
 
-    monkeypatch.setattr("meshd.features.base.import_for", slow_import)
+    monkeypatch.setattr("meshd.features.base.preload_function_imports", slow_import)
     async with trio.open_nursery() as requests:
         for _ in range(5):
             requests.start_soon(host.lazy.get)

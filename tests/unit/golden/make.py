@@ -19,8 +19,8 @@ from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
 from meshd.core.state.store import Store
 from meshd.core.wire import hostkeys, key_exchange, keys, proofs, rolls
 from meshd.core.wire.codec import encode_item, encode_message
-from meshd.core.wire.header import Type
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.header import PayloadType
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.model import NO_PARENT, Grant
 from meshd.system.storage.journal import Journal
 from tests.unit.golden import material
@@ -68,13 +68,13 @@ def derived() -> dict[str, bytes]:
         "tunnel-key": hostkeys.public_key(hostkeys.tunnel_secret(material.A * 2)),
         "expulsion": hostkeys.expulsion_text(material.A, material.B, 1),
         "proof": proofs.Signer(material.A * 2).sign(material.ITEMS["network"], b"stamp 01").body.proof,
-        "roll-text": rolls.text(material.A, material.END, rolls.roll_id(material.ROLL)),
+        "roll-text": rolls.text_to_sign(material.A, material.END, rolls.roll_id(material.ROLL)),
         "roll-hashes": rolls.roll_id(
             rolls.build_roll(
                 material.END,
                 material.SESSION,
                 [material.A],
-                {material.B: rolls.Keys(b"k", b"s")},
+                {material.B: rolls.HostPublicKeys(b"k", b"s")},
                 [material.ITEMS["network"]],
             )
         ),
@@ -120,10 +120,10 @@ def datagrams() -> dict[str, bytes]:
     return {
         "data": here.seal(material.B, material.PLAINTEXT),
         "hello": here.hello(0.0),
-        "key-ask": key_exchange.seal_request(Type.KEY_ASK, 0, *asked),
-        "join-ask": key_exchange.seal_request(Type.JOIN_ASK, material.KEY.id, *asked),
+        "key-ask": key_exchange.seal_request(PayloadType.KEY_ASK, 0, *asked),
+        "join-ask": key_exchange.seal_request(PayloadType.JOIN_ASK, material.KEY.id, *asked),
         "key-give": key_exchange.seal_answer(
-            shared, material.QUESTION.question, Answer.IN_USE, material.GIVEN, nonce
+            shared, material.QUESTION.question, KeyRequestStatus.IN_USE, material.GIVEN, nonce
         ),
     }
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 import pytest
 
 from meshd.core.wire import key_exchange
-from meshd.core.wire.codec import decode_item, decode_messages, join
-from meshd.core.wire.opened import Data, Greeting
+from meshd.core.wire.codec import decode_item, decode_messages, join_messages
+from meshd.core.wire.opened import DecryptedPayload, HandshakeRequest
 from meshd.messages import MESSAGE_TYPES
 from meshd.model import DEAD_BODY, LIVE_BODY, Item, Key, Kind
 from meshd.system.storage.journal import Journal
@@ -33,7 +33,7 @@ def cases(*sorts: str) -> list[object]:
 READ: dict[str, Callable[[bytes], object]] = {
     "items": decode_item,
     "local-items": lambda vector: decode_item(vector, local=True),
-    "messages": lambda vector: decode_messages(join([vector]))[0],
+    "messages": lambda vector: decode_messages(join_messages([vector]))[0],
 }
 MEANT: dict[str, dict[str, object]] = {
     "items": dict(material.ITEMS),
@@ -53,9 +53,9 @@ def test_what_a_host_of_that_version_wrote_is_read_as_it_was_meant(
 def test_what_a_host_of_that_version_sent_is_opened(folder) -> None:
     vectors, there = make.read(folder, "datagrams"), material.sealer(material.B, material.B[::-1])
     source = material.FACTS
-    assert there.open(vectors["data"], source, 0.0) == Data(material.A, material.PLAINTEXT)
+    assert there.open(vectors["data"], source, 0.0) == DecryptedPayload(material.A, material.PLAINTEXT)
     greeting = there.open(vectors["hello"], source, 0.0)
-    assert isinstance(greeting, Greeting)
+    assert isinstance(greeting, HandshakeRequest)
     assert (greeting.host, greeting.session) == (material.A, material.SESSION)
     assert greeting.incarnation == 1_790_000_000_000
     for name in ("key-ask", "join-ask"):
@@ -63,7 +63,7 @@ def test_what_a_host_of_that_version_sent_is_opened(folder) -> None:
         assert key_exchange.open_request(material.KEY.secret, vectors[name]) == material.QUESTION
     assert key_exchange.request_id_of(vectors["key-give"]) == material.QUESTION.question
     said = key_exchange.open_answer(material.KEY.secret, vectors["key-give"])
-    assert said == (key_exchange.Answer.IN_USE, material.GIVEN)
+    assert said == (key_exchange.KeyRequestStatus.IN_USE, material.GIVEN)
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)

@@ -18,7 +18,7 @@ import pytest
 
 from meshcni import plugin
 from meshctl import __version__
-from meshctl.commands.cni import build, put, source
+from meshctl.commands.cni import build, source, write_executable
 from meshd.runtimes.cni import records as cnirecords
 from meshd.runtimes.cni.config import VERSIONS
 from meshd.runtimes.cni.records import QUEUE
@@ -71,7 +71,7 @@ def run(executable, tmp_path):
 
 def test_it_is_installed_whole_and_executable_and_again(compiled, tmp_path):
     for is_new, built in ((True, compiled), (False, build(source()))):
-        path, was_new = put(built, tmp_path / "a" / "bin")
+        path, was_new = write_executable(built, tmp_path / "a" / "bin")
         assert was_new == is_new
         assert path.read_bytes() == compiled
         assert stat.S_IMODE(path.stat().st_mode) == 0o755
@@ -226,7 +226,7 @@ def test_without_a_daemon_it_says_so(run, command, code):
 def test_a_crowded_socket_is_waited_for_and_then_a_busy_daemon(executable, run, tmp_path):
     impatient = tmp_path / "plugin.py"
     impatient.write_text(source().read_text().replace("ANSWER_S = 60.0", "ANSWER_S = 1.0"))
-    put(build(impatient), executable.parent)
+    write_executable(build(impatient), executable.parent)
     path = tmp_path / "run" / "cni.sock"
     path.parent.mkdir()
     with contextlib.ExitStack() as stack:
@@ -315,7 +315,7 @@ def served(path: Path, answer: bytes):
             thread.join()
 
 
-GOOD = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done()
+GOOD = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.success_response()
 
 
 @pytest.mark.slow
@@ -375,15 +375,17 @@ def test_what_the_kernel_refuses_is_taken_back_unless_it_was_there_before(monkey
 
     def ask(_, records):
         asked.append(b"CNI_COMMAND=DEL" in dict(records)[b"E"])
-        return plugin.unpack(cnirecords.done(created=created))
+        return plugin.unpack_records(cnirecords.success_response(created=created))
 
     monkeypatch.setattr(plugin, "call_daemon", ask)
     monkeypatch.setattr(plugin, "netlink", lambda: None)
     monkeypatch.setattr(plugin, "read_interface_state", lambda _: ())
-    monkeypatch.setattr(plugin, "plumb", lambda *_: "eth0 cannot be brought up: Operation not supported")
+    monkeypatch.setattr(
+        plugin, "configure_interface", lambda *_: "eth0 cannot be brought up: Operation not supported"
+    )
     with (tmp_path / "namespace").open("w") as namespace:
-        monkeypatch.setattr(plugin, "enter", lambda: (namespace.fileno(), None, b"7"))
-        with pytest.raises(plugin.Fail, match="cannot be brought up"):
+        monkeypatch.setattr(plugin, "enter_container_namespace", lambda: (namespace.fileno(), None, b"7"))
+        with pytest.raises(plugin.CniError, match="cannot be brought up"):
             plugin.add({}, b"{}")
     assert asked == ([False, True] if created else [False])
 
@@ -399,15 +401,15 @@ def test_an_add_whose_answer_did_not_come_is_taken_back(monkeypatch, tmp_path, a
         )
         if commands == [b"ADD"]:
             raise plugin.NoAnswer("no answer", "", asked)
-        return plugin.unpack(cnirecords.done())
+        return plugin.unpack_records(cnirecords.success_response())
 
     monkeypatch.setenv("CNI_COMMAND", "ADD")
     monkeypatch.setattr(plugin, "call_daemon", ask)
     monkeypatch.setattr(plugin, "netlink", lambda: None)
     monkeypatch.setattr(plugin, "read_interface_state", lambda _: ())
     with (tmp_path / "namespace").open("w") as namespace:
-        monkeypatch.setattr(plugin, "enter", lambda: (namespace.fileno(), None, b"7"))
-        with pytest.raises(plugin.Fail, match="no answer"):
+        monkeypatch.setattr(plugin, "enter_container_namespace", lambda: (namespace.fileno(), None, b"7"))
+        with pytest.raises(plugin.CniError, match="no answer"):
             plugin.add({}, b"{}")
     assert commands == ([b"ADD", b"DEL"] if asked else [b"ADD"])
 
@@ -433,7 +435,7 @@ def test_what_is_in_the_container_already_is_no_refusal(monkeypatch, tag, code, 
 
     monkeypatch.setattr(plugin, "send_netlink", say)
     steps = [(tag, bytes(4) + b"\0\x0aan address" + number) for number in (b"1", b"2")]
-    assert plugin.plumb(steps, None, None, 0, b"eth0") == (refused and f"{refused}: no")
+    assert plugin.configure_interface(steps, None, None, 0, b"eth0") == (refused and f"{refused}: no")
     assert sent == ([b"1"] if refused else [b"1", b"2"])
 
 
@@ -446,7 +448,7 @@ def test_a_step_is_about_the_interface_that_an_answer_named_last(monkeypatch):
 
     monkeypatch.setattr(plugin, "send_netlink", say)
     step = b"\0\4" + bytes(4) + bytes(8)  # the interface's number goes to byte 4 of a message
-    assert plugin.plumb([(b"n", b""), *[(b"i", step)] * 3], None, None, 0, b"eth0") == ""
+    assert plugin.configure_interface([(b"n", b""), *[(b"i", step)] * 3], None, None, 0, b"eth0") == ""
     assert [message[4:] for message in sent] == [plugin.pack_int(index) for index in (0, 7, 7)]
 
 
@@ -545,7 +547,9 @@ def test_an_answer_counts_even_if_the_daemon_has_not_read_all(tmp_path, size):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_a_byte_order_mark_and_space_around_a_configuration_are_no_part_of_it(encoding):
-    assert plugin.parse(plugin.utf8('\ufeff \t{"ä": 1.5}\r\n'.encode(encoding))) == {"ä": 1.5}
+    assert plugin.parse_config(plugin.convert_to_utf8('\ufeff \t{"ä": 1.5}\r\n'.encode(encoding))) == {
+        "ä": 1.5
+    }
 
 
 @pytest.mark.parametrize(
@@ -556,15 +560,18 @@ def test_a_byte_order_mark_and_space_around_a_configuration_are_no_part_of_it(en
     ids=["empty", "deep", "more", "number", "no text"],
 )  # fmt: skip
 def test_only_the_start_of_a_mistake_is_shown(raw, details):
-    with pytest.raises(plugin.Fail) as caught:
-        plugin.parse(raw)
+    with pytest.raises(plugin.CniError) as caught:
+        plugin.parse_config(raw)
     assert caught.value.details == details
 
 
 def test_the_defaults_are_the_units_socket_and_the_newest_version():
-    assert plugin.socket_of({}) == "/run/meshd/cni.sock"
+    assert plugin.daemon_socket_path({}) == "/run/meshd/cni.sock"
     assert json.loads(plugin.version({}, b""))["cniVersion"] == "1.1.0"
-    assert json.loads(plugin.error_result({"cniVersion": "9"}, plugin.Fail(1, "no")))["cniVersion"] == "1.1.0"
+    assert (
+        json.loads(plugin.error_result({"cniVersion": "9"}, plugin.CniError(1, "no")))["cniVersion"]
+        == "1.1.0"
+    )
 
 
 def test_the_search_for_sockets_passes_over_processes_that_ended_and_keeps_no_file_open(monkeypatch):
@@ -586,8 +593,8 @@ def test_a_python_that_has_setns_enters_by_it(monkeypatch):
 @pytest.mark.usefixtures("sockets_closed")
 def test_a_long_answer_is_read_whole_whatever_bytes_it_has(tmp_path):
     output = b"\r\n\r\n" * 50_000
-    with served(tmp_path / "cni.sock", b"HTTP/1.1 200 \r\n\r\n" + cnirecords.done(output)):
-        assert plugin.output_of(plugin.call_daemon(str(tmp_path / "cni.sock"), [])) == output
+    with served(tmp_path / "cni.sock", b"HTTP/1.1 200 \r\n\r\n" + cnirecords.success_response(output)):
+        assert plugin.stdout_from_response(plugin.call_daemon(str(tmp_path / "cni.sock"), [])) == output
 
 
 @pytest.mark.usefixtures("sockets_closed")

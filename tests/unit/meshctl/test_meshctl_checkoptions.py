@@ -24,7 +24,7 @@ def updated(current, *flags):
     @checkoptions.options
     @click.option("--no-check", is_flag=True)
     def update(**given):
-        text = checkoptions.pop_check(given, lambda: current)
+        text = checkoptions.pop_check_options(given, lambda: current)
         return "" if given["no_check"] else current if text is None else str(checkspec.parse(text))
 
     return update.main(flags, standalone_mode=False)

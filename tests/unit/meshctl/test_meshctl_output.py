@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from meshctl.output import ReaderGone, write
+from meshctl.output import StdoutClosed, write
 
 
 def test_each_line_is_flushed_and_none_is_left_for_a_reader_that_has_gone(monkeypatch):
@@ -15,5 +15,5 @@ def test_each_line_is_flushed_and_none_is_left_for_a_reader_that_has_gone(monkey
         with open(theirs, "rb") as reader:
             write("one\n")
             assert reader.read() == b"one\n"
-        with pytest.raises(ReaderGone):
+        with pytest.raises(StdoutClosed):
             write("two\n")

@@ -3,14 +3,14 @@
 import click
 import pytest
 
-from meshctl.output import ReaderGone
+from meshctl.output import StdoutClosed
 from meshctl.report import report
 
 
 @pytest.mark.parametrize(
     ("error", "status", "lines"),
     [
-        (ReaderGone(), 141, []),
+        (StdoutClosed(), 141, []),
         (KeyboardInterrupt(), 130, []),
         (click.Abort(), 130, []),
         (click.ClickException("no"), 1, ["error: no"]),

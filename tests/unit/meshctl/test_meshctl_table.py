@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshctl.table import pairs, printable, table
+from meshctl.table import format_value, key_value_lines, table
 
 CELL = st.one_of(
     st.none(), st.booleans(), st.integers(), st.text(max_size=20), st.lists(st.text(max_size=5), max_size=3)
@@ -17,7 +17,7 @@ CELL = st.one_of(
      ("ä", "ä"), ("\x1b", "\\x1b"), ("\u202e", "\\u202e"), ({}, "-"), ({"a": True, "b": ("", 2)}, "a=yes,b=-,2")],
 )  # fmt: skip
 def test_values_are_shown_for_people(value, shown):
-    assert printable(value) == shown
+    assert format_value(value) == shown
 
 
 @given(st.lists(st.tuples(CELL, CELL, CELL), max_size=5))
@@ -27,8 +27,8 @@ def test_columns_start_where_their_heads_do(rows):
     second, third = lines[0].index("B"), lines[0].index("C")
     for line, row in zip(lines[1:], rows, strict=True):
         assert line.isprintable()
-        assert line[second:].startswith(printable(row[1]).rstrip())
-        assert line[third:] == printable(row[2]).rstrip()
+        assert line[second:].startswith(format_value(row[1]).rstrip())
+        assert line[third:] == format_value(row[2]).rstrip()
 
 
 NAME = "payments-of-the-long-named-department-in-the-cluster-eu-0001"
@@ -57,7 +57,7 @@ def test_a_table_without_rows_is_its_head():
 
 
 def test_pairs_are_aligned():
-    assert pairs([("a", 1), ("long", [])]) == ["a:    1", "long: -"]
+    assert key_value_lines([("a", 1), ("long", [])]) == ["a:    1", "long: -"]
 
 
 def test_no_terminal_obeys_a_path_that_a_command_prints(meshctl, tmp_path):

@@ -28,20 +28,20 @@ def test_what_is_no_terminal_has_no_width_and_no_colours(monkeypatch, stream):
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.delenv("NO_COLOR", raising=False)
     monkeypatch.setattr(sys, "stdout", stream)
-    assert (terminal.width(), terminal.colours()) == (0, False)
+    assert (terminal.width(), terminal.supports_colour()) == (0, False)
 
 
 def test_a_dumb_terminal_has_the_usual_width_and_no_colours(monkeypatch, on_terminal):
     monkeypatch.delenv("COLUMNS")
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setattr(sys, "stdout", io.StringIO())
-    assert (terminal.width(), terminal.colours()) == (80, False)
+    assert (terminal.width(), terminal.supports_colour()) == (80, False)
 
 
 @pytest.mark.parametrize(("said", "coloured"), [("", True), ("0", False)])
 def test_no_color_counts_unless_it_is_empty(monkeypatch, on_terminal, said, coloured):
     monkeypatch.setenv("NO_COLOR", said)
-    assert terminal.colours() is coloured
+    assert terminal.supports_colour() is coloured
 
 
 @pytest.mark.parametrize(("typed", "within_s", "pressed"), [(b"xq", 60, True), (b"x", 0.01, False)])

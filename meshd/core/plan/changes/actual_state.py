@@ -6,7 +6,7 @@ from typing import Any
 from meshd.core.plan import objects
 from meshd.core.plan.changes import ops, set_operations
 from meshd.core.plan.network_state import (
-    Part,
+    DesiredNetworkState,
 )
 from meshd.core.plan.objects import Kernel
 
@@ -69,16 +69,16 @@ class ActualState:
                 if op.value.local:
                     self._fdb_by_port.setdefault(op.key.dev, set()).add(op.key)
 
-    def record(self, op: ops.Op, parts: Iterable[Part]) -> None:
+    def record(self, op: ops.Op, parts: Iterable[DesiredNetworkState]) -> None:
         """Record the effect of an op other than DelLink. ``parts`` is the desired state."""
         if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
             self.record_entries(type(op), [op])
             return
         set_operations.apply_op(self.kernel, op)
-        if isinstance(op, ops.PutRows):
+        if isinstance(op, ops.PutFdbNeighBatch):
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.RenameLink):
-            set_operations.rename(self.unwanted, {op.old: op.new})
+            set_operations.rename_devices(self.unwanted, {op.old: op.new})
             for part in parts:
                 set_operations.subtract(self.unwanted, part.kernel)
             self._fdb_by_port = _fdb_by_port(self.kernel)

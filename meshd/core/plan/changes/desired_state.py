@@ -9,12 +9,12 @@ from meshd.core.plan import desired, elements, firewall, names, objects
 from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.network_state import (
-    Part,
+    DesiredNetworkState,
     add_local,
     add_remote,
     add_service,
     has_conflict,
-    remote_rows,
+    remote_endpoint_entries,
     remove_local,
     remove_remote,
     remove_service,
@@ -37,9 +37,10 @@ class DesiredState:
     """The objects that this host's kernel should have, by network."""
 
     def __init__(self) -> None:
-        self.parts: dict[NetworkId, Part] = {}
+        self.parts: dict[NetworkId, DesiredNetworkState] = {}
         self.removed = Kernel()  # unwanted objects whose local record was removed; safe to delete at once
-        # Per network, how many endpoints could not be given FDB and neighbour entries (Part.omitted).
+        # Per network, how many endpoints could not be given FDB and neighbour entries
+        # (DesiredNetworkState.omitted).
         self.omitted: dict[NetworkId, int] = {}
         self._firewall = ""  # the definition of meshd's nftables tables, in nft's syntax
         self._members: Elements = {}  # the nftables set elements for the member hosts
@@ -47,15 +48,15 @@ class DesiredState:
 
     def recompute(self, view: View, found: Kernel) -> Kernel:
         """Recompute all networks, and return the whole desired state. ``found`` is a new dump."""
-        parts = desired.desired_parts(view)
-        known = self.parts.keys() | {id_ for id_, part in parts.items() if _is_here(part)}
+        parts = desired.desired_state_by_network(view)
+        known = self.parts.keys() | {id_ for id_, part in parts.items() if _has_local_state(part)}
         for network_id in known:
-            self._replace(view, network_id, parts.get(network_id) or Part(network_id), found)
-        self._note_omitted(known)
+            self._replace(view, network_id, parts.get(network_id) or DesiredNetworkState(network_id), found)
+        self._count_omitted_endpoints(known)
         self._hosts = dict(view.hosts)
-        wanted = desired.merged(view, self.parts)
+        wanted = desired.merge_network_states(view, self.parts)
         self._firewall = wanted.firewall
-        self._members = desired.member_elements(view) if wanted.firewall else {}
+        self._members = desired.member_vtep_elements(view) if wanted.firewall else {}
         self.removed = set_operations.intersection(self.removed, found)
         return wanted
 
@@ -72,24 +73,24 @@ class DesiredState:
         """
         delta = Delta(Kernel(), Kernel(), set(networks))
         for network_id, some in endpoints.items():
-            if not (network_id in networks or self._change_endpoints(view, network_id, some, have, delta)):
+            if not (network_id in networks or self._recompute_endpoints(view, network_id, some, have, delta)):
                 delta.networks.add(network_id)
         if delta.networks:
             view = view.whole()
-            for network_id, members in desired.members_of_each(view, delta.networks).items():
+            for network_id, members in desired.endpoints_by_network(view, delta.networks).items():
                 if network_id in self.parts:
-                    set_operations.join(delta.previous, self.parts[network_id].kernel)
-                part = desired.network_part(view, network_id, members)
+                    set_operations.merge_into(delta.previous, self.parts[network_id].kernel)
+                part = desired.desired_network_state(view, network_id, members)
                 self._replace(view, network_id, part, have)
-                set_operations.join(delta.wanted, part.kernel)
-        self._note_omitted(delta.networks | endpoints.keys())
+                set_operations.merge_into(delta.wanted, part.kernel)
+        self._count_omitted_endpoints(delta.networks | endpoints.keys())
         return view, delta
 
-    def to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
+    def objects_to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
         """Return the desired objects that an update affects, and their counterparts in the kernel."""
         wanted = delta.wanted
         actual = set_operations.intersection(have, delta.previous)
-        set_operations.join(actual, set_operations.intersection(have, wanted))
+        set_operations.merge_into(actual, set_operations.intersection(have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self.parts.values())
             if not elements.device(element) and any(element in each for each in others):
@@ -101,7 +102,7 @@ class DesiredState:
             self._add_firewall(view, have, wanted, actual)
         return wanted, actual
 
-    def _change_endpoints(
+    def _recompute_endpoints(
         self,
         view: View,
         network_id: NetworkId,
@@ -134,30 +135,31 @@ class DesiredState:
             if has_conflict(part, id_, endpoint):
                 return False
             if id_ in part.services or id_ in view.services:
-                set_operations.join(delta.previous, remove_service(part, id_))
+                set_operations.merge_into(delta.previous, remove_service(part, id_))
                 if id_ in view.services:
-                    set_operations.join(
+                    set_operations.merge_into(
                         rows, add_service(part, view.networks[network_id], id_, view.services[id_])
                     )
                 continue
             here = endpoint is not None and endpoint.host == view.me
             if here or id_ in part.local:
                 local[id_] = endpoint if here else None
-            set_operations.join(delta.previous, remove_remote(part, id_))
+            set_operations.merge_into(delta.previous, remove_remote(part, id_))
             if endpoint is not None and not here:
                 add_remote(part, view, id_, endpoint)
-                set_operations.join(rows, remote_rows(part, id_))
+                set_operations.merge_into(rows, remote_endpoint_entries(part, id_))
         if local and (
-            have.firewall != self._firewall or not self._change_local(view, part, local, rows, delta.previous)
+            have.firewall != self._firewall
+            or not self._recompute_local_endpoints(view, part, local, rows, delta.previous)
         ):
             return False
-        set_operations.join(delta.wanted, rows)
+        set_operations.merge_into(delta.wanted, rows)
         return True
 
-    def _change_local(
+    def _recompute_local_endpoints(
         self,
         view: View,
-        part: Part,
+        part: DesiredNetworkState,
         endpoints: Mapping[EndpointId, Endpoint | None],
         wanted: Kernel,
         previous: Kernel,
@@ -175,42 +177,44 @@ class DesiredState:
         after = Kernel()
         was = bool(part.host_access), bool(part.publishing)
         for id_, endpoint in endpoints.items():
-            set_operations.join(before, part.local_objects.pop(id_, Kernel()))
+            set_operations.merge_into(before, part.local_objects.pop(id_, Kernel()))
             if id_ in part.local:
                 remove_local(part, id_)
             if endpoint is not None:
                 if has_conflict(part, id_, endpoint):
                     return False  # another endpoint in this batch has the same MAC or address
                 add_local(part, id_, endpoint)
-                set_operations.join(after, desired.add_end(part, view, id_, endpoint, network))
+                set_operations.merge_into(
+                    after, desired.add_local_endpoint_objects(part, view, id_, endpoint, network)
+                )
         now = (bool(part.host_access), bool(part.publishing))
         host = names.host(part.id)
         if now != was:
-            set_operations.join(before, part.devices)
+            set_operations.merge_into(before, part.devices)
             part.devices = desired.devices(view, part, network)
-            set_operations.join(after, part.devices)
+            set_operations.merge_into(after, part.devices)
             if host in part.kernel.links:
                 return False
         if host in before.links or host in after.links:
             return False
         set_operations.subtract(part.kernel, before)
-        set_operations.join(part.kernel, after)
-        set_operations.join(self.removed, _locally_removed(before, after))
+        set_operations.merge_into(part.kernel, after)
+        set_operations.merge_into(self.removed, _locally_removed(before, after))
         set_operations.subtract(self.removed, after)
-        set_operations.join(previous, before)
-        set_operations.join(wanted, after)
+        set_operations.merge_into(previous, before)
+        set_operations.merge_into(wanted, after)
         return True
 
-    def _replace(self, view: View, network_id: NetworkId, part: Part, found: Kernel) -> None:
+    def _replace(self, view: View, network_id: NetworkId, part: DesiredNetworkState, found: Kernel) -> None:
         """Replace a network's desired state, and note which old objects may be deleted immediately."""
         if part.unknown:
             keep_existing(part, found, view.cluster)
-        before = self.parts.pop(network_id, Part(network_id))
-        if _is_here(part):
+        before = self.parts.pop(network_id, DesiredNetworkState(network_id))
+        if _has_local_state(part):
             self.parts[network_id] = part
         # If the network's record has only just arrived, its attachments may follow, so delete nothing yet.
         if not (before.unknown and network_id in view.networks):
-            set_operations.join(self.removed, _locally_removed(before.kernel, part.kernel))
+            set_operations.merge_into(self.removed, _locally_removed(before.kernel, part.kernel))
         set_operations.subtract(self.removed, part.kernel)
         set_operations.clear_gradually(before.kernel)
 
@@ -222,7 +226,7 @@ class DesiredState:
         self._firewall = wanted.firewall = desired.firewall_text(view, self.parts)
         actual.firewall = have.firewall
         before = self._members
-        self._members = desired.member_elements(view) if wanted.firewall else {}
+        self._members = desired.member_vtep_elements(view) if wanted.firewall else {}
         if wanted.firewall != actual.firewall:
             wanted.elements = dict(self._members)
             for part in self.parts.values():
@@ -234,7 +238,7 @@ class DesiredState:
                 if element in have.elements:
                     actual.elements[element] = have.elements[element]
 
-    def _note_omitted(self, networks: Iterable[NetworkId]) -> None:
+    def _count_omitted_endpoints(self, networks: Iterable[NetworkId]) -> None:
         for network_id in networks:
             part = self.parts.get(network_id)
             if part is not None and part.omitted:
@@ -243,12 +247,12 @@ class DesiredState:
                 self.omitted.pop(network_id, None)
 
 
-def _is_here(part: Part) -> bool:
+def _has_local_state(part: DesiredNetworkState) -> bool:
     """Return whether a network has anything to track on this host: devices, or problems to report."""
     return bool(part.kernel.links or part.omitted)
 
 
-def keep_existing(part: Part, found: Kernel, mark: str) -> None:
+def keep_existing(part: DesiredNetworkState, found: Kernel, mark: str) -> None:
     """Make a network's existing kernel objects its desired state, so that they are left unchanged.
 
     This is for a network that cannot be computed, because its record or this host's is missing.
@@ -257,8 +261,8 @@ def keep_existing(part: Part, found: Kernel, mark: str) -> None:
     and the network is isolated like an internal one.
     """
     guards = part.kernel.elements
-    part.kernel = set_operations.of_network(found, mark, part.id)
-    guards |= firewall.closed_elements(part.kernel.links.values())
+    part.kernel = set_operations.objects_of_network(found, mark, part.id)
+    guards |= firewall.unknown_network_isolation_elements(part.kernel.links.values())
     if part.kernel.elements:
         guards = {element: data for element, data in guards.items() if element in found.elements}
     part.kernel.elements |= guards

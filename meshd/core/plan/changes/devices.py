@@ -64,11 +64,11 @@ def _describe_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterabl
         if isinstance(found, msgspec.Struct) and isinstance(desired, msgspec.Struct):
             told.append(_describe_fields(desired, found, desired.__struct_fields__))
         else:
-            told.append(f"{field} {describe_mismatch(_show(found), _show(desired))}")
+            told.append(f"{field} {describe_mismatch(_format_value(found), _format_value(desired))}")
     return "; ".join(told)
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     if isinstance(value, bytes):
         return text_mac(value) if len(value) == MAC_BYTES else text_ip(value)
     if isinstance(value, bool):

@@ -44,20 +44,20 @@ def diff(
     veth are postponed until it exists.
 
     ``in_bulk`` speeds up filling an empty kernel: if at least MANY_ROWS FDB entries are desired, all FDB and
-    neighbour entries become one PutRows op. That op shares its dicts with ``desired``.
+    neighbour entries become one PutFdbNeighBatch op. That op shares its dicts with ``desired``.
     """
     renamed = renames(desired, actual)
     if renamed:
         actual = msgspec.structs.replace(actual)
-        set_operations.rename(actual, renamed)
+        set_operations.rename_devices(actual, renamed)
     loss = _DroppedEntries(desired, actual)
-    todo: list[Op] = [*_firewall(desired, actual)]
+    todo: list[Op] = [*_firewall_ops(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
-    todo += [*_links(desired, actual, loss), *_addresses_and_routes(desired, actual, loss)]
+    todo += [*_link_ops(desired, actual, loss), *_address_and_route_ops(desired, actual, loss)]
     if in_bulk and len(desired.fdb) >= MANY_ROWS and not (actual.fdb or actual.neigh or loss.absent):
-        todo.append(ops.PutRows(desired.fdb, desired.neigh))
+        todo.append(ops.PutFdbNeighBatch(desired.fdb, desired.neigh))
     else:
-        todo += _rows(desired, actual, loss)
+        todo += _fdb_and_neighbour_ops(desired, actual, loss)
     if deletions:
         todo += _deletions(desired, actual, _without_lan_bridges(actual, gone), loss)
     elif gone is not None:
@@ -129,7 +129,7 @@ class _DroppedEntries:
         return dev in self.remade or dev in self.renumbered
 
 
-def _firewall(desired: Kernel, actual: Kernel) -> Iterator[Op]:
+def _firewall_ops(desired: Kernel, actual: Kernel) -> Iterator[Op]:
     if desired.firewall and desired.firewall != actual.firewall:
         yield ops.SetFirewall(desired.firewall, tuple(sorted(desired.elements.items())))
     else:
@@ -138,7 +138,7 @@ def _firewall(desired: Kernel, actual: Kernel) -> Iterator[Op]:
                 yield ops.PutElement(element, data)
 
 
-def _links(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _link_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     for want in sorted(desired.links.values(), key=lambda link: (LINK_ORDER[link.kind], link.name)):
         have = actual.links.get(want.name)
         if have is None:
@@ -154,7 +154,7 @@ def _links(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[O
             yield ops.PutLink(want)
 
 
-def _addresses_and_routes(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _address_and_route_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     """Yield the ops that add addresses, and then routes, which may use those addresses as their source."""
     for kind, put in ((kinds.ADDR, ops.PutAddr), (kinds.ROUTE, ops.PutRoute)):
         there = kind.of(actual)
@@ -163,7 +163,7 @@ def _addresses_and_routes(desired: Kernel, actual: Kernel, loss: _DroppedEntries
                 yield put(key)
 
 
-def _rows(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _fdb_and_neighbour_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
     rows = actual.fdb
     if loss.remade or loss.moved:
         rows = {key: target for key, target in rows.items() if not loss.fdb(key)}

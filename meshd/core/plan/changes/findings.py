@@ -37,20 +37,20 @@ def findings(
     refused = refused or {}
     renamed = renames(desired, actual)
     if renamed:
-        set_operations.rename(actual, renamed)
+        set_operations.rename_devices(actual, renamed)
     misnamed = [(kinds.LINK.named(new), f"is named {old}") for old, new in renamed.items()]
 
     def finding(named: Named, why: str) -> Finding:
         also = refused.get(named, why)
-        return Finding(*kinds.in_table(named, table), why if also == why else f"{why}; {also}")
+        return Finding(*kinds.with_table_name(named, table), why if also == why else f"{why}; {also}")
 
-    missing = [finding(*each) for each in (*misnamed, *_missing(desired, actual))]
+    missing = [finding(*each) for each in (*misnamed, *_missing_objects(desired, actual))]
     missing += (finding(kinds.ROUTE.named(route), WHY_ABSENT) for route in dump.lost_routes)
-    stale = [finding(*each) for each in _stale(desired, actual)]
+    stale = [finding(*each) for each in _stale_objects(desired, actual)]
     return {"missing": missing, "stale": stale, "foreign": list(dump.foreign)}
 
 
-def _missing(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _missing_objects(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for name, want in desired.links.items():
         have = actual.links.get(name)
         if have is None:
@@ -79,7 +79,7 @@ def _absent_or_different(kind: Kind, desired: Kernel, actual: Kernel) -> Iterato
             )
 
 
-def _stale(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _stale_objects(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
     for name in actual.links.keys() - desired.links.keys():
         lost = f"{WHY_LOST}; to restore it, run: {shell.meshctl('bridge', 'create', name)}"
         yield kinds.LINK.named(name), lost if names.is_lan_bridge(actual.links[name].alias) else WHY_STALE

@@ -58,7 +58,7 @@ class FlapDetector:
         self._reset_entries({op.device for op in repairs if isinstance(op, (PutLink, PutAddr))})
         # An object counts once, even if its repair takes several ops.
         objects = {op.named: op for op in _direct_repairs(repairs, found)}
-        self._count(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
+        self._count_repairs(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
         for named, op in itertools.islice(objects.items(), FIGHT_OBJECTS_MAX):
             if isinstance(op, (PutFdb, PutNeigh)):
                 self._entry_devices[named] = op.device
@@ -73,11 +73,11 @@ class FlapDetector:
             if device in devices:
                 self._times.pop(named, None)
 
-    def note_rules(self, objects: Collection[Named], now: float) -> None:
+    def count_rule_repairs(self, objects: Collection[Named], now: float) -> None:
         """Count repairs of firewall rules and route sets, which have no ops. meshd never backs off there."""
-        self._count(objects, objects, now)
+        self._count_repairs(objects, objects, now)
 
-    def _count(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:
+    def _count_repairs(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:
         self._expire(now)
         for named in [*objects][:FIGHT_OBJECTS_MAX]:
             times = (*self._times.get(named, ()), now)[-FIGHT_REPAIRS_PER_MIN:]
@@ -89,7 +89,7 @@ class FlapDetector:
                 wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
                 self.contested[named] = Backoff(now + wait, rounds)
 
-    def postponed(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
+    def postponed_ops(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
         """Return the ops in ``todo`` whose objects meshd has paused repairing, with the seconds left to wait.
 
         If recreating a missing device is postponed, the ops that need that device are postponed too.

@@ -25,7 +25,7 @@ from meshd.core.plan.changes.local_devices import LocalDevices
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.core.plan.host.orphans import orphans
 from meshd.core.plan.network_state import (
-    Part,
+    DesiredNetworkState,
 )
 from meshd.core.plan.objects import Kernel
 from meshd.core.plan.view import View
@@ -71,10 +71,10 @@ class KernelCache:
         whole = self.desired.recompute(view, found)
         before = self._actual.replace(found, whole)
         self.local.compare(view, whole, found, devices or {}, now)
-        self.deletions_withheld = not deletions and set_operations.size(self._actual.unwanted) > 0
+        self.deletions_withheld = not deletions and set_operations.count_objects(self._actual.unwanted) > 0
         todo = diff(whole, found, deletions=deletions, gone=self.desired.removed)
-        held = self.flapping.postponed(todo, found, now)
-        self.failed = {op: _flapping(wait) for op, wait in held.items()}
+        held = self.flapping.postponed_ops(todo, found, now)
+        self.failed = {op: _flapping_error(wait) for op, wait in held.items()}
         todo = [op for op in todo if op not in held]
         repairs: list[ops.Op] = []
         # At start-up the cache is empty, so nothing can be recognised as another program's change.
@@ -121,8 +121,8 @@ class KernelCache:
                 todo |= dict.fromkeys(rowevents.repair_ops(op, told))
             else:
                 clear = False
-        held = self.flapping.postponed([*todo], self.have, now)
-        self.failed.update({op: _flapping(wait) for op, wait in held.items()})
+        held = self.flapping.postponed_ops([*todo], self.have, now)
+        self.failed.update({op: _flapping_error(wait) for op, wait in held.items()})
         return [op for op in todo if op not in held], clear
 
     def count_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
@@ -157,22 +157,22 @@ class KernelCache:
         whole = set(networks)
         for network_id, some in endpoints.items():
             for id_ in some & view.attachments.keys():
-                if self._attached(network_id, id_, view):
+                if self._handle_attach(network_id, id_, view):
                     whole.add(network_id)
             for id_ in (some & self.local.attachments.keys()) - view.attachments.keys():
-                self._detached(self.local.attachments.pop(id_))
+                self._handle_detach(self.local.attachments.pop(id_))
         have = self._actual.kernel
         view, delta = self.desired.update(view, whole, endpoints, have)
         self._presume_attached(view, delta.wanted)
-        wanted, actual = self.desired.to_compare(view, delta, have)
+        wanted, actual = self.desired.objects_to_compare(view, delta, have)
         unwanted = set_operations.difference(actual, wanted)
         set_operations.subtract(self._actual.unwanted, wanted)
-        set_operations.join(self._actual.unwanted, unwanted)
-        self.deletions_withheld |= not deletions and set_operations.size(unwanted) > 0
+        set_operations.merge_into(self._actual.unwanted, unwanted)
+        self.deletions_withheld |= not deletions and set_operations.count_objects(unwanted) > 0
         todo = diff(wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed)
         return [op for op in todo if op not in self.failed] if self.failed else todo
 
-    def _attached(self, network_id: NetworkId, id_: EndpointId, view: View) -> bool:
+    def _handle_attach(self, network_id: NetworkId, id_: EndpointId, view: View) -> bool:
         """Note that a local endpoint was attached or changed.
 
         Failed ops on its device, its network's devices or the firewall may now be retried. Returns whether
@@ -189,7 +189,7 @@ class KernelCache:
             del self.failed[op]
         return bool(again)
 
-    def _detached(self, attachment: Attachment) -> None:
+    def _handle_detach(self, attachment: Attachment) -> None:
         for op in [op for op in self.failed if op.device == attachment.host_if]:
             del self.failed[op]
 
@@ -230,7 +230,7 @@ class KernelCache:
         return set(self.desired.parts)
 
     def inspect(
-        self, view: View, parts: Mapping[NetworkId, Part], dump: objects.Dump
+        self, view: View, parts: Mapping[NetworkId, DesiredNetworkState], dump: objects.Dump
     ) -> dict[str, list[objects.Finding]]:
         """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
 
@@ -244,7 +244,7 @@ class KernelCache:
             op.named: f"the kernel refused: {error.words or error.what}" if error.errno else error.what
             for op, error in self.failed.items()
         }
-        wanted = desired.merged(view, parts)
+        wanted = desired.merge_network_states(view, parts)
         result = findings(wanted, dump, refused, names.table(view.vxlan_port))
         lost = orphans(view.attachments, view.attachments, dump.devices)
         why = {kinds.LINK.named(view.attachments[id_].host_if): told for id_, told in lost.items()}
@@ -260,8 +260,8 @@ class KernelCache:
     def counts(self) -> dict[str, int]:
         """Return how many objects are ``missing`` and ``stale``, as far as is known without a dump."""
         missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.vanished)
-        return {"missing": missing, "stale": set_operations.size(self._actual.unwanted)}
+        return {"missing": missing, "stale": set_operations.count_objects(self._actual.unwanted)}
 
 
-def _flapping(wait: float) -> KernelError:
+def _flapping_error(wait: float) -> KernelError:
     return KernelError(f"{kinds.FOUGHT_OVER}; retrying in {wait:.0f} s")

@@ -39,7 +39,7 @@ class Kind(NamedTuple):
         return found
 
 
-def _route(route: Route) -> str:
+def _format_route(route: Route) -> str:
     to = f"/{route.prefix}" if route.prefix else ""
     table = f" table {route.table}" if route.table else ""
     if route.via:
@@ -47,7 +47,7 @@ def _route(route: Route) -> str:
     return f"{text_ip(route.ip)}{to} dev {route.dev}{table} src {text_ip(route.source)}"
 
 
-def _fdb(key: FdbKey) -> str:
+def _format_fdb_key(key: FdbKey) -> str:
     to = f" dst {text_ip(key.to)}" if key.to else ""
     return f"{text_mac(key.mac)} dev {key.dev}{to} {key.where}"
 
@@ -60,7 +60,7 @@ def _fdb_flags_text(_: FdbKey, target: FdbTarget) -> str:
     return "permanent" if target.local else "extern_learn"
 
 
-def _element(key: elements.Element) -> str:
+def _format_set_element(key: elements.Element) -> str:
     where = f"{elements.SETS[key.set].family} {MARK} {elements.PREFIX}{key.set}"
     return f"element {where} {{ {elements.text(key)} }}"
 
@@ -71,9 +71,9 @@ def _no_device(_: object) -> str:
 
 LINK = Kind("links", "link", lambda name: f"dev {name}", str)
 ADDR = Kind("addrs", "addr", lambda addr: f"{text_ip(addr.ip)}/{addr.prefix} dev {addr.dev}")
-ROUTE = Kind("routes", "route", _route)
+ROUTE = Kind("routes", "route", _format_route)
 NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _no_device)
-FDB = Kind("fdb", "fdb", _fdb, describe_value=_fdb_flags_text)
+FDB = Kind("fdb", "fdb", _format_fdb_key, describe_value=_fdb_flags_text)
 NEIGH = Kind(
     "neigh",
     "neigh",
@@ -81,7 +81,7 @@ NEIGH = Kind(
     describe_value=lambda _, mac: f"lladdr {text_mac(mac)}",
 )
 TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _no_device)
-ELEMENT = Kind("elements", NFT, _element, elements.device, elements.text)
+ELEMENT = Kind("elements", NFT, _format_set_element, elements.device, elements.text)
 
 ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 """The kinds that the kernel deletes along with their device."""
@@ -89,7 +89,7 @@ ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 FIREWALL = TABLES.named("")
 
 
-def in_table(named: Named, table: str) -> Named:
+def with_table_name(named: Named, table: str) -> Named:
     """Replace the default nftables table name in an object's display name with ``table``."""
     word, what = named
     return word, what.replace(f" {MARK}", f" {table}") if word == NFT else what
@@ -97,4 +97,4 @@ def in_table(named: Named, table: str) -> Named:
 
 def text(named: Named, table: str = MARK) -> str:
     """Format an object's display name as one string, such as ``fdb 02:.. dev mv01234567 self``."""
-    return " ".join(in_table(named, table))
+    return " ".join(with_table_name(named, table))

@@ -43,7 +43,7 @@ class LocalDevices:
         is_new = self.attachments.get(id_) is not attachment and attachment.netns_cookie != HOST_NETNS
         if is_new:
             self.attachments[id_] = attachment
-        if is_new or endpoint is None or endpoint.link != readiness.Link.GONE:
+        if is_new or endpoint is None or endpoint.link != readiness.InterfaceState.GONE:
             self.vanished.pop(id_, None)
             self.orphans.pop(id_, None)
         return is_new

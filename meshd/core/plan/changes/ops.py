@@ -169,7 +169,7 @@ class DelNeigh(Delete, frozen=True, gc=False):
     key: NeighKey
 
 
-class PutRows(Op, frozen=True, gc=False):
+class PutFdbNeighBatch(Op, frozen=True, gc=False):
     """Many PutFdb and PutNeigh ops in one.
 
     Creating an op for each of 300,000 entries would take as long as the kernel needs to write them. This op
@@ -192,9 +192,9 @@ class PutRows(Op, frozen=True, gc=False):
 
 
 def expand_bulk(todo: Iterable[Op]) -> Iterator[Op]:
-    """Yield the ops, expanding each PutRows into one op per entry."""
+    """Yield the ops, expanding each PutFdbNeighBatch into one op per entry."""
     for op in todo:
-        if isinstance(op, PutRows):
+        if isinstance(op, PutFdbNeighBatch):
             for put, keys, values in op.columns():
                 yield from map(put, keys, values)
         else:

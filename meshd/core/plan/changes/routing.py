@@ -41,7 +41,7 @@ def may_be_ours(entry: Entry) -> bool:
     return entry.protocol == ROUTE_PROTOCOL or entry.metric == LIMIT_METRIC
 
 
-def possible(entries: Iterable[Entry], devices: Mapping[str, Device]) -> Iterator[Entry]:
+def installable_entries(entries: Iterable[Entry], devices: Mapping[str, Device]) -> Iterator[Entry]:
     """Yield the entries without the next hops whose device is missing or down, which the kernel refuses."""
     for entry in entries:
         if isinstance(entry, RoutingRule) or not entry.hops:
@@ -50,20 +50,22 @@ def possible(entries: Iterable[Entry], devices: Mapping[str, Device]) -> Iterato
             yield entry if hops == entry.hops else dataclasses.replace(entry, hops=hops)
 
 
-def early_copies(entries: Iterable[Entry], rules: Iterable[RoutingRule]) -> set[Entry]:
+def rule_copies_before_vpn(entries: Iterable[Entry], rules: Iterable[RoutingRule]) -> set[Entry]:
     """Return copies of the rules in ``entries`` that come before a VPN's ``rules``, if those capture them.
 
     wg-quick adds its rules without a priority, so the kernel numbers them downwards from meshd's. The
     originals stay, because earlier versions look for them after a rollback.
     """
     ahead = [
-        each.priority for each in rules if each.priority in EARLY_RULE_PRIORITIES[1:] and _is_broad(each)
+        each.priority
+        for each in rules
+        if each.priority in EARLY_RULE_PRIORITIES[1:] and _is_catch_all_rule(each)
     ]
     own = (each for each in entries if isinstance(each, RoutingRule))
     return {dataclasses.replace(each, priority=min(ahead) - 1) for each in own} if ahead else set()
 
 
-def _is_broad(rule: RoutingRule) -> bool:
+def _is_catch_all_rule(rule: RoutingRule) -> bool:
     """Return whether a rule applies to unmarked packets of any address and device. None of meshd's does."""
     return not (rule.source or rule.to or rule.iif) and (rule.inverted or not rule.mark)
 
@@ -89,8 +91,8 @@ class Difference:
         aliases = {name: device.alias for name, device in state.devices.items()}
         self._ours = {name for name in aliases if aliases[name].startswith(names.alias_prefix(cluster))}
         self._theirs = {name for name in aliases if aliases[name].startswith(f"{names.MARK}:")} - self._ours
-        entries = {entry for some in wanted.values() for entry in possible(some, state.devices)}
-        entries |= early_copies(entries, state.rules)
+        entries = {entry for some in wanted.values() for entry in installable_entries(some, state.devices)}
+        entries |= rule_copies_before_vpn(entries, state.rules)
         found: set[Entry] = {*state.rules, *state.routes}
         self.present = entries & found
         self.missing = entries - found
@@ -107,7 +109,7 @@ class Difference:
             entry: owner
             for entry in filter(may_be_ours, found - entries)
             for owner in wanted
-            if owner.owns(entry) and (owner.exclusive or self._is_this_clusters(entry))
+            if owner.owns(entry) and (owner.exclusive or self._belongs_to_cluster(entry))
         }
 
     def foreign(self) -> list[TableRoute]:
@@ -116,7 +118,7 @@ class Difference:
         others = (each for each in self.state.routes if each.table in tables and not may_be_ours(each))
         return [each for each in others if each not in self.altered.values()]
 
-    def _is_this_clusters(self, entry: Entry) -> bool:
+    def _belongs_to_cluster(self, entry: Entry) -> bool:
         """Judge an entry by its devices. A rule that names none of meshd's has those of its table."""
         if isinstance(entry, TableRoute):
             devices = entry.devices

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from meshd.core.plan.changes.ops import DelFdb, DelNeigh, PutFdb, PutNeigh
-from meshd.core.plan.network_state import Part
+from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
 
 RowKey = FdbKey | NeighKey
@@ -27,12 +27,12 @@ def put_op(kernel: Kernel, key: RowKey) -> PutFdb | PutNeigh | None:
     return PutNeigh(key, kernel.neigh[key]) if key in kernel.neigh else None
 
 
-def desired_put_op(parts: Iterable[Part], key: RowKey) -> PutFdb | PutNeigh | None:
+def desired_put_op(parts: Iterable[DesiredNetworkState], key: RowKey) -> PutFdb | PutNeigh | None:
     """Return the operation that writes a desired FDB or neighbour entry, or None if it is not desired."""
     return next((op for part in parts if (op := put_op(part.kernel, key)) is not None), None)
 
 
-def displaced_entry(parts: Iterable[Part], key: RowKey, bridge: str) -> FdbKey | None:
+def displaced_entry(parts: Iterable[DesiredNetworkState], key: RowKey, bridge: str) -> FdbKey | None:
     """Return meshd's FDB entry that was displaced when its MAC moved to another bridge port, if any.
 
     ``key`` names the new port. A bridge has one entry per MAC, and the kernel's event does not name the

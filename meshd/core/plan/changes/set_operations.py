@@ -17,12 +17,12 @@ _TABLES = tuple(field for field in Kernel.__struct_fields__ if field != "firewal
 _tables = attrgetter(*_TABLES)
 
 
-def _kernel(tables: Iterable[dict[Any, Any]], firewall: str = "") -> Kernel:
+def _kernel_from_tables(tables: Iterable[dict[Any, Any]], firewall: str = "") -> Kernel:
     fields: dict[str, Any] = dict(zip(_TABLES, tables, strict=True))
     return Kernel(**fields, firewall=firewall)
 
 
-def join(into: Kernel, more: Kernel) -> None:
+def merge_into(into: Kernel, more: Kernel) -> None:
     """Add the objects of ``more`` to ``into``, in place. The nftables rules are not copied."""
     for table, added in zip(_tables(into), _tables(more), strict=True):
         table.update(added)
@@ -31,7 +31,7 @@ def join(into: Kernel, more: Kernel) -> None:
 def intersection(kernel: Kernel, chosen: Kernel) -> Kernel:
     """Return the objects of ``kernel`` that ``chosen`` has too. The nftables rules are one object."""
     tables = zip(_tables(kernel), _tables(chosen), strict=True)
-    return _kernel(
+    return _kernel_from_tables(
         ({key: table[key] for key in keys if key in table} if table else {} for table, keys in tables),
         kernel.firewall if chosen.firewall else "",
     )
@@ -47,18 +47,18 @@ def subtract(from_: Kernel, keys: Kernel) -> None:
 def difference(kernel: Kernel, wanted: Kernel) -> Kernel:
     """Return the objects of ``kernel`` that are not in ``wanted``."""
     tables = zip(_tables(kernel), _tables(wanted), strict=True)
-    return _kernel(
+    return _kernel_from_tables(
         ({key: value for key, value in table.items() if key not in keys} for table, keys in tables),
         "" if wanted.firewall else kernel.firewall,
     )
 
 
-def size(kernel: Kernel) -> int:
+def count_objects(kernel: Kernel) -> int:
     """Count the kernel objects."""
     return sum(map(len, _tables(kernel))) + bool(kernel.firewall)
 
 
-def of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
+def objects_of_network(kernel: Kernel, mark: str, network_id: NetworkId) -> Kernel:
     """Return a network's devices, the objects on them, and the nftables set elements for its endpoints."""
     mine = (link for link in kernel.links.values() if names.alias_network(link.alias, mark) == network_id)
     found = Kernel(links={link.name: link for link in mine})
@@ -76,13 +76,13 @@ def apply_op(kernel: Kernel, op: ops.Op) -> None:
     """Apply an op to a Kernel value, with the same effect that it has on the real kernel."""
     match op:
         case ops.RenameLink():
-            rename(kernel, {op.old: op.new})
+            rename_devices(kernel, {op.old: op.new})
         case ops.DelLink():
             drop_devices(kernel, {op.key})
         case ops.SetFirewall():
             kernel.firewall, kernel.elements = op.text, dict(op.elements)
-        case ops.PutRows():
-            join(kernel, Kernel(fdb=op.fdb, neigh=op.neigh))
+        case ops.PutFdbNeighBatch():
+            merge_into(kernel, Kernel(fdb=op.fdb, neigh=op.neigh))
         case ops.Put():
             if isinstance(op, ops.RemakeLink):
                 drop_devices(kernel, {op.key})
@@ -91,7 +91,7 @@ def apply_op(kernel: Kernel, op: ops.Op) -> None:
             op.kind.of(kernel).pop(op.key, None)
 
 
-def rename(kernel: Kernel, devices: Mapping[str, str]) -> None:
+def rename_devices(kernel: Kernel, devices: Mapping[str, str]) -> None:
     """Rename devices in place, and update the objects on them. ``devices`` maps old names to new ones."""
     new = msgspec.structs.replace
     kernel.links = {

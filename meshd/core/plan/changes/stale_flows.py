@@ -17,7 +17,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import PROTOCOLS, Element, key_fields, value_fields, virtual
+from meshd.core.plan.elements import PROTOCOLS, Element, key_fields, value_fields, virtual_ip_element
 
 NAMED, EVERYWHERE = ("publish4", "publish6"), ("everywhere4", "everywhere6")
 PORT_ADDRESSES = ("targets4", "targets6")
@@ -50,7 +50,7 @@ class ConntrackEntry(NamedTuple):
         return self.dst != self.reply_src
 
     @property
-    def is_movable(self) -> bool:
+    def survives_nat_change(self) -> bool:
         """Whether the flow can continue with other NAT: it is connectionless, or has had no reply."""
         return not self.replied or self.protocol not in (PROTOCOLS["tcp"], PROTOCOLS["sctp"])
 
@@ -65,7 +65,7 @@ class TcpConnection(NamedTuple):
     name: bytes = b""  # identifies the entry in a request to delete it
 
 
-class Published(NamedTuple):
+class PublishedPort(NamedTuple):
     """A port that is published on this host."""
 
     address: bytes | None  # None for all host addresses of the family
@@ -78,14 +78,14 @@ class Published(NamedTuple):
 class FlowChanges(NamedTuple):
     """The changes that may have made conntrack entries outdated."""
 
-    published: tuple[Published, ...] = ()  # newly published ports
+    published: tuple[PublishedPort, ...] = ()  # newly published ports
     released_ips: frozenset[bytes] = frozenset()  # addresses that no local endpoint has any more
     # The addresses whose packets may have left without masquerading, because the tables were missing.
     unmasqueraded_ips: frozenset[bytes] = frozenset()
     subnets: tuple[Subnet, ...] = ()  # those of meshd's bridges; given only if the tables were missing
 
 
-def after_element_changes(
+def flow_changes_for_elements(
     puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
 ) -> FlowChanges:
     """Return the changes that matter to conntrack when nftables set elements are added and deleted.
@@ -93,10 +93,10 @@ def after_element_changes(
     ``puts`` holds the added elements, ``gone`` the deleted ones, and ``have`` all current ones. A virtual
     address (``--opt vip=``) never counts as released, because another endpoint may be using it.
     """
-    given_up = _addresses(gone)
+    given_up = _endpoint_addresses(gone)
     if given_up:
-        given_up -= {ip for ip in given_up if virtual(ip) in have} | _addresses(puts)
-    return FlowChanges(tuple(_published(puts)), frozenset(given_up))
+        given_up -= {ip for ip in given_up if virtual_ip_element(ip) in have} | _endpoint_addresses(puts)
+    return FlowChanges(tuple(_published_ports(puts)), frozenset(given_up))
 
 
 def unpublished_udp_ports(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
@@ -104,8 +104,8 @@ def unpublished_udp_ports(deleted: Mapping[Element, bytes]) -> set[tuple[int, by
 
     Each is (the host's port, the endpoint's address, the container's port).
     """
-    given_up = _addresses(deleted)
-    udp = (one for one in _published(deleted) if one.protocol == PROTOCOLS["udp"])
+    given_up = _endpoint_addresses(deleted)
+    udp = (one for one in _published_ports(deleted) if one.protocol == PROTOCOLS["udp"])
     return {(one.dport, one.ip, one.port) for one in udp if one.ip not in given_up}
 
 
@@ -114,13 +114,13 @@ def is_forwarded(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEnt
     return tracked.is_redirected and (tracked.dport, tracked.reply_src, tracked.from_port) in ports
 
 
-def _published(elements: Mapping[Element, bytes]) -> Iterator[Published]:
+def _published_ports(elements: Mapping[Element, bytes]) -> Iterator[PublishedPort]:
     for of, value in elements.items():
         if of.set in EVERYWHERE or of.set in NAMED:
             *named, protocol, dport = key_fields(of)
             ip, port = value_fields(of, value)
             address = named[0] if named else None
-            yield Published(address, protocol[0], int.from_bytes(dport), ip, int.from_bytes(port))
+            yield PublishedPort(address, protocol[0], int.from_bytes(dport), ip, int.from_bytes(port))
 
 
 def bridges(whole: Iterable[Element]) -> list[str]:
@@ -128,17 +128,19 @@ def bridges(whole: Iterable[Element]) -> list[str]:
     return [of.key.rstrip(b"\0").decode() for of in whole if of.set == BRIDGES]
 
 
-def after_table_recreation(whole: Mapping[Element, bytes], subnets: Iterable[Subnet]) -> FlowChanges:
+def flow_changes_after_recreation(whole: Mapping[Element, bytes], subnets: Iterable[Subnet]) -> FlowChanges:
     """Return the changes that matter to conntrack after meshd's nftables tables were recreated.
 
     While the tables were missing, connections may have bypassed NAT. ``subnets`` are those of ``bridges``.
     """
     routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
-    unmasqueraded = frozenset(_addresses(whole) - routed)
-    return FlowChanges(tuple(_published(whole)), unmasqueraded_ips=unmasqueraded, subnets=tuple(subnets))
+    unmasqueraded = frozenset(_endpoint_addresses(whole) - routed)
+    return FlowChanges(
+        tuple(_published_ports(whole)), unmasqueraded_ips=unmasqueraded, subnets=tuple(subnets)
+    )
 
 
-def _addresses(elements: Iterable[Element]) -> set[bytes]:
+def _endpoint_addresses(elements: Iterable[Element]) -> set[bytes]:
     return {key_fields(of)[-1] for of in elements if of.set in PORT_ADDRESSES}
 
 
@@ -146,7 +148,7 @@ def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -
     """Return whether a conntrack entry must be deleted. ``local`` holds this host's addresses."""
     if tracked.src in changed.released_ips or tracked.reply_src in changed.released_ips:
         return True
-    return tracked.is_movable and (
+    return tracked.survives_nat_change and (
         _lacks_masquerading(tracked, changed, local) or _misses_published_port(tracked, changed, local)
     )
 
@@ -157,8 +159,8 @@ def _lacks_masquerading(tracked: ConntrackEntry, changed: FlowChanges, local: Se
         return False
     if tracked.is_redirected and tracked.replied:  # another program's DNAT, which works as it is
         return False
-    stays = is_local(tracked.reply_src, local) or _is_within(tracked.reply_src, changed.subnets)
-    return not stays and _is_within(tracked.src, changed.subnets)
+    stays = is_local(tracked.reply_src, local) or _is_in_subnets(tracked.reply_src, changed.subnets)
+    return not stays and _is_in_subnets(tracked.src, changed.subnets)
 
 
 def _misses_published_port(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
@@ -170,14 +172,14 @@ def _misses_published_port(tracked: ConntrackEntry, changed: FlowChanges, local:
         and len(tracked.dst) == len(one.ip)
         and (is_local(tracked.dst, local) if one.address is None else tracked.dst == one.address)
     ]
-    if not targets or (tracked.reply_src, tracked.from_port) in targets or is_for_host(tracked):
+    if not targets or (tracked.reply_src, tracked.from_port) in targets or bypasses_published_ports(tracked):
         return False
     if changed.subnets and tracked.is_redirected:  # no port is new, so another program's DNAT stays
-        return _is_within(tracked.reply_src, changed.subnets)
+        return _is_in_subnets(tracked.reply_src, changed.subnets)
     return True
 
 
-def is_for_host(tracked: ConntrackEntry) -> bool:
+def bypasses_published_ports(tracked: ConntrackEntry) -> bool:
     """Return whether no published port applies to a flow, because it goes to ::1 or to the name server."""
     return tracked.dst == LOOPBACK_V6 or (
         tracked.reply_src in _NAME_SERVERS and tracked.from_port == names.NAME_PORT
@@ -194,7 +196,7 @@ def is_loopback(ip: bytes) -> bool:
     return len(ip) == IPV4_BYTES and ip[0] == LOOPBACK_V4
 
 
-def _is_within(ip: bytes, subnets: Iterable[Subnet]) -> bool:
+def _is_in_subnets(ip: bytes, subnets: Iterable[Subnet]) -> bool:
     return any(
         len(ip) == len(other) and (int.from_bytes(ip) ^ int.from_bytes(other)) >> (8 * len(ip) - prefix) == 0
         for other, prefix in subnets

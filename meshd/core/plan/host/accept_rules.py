@@ -32,7 +32,7 @@ _DROP: Part = {"drop": None}
 _OWN_MARK = (0x0FFF_F000, marks.OWN)
 
 
-class Addition(NamedTuple):
+class InsertedRule(NamedTuple):
     """One of meshd's rules, and its position in another program's table."""
 
     chain: str
@@ -40,14 +40,14 @@ class Addition(NamedTuple):
     parts: Sequence[Part]  # the matches and the verdict
 
 
-class Plan(NamedTuple):
+class ChainRulePlan(NamedTuple):
     """The rules that one base chain needs."""
 
-    additions: list[Addition]
+    additions: list[InsertedRule]
     shared: str = ""  # the chain with the default drop, if rules there would also open something else
 
 
-def comment(hook: Hook, table: str) -> str:
+def ownership_comment(hook: Hook, table: str) -> str:
     """Return the comment that marks the rules of the cluster whose own tables are called ``table``.
 
     Only one cluster on a host can run the name server, so the rule for DNS queries names none.
@@ -57,7 +57,9 @@ def comment(hook: Hook, table: str) -> str:
     return f"{table}: {'open_forward' if hook == 'forward' else 'services'}"
 
 
-def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = "") -> Plan:
+def plan_accept_rules(
+    base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_device: str = ""
+) -> ChainRulePlan:
     """Return the rules that lift a base chain's default drop.
 
     ``devices`` names the host's interfaces, and ``relay_device`` the tunnel if this host relays for others.
@@ -68,31 +70,40 @@ def plan(base: Mapping[str, Any], rules: Rules, devices: Sequence[str], relay_de
         exceptions = []
         accepts = list(_dns_accepts(base["family"]))
     elif base["hook"] == "output":
-        exceptions = [[_interface("oifname", name), _DROP] for name in names.lookalikes(devices)]
+        exceptions = [
+            [_interface_match("oifname", name), _DROP] for name in names.similar_foreign_names(devices)
+        ]
         accepts = [_accept_own_packets()]
         places = [place for place in places if not place.shared]
     elif shared := [place.chain for place in places if place.shared]:
-        return Plan([], "" if _forwards_bridges(base, theirs) else shared[0])
+        return ChainRulePlan([], "" if _forwards_bridges(base, theirs) else shared[0])
     else:
-        exceptions = [*_docker_bridges(theirs.get(base["name"], ()), devices), *_lookalikes(devices)]
-        accepts = [[_interface(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
+        exceptions = [
+            *_docker_bridge_exceptions(theirs.get(base["name"], ()), devices),
+            *_similar_device_exceptions(devices),
+        ]
+        accepts = [[_interface_match(way, BRIDGES), _ACCEPT] for way in ("iifname", "oifname")]
         if relay_device and base["family"] != "ip":
-            accepts.append([*(_interface(way, relay_device) for way in ("iifname", "oifname")), _ACCEPT])
-    return Plan([each for place in places for each in _additions_at(place, exceptions, accepts)])
+            accepts.append(
+                [*(_interface_match(way, relay_device) for way in ("iifname", "oifname")), _ACCEPT]
+            )
+    return ChainRulePlan(
+        [each for place in places for each in _rules_to_insert_at(place, exceptions, accepts)]
+    )
 
 
-def present(rules: Rules, mark: str) -> dict[int, Addition]:
+def installed_rules(rules: Rules, mark: str) -> dict[int, InsertedRule]:
     """Return the rules of a table that have the comment ``mark``, by handle, in their order in each chain."""
     found = {}
     for chain, own in rules.items():
         for index, rule in enumerate(own):
             if rule.get("comment") == mark:
                 before = next((each["handle"] for each in own[index:] if not is_meshd_rule(each)), None)
-                found[rule["handle"]] = Addition(chain, before, verdicts.significant_parts(rule))
+                found[rule["handle"]] = InsertedRule(chain, before, verdicts.significant_parts(rule))
     return found
 
 
-def docker_internal(rules: Rules) -> set[str]:
+def docker_internal_bridges(rules: Rules) -> set[str]:
     """Return the bridges of the ``--internal`` networks that Docker isolates in a table."""
     dropped = (
         parts for parts in map(verdicts.significant_parts, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
@@ -107,7 +118,7 @@ def docker_internal(rules: Rules) -> set[str]:
 
 def needs_exception(device: str) -> bool:
     """Return whether meshd's rules have to name another program's device."""
-    return bool(_DOCKER_BRIDGE.fullmatch(device) or names.lookalikes([device]))
+    return bool(_DOCKER_BRIDGE.fullmatch(device) or names.similar_foreign_names([device]))
 
 
 def is_meshd_rule(rule: Rule) -> bool:
@@ -118,12 +129,14 @@ def is_meshd_rule(rule: Rule) -> bool:
 def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
     """Return whether the operator's own rules accept the packets from meshd's bridges."""
     packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
-    return verdicts.judge(lambda chain: rules.get(chain, ()), base, packet, skip_undecidable=True).accepted
+    return verdicts.predict_verdict(
+        lambda chain: rules.get(chain, ()), base, packet, skip_undecidable=True
+    ).accepted
 
 
-def _additions_at(
+def _rules_to_insert_at(
     place: InsertionPoint, exceptions: list[list[Part]], accepts: list[list[Part]]
-) -> list[Addition]:
+) -> list[InsertedRule]:
     only = [] if place.only is None else [place.only]
     for part in only:
         if (name := str(part["match"]["right"])) == BRIDGES or names.is_ours(name):
@@ -132,7 +145,7 @@ def _additions_at(
             parts for parts in accepts if verdicts.tested_field(parts[0]) != verdicts.tested_field(part)
         ]
     wanted = (*exceptions, *accepts) if accepts else ()
-    return [Addition(place.chain, place.before, [*only, *parts]) for parts in wanted]
+    return [InsertedRule(place.chain, place.before, [*only, *parts]) for parts in wanted]
 
 
 def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
@@ -143,17 +156,17 @@ def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
     for family, server in SERVERS.items():
         if table_family in ("inet", family):
             destination = _match({"payload": {"protocol": family, "field": "daddr"}}, server)
-            yield [_interface("iifname", BRIDGES), destination, _ACCEPT]
+            yield [_interface_match("iifname", BRIDGES), destination, _ACCEPT]
 
 
 def _accept_own_packets() -> list[Part]:
     """Return the accept rule for health checks, and for replies to clients that another host forwards."""
     mask, value = _OWN_MARK
     marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
-    return [_interface("oifname", BRIDGES), marked, _ACCEPT]
+    return [_interface_match("oifname", BRIDGES), marked, _ACCEPT]
 
 
-def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:
+def _docker_bridge_exceptions(forward: Sequence[Rule], devices: Iterable[str]) -> list[list[Part]]:
     """Keep the default drop for packets to Docker's bridges.
 
     Up to Docker 27, nothing else protects the ports that its containers do not publish, and IPv6 has no rules
@@ -166,17 +179,20 @@ def _docker_bridges(forward: Sequence[Rule], devices: Iterable[str]) -> list[lis
             and verdicts.tested_field(parts[0]) == "meta oifname"
         ):
             bridges.add(str(parts[0]["match"]["right"]))
-    return [[_interface("iifname", BRIDGES), _interface("oifname", name), _DROP] for name in sorted(bridges)]
+    return [
+        [_interface_match("iifname", BRIDGES), _interface_match("oifname", name), _DROP]
+        for name in sorted(bridges)
+    ]
 
 
-def _lookalikes(devices: Iterable[str]) -> Iterator[list[Part]]:
+def _similar_device_exceptions(devices: Iterable[str]) -> Iterator[list[Part]]:
     """Keep the default drop for other programs' devices whose names start like meshd's, such as modem0."""
-    for name in names.lookalikes(devices):
-        yield [_interface("iifname", name), _interface("oifname", BRIDGES, "!="), _DROP]
-        yield [_interface("iifname", BRIDGES, "!="), _interface("oifname", name), _DROP]
+    for name in names.similar_foreign_names(devices):
+        yield [_interface_match("iifname", name), _interface_match("oifname", BRIDGES, "!="), _DROP]
+        yield [_interface_match("iifname", BRIDGES, "!="), _interface_match("oifname", name), _DROP]
 
 
-def _interface(way: str, name: str, op: str = "==") -> Part:
+def _interface_match(way: str, name: str, op: str = "==") -> Part:
     return _match({"meta": {"key": way}}, name, op)
 
 

@@ -46,7 +46,7 @@ class DeviceConfiguration(msgspec.Struct, frozen=True):
     advertised: bool = False  # some route or address came from a router advertisement
 
 
-class Move(msgspec.Struct, frozen=True):
+class NicMoveRequest(msgspec.Struct, frozen=True):
     """A request to move a NIC into or out of a bridge."""
 
     nic: str
@@ -60,7 +60,7 @@ class Move(msgspec.Struct, frozen=True):
     restore: bool = False  # also restore the NIC's original addresses and routes that have since been lost
 
 
-def lan_link(cluster: str, bridge_id: bytes, bridge: Bridge) -> Link:
+def desired_bridge_link(cluster: str, bridge_id: bytes, bridge: Bridge) -> Link:
     """Return a LAN bridge's desired device. ``cluster`` is the cluster's short id, for the device's alias."""
     alias = names.lan_bridge_alias(cluster, bridge_id)
     return Link(bridge.name, "bridge", alias, mtu=0, mac=bridge.mac)

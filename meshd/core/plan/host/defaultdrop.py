@@ -29,68 +29,76 @@ class InsertionPoint(NamedTuple):
 
 def insertion_points(base: Mapping[str, Any], rules: Rules) -> list[InsertionPoint]:
     """Return the places before a base chain's default drops. The list is empty if it accepts by default."""
-    found = _find(rules, base["name"], base.get("policy") == "drop", verdicts.MAX_JUMPS)
+    found = _find_default_drop(rules, base["name"], base.get("policy") == "drop", verdicts.MAX_JUMPS)
     if found is None:
         return []
     chain, index = found
     if base["table"] == FIREWALLD:
-        zones = _zone_chains(rules, chain) if base["hook"] == "forward" else ()
-        return [*zones, *_zone_targets(rules, chain, index), _insertion_point(rules, chain, index)]
-    return [_insertion_point(rules, chain, index)._replace(shared=_is_shared(rules, chain, base["name"]))]
+        zones = _firewalld1_zone_drops(rules, chain) if base["hook"] == "forward" else ()
+        return [*zones, *_firewalld2_zone_drops(rules, chain, index), _insertion_point(rules, chain, index)]
+    return [
+        _insertion_point(rules, chain, index)._replace(
+            shared=_has_multiple_callers(rules, chain, base["name"])
+        )
+    ]
 
 
-def _find(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str, int] | None:
+def _find_default_drop(rules: Rules, chain: str, ends_in_drop: bool, jumps: int) -> tuple[str, int] | None:
     """Return the chain and the index of the default drop.
 
     ``ends_in_drop`` says whether a packet that reaches the end of ``chain`` is dropped.
     """
     own = rules.get(chain, ())
-    refusals = ((index, _refusal(rules, rule, jumps)) for index, rule in enumerate(own))
+    refusals = ((index, _unconditional_refusal(rules, rule, jumps)) for index, rule in enumerate(own))
     end, refusal = next((each for each in refusals if each[1]), (len(own), ""))
-    deciding = [index for index, rule in enumerate(own) if not _is_inert(rules, rule, jumps)]
+    deciding = [index for index, rule in enumerate(own) if not _has_no_verdict(rules, rule, jumps)]
     if (end, refusal) == (0, "drop") and len(deciding) > 1:
         return None  # a drop in front of all other rules is an emergency stop, not a default
     for last in [index for index in deciding if index < end][-1:] if jumps else ():
-        action = _unconditional(own[last])
-        target = _target(action)
+        action = _unconditional_action(own[last])
+        target = _jump_target(action)
         falls_through = ends_in_drop and "goto" in action
-        inner = _find(rules, target, falls_through, jumps - 1) if target else None
-        if inner is not None and not _is_explicit(rules, target):
+        inner = _find_default_drop(rules, target, falls_through, jumps - 1) if target else None
+        if inner is not None and not _is_explicit_drop(rules, target):
             return inner
-    return (chain, _start(rules, chain, end)) if ends_in_drop or refusal else None
+    return (chain, _drop_preamble_index(rules, chain, end)) if ends_in_drop or refusal else None
 
 
-def _is_explicit(rules: Rules, chain: str) -> bool:
+def _is_explicit_drop(rules: Rules, chain: str) -> bool:
     """Return whether a chain's final drop is a decision: it ends a list of packets that may return."""
-    return chain == DOCKER_USER or any(map(_returns, rules.get(chain, ())))
+    return chain == DOCKER_USER or any(map(_has_return_statement, rules.get(chain, ())))
 
 
-def _start(rules: Rules, chain: str, end: int) -> int:
+def _drop_preamble_index(rules: Rules, chain: str, end: int) -> int:
     """Return the index of the first rule that only prepares the refusal at index ``end``."""
     start = end
     for index in reversed(range(end)):
         rule = rules[chain][index]
-        inert = _is_inert(rules, rule, verdicts.MAX_JUMPS)
-        if _chooses_rejection(rule) or (inert and _logs(rules, rule, verdicts.MAX_JUMPS)):
+        inert = _has_no_verdict(rules, rule, verdicts.MAX_JUMPS)
+        if _chooses_rejection(rule) or (inert and _logs_packets(rules, rule, verdicts.MAX_JUMPS)):
             start = index
         elif not inert:
             break
     return start
 
 
-def _zone_chains(rules: Rules, default_zone: str) -> Iterator[InsertionPoint]:
+def _firewalld1_zone_drops(rules: Rules, default_zone: str) -> Iterator[InsertionPoint]:
     """Yield the default drops of the other zones of firewalld 1, each of which ends its zone's chain.
 
     The zone ``block`` and those that drop silently are left out, because operators put banned sources there.
     """
-    zones = {target: None for rule in rules.get("filter_FORWARD_ZONES", ()) for target in _targets(rule)}
+    zones = {target: None for rule in rules.get("filter_FORWARD_ZONES", ()) for target in _jump_targets(rule)}
     for zone in zones:
         own = rules.get(zone, ())
-        if zone not in (default_zone, "filter_FWD_block") and own and "reject" in _unconditional(own[-1]):
-            yield _insertion_point(rules, zone, _start(rules, zone, len(own) - 1))
+        if (
+            zone not in (default_zone, "filter_FWD_block")
+            and own
+            and "reject" in _unconditional_action(own[-1])
+        ):
+            yield _insertion_point(rules, zone, _drop_preamble_index(rules, zone, len(own) - 1))
 
 
-def _zone_targets(rules: Rules, chain: str, end: int) -> Iterator[InsertionPoint]:
+def _firewalld2_zone_drops(rules: Rules, chain: str, end: int) -> Iterator[InsertionPoint]:
     """Yield the default drops of the zones of firewalld 2, which writes one for each interface."""
     for index, rule in enumerate(rules[chain][:end]):
         parts = verdicts.significant_parts(rule)
@@ -99,7 +107,9 @@ def _zone_targets(rules: Rules, chain: str, end: int) -> Iterator[InsertionPoint
             and verdicts.is_refusal(parts[1])
             and verdicts.tested_field(parts[0]) in verdicts.INTERFACES
         ):
-            yield _insertion_point(rules, chain, _start(rules, chain, index))._replace(only=parts[0])
+            yield _insertion_point(rules, chain, _drop_preamble_index(rules, chain, index))._replace(
+                only=parts[0]
+            )
 
 
 def _insertion_point(rules: Rules, chain: str, index: int) -> InsertionPoint:
@@ -107,37 +117,37 @@ def _insertion_point(rules: Rules, chain: str, index: int) -> InsertionPoint:
     return InsertionPoint(chain, following[0]["handle"] if following else None)
 
 
-def _is_shared(rules: Rules, chain: str, base: str) -> bool:
+def _has_multiple_callers(rules: Rules, chain: str, base: str) -> bool:
     """Return whether there is more than one way from a base chain of the table into ``chain``."""
     while chain != base:
-        callers = [name for name, own in rules.items() for rule in own if chain in _targets(rule)]
+        callers = [name for name, own in rules.items() for rule in own if chain in _jump_targets(rule)]
         if len(callers) != 1:
             return True
         (chain,) = callers
     return False
 
 
-def _unconditional(rule: Rule) -> Part:
+def _unconditional_action(rule: Rule) -> Part:
     """Return the action of a rule that applies to every new connection from a container, or {}."""
     *conditions, last = verdicts.significant_parts(rule) or [{}]
-    return last if all(map(_is_general, conditions)) else {}
+    return last if all(map(_matches_all_new_connections, conditions)) else {}
 
 
-def _is_general(part: Part) -> bool:
+def _matches_all_new_connections(part: Part) -> bool:
     tested = verdicts.tested_field(part)
     if tested == "meta iifname":
         return bool(part["match"]["op"] == "!=" and part["match"]["right"] == "lo")
     return tested == "ct state" and verdicts.certainly_matches(part["match"], {tested: "new"})
 
 
-def _refusal(rules: Rules, rule: Rule, jumps: int) -> str:
+def _unconditional_refusal(rules: Rules, rule: Rule, jumps: int) -> str:
     """Return "drop" or "reject" if a rule refuses all packets, or calls a chain that does nothing else."""
-    action = _unconditional(rule)
-    if (target := _target(action)) and jumps and not _is_explicit(rules, target):
+    action = _unconditional_action(rule)
+    if (target := _jump_target(action)) and jumps and not _is_explicit_drop(rules, target):
         called = rules.get(target, ())
-        deciding = (each for each in called if not _is_inert(rules, each, jumps - 1))
+        deciding = (each for each in called if not _has_no_verdict(rules, each, jumps - 1))
         for each in deciding:
-            if (found := _refusal(rules, each, jumps - 1)) or not _chooses_rejection(each):
+            if (found := _unconditional_refusal(rules, each, jumps - 1)) or not _chooses_rejection(each):
                 return found
     return next(iter(action)) if verdicts.is_refusal(action) else ""
 
@@ -147,42 +157,42 @@ def _chooses_rejection(rule: Rule) -> bool:
     *conditions, last = verdicts.significant_parts(rule) or [{}]
     return "reject" in last and all(
         ("limit" in part and not part["limit"].get("inv"))
-        or verdicts.extension(part, "match") in ("limit", "recent")
+        or verdicts.iptables_extension_name(part, "match") in ("limit", "recent")
         or verdicts.tested_field(part) == "meta pkttype"
         or (verdicts.tested_field(part) in verdicts.PROTOCOLS and part["match"]["right"] in ("tcp", "udp"))
         for part in conditions
     )
 
 
-def _is_inert(rules: Rules, rule: Rule, jumps: int) -> bool:
+def _has_no_verdict(rules: Rules, rule: Rule, jumps: int) -> bool:
     """Return whether a rule can neither accept nor refuse a packet, nor end its chain."""
     for part in verdicts.significant_parts(rule):
         if "jump" in part:
-            called = (each for each in rules.get(_target(part), ()) if not _returns(each))
-            return bool(jumps) and all(_is_inert(rules, each, jumps - 1) for each in called)
-        if not ("match" in part or "limit" in part or verdicts.extension(part, "match")):
+            called = (each for each in rules.get(_jump_target(part), ()) if not _has_return_statement(each))
+            return bool(jumps) and all(_has_no_verdict(rules, each, jumps - 1) for each in called)
+        if not ("match" in part or "limit" in part or verdicts.iptables_extension_name(part, "match")):
             return False
     return True
 
 
-def _returns(rule: Rule) -> bool:
+def _has_return_statement(rule: Rule) -> bool:
     return any("return" in part for part in rule.get("expr", ()))
 
 
-def _logs(rules: Rules, rule: Rule, jumps: int) -> bool:
-    called = (each for target in _targets(rule) if jumps for each in rules.get(target, ()))
-    return verdicts.logs(rule) or any(_logs(rules, each, jumps - 1) for each in called)
+def _logs_packets(rules: Rules, rule: Rule, jumps: int) -> bool:
+    called = (each for target in _jump_targets(rule) if jumps for each in rules.get(target, ()))
+    return verdicts.is_logging_rule(rule) or any(_logs_packets(rules, each, jumps - 1) for each in called)
 
 
-def _target(part: Part) -> str:
+def _jump_target(part: Part) -> str:
     """Return the chain that a jump or goto leads to, or "" for any other part of a rule."""
     return str((part.get("jump") or part.get("goto") or {}).get("target", ""))
 
 
-def _targets(rule: Rule) -> list[str]:
+def _jump_targets(rule: Rule) -> list[str]:
     """Return the chains that a rule leads to, also through a verdict map that is written in the rule."""
     found = []
     for part in rule.get("expr", ()):
         entries = part.get("vmap", {}).get("data")
         found += [action for _, action in entries["set"]] if isinstance(entries, dict) else [part]
-    return [target for part in found if (target := _target(part))]
+    return [target for part in found if (target := _jump_target(part))]

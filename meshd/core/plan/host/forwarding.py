@@ -31,7 +31,7 @@ class Device(msgspec.Struct, frozen=True):
     autoconf: bool  # the interface has an address with a limited lifetime, as from SLAAC
 
 
-class Forwarding(msgspec.Struct, frozen=True):
+class ForwardingSettings(msgspec.Struct, frozen=True):
     """The kernel's forwarding settings."""
 
     v4: bool  # from net.ipv4.conf.all
@@ -40,7 +40,7 @@ class Forwarding(msgspec.Struct, frozen=True):
     limited: frozenset[int] = frozenset()  # the IP versions that meshd's table limits (transit.py)
 
 
-def advice(seen: Forwarding, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[Alarm]:
+def advice(seen: ForwardingSettings, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[Alarm]:
     """Return one alarm per problem, including the command that fixes it.
 
     ``v4_networks`` and ``v6_networks`` name the local networks that need external access. Each is iterated

@@ -25,7 +25,7 @@ NM_METRIC = 100
 """NetworkManager's default route metric for Ethernet. A second NIC gets 101, and a bridge 425."""
 
 
-class Owner(msgspec.Struct, frozen=True):
+class InterfaceManager(msgspec.Struct, frozen=True):
     """The program that manages an interface."""
 
     program: str
@@ -37,45 +37,45 @@ class Owner(msgspec.Struct, frozen=True):
     watches: bool = False
 
 
-def _settings(text: str) -> dict[str, str]:
+def _parse_key_values(text: str) -> dict[str, str]:
     pairs = (line.partition("=") for line in text.splitlines())
     return {key.strip(): value.strip() for key, _, value in pairs}
 
 
-def networkd(state: str) -> Owner | None:
+def networkd(state: str) -> InterfaceManager | None:
     """Parse /run/systemd/netif/links/IFINDEX. Returns None if networkd does not manage the interface."""
-    said = _settings(state)
+    said = _parse_key_values(state)
     file = said.get("NETWORK_FILE", "")
     if said.get("ADMIN_STATE") in ("configured", "configuring", "failed", "linger") and file:
-        return by_networkd(file)
+        return manager_of_networkd_file(file)
     return None
 
 
-def by_networkd(file: str) -> Owner:
+def manager_of_networkd_file(file: str) -> InterfaceManager:
     """Return the program behind a systemd-networkd file: netplan if it generated the file, else networkd."""
-    return Owner(NETPLAN if "netplan" in file else NETWORKD, file)
+    return InterfaceManager(NETPLAN if "netplan" in file else NETWORKD, file)
 
 
-def network_manager(state: str) -> Owner | None:
+def parse_network_manager_state(state: str) -> InterfaceManager | None:
     """Parse /run/NetworkManager/devices/IFINDEX. Returns None if the interface has no active profile."""
-    said = _settings(state)
+    said = _parse_key_values(state)
     if said.get("managed") == "true" and said.get("connection-uuid"):
         metric = said.get("route-metric-default-effective", "")
-        return Owner(
+        return InterfaceManager(
             NETWORK_MANAGER, said["connection-uuid"], metric=int(metric) if metric.isdecimal() else NM_METRIC
         )
     return None
 
 
-def ifupdown(text: str, file: str, device: str) -> Owner | None:
+def ifupdown(text: str, file: str, device: str) -> InterfaceManager | None:
     """Parse an interfaces(5) file. Returns None if it does not configure the interface."""
     methods = [
         m[2] for m in re.finditer(r"(?m)^[ \t]*iface[ \t]+(\S+)[ \t]+\S+[ \t]+(\S+)", text) if m[1] == device
     ]
-    return Owner(IFUPDOWN, file, dhcp="dhcp" in methods) if methods else None
+    return InterfaceManager(IFUPDOWN, file, dhcp="dhcp" in methods) if methods else None
 
 
-def ifupdown_ports(text: str, bridge: str) -> bool:
+def ifupdown_creates_bridge(text: str, bridge: str) -> bool:
     """Return whether an interfaces(5) file creates the bridge."""
     stanza = ""
     for line in text.splitlines():
@@ -87,7 +87,7 @@ def ifupdown_ports(text: str, bridge: str) -> bool:
     return False
 
 
-def sources(text: str, folder: str, present: Iterable[str]) -> list[str]:
+def ifupdown_included_files(text: str, folder: str, present: Iterable[str]) -> list[str]:
     """Return the paths in ``present`` that an interfaces(5) file in ``folder`` includes."""
     found: list[str] = []
     for kind, pattern in re.findall(r"(?m)^[ \t]*(source|source-directory)[ \t]+(\S+)", text):
@@ -98,13 +98,13 @@ def sources(text: str, folder: str, present: Iterable[str]) -> list[str]:
     return found
 
 
-def makes_bridge(netdev: str, bridge: str) -> bool:
+def netdev_creates_bridge(netdev: str, bridge: str) -> bool:
     """Return whether a networkd .netdev file creates a bridge with this name."""
-    said = _settings(netdev)
+    said = _parse_key_values(netdev)
     return said.get("Kind") == "bridge" and said.get("Name") == bridge
 
 
-def describe_owner(owner: Owner, device: str) -> str:
+def describe_owner(owner: InterfaceManager, device: str) -> str:
     """Return a phrase that says which program manages an interface."""
     where = f"connection {owner.file}" if owner.program == NETWORK_MANAGER else owner.file
     return (
@@ -112,7 +112,7 @@ def describe_owner(owner: Owner, device: str) -> str:
     )
 
 
-def have_it_make(owner: Owner, bridge: str, nic: str, mac: str) -> list[str]:
+def create_bridge_instructions(owner: InterfaceManager, bridge: str, nic: str, mac: str) -> list[str]:
     """Return instructions for creating a bridge with the network manager that manages the NIC ``nic``.
 
     The first line is a heading. The others are commands to run as root.
@@ -138,7 +138,7 @@ def have_it_make(owner: Owner, bridge: str, nic: str, mac: str) -> list[str]:
         as_is = f"bridge.stp no bridge.mac-address {mac} connection.autoconnect no"
         show = f"nmcli -e no -t -f ipv4,ipv6 connection show {old} | grep -v ':$'"
         arguments = f"sed 's/metric:-1$/metric:{owner.metric}/; s/:/\\n/'"
-        add_port, start_port = _nmcli_port(bridge, nic)
+        add_port, start_port = _nmcli_port_commands(bridge, nic)
         return [
             *lines,
             f"nmcli connection add type bridge con-name {name} ifname {name} {as_is}",
@@ -151,34 +151,36 @@ def have_it_make(owner: Owner, bridge: str, nic: str, mac: str) -> list[str]:
     # Copy the addresses, routes and DHCP settings: every section except [Match] and [Link].
     rest = f"awk '/^\\[/ {{ other = /^\\[(Match|Link)\\]/ }} !other' {quote(owner.file)}"
     place = _earlier_path_prefix(owner.file, f"{bridge}.network", f"{bridge}-{nic}.network")
-    match = _printf(f"[Match]\nName={bridge}\n\n")
+    match = _printf_command(f"[Match]\nName={bridge}\n\n")
     return [
         *lines,
-        _write(f"{place}{bridge}.netdev", f"[NetDev]\nName={bridge}\nKind=bridge\nMACAddress={mac}\n"),
+        _write_file_command(
+            f"{place}{bridge}.netdev", f"[NetDev]\nName={bridge}\nKind=bridge\nMACAddress={mac}\n"
+        ),
         f"{{ {match}; {rest}; }} >{quote(f'{place}{bridge}.network')}",
-        *_networkd_port(place, bridge, nic),
+        *_networkd_port_commands(place, bridge, nic),
     ]
 
 
-def _nmcli_port(bridge: str, nic: str) -> tuple[str, str]:
+def _nmcli_port_commands(bridge: str, nic: str) -> tuple[str, str]:
     """Return two nmcli commands: one defines the connection for a bridge port, and the other starts it."""
     name = quote(f"{bridge}-{nic}")
     add = f"nmcli connection add type ethernet con-name {name} ifname {quote(nic)} master {quote(bridge)}"
     return add, f"nmcli connection up {name}"
 
 
-def _networkd_port(place: str, bridge: str, nic: str) -> list[str]:
+def _networkd_port_commands(place: str, bridge: str, nic: str) -> list[str]:
     """Return the commands that make networkd add a port to a bridge. ``place`` is the file's path prefix."""
     text = f"[Match]\nName={nic}\n\n[Network]\nBridge={bridge}\n"
-    return [_write(f"{place}{bridge}-{nic}.network", text), "networkctl reload"]
+    return [_write_file_command(f"{place}{bridge}-{nic}.network", text), "networkctl reload"]
 
 
-def _printf(text: str) -> str:
+def _printf_command(text: str) -> str:
     return shell.command("printf", text.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n"))
 
 
-def _write(file: str, text: str) -> str:
-    return f"{_printf(text)} >{quote(file)}"
+def _write_file_command(file: str, text: str) -> str:
+    return f"{_printf_command(text)} >{quote(file)}"
 
 
 def _earlier_path_prefix(file: str, *names: str) -> str:
@@ -188,7 +190,7 @@ def _earlier_path_prefix(file: str, *names: str) -> str:
     return f"/etc/systemd/network/{first}"
 
 
-def add_port_there(owner: Owner | None, bridge: str, nic: str) -> list[str]:
+def add_port_instructions(owner: InterfaceManager | None, bridge: str, nic: str) -> list[str]:
     """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
         add = shell.command("ip", "link", "set", nic, "master", bridge)
@@ -196,33 +198,33 @@ def add_port_there(owner: Owner | None, bridge: str, nic: str) -> list[str]:
     if owner.program == NETPLAN:
         return [f"add {nic} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
     if owner.program == NETWORK_MANAGER:
-        add, start = _nmcli_port(bridge, nic)
+        add, start = _nmcli_port_commands(bridge, nic)
         return [f"{add} connection.autoconnect-priority 1", start]
     if owner.program == IFUPDOWN:
         restart = f"ifdown {quote(bridge)}; ifup {quote(bridge)}"
         return [f"add {nic} to bridge_ports of iface {bridge} in {owner.file}, then {restart}"]
-    return _networkd_port("/etc/systemd/network/00-", bridge, nic)
+    return _networkd_port_commands("/etc/systemd/network/00-", bridge, nic)
 
 
-def take_port_out(owner: Owner | None, bridge: str, nic: str) -> str:
+def remove_port_instructions(owner: InterfaceManager | None, bridge: str, nic: str) -> str:
     """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
         return f"remove the port with: {shell.command('ip', 'link', 'set', nic, 'nomaster')}"
     return f"remove {nic} from {bridge} in the configuration of {owner.program}"
 
 
-def unmanage_commands(owner: Owner, bridge: str, nic: str = "") -> list[str]:
+def unmanage_commands(owner: InterfaceManager, bridge: str, nic: str = "") -> list[str]:
     """Return the commands that make a network manager ignore meshd's bridge and the NIC ``nic``."""
     if owner.program == NETWORK_MANAGER:
         names = [name for name in (bridge, nic) if name]
         text = f"[keyfile]\nunmanaged-devices+={';'.join(f'interface-name:{name}' for name in names)}\n"
         file = f"/etc/NetworkManager/conf.d/meshd-{'-'.join(names)}.conf"
-        return [_write(file, text), "nmcli general reload"]
+        return [_write_file_command(file, text), "nmcli general reload"]
     text = f"[Match]\nName={bridge}\n\n[Link]\nUnmanaged=yes\n"
-    return [_write(f"/etc/systemd/network/00-{bridge}.network", text), "networkctl reload"]
+    return [_write_file_command(f"/etc/systemd/network/00-{bridge}.network", text), "networkctl reload"]
 
 
-def boot_advice(owner: Owner, bridge: str, nic: str) -> str:
+def boot_advice(owner: InterfaceManager, bridge: str, nic: str) -> str:
     """Explain how ifupdown's configuration of a NIC interacts with meshd's bridge."""
     text = (
         f"{owner.file} still configures {nic} at boot, and {bridge} then takes it over: do not run ifdown "

@@ -81,10 +81,10 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
     family = wanted.family or (version_of(wanted.before) if wanted.before else 0)
     held = [each for each in held if family in (0, version_of(each.ip)) and not each.loopback]
     if any(each.ip == wanted.before and (each.here or not wanted.bind) for each in held):
-        return _by_default_route(wanted, held) or wanted.before
+        return _corrected_legacy_address(wanted, held) or wanted.before
     others = (*wanted.seeds, *wanted.peers)
     if here := [each for each in held if each.here]:
-        return _on_nic(others, here, source)
+        return _choose_address_on_nic(others, here, source)
     kind = f"IPv{family} address" if family else "address"
     if wanted.bind:
         raise ConfigError(
@@ -123,7 +123,7 @@ def peer_on_other_subnet(
     return None
 
 
-def _by_default_route(wanted: AddressCriteria, held: Sequence[LocalAddress]) -> bytes:
+def _corrected_legacy_address(wanted: AddressCriteria, held: Sequence[LocalAddress]) -> bytes:
     """Return the address to switch to if an earlier version of meshd chose the wrong one, or else b"".
 
     Earlier versions used the default route's address even if the host had joined through another interface.
@@ -150,7 +150,7 @@ def _choose_initial(
         return way.ip
     offered = [each for each in held if each.lasting and each.outward]
     if len({each.nic for each in offered}) == 1:
-        return _on_nic((), offered, source)
+        return _choose_address_on_nic((), offered, source)
     if not offered:
         raise ConfigError(f"gossip.bind: this host has no {kind} that other hosts could reach", SEE)
     those = ", ".join(f"{ipaddress.ip_address(each.ip)} ({each.nic})" for each in offered)
@@ -160,7 +160,7 @@ def _choose_initial(
     )
 
 
-def _on_nic(others: Iterable[bytes], held: Sequence[LocalAddress], source: Source) -> bytes:
+def _choose_address_on_nic(others: Iterable[bytes], held: Sequence[LocalAddress], source: Source) -> bytes:
     for _, way in _routed_sources((*others, *ELSEWHERE), held, source, held[0].nic):
         return way.ip
     return next((each.ip for each in held if each.lasting), held[0].ip)

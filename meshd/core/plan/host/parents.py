@@ -28,7 +28,7 @@ class Parent(Nic, frozen=True):
     solicits: Literal["yes", "soon", "no"] = "yes"
 
 
-class Upper(NamedTuple):
+class StackedDevice(NamedTuple):
     """A device that is stacked on an interface, possibly by another program."""
 
     kind: str
@@ -42,7 +42,7 @@ class Upper(NamedTuple):
         return f"{self.kind} {self.name}{' in another network namespace' if self.elsewhere else ''}"
 
 
-class OtherNetwork(NamedTuple):
+class NetworkSharingParent(NamedTuple):
     """Another network that has endpoints on the same parent interface of this host."""
 
     name: str
@@ -55,7 +55,7 @@ class ParentRequest(NamedTuple):
 
     network: Network
     parent: Parent
-    others: Sequence[OtherNetwork]
+    others: Sequence[NetworkSharingParent]
     occupied: bool  # the parent interface already has an endpoint of this network
 
 
@@ -119,7 +119,7 @@ def check(asked: ParentRequest) -> None:
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)
 
 
-def mode_conflict(parent: str, mode: str, found: Upper | None) -> tuple[str, str] | None:
+def mode_conflict(parent: str, mode: str, found: StackedDevice | None) -> tuple[str, str] | None:
     """Return an error and a hint if a new ipvlan could change the mode of the existing ipvlan ``found``."""
     if found is None or found.mode == mode:
         return None
@@ -151,7 +151,7 @@ def warnings(parent: Parent, network: Network) -> list[str]:
     return told
 
 
-def missing_feature(kind: str) -> Unavailable:
+def unsupported_device_error(kind: str) -> Unavailable:
     """Return the error for a device kind that the kernel does not support."""
     return Unavailable(
         f"this host's kernel has no {FEATURES[kind]} ({MODULES[kind]}); nothing was changed",
@@ -159,7 +159,7 @@ def missing_feature(kind: str) -> Unavailable:
     )
 
 
-def check_carrier(carrier: Parent, network: str, wanted: str) -> None:
+def check_vlan_parent(carrier: Parent, network: str, wanted: str) -> None:
     """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on the NIC ``carrier``."""
     if carrier.missing:
         wrong = "does not exist on this host"

@@ -26,7 +26,7 @@ SERVERS = dict(zip(("ip", "ip6"), NAME_SERVERS, strict=True))
 """The name server's address by nft family."""
 
 
-class Allow(NamedTuple):
+class SuggestedAcceptRule(NamedTuple):
     """An accept rule to suggest, independent of any firewall's syntax. An empty field matches any packet."""
 
     in_device: str = ""  # a final "*" matches any suffix
@@ -54,7 +54,9 @@ class Remedy(NamedTuple):
         return " && ".join(self.commands)
 
 
-def for_chain(chain: Chain, table_chains: Iterable[str], hook: str, allow: Allow) -> Remedy:
+def remedy_for_chain(
+    chain: Chain, table_chains: Iterable[str], hook: str, allow: SuggestedAcceptRule
+) -> Remedy:
     """Choose the program that manages a base chain, and return its commands for an accept rule.
 
     ``table_chains`` names all chains of the same table, which reveal whether ufw manages it.
@@ -66,7 +68,7 @@ def for_chain(chain: Chain, table_chains: Iterable[str], hook: str, allow: Allow
     return insert_rule(chain, allow)
 
 
-def insert_rule(chain: Chain, allow: Allow) -> Remedy:
+def insert_rule(chain: Chain, allow: SuggestedAcceptRule) -> Remedy:
     """Return the iptables or nft commands that insert an accept rule at the start of a chain."""
     tables = ("filter", "raw", "mangle") if allow.name_table else ("filter",)
     if chain.family in ("ip", "ip6") and chain.table in tables and chain.chain.isupper():
@@ -75,20 +77,20 @@ def insert_rule(chain: Chain, allow: Allow) -> Remedy:
     return Remedy("nft", f"chain {chain}", [_nft_command(chain, allow)])
 
 
-def insert_legacy_rule(chain: Chain, allow: Allow) -> str:
+def insert_legacy_rule(chain: Chain, allow: SuggestedAcceptRule) -> str:
     """Return the command for a chain whose ``family`` is iptables-legacy or ip6tables-legacy."""
     return " && ".join(_iptables_commands(chain.family, chain, allow))
 
 
-def trust_bridges(*, outranked: bool = False) -> str:
+def firewalld_trust_commands(*, outranked: bool = False) -> str:
     """Return the commands that put meshd's bridges into firewalld's trusted zone, now and permanently.
 
     ``outranked`` means that another firewalld zone matches the containers by source address, which takes
     precedence.
     """
-    trust = _trust(f"{BRIDGE}*")
+    trust = _trusted_zone_options(f"{BRIDGE}*")
     if not outranked:
-        return _now_and_permanently(trust)
+        return _runtime_and_permanent_command(trust)
     first = "firewall-cmd --permanent --zone=trusted --set-priority=-1"
     return f"{first} && firewall-cmd --permanent {trust} && {RELOAD_FIREWALLD}"
 
@@ -100,7 +102,7 @@ def is_strict_forwarding(chain: Chain, rule: Rule | None) -> bool:
     return rule["chain"] in ("filter_FORWARD_dnat", "filter_INPUT_dnat")
 
 
-def allow_translated(ports: str, protocol: str, *, local: bool = False) -> str:
+def strict_forwarding_exemption(ports: str, protocol: str, *, local: bool = False) -> str:
     """Return the command that exempts ports from StrictForwardPorts. ``local`` is for redirects to the host.
 
     firewalld accepts DNAT only for ports that it has a forward-port rule for. This rule never translates
@@ -126,27 +128,27 @@ def port_range(ports: range, separator: str) -> str:
     return separator.join(map(str, dict.fromkeys([*ports[:1], *ports[-1:]])))
 
 
-def _firewalld_commands(hook: str, allow: Allow) -> list[str]:
+def _firewalld_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
     if allow.in_device:
-        return [_now_and_permanently(_trust(allow.in_device))]
+        return [_runtime_and_permanent_command(_trusted_zone_options(allow.in_device))]
     if allow.out_device:
-        commands = [f"firewall-cmd --permanent {_trust(allow.out_device)}"]
+        commands = [f"firewall-cmd --permanent {_trusted_zone_options(allow.out_device)}"]
         if hook == "output":
             commands.append(_HOST_TO_TRUSTED)
         return [*commands, RELOAD_FIREWALLD]
     options = [f"--add-port={ports}/{allow.protocol}" for ports in _port_arguments(allow, "-")]
-    return [_now_and_permanently(" ".join(options))]
+    return [_runtime_and_permanent_command(" ".join(options))]
 
 
-def _trust(device: str) -> str:
+def _trusted_zone_options(device: str) -> str:
     return f"--zone=trusted --add-interface={_iptables_pattern(device)}"
 
 
-def _now_and_permanently(options: str) -> str:
+def _runtime_and_permanent_command(options: str) -> str:
     return f"firewall-cmd --permanent {options} && firewall-cmd {options}"
 
 
-def _ufw_commands(hook: str, allow: Allow) -> list[str]:
+def _ufw_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
     command = "ufw route" if hook == "forward" else "ufw"
     command += " prepend allow" if allow.prepend else " allow"
     arguments = _port_arguments(allow, ":")
@@ -164,7 +166,7 @@ def _ufw_commands(hook: str, allow: Allow) -> list[str]:
     return [command]
 
 
-def _iptables_commands(program: str, chain: Chain, allow: Allow) -> list[str]:
+def _iptables_commands(program: str, chain: Chain, allow: SuggestedAcceptRule) -> list[str]:
     words = [program, "-t", chain.table] if allow.name_table else [program]
     words += ["-I", chain.chain]
     if allow.in_device:
@@ -181,7 +183,7 @@ def _iptables_commands(program: str, chain: Chain, allow: Allow) -> list[str]:
     return [shell.command(*rule, "-j", "ACCEPT") for rule in rules or [words]]
 
 
-def _nft_command(chain: Chain, allow: Allow) -> str:
+def _nft_command(chain: Chain, allow: SuggestedAcceptRule) -> str:
     rule = f"insert rule {chain}"
     if allow.in_device:
         rule += f' iifname "{allow.in_device}"'
@@ -201,7 +203,7 @@ def _nft_command(chain: Chain, allow: Allow) -> str:
     return shell.command("nft", f"{rule} accept")
 
 
-def _port_arguments(allow: Allow, separator: str) -> list[str]:
+def _port_arguments(allow: SuggestedAcceptRule, separator: str) -> list[str]:
     if isinstance(allow.ports, range):
         return [port_range(allow.ports, separator)]
     return [str(port) for port in allow.ports]

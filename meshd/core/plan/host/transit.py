@@ -48,7 +48,7 @@ _CHAINS = f"""\
 """
 
 
-class Guard(Ruleset):
+class ForwardingGuardTable(Ruleset):
     """The table ``inet meshd_transit``."""
 
     def __init__(self) -> None:
@@ -67,5 +67,5 @@ class Guard(Ruleset):
             wanted[self.key("families", _NFPROTO[version])] = b""
             wanted |= {self.key("routers", _NFPROTO[version], name): b"" for name in exempt}
         if wanted:
-            wanted |= {self.key("lookalikes", name): b"" for name in names.lookalikes(devices)}
+            wanted |= {self.key("lookalikes", name): b"" for name in names.similar_foreign_names(devices)}
         self.put("all", wanted)

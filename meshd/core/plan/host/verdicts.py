@@ -1,7 +1,8 @@
 """Predicts how another program's nftables chain treats a packet, from its rules in nft's JSON form.
 
 Jumps, gotos and verdict maps are followed. Some conditions are undecidable: a named set, a rate limit, an
-iptables extension, or a field that the given packet does not specify. ``judge`` has two ways to treat them.
+iptables extension, or a field that the given packet does not specify. ``predict_verdict`` has two ways to
+treat them.
 """
 
 import functools
@@ -33,7 +34,7 @@ class Verdict(NamedTuple):
     rule: Rule | None = None  # the rule that decided; None for the chain's policy
 
 
-class _Outcome(NamedTuple):
+class _PossibleChainOutcomes(NamedTuple):
     """What a chain may do with a packet. If it neither accepts nor returns the packet, it refuses it."""
 
     accepts: bool = False
@@ -41,7 +42,7 @@ class _Outcome(NamedTuple):
     rule: Rule | None = None  # the rule that ends the walk
 
 
-def judge(
+def predict_verdict(
     rules_of: Callable[[str], Sequence[Rule]],
     base: Mapping[str, Any],
     packet: Packet,
@@ -53,23 +54,25 @@ def judge(
     With ``skip_undecidable``, an undecidable rule is taken not to match. Otherwise it may match, and the
     packet counts as accepted unless the chain refuses it either way.
     """
-    outcomes: dict[str, _Outcome] = {}
+    outcomes: dict[str, _PossibleChainOutcomes] = {}
 
-    def outcome_of(action: Part, rule: Rule) -> _Outcome:
+    def outcome_of(action: Part, rule: Rule) -> _PossibleChainOutcomes:
         if call := action.get("jump") or action.get("goto"):
             chain = call["target"]
             if chain not in outcomes:
-                outcomes[chain] = _Outcome(returns=True)  # chains read at different times may form a loop
+                outcomes[chain] = _PossibleChainOutcomes(
+                    returns=True
+                )  # chains read at different times may form a loop
                 outcomes[chain] = walk(chain)
             return outcomes[chain]
         if "return" in action:
-            return _Outcome(returns=True)
-        return _Outcome(accepts=not is_refusal(action), rule=rule)
+            return _PossibleChainOutcomes(returns=True)
+        return _PossibleChainOutcomes(accepts=not is_refusal(action), rule=rule)
 
-    def walk(chain: str) -> _Outcome:
+    def walk(chain: str) -> _PossibleChainOutcomes:
         returns = False
         for rule in rules_of(chain):
-            for action, is_certain in _actions(rule, packet, skip_undecidable=skip_undecidable):
+            for action, is_certain in _verdict_statements(rule, packet, skip_undecidable=skip_undecidable):
                 outcome = outcome_of(action, rule)
                 if outcome.accepts:
                     return outcome
@@ -77,8 +80,8 @@ def judge(
                     continue
                 returns |= outcome.returns
                 if is_certain:
-                    return _Outcome(returns=returns, rule=outcome.rule)
-        return _Outcome(returns=True)
+                    return _PossibleChainOutcomes(returns=returns, rule=outcome.rule)
+        return _PossibleChainOutcomes(returns=True)
 
     outcome = walk(base["name"])
     return Verdict(outcome.accepts or (outcome.returns and base.get("policy") != "drop"), outcome.rule)
@@ -97,7 +100,7 @@ def tests_source(rule: Rule) -> bool:
 
 def tested_field(part: Part) -> str:
     """Name the packet field that a part of a rule compares, or return "" if it is no simple match."""
-    return _field(part["match"]["left"]) if "match" in part else ""
+    return _packet_field_name(part["match"]["left"]) if "match" in part else ""
 
 
 def is_refusal(part: Part) -> bool:
@@ -105,12 +108,15 @@ def is_refusal(part: Part) -> bool:
     return "drop" in part or "reject" in part
 
 
-def logs(rule: Rule) -> bool:
+def is_logging_rule(rule: Rule) -> bool:
     """Return whether a rule logs packets."""
-    return any("log" in part or extension(part, "target") in _LOG_EXTENSIONS for part in rule.get("expr", ()))
+    return any(
+        "log" in part or iptables_extension_name(part, "target") in _LOG_EXTENSIONS
+        for part in rule.get("expr", ())
+    )
 
 
-def extension(part: Part, kind: str) -> str:
+def iptables_extension_name(part: Part, kind: str) -> str:
     """Return the name of the iptables "match" or "target" that a part of a rule is, or ""."""
     used = part.get("xt")
     return str(used["name"]) if isinstance(used, dict) and used.get("type") == kind else ""
@@ -120,13 +126,17 @@ def significant_parts(rule: Rule) -> list[Part]:
     """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
     parts: list[Part] = []
     for part in rule.get("expr", ()):
-        target = extension(part, "target")
-        if not (_NEUTRAL & part.keys() or target in _LOG_EXTENSIONS or extension(part, "match") == "comment"):
+        target = iptables_extension_name(part, "target")
+        if not (
+            _NEUTRAL & part.keys()
+            or target in _LOG_EXTENSIONS
+            or iptables_extension_name(part, "match") == "comment"
+        ):
             parts.append({"reject": None} if target == "REJECT" else part)
     return parts
 
 
-def _actions(rule: Rule, packet: Packet, *, skip_undecidable: bool) -> Iterable[tuple[Part, bool]]:
+def _verdict_statements(rule: Rule, packet: Packet, *, skip_undecidable: bool) -> Iterable[tuple[Part, bool]]:
     """Return the verdict statements of a rule to follow, and whether each certainly applies."""
     parts = significant_parts(rule)
     if not skip_undecidable:
@@ -135,7 +145,9 @@ def _actions(rule: Rule, packet: Packet, *, skip_undecidable: bool) -> Iterable[
         # Assume that the packet is within a rate limit, or for a local address. Chains such as ufw's
         # ``ufw-not-local`` return for those packets, and drop the rest.
         parts = [
-            part for part in parts if "limit" not in part and extension(part, "match") not in _USUALLY_TRUE
+            part
+            for part in parts
+            if "limit" not in part and iptables_extension_name(part, "match") not in _USUALLY_TRUE
         ]
     return [(action, True) for action, is_certain in _possible_actions(parts, packet) if is_certain]
 
@@ -145,13 +157,15 @@ def _possible_actions(parts: Sequence[Part], packet: Packet) -> Iterator[tuple[P
     for part in parts:
         if _VERDICTS & part.keys():
             yield part, is_certain
-        elif "queue" in part or extension(part, "target") == "NFQUEUE":  # another program decides
+        elif (
+            "queue" in part or iptables_extension_name(part, "target") == "NFQUEUE"
+        ):  # another program decides
             yield {"accept": None}, False
         elif "vmap" in part:
             yield from _vmap_actions(part["vmap"], packet, is_certain=is_certain)
         elif _lacks_header(packet, tested_field(part).partition(" ")[0]):
             return
-        elif "match" not in part or (holds := decide(part["match"], packet)) is None:
+        elif "match" not in part or (holds := evaluate_match(part["match"], packet)) is None:
             is_certain = False
         elif not holds:
             return
@@ -162,7 +176,7 @@ def _vmap_actions(vmap: Part, packet: Packet, *, is_certain: bool) -> Iterator[t
         yield {"accept": None}, False
         return
     for key, action in vmap["data"]["set"]:
-        holds = decide({"op": "==", "left": vmap["key"], "right": key}, packet)
+        holds = evaluate_match({"op": "==", "left": vmap["key"], "right": key}, packet)
         if holds is not False and "continue" not in action:
             yield action, is_certain and holds is True
 
@@ -176,27 +190,27 @@ def _lacks_header(packet: Packet, protocol: str) -> bool:
 
 def certainly_matches(condition: Mapping[str, Any], packet: Packet) -> bool:
     """Return whether a packet certainly satisfies a match."""
-    return decide(condition, packet) is True
+    return evaluate_match(condition, packet) is True
 
 
-def decide(condition: Mapping[str, Any], packet: Packet) -> bool | None:
+def evaluate_match(condition: Mapping[str, Any], packet: Packet) -> bool | None:
     """Return whether a packet satisfies a match, or None if that cannot be decided."""
     if isinstance(flags := packet.get("tcp flags"), int):
         match condition["left"]:
-            case {"&": [left, mask]} if _field(left) == "tcp flags":
-                return _decide_flags(condition, flags, _flag_bits(mask))
-            case left if _field(left) == "tcp flags":
-                return _decide_flags(condition, flags, 0xFF)
-    value = packet.get(_field(condition["left"]))
+            case {"&": [left, mask]} if _packet_field_name(left) == "tcp flags":
+                return _evaluate_flags_match(condition, flags, _flag_bits(mask))
+            case left if _packet_field_name(left) == "tcp flags":
+                return _evaluate_flags_match(condition, flags, 0xFF)
+    value = packet.get(_packet_field_name(condition["left"]))
     wanted = condition["right"]
     is_named_set = isinstance(wanted, str) and wanted.startswith("@")
     if value is None or is_named_set or condition["op"] not in ("==", "!=", "in"):
         return None
-    equal = _equals(value, wanted)
+    equal = _field_equals(value, wanted)
     return None if equal is None else equal != (condition["op"] == "!=")
 
 
-def _decide_flags(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
+def _evaluate_flags_match(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
     if mask is None or (wanted := _flag_bits(condition["right"])) is None:
         return None
     equal = flags & mask == wanted
@@ -215,7 +229,7 @@ def _flag_bits(listed: object) -> int | None:
     return listed if isinstance(listed, int) else None
 
 
-def _field(expression: object) -> str:
+def _packet_field_name(expression: object) -> str:
     """Name the packet field that an expression reads; "" for anything more complex."""
     match expression:
         case {"meta": {"key": key}}:
@@ -231,16 +245,16 @@ def _field(expression: object) -> str:
     return ""
 
 
-def _equals(value: str | int, wanted: object) -> bool | None:
+def _field_equals(value: str | int, wanted: object) -> bool | None:
     """Compare a field with the right side of a match. Return None if the two cannot be compared."""
     match wanted:
         case {"set": [*members]} | [*members]:
-            found = {_equals(value, member) for member in members}
+            found = {_field_equals(value, member) for member in members}
             return True in found or (None if None in found else False)
         case {"elem": {"val": member}}:  # a set element with a counter or a comment
-            return _equals(value, member)
+            return _field_equals(value, member)
         case dict():
-            return _within(value, wanted)
+            return _is_in_range(value, wanted)
         case str() if wanted.endswith("*"):
             return str(value).startswith(wanted[:-1])
         case "0" if isinstance(value, bool):  # nft lists ``fib ... oif 0`` with a string
@@ -248,7 +262,7 @@ def _equals(value: str | int, wanted: object) -> bool | None:
     return value == wanted
 
 
-def _within(value: str | int, wanted: object) -> bool | None:
+def _is_in_range(value: str | int, wanted: object) -> bool | None:
     """Return whether a field is in a range of numbers or addresses, or None for any other expression."""
     with suppress(ValueError):  # nft also has prefixes and ranges of ports, protocols and interface names
         match value, wanted:

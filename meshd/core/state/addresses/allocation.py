@@ -21,7 +21,7 @@ from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.grants import Block, GrantBook
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
-from meshd.core.state.addresses.spans import aligned_blocks, count
+from meshd.core.state.addresses.spans import aligned_blocks, count_in_range
 from meshd.core.state.addresses.usage import NetworkUse, Usage
 from meshd.errors import AddressInUse, BadRequest, Unavailable
 from meshd.model import EndpointId, HostId
@@ -50,7 +50,7 @@ class NeedBlock(Unavailable):
         self.size = size
 
 
-class Full(Unavailable):
+class AddressesExhausted(Unavailable):
     """No host has a free address: all ``usable`` addresses are in use."""
 
     def __init__(self, name: str, usable: int) -> None:
@@ -116,13 +116,13 @@ def choose(
         return _choose_requested(space, book, use, me, want, mine, tried, name_of)
     all_blocks = book.owned(space.network, me)
     owned = [block for block in all_blocks if block.grant not in book.provisional]
-    if (index := _never_used(space, owned, use)) is not None:
+    if (index := _never_used_index(space, owned, use)) is not None:
         return index
     cooled = _least_recently_released(space, owned, use)
     if cooled is not None and now - use.released[cooled] >= COOLDOWN_S:
         return cooled
     others = [holding for holding in free_space_by_owner(space, book, usage) if holding.owner != me]
-    kept = _kept_for_return(space, owned, use)
+    kept = _reserved_for_absent_containers(space, owned, use)
     is_hoarding = len(kept) * (len(others) + 1) > KEPT_SHARE * (space.auto[1] - space.auto[0])
     if is_hoarding and not use.is_cooling_down(kept[0], now):
         return kept[0]
@@ -130,8 +130,8 @@ def choose(
     if askable:
         what = f"this host has no free address in network {space.name}"
         raise NeedBlock(what, askable, size=space.size)
-    inherited = (_never_used(space, all_blocks, use), _least_recently_released(space, all_blocks, use))
-    for last in (cooled, *kept[:1], *inherited, *_kept_for_return(space, all_blocks, use)[:1]):
+    inherited = (_never_used_index(space, all_blocks, use), _least_recently_released(space, all_blocks, use))
+    for last in (cooled, *kept[:1], *inherited, *_reserved_for_absent_containers(space, all_blocks, use)[:1]):
         if last is not None:
             return last
     raise _exhausted_error(space, book, [holding for holding in others if holding.free], name_of)
@@ -175,7 +175,7 @@ def _choose_requested(
     if owner in tried:
         raise Unavailable(
             f"{ip} is in a block owned by {name_of(owner)}, which did not transfer it",
-            f"choose another address, or bring {_bring_back_hint(name_of(owner))}",
+            f"choose another address, or bring {_restore_host_hint(name_of(owner))}",
         )
     raise NeedBlock(f"{ip} is in a block owned by {name_of(owner)}", [owner], size=1)
 
@@ -196,14 +196,14 @@ def _no_owner_error(
     )
 
 
-def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
+def _never_used_index(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
     """Return an index in ``owned`` that no endpoint has ever used, or None.
 
     Blocks that were transferred most often are used up first, because a block can be transferred only a
     limited number of times.
     """
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
-        for index in range(*space.auto_part(block.start, block.end)):
+        for index in range(*space.clip_to_auto_range(block.start, block.end)):
             is_new = index not in use.holders and index not in use.released and index not in use.kept
             if is_new and _is_allocatable(space, index):
                 return index
@@ -211,12 +211,12 @@ def _never_used(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int |
 
 
 def _is_allocatable(space: IndexSpace, index: int) -> bool:
-    return space.why_reserved(index) is None and not space.looks_like_network(index)
+    return space.why_reserved(index) is None and not space.ends_in_zero(index)
 
 
 def _least_recently_released(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
     """Find the index in ``owned`` that has been free the longest."""
-    parts = [space.auto_part(block.start, block.end) for block in owned]
+    parts = [space.clip_to_auto_range(block.start, block.end) for block in owned]
     free = (
         (at, index)
         for index, at in use.released.items()
@@ -228,9 +228,9 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
     return min(free, default=(0.0, None))[1]
 
 
-def _kept_for_return(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
+def _reserved_for_absent_containers(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
     """List the free indices in ``owned`` that are kept for absent containers, lowest rank first."""
-    parts = [space.auto_part(block.start, block.end) for block in owned]
+    parts = [space.clip_to_auto_range(block.start, block.end) for block in owned]
     free = (
         index
         for index in use.kept
@@ -241,7 +241,7 @@ def _kept_for_return(space: IndexSpace, owned: list[Block], use: NetworkUse) -> 
     return sorted(free, key=lambda index: max(use.kept[index]))
 
 
-def _bring_back_hint(name: str) -> str:
+def _restore_host_hint(name: str) -> str:
     return f"{name} back; if it is permanently off: {shell.forget(name)}"
 
 
@@ -255,14 +255,14 @@ def _exhausted_error(
         told = ", ".join(named) + (f", and {rest} more hosts have free addresses" if rest else "")
         return Unavailable(
             f"no free address of network {space.name} is reachable: {told}",
-            f"remove endpoints on this host, or bring {_bring_back_hint(name_of(others[0].owner))}",
+            f"remove endpoints on this host, or bring {_restore_host_hint(name_of(others[0].owner))}",
         )
     if next(book.blocks(space.network), None) is None:
         return Unavailable(
             f"the owners of the addresses of network {space.name} are not known yet",
             "retry once this host has synced with the other hosts",
         )
-    return Full(space.name, space.usable(*space.auto))
+    return AddressesExhausted(space.name, space.usable(*space.auto))
 
 
 def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
@@ -273,7 +273,7 @@ def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> lis
     givable: Counter[HostId] = Counter()
     for owner, block in book.blocks(space.network):
         if owner is not None and owner not in nobody:
-            part = _count_free(space, used, *space.auto_part(block.start, block.end))
+            part = _count_free(space, used, *space.clip_to_auto_range(block.start, block.end))
             free[owner] += part
             givable[owner] += part if block.depth < GRANT_DEPTH_MAX else 0
     found = [FreeSpace(owner, free[owner], givable[owner]) for owner in free]
@@ -283,7 +283,7 @@ def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> lis
 def _count_free(space: IndexSpace, used: Sequence[int], start: int, end: int) -> int:
     """Count the indices in ``[start, end)`` that can be allocated and are not in ``used``."""
     # The difference can be negative: ``usable`` omits addresses ending in .0, but ``used`` may list them.
-    return max(0, space.usable(start, end) - count(used, start, end))
+    return max(0, space.usable(start, end) - count_in_range(used, start, end))
 
 
 def is_running_low(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
@@ -293,11 +293,11 @@ def is_running_low(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId,
     are free. Recently released indices count as used, which matters on hosts that replace containers quickly.
     """
     use = usage.of(space.network)
-    parts = [space.auto_part(block.start, block.end) for block in book.owned(space.network, me)]
+    parts = [space.clip_to_auto_range(block.start, block.end) for block in book.owned(space.network, me)]
     usable = sum(space.usable(*part) for part in parts)
     cooling = sorted(i for i in use.released if i not in use.holders and use.is_cooling_down(i, now))
     reserved = [i for i in space.reserved if i in use.holders or use.is_cooling_down(i, now)]
-    taken = sum(count(use.used, *part) + count(cooling, *part) for part in parts)
+    taken = sum(count_in_range(use.used, *part) + count_in_range(cooling, *part) for part in parts)
     free = usable - taken + sum(start <= i < end for i in reserved for start, end in parts)
     return free < usable * LOW_WATER or not usable
 

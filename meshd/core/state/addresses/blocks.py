@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.grants import Block, GrantBook, grant_item
 from meshd.core.state.addresses.layout import IndexSpace
-from meshd.core.state.addresses.spans import floor_power_of_two, gaps, highest_aligned
+from meshd.core.state.addresses.spans import floor_power_of_two, gaps, largest_aligned_block
 from meshd.core.state.addresses.successors import choose_successors
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
@@ -21,7 +21,9 @@ DEAL_SHARE = 0.5  # the share of a new network's addresses that its creator gran
 BLOCK_MAX_FIRST = 64  # the most indices in the first block that a host requests; see ``block_size``
 
 
-def genesis(network_id: NetworkId, size: int, creator: HostId, live_hosts: Sequence[HostId]) -> Item:
+def create_root_grant(
+    network_id: NetworkId, size: int, creator: HostId, live_hosts: Sequence[HostId]
+) -> Item:
     """Create a network's first grant, which gives the indices ``[0, size)`` to the network's creator.
 
     Up to two other live hosts are named as successors.
@@ -100,17 +102,17 @@ def transfer(
     for grant in _resendable_grants(book, space, me, to):
         start = grant.start
         end = grant.start + grant.size
-        usable = grant.size > 1 and space.usable(*space.auto_part(start, end))
+        usable = grant.size > 1 and space.usable(*space.clip_to_auto_range(start, end))
         if usable and not any(start <= index < end for index in busy):
             # The requester uses no address of this earlier grant, so it probably never received the grant.
             return [grant_item(grant)]
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
     for leaf in book.owned(space.network, me):
-        parts = gaps(*space.auto_part(leaf.start, leaf.end), barriers)
+        parts = gaps(*space.clip_to_auto_range(leaf.start, leaf.end), barriers)
         free += [(leaf, start, end) for start, end in parts if space.usable(start, end)]
     if not free:
-        raise Unavailable(_nothing_to_give(book, space, me), "ask another owner, or remove endpoints")
+        raise Unavailable(_no_free_block_message(book, space, me), "ask another owner, or remove endpoints")
 
     def reluctance(leaf: Block) -> tuple[bool, bool]:
         return leaf.grant in book.provisional, leaf.depth >= GRANT_DEPTH_MAX
@@ -140,9 +142,9 @@ def _block_score(block: Block, gap: int) -> tuple[int, int, int, int]:
 
 def _choose_block(space: IndexSpace, start: int, end: int, most: int) -> tuple[int, int] | None:
     """Choose a block of at most ``most`` indices in a free range, avoiding one with no usable address."""
-    cut = highest_aligned(start, end, most)
+    cut = largest_aligned_block(start, end, most)
     if cut is not None and not space.usable(cut[0], cut[0] + cut[1]):
-        cut = highest_aligned(start, cut[0], most)
+        cut = largest_aligned_block(start, cut[0], most)
     return cut
 
 
@@ -194,7 +196,7 @@ def _resendable_grants(book: GrantBook, space: IndexSpace, me: HostId, to: HostI
             yield grant
 
 
-def _nothing_to_give(book: GrantBook, space: IndexSpace, me: HostId) -> str:
+def _no_free_block_message(book: GrantBook, space: IndexSpace, me: HostId) -> str:
     if not book.owned(space.network, me):
         return f"this host owns no addresses in network {space.name}"
     return f"this host has no free address in network {space.name} to transfer"

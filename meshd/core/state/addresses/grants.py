@@ -43,7 +43,7 @@ class Block(msgspec.Struct, frozen=True):
         return self.start + self.size
 
 
-class Quarantine(msgspec.Struct, frozen=True):
+class QuarantinedRange(msgspec.Struct, frozen=True):
     """A range of indices that the host ``donor`` granted twice, so that no host may allocate it."""
 
     start: int
@@ -115,15 +115,17 @@ class _AddressSpace:
 
         if root:
             self.roots[key] = self.roots.get(grant.parent, -1) + 1
-        self.chain[key] = (grant.owner,) if root else _with_owner(self.chain[grant.parent], grant.owner)
+        self.chain[key] = (
+            (grant.owner,) if root else _extend_owner_chain(self.chain[grant.parent], grant.owner)
+        )
         self.by_owner.setdefault(grant.owner, []).append(key)
         self.spans.change(grant.start, grant.start + grant.size, cut)
         if root or self.contradicted:
             self.owned.clear()
         else:
-            self._move(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
+            self._move_cached_block(grant, Block(grant.start, grant.size, key, len(self.chain[key]) - 1))
 
-    def _move(self, grant: Grant, moved: Block) -> None:
+    def _move_cached_block(self, grant: Grant, moved: Block) -> None:
         """Move a block from the granting host's cached block list to the recipient's. A rebuild is slow."""
         if grant.donor in self.owned:
             self.owned[grant.donor] = [
@@ -145,7 +147,7 @@ class _AddressSpace:
         self.owned.clear()
 
 
-def _with_owner(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
+def _extend_owner_chain(chain: tuple[HostId, ...], owner: HostId) -> tuple[HostId, ...]:
     """Return a block's list of owners with ``owner`` appended or, if already listed, cut after ``owner``."""
     return (*chain[: chain.index(owner)], owner) if owner in chain else (*chain, owner)
 
@@ -224,17 +226,17 @@ class GrantBook:
             else:
                 self._held_in.setdefault(grant.network, []).append(key)
                 if grant.network in self._spaces:
-                    self._hold(self._spaces[grant.network], key)
+                    self._apply_grant_to_space(self._spaces[grant.network], key)
             undecided.extend(self._waiting.pop(key, ()))
 
-    def _hold(self, ground: _AddressSpace, key: GrantId) -> None:
+    def _apply_grant_to_space(self, ground: _AddressSpace, key: GrantId) -> None:
         grant = self._grants[key]
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
         rivals = [other for other in others if added_subnets.overlap(grant, other)]
         ground.hold(key, grant)
         if grant.successors:
             ground.appointments = sorted(
-                (*ground.appointments, key), key=lambda naming: (self._depth(naming), naming)
+                (*ground.appointments, key), key=lambda naming: (self._ancestor_count(naming), naming)
             )
             ground.successors = tuple(
                 successor for naming in ground.appointments for successor in self._grants[naming].successors
@@ -242,7 +244,7 @@ class GrantBook:
         for each in (grant, *rivals) if rivals else ():
             ground.quarantine(each)
 
-    def _depth(self, key: GrantId) -> int:
+    def _ancestor_count(self, key: GrantId) -> int:
         depth = 0
         while (key := self._grants[key].parent) != NO_PARENT:
             depth += 1
@@ -309,26 +311,26 @@ class GrantBook:
 
     def opened(self, network: NetworkId) -> list[Grant]:
         """Return the grants that added subnets to a network, oldest first."""
-        return [grant for _, grant in self._roots(network) if grant.opens]
+        return [grant for _, grant in self._subnet_root_grants(network) if grant.opens]
 
     def genesis(self, network: NetworkId) -> Grant | None:
         """Return a network's first grant, or None if it is not known."""
-        roots = self._roots(network)
+        roots = self._subnet_root_grants(network)
         return roots[0][1] if roots else None
 
-    def last_root(self, network: NetworkId) -> tuple[GrantId, Grant] | None:
+    def latest_subnet_grant(self, network: NetworkId) -> tuple[GrantId, Grant] | None:
         """Return the latest grant that added a subnet, or else the network's first grant, or else None."""
-        roots = self._roots(network)
+        roots = self._subnet_root_grants(network)
         return roots[-1] if roots else None
 
     def _space_of(self, network: NetworkId) -> _AddressSpace:
         if network not in self._spaces and network in self._held_in:
             self._spaces[network] = _AddressSpace()
             for key in self._held_in[network]:
-                self._hold(self._spaces[network], key)
+                self._apply_grant_to_space(self._spaces[network], key)
         return self._spaces.get(network, self._empty_space)
 
-    def _roots(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
+    def _subnet_root_grants(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
         """Return the network's first grant, followed by the grants that added subnets, oldest first."""
         roots = self._space_of(network).roots
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
@@ -374,7 +376,7 @@ class GrantBook:
         found = self.block_of(network, index)
         return found[0] if found else None
 
-    def quarantined(self, network: NetworkId) -> list[Quarantine]:
+    def quarantined(self, network: NetworkId) -> list[QuarantinedRange]:
         """Return every pair of conflicting grants. This is cheap if there are none."""
         ground = self._space_of(network)
         if not ground.contradicted:
@@ -390,11 +392,13 @@ class GrantBook:
             one = self._grants[first]
             other = self._grants[second]
             if (first, second) not in shown and added_subnets.overlap(one, other):
-                pair = Quarantine(one.start, one.size, one.donor, (first, second), (one.owner, other.owner))
+                pair = QuarantinedRange(
+                    one.start, one.size, one.donor, (first, second), (one.owner, other.owner)
+                )
                 found.append(pair)
         return found
 
-    def _overlapping_grants(self, siblings: list[GrantId]) -> Iterator[Quarantine]:
+    def _overlapping_grants(self, siblings: list[GrantId]) -> Iterator[QuarantinedRange]:
         ordered = sorted((self._grants[key].start, key) for key in siblings)
         for at, (start, key) in enumerate(ordered):
             end = start + self._grants[key].size
@@ -404,4 +408,4 @@ class GrantBook:
                 pair = (min(key, other), max(key, other))
                 holders = (self._grants[pair[0]].owner, self._grants[pair[1]].owner)
                 overlap = min(end, other_start + self._grants[other].size) - other_start
-                yield Quarantine(other_start, overlap, self._grants[key].donor, pair, holders)
+                yield QuarantinedRange(other_start, overlap, self._grants[key].donor, pair, holders)

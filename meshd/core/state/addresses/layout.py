@@ -70,7 +70,7 @@ EXCLUDED = "excluded"
 """Texts that say why an address is never allocated. EXCLUDED is for addresses given to ``--exclude``."""
 
 
-class NoRange(BadRequest):
+class DisjointIpRanges(BadRequest):
     """No index lies in both the IPv4 and the IPv6 ``--ip-range``, so nothing can be allocated."""
 
 
@@ -148,7 +148,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         at = bisect_left(self.reserved, index)
         return self.reasons[at] if at < len(self.reserved) and self.reserved[at] == index else None
 
-    def looks_like_network(self, index: int) -> bool:
+    def ends_in_zero(self, index: int) -> bool:
         """Return whether an address of this index ends in .0 or :0.
 
         Some programs reject such addresses, so endpoints get them only on request.
@@ -165,14 +165,14 @@ class IndexSpace(msgspec.Struct, frozen=True):
             # Count the addresses that end in .0 or :0. An index whose two addresses both do counts once.
             if not number or self.subnets[0].offset(first) % BARE[4]:
                 alike += len(range(first, end, step))
-        return end - start - len(kept) - alike + sum(map(self.looks_like_network, kept))
+        return end - start - len(kept) - alike + sum(map(self.ends_in_zero, kept))
 
     def part(self, start: int, end: int) -> tuple[int, int]:
         """Clip ``[start, end)`` to this object's indices. The result may be an empty range."""
         low = max(start, self.start)
         return low, max(low, min(end, self.end))
 
-    def auto_part(self, start: int, end: int) -> tuple[int, int]:
+    def clip_to_auto_range(self, start: int, end: int) -> tuple[int, int]:
         """Clip ``[start, end)`` to the automatically allocated indices. The result may be an empty range."""
         low = max(start, self.auto[0])
         return low, max(low, min(end, self.auto[1]))
@@ -214,21 +214,21 @@ class Layout(msgspec.Struct, frozen=True):
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
         ``--ip-range`` leaves no index to allocate.
         """
-        subnets = tuple(PlacedSubnet(_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
+        subnets = tuple(PlacedSubnet(_parse_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
         kept = _reserved_addresses(network)
-        spaces = _spaces(network, subnets)
+        spaces = _group_subnets_by_space(network, subnets)
         if RANGE_FIRST in network.options:
             turned = _aligned_to_v4_range(network, spaces)
             subnets = tuple(turned.get(subnet, subnet) for subnet in subnets)
             spaces = [tuple(turned.get(subnet, subnet) for subnet in of) for of in spaces]
-        parts = [_space(network_id, network, subnets, kept, of) for of in spaces]
+        parts = [_build_index_space(network_id, network, subnets, kept, of) for of in spaces]
         if all(part.auto[0] == part.auto[1] for part in parts):
-            raise NoRange(
+            raise DisjointIpRanges(
                 f"network {network.name}: no address lies in every ip-range ({', '.join(network.ip_range)})"
             )
-        return cls(network_id, network.name, subnets, tuple(parts), kept, _lengths(subnets))
+        return cls(network_id, network.name, subnets, tuple(parts), kept, _prefix_length_by_family(subnets))
 
     @property
     def end(self) -> int:
@@ -302,7 +302,7 @@ class Layout(msgspec.Struct, frozen=True):
         space = self.space_at(index)
         return space.ips(index) if space is not None else ()
 
-    def length_of(self, ip: bytes) -> int:
+    def prefix_length_of(self, ip: bytes) -> int:
         """Return the prefix length of the subnet that contains the packed address ``ip``.
 
         For an address outside all subnets, the result may be 32 or 128.
@@ -336,21 +336,23 @@ def index_count(prefix: Prefix, *, alone: bool) -> int:
     return 1 << (min(bits, V6_INDEX_BITS) if prefix.version == 6 and alone else bits)
 
 
-def _lengths(subnets: Sequence[PlacedSubnet]) -> dict[int, int]:
+def _prefix_length_by_family(subnets: Sequence[PlacedSubnet]) -> dict[int, int]:
     found: dict[int, set[int]] = {}
     for subnet in subnets:
         found.setdefault(subnet.prefix.max_prefixlen // 8, set()).add(subnet.prefix.prefixlen)
     return {size: min(lengths) for size, lengths in found.items() if len(lengths) == 1}
 
 
-def _prefix(cidr: str) -> Prefix:
+def _parse_prefix(cidr: str) -> Prefix:
     try:
         return ipaddress.ip_network(cidr)
     except ValueError as error:
         raise BadRequest(f"subnet {cidr!r}: {error}") from None
 
 
-def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[PlacedSubnet, ...]]:
+def _group_subnets_by_space(
+    network: Network, subnets: Sequence[PlacedSubnet]
+) -> list[tuple[PlacedSubnet, ...]]:
     """Group the subnets by the range of indices (space) they share. Raises BadRequest if spaces overlap.
 
     Each IPv4 subnet forms a space with the IPv6 subnet that covers its indices, preferably one with the same
@@ -374,12 +376,12 @@ def _spaces(network: Network, subnets: Sequence[PlacedSubnet]) -> list[tuple[Pla
         of
         for at, of in enumerate(found)
         if not any(
-            _within(of[0], other[0]) and (nth < at or other[0].prefix != of[0].prefix)
+            _is_nested_subnet(of[0], other[0]) and (nth < at or other[0].prefix != of[0].prefix)
             for nth, other in enumerate(found)
             if nth != at
         )
     ]
-    ranges = sorted((of[0].start, of[0].start + _size(of)) for of in found)
+    ranges = sorted((of[0].start, of[0].start + _index_space_size(of)) for of in found)
     if any(first[1] > second[0] for first, second in itertools.pairwise(ranges)):
         told = ", ".join(str(subnet.prefix) for subnet in subnets)
         raise BadRequest(f"network {network.name} has subnets whose address indices overlap ({told})")
@@ -393,7 +395,7 @@ def _aligned_to_v4_range(
     four = [text for text in network.ip_range if ":" not in text]
     turned: dict[PlacedSubnet, PlacedSubnet] = {}
     for text in network.ip_range:
-        inner = _prefix(text)
+        inner = _parse_prefix(text)
         for of in spaces:
             index = of[-1].index(inner.network_address) if inner.version == 6 else None
             if index is not None and of[-1] not in turned:
@@ -403,16 +405,16 @@ def _aligned_to_v4_range(
     return turned
 
 
-def _within(subnet: PlacedSubnet, other: PlacedSubnet) -> bool:
+def _is_nested_subnet(subnet: PlacedSubnet, other: PlacedSubnet) -> bool:
     """Return whether all addresses of ``subnet`` are also in ``other``, with the same indices."""
     return other.index(subnet.prefix.network_address) == subnet.start and subnet.end <= other.end
 
 
-def _size(of: Sequence[PlacedSubnet]) -> int:
+def _index_space_size(of: Sequence[PlacedSubnet]) -> int:
     return index_count(of[0].prefix, alone=len(of) == 1)
 
 
-def _space(
+def _build_index_space(
     network_id: bytes,
     network: Network,
     subnets: Sequence[PlacedSubnet],
@@ -420,7 +422,7 @@ def _space(
     of: tuple[PlacedSubnet, ...],
 ) -> IndexSpace:
     start = of[0].start
-    size = _size(of)
+    size = _index_space_size(of)
     candidates = [(subnet.index(subnet.prefix.network_address), OWN_ADDRESS) for subnet in of]
     if of[0].prefix.version == 4:
         candidates.append((start + size - 1, BROADCAST))
@@ -453,9 +455,9 @@ def _auto_range(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[in
     """Return the range [start, end) of indices that lie in both the IPv4 and the IPv6 ``--ip-range``."""
     start = of[0].start
     low = start
-    high = start + _size(of)
+    high = start + _index_space_size(of)
     for text in ip_range:
-        inner = _prefix(text)
+        inner = _parse_prefix(text)
         for subnet in of:
             at = subnet.index(inner.network_address)
             if at is not None:

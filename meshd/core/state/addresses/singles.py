@@ -35,7 +35,7 @@ class Allocation(msgspec.Struct, frozen=True):
     apart: tuple[int, ...] = ()
 
 
-class SingleSpace(IndexSpace, frozen=True):
+class SingleAddressSpace(IndexSpace, frozen=True):
     """An IndexSpace of size 1, for an address that is allocated without its pair in the other IP family."""
 
     address_text: str  # the address as it is displayed
@@ -64,12 +64,14 @@ def grant_index_of(ip: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(ip, digest_size=8, person=b"meshd single").digest(), "big") >> 2
 
 
-def space_of(network: NetworkId, name: str, place: int, told: str) -> SingleSpace:
+def single_address_space(network: NetworkId, name: str, place: int, told: str) -> SingleAddressSpace:
     """Return a one-element IndexSpace for an address that is allocated singly, not by its index.
 
     ``place`` is the address's number from ``grant_index_of``, and ``told`` is its text for messages.
     """
-    return SingleSpace(pseudo_network_id(network), name, (), place, 1, (), (), (place, place + 1), told)
+    return SingleAddressSpace(
+        pseudo_network_id(network), name, (), place, 1, (), (), (place, place + 1), told
+    )
 
 
 def index_or_hash(layout: Layout, ip: str | bytes) -> int:
@@ -131,13 +133,13 @@ def root_grant(book: GrantBook, network: NetworkId) -> Item | None:
     )
 
 
-def split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
+def find_pair_split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
     """Return the grant that made an index's IPv4 and IPv6 addresses separately allocatable, or None."""
     found = book.block_of(network, index)
     return found[1].grant if found is not None and found[0] == pseudo_network_id(network) else None
 
 
-def split(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
+def create_pair_split_grant(book: GrantBook, network: NetworkId, index: int, me: HostId) -> Item:
     """Create the grant after which the IPv4 and IPv6 addresses of an index are allocated separately.
 
     It transfers the index from its owner ``me`` to a pseudo host (``pseudo_network_id``), which never

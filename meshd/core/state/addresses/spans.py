@@ -67,7 +67,7 @@ def gaps(start: int, end: int, barriers: Sequence[int]) -> Iterator[tuple[int, i
         yield start, end
 
 
-def highest_aligned(start: int, end: int, most: int) -> tuple[int, int] | None:
+def largest_aligned_block(start: int, end: int, most: int) -> tuple[int, int] | None:
     """Find the largest aligned power-of-two block in ``[start, end)`` with at most ``most`` indices.
 
     Returns (start, size) of the highest such block, or None.
@@ -91,6 +91,6 @@ def aligned_blocks(start: int, end: int) -> Iterator[tuple[int, int]]:
         start += size
 
 
-def count(numbers: Sequence[int], start: int, end: int) -> int:
+def count_in_range(numbers: Sequence[int], start: int, end: int) -> int:
     """Count the members of a sorted sequence in ``[start, end)``."""
     return bisect_left(numbers, end) - bisect_left(numbers, start)

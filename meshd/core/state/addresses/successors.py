@@ -77,7 +77,7 @@ def line_of_succession(book: GrantBook, key: bytes) -> Iterator[HostId]:
         yield from book.successors(grant.network)
 
 
-def transfers(
+def transfer_grants(
     book: GrantBook, networks: Iterable[NetworkId], giver: HostId, to: Callable[[bytes], HostId | None]
 ) -> list[Item]:
     """Create the grants that transfer all of the host ``giver``'s address blocks in ``networks``.

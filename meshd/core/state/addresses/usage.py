@@ -74,7 +74,7 @@ class NetworkUse:
         at = self.released.get(index)
         return at is not None and now - at < COOLDOWN_S
 
-    def busy(self, now: float) -> set[int]:
+    def unavailable_indices(self, now: float) -> set[int]:
         """Return the indices that are in use or recently released, and so must not be granted to others."""
         return {*self.holders, *(index for index in self.released if self.is_cooling_down(index, now))}
 
@@ -109,7 +109,7 @@ class Usage:
         body = item.body
         if isinstance(body, Released) and self._released.get(item.id) == body:
             return  # the tombstone was only rewritten, which must not restart the address's reuse delay
-        self._forget_former(item.id)
+        self._forget_released_endpoint(item.id)
         if isinstance(body, Endpoint) and not item.dead:
             self._move(item.id, occupied_indices(body), now)
         elif isinstance(body, Released):
@@ -123,10 +123,10 @@ class Usage:
 
     def forget(self, endpoint: EndpointId, now: float) -> None:
         """Free the indices of an endpoint whose record or tombstone the store has dropped."""
-        self._forget_former(endpoint)
+        self._forget_released_endpoint(endpoint)
         self._move(endpoint, (), now)
 
-    def _forget_former(self, endpoint: EndpointId) -> None:
+    def _forget_released_endpoint(self, endpoint: EndpointId) -> None:
         gone = self._released.pop(endpoint, None)
         if gone is None:
             return
@@ -171,7 +171,7 @@ class Usage:
         if had:
             self._indices[endpoint] = had
 
-    def uses(self, endpoint: EndpointId, network: NetworkId) -> bool:
+    def has_index_in_network(self, endpoint: EndpointId, network: NetworkId) -> bool:
         """Return whether an endpoint uses any index of a network."""
         return any(place[0] == network for place in self._indices.get(endpoint, ()))
 
@@ -179,13 +179,13 @@ class Usage:
         """Record that an endpoint or a service has just released an index, which delays its reuse."""
         self._networks[network].released[index] = now
 
-    def keep_for_return(self, network: NetworkId, index: int, rank: int) -> None:
+    def hold_for_returning_container(self, network: NetworkId, index: int, rank: int) -> None:
         """Have other endpoints avoid an index, because the container that released it may return."""
         kept = self._networks[network].kept
         kept[index] = (*kept.get(index, ()), rank)
 
-    def unkeep_for_return(self, network: NetworkId, index: int, rank: int) -> None:
-        """Undo ``keep_for_return``."""
+    def release_container_hold(self, network: NetworkId, index: int, rank: int) -> None:
+        """Undo ``hold_for_returning_container``."""
         kept = self._networks[network].kept
         if others := tuple(each for each in kept.pop(index, ()) if each != rank):
             kept[index] = others

@@ -47,9 +47,9 @@ def plan_addition(
 
     ``prefixes`` must have IPv4 first, and ``network`` must include the subnets that were added earlier.
     """
-    _check_number(network, prefixes)
+    _check_subnet_count(network, prefixes)
     chosen = choose_gateways(prefixes, gateways)
-    start = _start(prefixes[0])
+    start = _first_index(prefixes[0])
     opens = tuple(Subnet(str(prefix), str(chosen[prefix]), start) for prefix in prefixes)
     if len(prefixes) == 2 and prefixes[1].num_addresses < prefixes[0].num_addresses:
         raise BadRequest(
@@ -69,7 +69,7 @@ def plan_addition(
     return opens
 
 
-def _check_number(network: Network, prefixes: Sequence[Prefix]) -> None:
+def _check_subnet_count(network: Network, prefixes: Sequence[Prefix]) -> None:
     if not prefixes:
         raise BadRequest("no subnet was specified")
     if len({prefix.version for prefix in prefixes}) != len(prefixes):
@@ -85,7 +85,7 @@ def _check_number(network: Network, prefixes: Sequence[Prefix]) -> None:
         )
 
 
-def _start(first: Prefix) -> int:
+def _first_index(first: Prefix) -> int:
     """Return the first index of the subnets that are added together.
 
     The index is derived from the first subnet's address, so even if the network's creator has lost its state,
@@ -119,7 +119,7 @@ def why_invalid(grant: Grant, parent: Grant, *, of_root: bool) -> str:
         return "it adds an invalid subnet"
     if any(gateway not in prefix for gateway, prefix in zip(gateways, prefixes, strict=True)):
         return "its gateway is in another subnet"
-    placed = grant.start == _start(min(prefixes, key=lambda prefix: prefix.version))
+    placed = grant.start == _first_index(min(prefixes, key=lambda prefix: prefix.version))
     if grant.size != size or not placed or any(subnet.start != grant.start for subnet in grant.opens):
         return "its address space does not match its subnets"
     return ""

@@ -3,12 +3,12 @@
 from collections.abc import Hashable, Iterable, Iterator
 
 from meshd.core.state.indexed import IndexedDict
-from meshd.core.state.networks.lan import own_lan, parent_of
+from meshd.core.state.networks.lan import parent_of, subnet_scope_parent
 from meshd.core.state.networks.prefixes import Prefixes, UsedPrefix, parse_used_prefix
 from meshd.model import Network, NetworkId
 
 
-class Claims(IndexedDict[NetworkId, Network]):
+class NetworkResourceIndex(IndexedDict[NetworkId, Network]):
     """All live networks, including those that this host cannot use.
 
     Subnets of macvlan and ipvlan networks with a ``--parent`` are indexed per parent interface, because LANs
@@ -38,8 +38,8 @@ class Claims(IndexedDict[NetworkId, Network]):
     def prefixes(self, lan: str | None = None) -> list[Prefixes]:
         """Return the subnets that a new subnet must not overlap.
 
-        Normally these are the subnets of all networks. If ``lan`` names a parent interface (lan.own_lan),
-        subnets behind other parents are left out.
+        Normally these are the subnets of all networks. If ``lan`` names a parent interface
+        (lan.subnet_scope_parent), subnets behind other parents are left out.
         """
         return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
 
@@ -61,7 +61,7 @@ class Claims(IndexedDict[NetworkId, Network]):
 
     def _prefix_entries(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
         """Yield (collection, subnet) for each subnet of ``network`` and each collection that must list it."""
-        lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
+        lan = subnet_scope_parent(network.driver, parent_of(network), host_access=network.host_access)
         sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
         for subnet in network.subnets:
             if taken := parse_used_prefix(subnet.cidr, f"network {network.name} ({subnet.cidr})"):

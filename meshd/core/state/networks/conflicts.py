@@ -28,7 +28,7 @@ def find_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflic
     """
     routed = {id_: network for id_, network in sorted(networks.items()) if network.driver not in LAN_DRIVERS}
     subnets = [(id_, subnet.cidr) for id_, network in routed.items() for subnet in network.subnets]
-    return [*_same_vni(routed), *_same_addresses(subnets)]
+    return [*_vni_conflicts(routed), *_subnet_conflicts(subnets)]
 
 
 def lan_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict]:
@@ -45,7 +45,7 @@ def lan_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict
             given = anywhere if parent is None else lans.setdefault(parent, [])
             given.extend((id_, text) for text in _allocated_ranges(id_, network))
     together = [given if vlan_of(parent) else [*anywhere, *given] for parent, given in lans.items()]
-    found = [each for given in (anywhere, *together) for each in _same_addresses(given)]
+    found = [each for given in (anywhere, *together) for each in _subnet_conflicts(given)]
     return list({frozenset(each[:2]): each for each in found}.values())
 
 
@@ -56,14 +56,14 @@ def _allocated_ranges(id_: NetworkId, network: Network) -> Iterator[str]:
             yield f"{subnet.address(start)}/{subnet.prefix.max_prefixlen - (end - start - 1).bit_length()}"
 
 
-def _same_vni(networks: Mapping[NetworkId, Network]) -> Iterator[NetworkConflict]:
+def _vni_conflicts(networks: Mapping[NetworkId, Network]) -> Iterator[NetworkConflict]:
     first: dict[int, NetworkId] = {}
     for id_, network in networks.items():
         if network.driver == "overlay" and first.setdefault(network.vni, id_) != id_:
             yield NetworkConflict(first[network.vni], id_, f"vni {network.vni}")
 
 
-def _same_addresses(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[NetworkConflict]:
+def _subnet_conflicts(prefixes: Iterable[tuple[NetworkId, str]]) -> Iterator[NetworkConflict]:
     """Yield networks with overlapping prefixes. Sorting puts a prefix after any that contains it."""
     found = [(id_, taken.prefix) for id_, text in prefixes if (taken := parse_used_prefix(text, ""))]
     found.sort(key=lambda one: (one[1].version, int(one[1].network_address), one[1].prefixlen, one[0]))

@@ -62,7 +62,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
     mode = options.pop("mode", None)
     mtu = next((options.pop(key) for key in MTU_KEYS if key in options), None)
     vni = options.pop("vni", None)
-    flags = {key: _flag(key, options.pop(key, "no")) for key in ("host-access", "broadcast")}
+    flags = {key: _parse_bool_option(key, options.pop(key, "no")) for key in ("host-access", "broadcast")}
     name = wanted.docker_id[:SHORT_ID].lower()
     if not NAME.fullmatch(name):
         name = record_id(wanted.docker_id).hex()[:SHORT_ID]
@@ -74,8 +74,8 @@ def read(wanted: CreateArguments) -> NetworkRequest:
         exclude=wanted.aux,
         ipv6=wanted.ipv6,
         internal=wanted.internal,
-        mtu=None if mtu is None else _number("mtu", mtu),
-        vni=None if vni is None else _number("vni", vni),
+        mtu=None if mtu is None else _parse_number_option("mtu", mtu),
+        vni=None if vni is None else _parse_number_option("vni", vni),
         options=options,
         labels={LABEL: wanted.docker_id},
         host_access=flags["host-access"],
@@ -85,13 +85,13 @@ def read(wanted: CreateArguments) -> NetworkRequest:
     )
 
 
-def _flag(key: str, value: str) -> bool:
+def _parse_bool_option(key: str, value: str) -> bool:
     if (is_on := switches.parse(value)) is None:
         raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use yes or no")
     return is_on
 
 
-def _number(key: str, value: str) -> int:
+def _parse_number_option(key: str, value: str) -> int:
     if not (value.isascii() and value.isdigit() and len(value) < 10):
         raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use a whole number")
     return int(value)
@@ -130,7 +130,7 @@ def check_matches(facts: Network, wanted: CreateArguments) -> None:
         )
 
 
-def check_kind(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
+def check_driver_and_options(facts: Network, asked: NetworkRequest, given: Collection[str] = ()) -> None:
     """Raise Conflict if a network has the requested subnets but another driver or other options.
 
     ``given`` names the options that the user specified. In ``asked``, a flag that was turned off looks the

@@ -4,7 +4,7 @@ import hashlib
 from collections.abc import Mapping
 
 from meshd import config
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encrypted import PADDED_TO, overlay_overhead
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import HostFacts, HostId, NetworkId
@@ -14,7 +14,10 @@ MTU_MAX = 65535  # the largest MTU that bridge and veth devices support
 
 
 def plan_vni(
-    network_id: NetworkId, wanted: int | None, networks: Claims, taken: Mapping[int, str] | None = None
+    network_id: NetworkId,
+    wanted: int | None,
+    networks: NetworkResourceIndex,
+    taken: Mapping[int, str] | None = None,
 ) -> int:
     """Return the ``wanted`` VNI, or else the first free one, counting up from a hash of the network id.
 

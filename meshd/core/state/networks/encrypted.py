@@ -20,7 +20,7 @@ def is_encrypted(network: Network) -> bool:
     return OPTION in network.options
 
 
-def tunnel_room(underlay_mtu: int, address: bytes) -> int:
+def max_tunnel_packet_size(underlay_mtu: int, address: bytes) -> int:
     """Return the size of the largest packet that fits the WireGuard tunnel.
 
     ``address`` is the host's packed underlay address, whose IP version determines the overhead.
@@ -31,7 +31,7 @@ def tunnel_room(underlay_mtu: int, address: bytes) -> int:
     return (underlay_mtu - TUNNEL_OVERHEAD[len(address)]) // PADDED_TO * PADDED_TO
 
 
-def overlay_needs(mtu: int, address: bytes, *, encrypted: bool) -> int:
+def required_underlay_mtu(mtu: int, address: bytes, *, encrypted: bool) -> int:
     """Return how many bytes the underlay must carry for containers' packets of ``mtu`` bytes."""
     if encrypted:
         in_tunnel = mtu + config.VXLAN_OVERHEAD_V6
@@ -42,5 +42,5 @@ def overlay_needs(mtu: int, address: bytes, *, encrypted: bool) -> int:
 def overlay_overhead(underlay_mtu: int, address: bytes, *, encrypted: bool) -> int:
     """Return how many bytes of the underlay's MTU the encapsulation takes."""
     if encrypted:  # inside the WireGuard tunnel, VXLAN always runs over IPv6
-        return underlay_mtu - tunnel_room(underlay_mtu, address) + config.VXLAN_OVERHEAD_V6
+        return underlay_mtu - max_tunnel_packet_size(underlay_mtu, address) + config.VXLAN_OVERHEAD_V6
     return config.VXLAN_OVERHEAD_V4 if len(address) == 4 else config.VXLAN_OVERHEAD_V6

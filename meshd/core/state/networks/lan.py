@@ -61,7 +61,7 @@ def parent_of(network: Network) -> str | None:
     return network.options.get("parent")
 
 
-def own_lan(driver: str, parent: str | None, *, host_access: bool) -> str | None:
+def subnet_scope_parent(driver: str, parent: str | None, *, host_access: bool) -> str | None:
     """Return ``parent`` if a network's subnet need only be unique among the networks on that interface.
 
     Returns None if the subnet must be unique among all networks. That is the case if each host chooses its

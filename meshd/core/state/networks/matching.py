@@ -39,7 +39,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
         "broadcast": (network.broadcast, request.broadcast or implied),
         "mtu": (network.mtu, request.mtu or network.mtu),
         "vni": (network.vni, request.vni or network.vni),
-        "opt": (_list(user_options(network)), _list(request.options)),
+        "opt": (_sorted_option_texts(user_options(network)), _sorted_option_texts(request.options)),
     }
     if request.ipv4:
         pairs["ipv4"] = any(":" not in subnet.cidr for subnet in network.subnets), True
@@ -60,7 +60,7 @@ def _compared_values(there: list[str], asked: list[str]) -> tuple[list[str], lis
     return (there, there) if {*asked} <= {*there} else (there, asked)
 
 
-def _list(options: Mapping[str, str]) -> list[str]:
+def _sorted_option_texts(options: Mapping[str, str]) -> list[str]:
     return sorted(f"{key}={value}" for key, value in options.items())
 
 

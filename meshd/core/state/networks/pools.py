@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from meshd.config import BRIDGE_PREFIX_V4, ULA_PREFIX
 from meshd.core.state.addresses.layout import Prefix
-from meshd.core.state.networks.prefixes import Prefixes, free_from
+from meshd.core.state.networks.prefixes import Prefixes, next_address_if_taken
 from meshd.errors import Unavailable
 from meshd.model import NetworkId
 
@@ -65,7 +65,9 @@ def summarise_routes(routes: Sequence[str], pools: Sequence[Prefix], most: int) 
 def default_v4(network_id: NetworkId, driver: str, pools: Sequence[str], taken: Sequence[Prefixes]) -> Prefix:
     """Choose an IPv4 subnet for ``driver`` from ``pools``. Raises Unavailable if none is free."""
     prefixes = [ipaddress.ip_network(pool) for pool in pools]
-    return _choose(network_id, prefixes, PREFIX_V4[driver], taken, "pools.v4", driver in UPPER_HALF)
+    return _first_free_subnet(
+        network_id, prefixes, PREFIX_V4[driver], taken, "pools.v4", driver in UPPER_HALF
+    )
 
 
 def default_v6(
@@ -73,10 +75,10 @@ def default_v6(
 ) -> Prefix:
     """Choose a /64 from ``pools``, or else from the cluster's ULA prefix. Raises Unavailable."""
     prefixes = [ipaddress.ip_network(pool) for pool in pools] or [ula48(secret)]
-    return _choose(network_id, prefixes, ULA_PREFIX, taken, "pools.v6", driver in UPPER_HALF)
+    return _first_free_subnet(network_id, prefixes, ULA_PREFIX, taken, "pools.v6", driver in UPPER_HALF)
 
 
-def _choose(
+def _first_free_subnet(
     network_id: NetworkId,
     pools: Sequence[Prefix],
     length: int,
@@ -103,11 +105,11 @@ def _choose(
         at = draw % count if count else 0
         seen = 0
         while seen < count:
-            pool, size, offset, left = _locate(pools, lengths, counts, low + at)
+            pool, size, offset, left = _subnet_at_position(pools, lengths, counts, low + at)
             bits = pool.max_prefixlen - size
             first = int(pool.network_address) + (offset << bits)
             candidate = pool.__class__((first, size))
-            end = free_from(candidate, taken)
+            end = next_address_if_taken(candidate, taken)
             if end is None:
                 return candidate
             step = min(left, count - at, max(1, -(-(end - first) >> bits)))
@@ -121,7 +123,7 @@ def _choose(
     )
 
 
-def _locate(
+def _subnet_at_position(
     pools: Sequence[Prefix], lengths: Sequence[int], counts: Sequence[int], at: int
 ) -> tuple[Prefix, int, int, int]:
     """Find the subnet at position ``at`` when the subnets of all ``pools`` are counted in order.

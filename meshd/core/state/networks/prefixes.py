@@ -40,7 +40,7 @@ class Prefixes:
 
     def add(self, taken: UsedPrefix) -> None:
         """Mark a prefix as used."""
-        version, first, length = key = _key(taken.prefix)
+        version, first, length = key = _prefix_sort_key(taken.prefix)
         users = self._users.setdefault(key, [])
         users.append(taken)
         if len(users) == 1:
@@ -51,7 +51,7 @@ class Prefixes:
 
     def remove(self, taken: UsedPrefix) -> None:
         """Undo ``add``."""
-        version, first, length = key = _key(taken.prefix)
+        version, first, length = key = _prefix_sort_key(taken.prefix)
         self._users[key].remove(taken)
         if not self._users[key]:
             del self._users[key], self._first[version][bisect_left(self._first[version], (first, length))]
@@ -92,7 +92,7 @@ class Prefixes:
         return stretches[bisect_right(stretches, first, key=lambda stretch: stretch[0]) - 1][1]
 
 
-def _key(prefix: Prefix) -> tuple[int, int, int]:
+def _prefix_sort_key(prefix: Prefix) -> tuple[int, int, int]:
     return prefix.version, int(prefix.network_address), prefix.prefixlen
 
 
@@ -106,7 +106,7 @@ def _merge_range(stretches: list[tuple[int, int]], start: int, end: int) -> None
     stretches[low:high] = [(start, end)]
 
 
-def free_from(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
+def next_address_if_taken(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
     """Return the next address to try if ``prefix`` is taken, or None if it is free.
 
     The next address is the end of the contiguous used range that ``prefix`` overlaps.
@@ -125,12 +125,12 @@ def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
 
     A peer's mistake must not stop this host from creating networks.
     """
-    prefix = _prefix(text)
+    prefix = _parse_prefix_or_none(text)
     return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
 
 
 @functools.partial(network_cache, size=1 << 14)  # each new network needs all hosts' routes parsed
-def _prefix(text: str) -> Prefix | None:
+def _parse_prefix_or_none(text: str) -> Prefix | None:
     try:
         return ipaddress.ip_network(text, strict=False)
     except ValueError:

@@ -9,22 +9,22 @@ import msgspec
 from meshd import config
 from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, Layout, Prefix
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, switches, vips
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encap import plan_mtu, plan_vni
 from meshd.core.state.networks.lan import (
     IPVLAN_HOST_ACCESS,
     LAN_DRIVERS,
     MODES,
     SHIM_MODES,
-    own_lan,
     parent_of,
     plan_options,
+    subnet_scope_parent,
     user_options,
     with_article,
 )
 from meshd.core.state.networks.pools import default_v4, default_v6
 from meshd.core.state.networks.prefixes import Prefixes, parse_used_prefix
-from meshd.core.state.networks.subnets import check_free, lay_out, parse_subnets
+from meshd.core.state.networks.subnets import check_no_overlap, parse_subnets, with_address_plan
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, HostFacts, HostId, Kind, Network, NetworkId
 
@@ -48,7 +48,7 @@ KIND_OF_DRIVER = {
 """Each driver's record kind, which makes its networks cluster-wide or host-local."""
 
 
-class Option(NamedTuple):
+class NetworkOptionSpec(NamedTuple):
     """The valid uses of one ``--opt KEY=``."""
 
     values: tuple[str, ...]  # the allowed values; empty for any
@@ -56,14 +56,14 @@ class Option(NamedTuple):
 
 
 OPTIONS = {
-    "default-route": Option(("yes", "no")),
-    "check-subnet": Option(("yes", "no"), LAN_DRIVERS),
-    "isolate-ports": Option(("yes", "no"), ("bridge",)),
-    vips.OPTION: Option((), vips.DRIVERS),
-    allowed.OPTION: Option((), allowed.DRIVERS),
-    routed.OPTION: Option((), routed.DRIVERS),
-    encrypted.OPTION: Option(("yes",), encrypted.DRIVERS),
-    kubernetes.OPTION: Option(("yes",), kubernetes.DRIVERS),
+    "default-route": NetworkOptionSpec(("yes", "no")),
+    "check-subnet": NetworkOptionSpec(("yes", "no"), LAN_DRIVERS),
+    "isolate-ports": NetworkOptionSpec(("yes", "no"), ("bridge",)),
+    vips.OPTION: NetworkOptionSpec((), vips.DRIVERS),
+    allowed.OPTION: NetworkOptionSpec((), allowed.DRIVERS),
+    routed.OPTION: NetworkOptionSpec((), routed.DRIVERS),
+    encrypted.OPTION: NetworkOptionSpec(("yes",), encrypted.DRIVERS),
+    kubernetes.OPTION: NetworkOptionSpec(("yes",), kubernetes.DRIVERS),
 }
 """The known options.
 
@@ -121,12 +121,12 @@ class NetworkRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     ipv4: bool = False  # add an IPv4 subnet from the pools if only IPv6 subnets are given
 
     def __post_init__(self) -> None:
-        msgspec.structs.force_setattr(self, "options", normalise_switches(self.options))
+        msgspec.structs.force_setattr(self, "options", normalise_bool_options(self.options))
         if kubernetes.OPTION in self.options:
             msgspec.structs.force_setattr(self, "host_access", True)
 
 
-def normalise_switches(options: Mapping[str, str]) -> dict[str, str]:
+def normalise_bool_options(options: Mapping[str, str]) -> dict[str, str]:
     """Spell the on/off options as records do. Invalid values are kept, to be refused later."""
     found = dict(options)
     for key, value in options.items():
@@ -145,7 +145,7 @@ def plan_network(
     *,
     creator: HostId,
     created_ms: int,
-    networks: Claims,
+    networks: NetworkResourceIndex,
     hosts: Mapping[HostId, HostFacts],
     pools: config.PoolSettings,
     secret: bytes,
@@ -174,7 +174,7 @@ def plan_network(
     check_labels(request.labels)
     _check_flags(request)
     routed.check(request.options, request.subnets, internal=request.internal)
-    prefixes = _prefixes(request, network_id, creator, networks, hosts, pools, secret)
+    prefixes = _choose_subnets(request, network_id, creator, networks, hosts, pools, secret)
     ipv6 = any(prefix.version == 6 for prefix in prefixes)
     tunnel = encrypted.OPTION in options
     network = Network(
@@ -191,7 +191,9 @@ def plan_network(
         host_access=request.host_access,
         broadcast=request.broadcast or (request.driver == "overlay" and needs_broadcast(options)),
     )
-    return lay_out(network_id, network, prefixes, request.gateways, request.ip_range, request.exclude)
+    return with_address_plan(
+        network_id, network, prefixes, request.gateways, request.ip_range, request.exclude
+    )
 
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
@@ -199,7 +201,9 @@ def needs_broadcast(options: Mapping[str, str]) -> bool:
     return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
 
 
-def taken_prefixes(networks: Claims, hosts: Iterable[HostFacts], lan: str | None = None) -> list[Prefixes]:
+def taken_prefixes(
+    networks: NetworkResourceIndex, hosts: Iterable[HostFacts], lan: str | None = None
+) -> list[Prefixes]:
     """Return the prefixes that a new subnet must not overlap: networks' subnets and hosts' routes.
 
     If ``lan`` names a parent interface, the subnets of networks on other parent interfaces are left out.
@@ -208,11 +212,11 @@ def taken_prefixes(networks: Claims, hosts: Iterable[HostFacts], lan: str | None
     return [*networks.prefixes(lan), Prefixes(filter(None, routes))]
 
 
-def _prefixes(
+def _choose_subnets(
     request: NetworkRequest,
     network_id: NetworkId,
     creator: HostId,
-    networks: Claims,
+    networks: NetworkResourceIndex,
     hosts: Mapping[HostId, HostFacts],
     pools: config.PoolSettings,
     secret: bytes,
@@ -225,10 +229,10 @@ def _prefixes(
     prefixes = parse_subnets(request.subnets)
     concerned = _relevant_hosts(request.driver, request.options, prefixes, creator, hosts)
     if request.driver in LAN_DRIVERS:
-        lan = own_lan(request.driver, request.parent, host_access=request.host_access)
-        check_free(prefixes, taken_prefixes(networks, concerned, lan), ONE_LAN)
+        lan = subnet_scope_parent(request.driver, request.parent, host_access=request.host_access)
+        check_no_overlap(prefixes, taken_prefixes(networks, concerned, lan), ONE_LAN)
     else:
-        check_free(prefixes, taken_prefixes(networks, concerned))
+        check_no_overlap(prefixes, taken_prefixes(networks, concerned))
     taken = taken_prefixes(networks, hosts.values())
     if not prefixes or (request.ipv4 and all(prefix.version == 6 for prefix in prefixes)):
         prefixes.insert(0, default_v4(network_id, request.driver, pools.v4, taken))
@@ -257,10 +261,10 @@ def _relevant_hosts(
     return [routed.part_of_a_lan(facts, prefixes, asked) for facts in concerned] if asked else concerned
 
 
-def check_addable(
+def check_added_subnets(
     network: Network,
     prefixes: Sequence[Prefix],
-    networks: Claims,
+    networks: NetworkResourceIndex,
     hosts: Mapping[HostId, HostFacts],
     me: HostId,
 ) -> None:
@@ -275,9 +279,9 @@ def check_addable(
             f"{config.MTU_MIN_V6}; nothing was changed",
             "add only the IPv4 subnet; for IPv6, create another network on an underlay with a larger MTU",
         )
-    lan = own_lan(network.driver, parent_of(network), host_access=network.host_access)
+    lan = subnet_scope_parent(network.driver, parent_of(network), host_access=network.host_access)
     concerned = _relevant_hosts(network.driver, network.options, prefixes, me, hosts)
-    check_free(prefixes, taken_prefixes(networks, concerned, lan), "choose another")
+    check_no_overlap(prefixes, taken_prefixes(networks, concerned, lan), "choose another")
 
 
 def why_unusable(network_id: NetworkId, network: Network) -> str:
@@ -339,7 +343,7 @@ def _check_flags(request: NetworkRequest) -> None:
         )
 
 
-def _check_name(name: str, networks: Claims, *, builtin: bool) -> None:
+def _check_name(name: str, networks: NetworkResourceIndex, *, builtin: bool) -> None:
     if not NAME.fullmatch(name):
         raise BadRequest(
             f"network name {name[:QUOTED_MAX_CHARS]!r} is not allowed",

@@ -13,7 +13,9 @@ import msgspec
 from meshd.model import HostId, Item, Network
 
 
-def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId) -> Item | None:
+def revert_invalid_updates(
+    versions: Sequence[Item], counts: Callable[[Item], bool], writer: HostId
+) -> Item | None:
     """Return a network's record with its invalid updates undone. ``counts`` tells whether a version is valid.
 
     ``versions`` runs from the oldest to the current one. Returns None if there is nothing to undo.
@@ -24,7 +26,9 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
     fields = msgspec.structs.asdict(present.body)
     for before, after in reversed([*pairwise(versions[:-1])]):
         if isinstance(before.body, Network) and isinstance(after.body, Network) and not counts(after):
-            fields = _undo(fields, msgspec.structs.asdict(before.body), msgspec.structs.asdict(after.body))
+            fields = _undo_update(
+                fields, msgspec.structs.asdict(before.body), msgspec.structs.asdict(after.body)
+            )
     body = Network(**fields)
     if body == present.body:
         return None
@@ -32,13 +36,13 @@ def reverted(versions: Sequence[Item], counts: Callable[[Item], bool], writer: H
     return msgspec.structs.replace(present, version=version, body=body)
 
 
-def _undo(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
+def _undo_update(present: dict[str, Any], before: dict[str, Any], after: dict[str, Any]) -> dict[str, Any]:
     """Undo the update from ``before`` to ``after`` in ``present``, except in fields that changed later."""
     result = {}
     for key in {**present, **before}:
         value = present.get(key)
         if isinstance(value, dict):
-            value = _undo(value, before[key], after[key])
+            value = _undo_update(value, before[key], after[key])
         elif value == after.get(key):
             value = before.get(key)
         if value is not None:

@@ -64,11 +64,13 @@ def part_of_a_lan(facts: HostFacts, subnets: Sequence[Prefix], asked: frozenset[
     led = [subnet for subnet in subnets if len(subnet.network_address.packed) in asked]
     return msgspec.structs.replace(
         facts,
-        routes=tuple(route for route in facts.routes if not any(_within(subnet, route) for subnet in led)),
+        routes=tuple(
+            route for route in facts.routes if not any(_is_inside_route(subnet, route) for subnet in led)
+        ),
     )
 
 
-def _within(subnet: Prefix, route: str) -> bool:
+def _is_inside_route(subnet: Prefix, route: str) -> bool:
     try:
         around = ipaddress.ip_network(route, strict=False)
     except ValueError:

@@ -10,9 +10,9 @@ from meshd.config import SUBNETS_MAX, UNUSABLE
 from meshd.core.state.addresses.layout import (
     QUOTED_MAX_CHARS,
     RANGE_FIRST,
+    DisjointIpRanges,
     Ip,
     Layout,
-    NoRange,
     PlacedSubnet,
     Prefix,
     index_count,
@@ -58,14 +58,14 @@ def parse_subnets(texts: Sequence[str], what: str = "subnet") -> list[Prefix]:
         raise BadRequest(
             f"{len(texts)} subnets were given; a network has at most {SUBNETS_MAX}", "create a second network"
         )
-    prefixes = sorted((_subnet(text, what) for text in texts), key=lambda prefix: prefix.version)
+    prefixes = sorted((_parse_subnet(text, what) for text in texts), key=lambda prefix: prefix.version)
     for first, second in itertools.combinations(prefixes, 2):
         if first.overlaps(second):
             raise BadRequest(f"{what} {first} overlaps {what} {second}", "use subnets that do not overlap")
     return prefixes
 
 
-def _subnet(text: str, what: str) -> Prefix:
+def _parse_subnet(text: str, what: str) -> Prefix:
     prefix = parse_prefix(text, what)
     bits = prefix.max_prefixlen - prefix.prefixlen
     if bits < 2:
@@ -86,7 +86,7 @@ def _subnet(text: str, what: str) -> Prefix:
     return prefix
 
 
-def check_free(
+def check_no_overlap(
     prefixes: Sequence[Prefix],
     taken: Sequence[Prefixes],
     hint: str = "choose another subnet, or omit --subnet",
@@ -97,7 +97,7 @@ def check_free(
             raise Conflict(f"subnet {prefix} overlaps {found.what}", hint)
 
 
-def lay_out(
+def with_address_plan(
     network_id: bytes,
     network: Network,
     prefixes: Sequence[Prefix],
@@ -107,18 +107,18 @@ def lay_out(
 ) -> Network:
     """Return ``network`` with its subnets, gateways, ranges and exclusions set. Raises BadRequest."""
     placed = _assign_start_indices(prefixes)
-    excluded = _excluded(prefixes, exclude)
+    excluded = _parse_excluded_addresses(prefixes, exclude)
     chosen = choose_gateways(prefixes, gateways, excluded)
     planned = msgspec.structs.replace(
         network,
         subnets=tuple(Subnet(str(of.prefix), str(chosen[of.prefix]), of.start) for of in placed),
-        ip_range=_ranges(prefixes, ip_range),
+        ip_range=_parse_ip_ranges(prefixes, ip_range),
         exclude=tuple(str(address) for address in excluded),
     )
     _check_vips(planned, chosen)
     try:
         layout = Layout.build(network_id, planned)
-    except NoRange:
+    except DisjointIpRanges:
         planned = msgspec.structs.replace(planned, options={**planned.options, RANGE_FIRST: "yes"})
         layout = Layout.build(network_id, planned)
     if not any(space.usable(*space.auto) for space in layout.spaces):
@@ -132,7 +132,7 @@ def lay_out(
 def _check_vips(network: Network, gateways: Mapping[Prefix, Ip]) -> None:
     text = network.options.get(vips.OPTION)
     for ip in vips.parse(text) if text is not None else ():
-        address, prefix = _address(str(ip), list(gateways), "virtual address")
+        address, prefix = _parse_address_in_subnets(str(ip), list(gateways), "virtual address")
         if address == gateways[prefix]:
             raise BadRequest(
                 f"virtual address {address} is the gateway address, which every host uses", "name another"
@@ -186,7 +186,7 @@ def _assign_start_indices(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
     return sorted(placed, key=lambda of: of.prefix.version)
 
 
-def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Prefix]:
+def _parse_address_in_subnets(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Prefix]:
     address = parse_address(text, f"{what} ")
     inside = next((p for p in prefixes if address in p), None)
     if inside is None:
@@ -197,13 +197,15 @@ def _address(text: str, prefixes: Sequence[Prefix], what: str) -> tuple[Ip, Pref
     return address, inside
 
 
-def _excluded(prefixes: Sequence[Prefix], texts: Sequence[str]) -> list[Ip]:
+def _parse_excluded_addresses(prefixes: Sequence[Prefix], texts: Sequence[str]) -> list[Ip]:
     if len(texts) > EXCLUDE_MAX:
         raise BadRequest(
             f"{len(texts)} excluded addresses were given; the limit is {EXCLUDE_MAX}",
             "use --ip-range instead",
         )
-    return list(dict.fromkeys(_address(text, prefixes, "excluded address")[0] for text in texts))
+    return list(
+        dict.fromkeys(_parse_address_in_subnets(text, prefixes, "excluded address")[0] for text in texts)
+    )
 
 
 def choose_gateways(
@@ -212,7 +214,7 @@ def choose_gateways(
     """Return each subnet's gateway: the one in ``texts``, or else its first address that is not excluded."""
     chosen: dict[Prefix, Ip] = {}
     for text in texts:
-        address, prefix = _address(text, prefixes, "gateway")
+        address, prefix = _parse_address_in_subnets(text, prefixes, "gateway")
         if prefix in chosen:
             raise BadRequest(
                 f"two gateways for subnet {prefix} ({chosen[prefix]}, {address})",
@@ -239,7 +241,7 @@ def choose_gateways(
     return chosen
 
 
-def _ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]:
+def _parse_ip_ranges(prefixes: Sequence[Prefix], texts: Sequence[str]) -> tuple[str, ...]:
     """Parse ``--ip-range`` values. Each must be inside a subnet, with at most one per subnet."""
     seen: dict[Prefix, Prefix] = {}
     for text in texts:

@@ -54,6 +54,6 @@ def vips_of(options: Mapping[str, str]) -> tuple[Ip, ...]:
         return ()
 
 
-def packed(network: Network) -> tuple[bytes, ...]:
+def packed_vips(network: Network) -> tuple[bytes, ...]:
     """Return a network's virtual addresses, packed."""
     return tuple(ip.packed for ip in vips_of(network.options))

@@ -15,7 +15,7 @@ from meshd.features.policy.audit.suggest import Suggester
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.enforce import propagation
 from meshd.features.policy.model import requests
-from meshd.features.policy.model.peers import Role, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, endpoint_peer
 from meshd.features.policy.model.selectors import OUTSIDE, Ports
 from meshd.model import NetworkId, text_ip
 from meshd.system.agent.query import Query
@@ -87,10 +87,10 @@ async def collect(ctx: PolicyContext, network: NetworkId | None) -> Denials:
     warnings = sorted(warning for each in answers.values() for warning in each.warnings)
     if silent:
         warnings.append(f"no answer from {cluster.host_names(silent)}, so the list may be incomplete")
-    return Denials(sorted(flows, key=_rank), warnings)
+    return Denials(sorted(flows, key=_flow_sort_key), warnings)
 
 
-def _rank(flow: DeniedFlow) -> tuple[object, ...]:
+def _flow_sort_key(flow: DeniedFlow) -> tuple[object, ...]:
     return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
@@ -101,9 +101,9 @@ async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | Non
     shown: dict[DeniedFlow, Seen] = {}
 
     def add(_: Flow, each: DeniedFlow, seen: Seen) -> None:
-        shown[each] = seen.plus(shown.get(each))
+        shown[each] = seen.merged_with(shown.get(each))
 
-    gaps = await _describe(ctx, recorder, lambda flow, _: wanted in (None, flow.network), add)
+    gaps = await _visit_denied_flows(ctx, recorder, lambda flow, _: wanted in (None, flow.network), add)
     host = tables.host_name(tables.me)
     warnings = [
         f"{host} had no room for some denied flows of {tables.networks.display_name(id_)}, "
@@ -120,7 +120,9 @@ async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | Non
     return Denials([*counted], warnings)
 
 
-async def recent(ctx: PolicyContext, recorder: Recorder, within_s: float) -> list[tuple[Flow, DeniedFlow]]:
+async def recent_denied_flows(
+    ctx: PolicyContext, recorder: Recorder, within_s: float
+) -> list[tuple[Flow, DeniedFlow]]:
     """Return the flows that this host has denied lately and would still deny, each with its description."""
     since = ctx.cluster.clock.wall_ms() / 1000 - within_s
     found = []
@@ -129,11 +131,11 @@ async def recent(ctx: PolicyContext, recorder: Recorder, within_s: float) -> lis
         found.append((flow, msgspec.structs.replace(each, packets=seen.packets)))
 
     if recorder.in_use:
-        await _describe(ctx, recorder, lambda _, seen: seen.last >= since, add)
+        await _visit_denied_flows(ctx, recorder, lambda _, seen: seen.last >= since, add)
     return found
 
 
-async def _describe(
+async def _visit_denied_flows(
     ctx: PolicyContext,
     recorder: Recorder,
     wanted: Callable[[Flow, Seen], bool],
@@ -149,7 +151,7 @@ async def _describe(
         if wanted(flow, seen):
             by_network.setdefault(flow.network, []).append((flow, seen))
     for network, flows in by_network.items():
-        described = zip(flows, _still_denied(ctx, recorder, network, flows), strict=True)
+        described = zip(flows, _still_denied_flows(ctx, recorder, network, flows), strict=True)
         for number, ((flow, seen), each) in enumerate(described, 1):
             if each is not None:
                 add(flow, each, seen)
@@ -158,7 +160,7 @@ async def _describe(
     return gaps
 
 
-def _still_denied(
+def _still_denied_flows(
     ctx: PolicyContext, recorder: Recorder, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
 ) -> Iterator[DeniedFlow | None]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
@@ -173,8 +175,8 @@ def _still_denied(
     for flow, _ in flows:
         callers.setdefault(_called_address(flow), set()).add(flow.source.labels)
         for end in (flow.source, flow.destination):
-            if end.role is Role.OUTSIDE:
-                outsiders.setdefault(_own_port(flow), set()).add(end.ip)
+            if end.role is PeerRole.OUTSIDE:
+                outsiders.setdefault(_isolated_port_key(flow), set()).add(end.ip)
     shown = tables.networks.display_name(network) or ""
     host = tables.host_name(tables.me)
     for flow, seen in flows:
@@ -190,9 +192,11 @@ def _still_denied(
         )
         if flow.network_policies is not None:
             exact = "", ""
-        many = flow.network_policies is None and len(outsiders.get(_own_port(flow), ())) > CALLERS_MAX
+        many = (
+            flow.network_policies is None and len(outsiders.get(_isolated_port_key(flow), ())) > CALLERS_MAX
+        )
         wide = tuple(
-            str(OUTSIDE) if many and end.role is Role.OUTSIDE else selector
+            str(OUTSIDE) if many and end.role is PeerRole.OUTSIDE else selector
             for end, selector in zip((source, destination), exact, strict=True)
         )
         ports = [str(Ports(flow.protocol, flow.target, flow.target))]
@@ -211,7 +215,7 @@ def _called_address(flow: Flow) -> Hashable:
     return flow.group or (end.role, end.name, end.labels), flow.protocol, flow.target
 
 
-def _own_port(flow: Flow) -> Hashable:
+def _isolated_port_key(flow: Flow) -> Hashable:
     """Return the isolated endpoint of a flow, with the flow's direction and port."""
     own = flow.source if flow.direction == "egress" else flow.destination
     return own.name, flow.direction, flow.protocol, flow.port

@@ -3,7 +3,7 @@
 import sys
 from typing import NamedTuple
 
-from meshd.core.plan.elements import Element, Usage, key_fields
+from meshd.core.plan.elements import DynamicElementStats, Element, key_fields
 from meshd.features.policy.model.decide import INGRESS
 from meshd.features.policy.model.selectors import protocol_name
 from meshd.features.policy.nftables.chains import DENIED_S, OUTCOMES, SETS
@@ -14,7 +14,7 @@ DENIED_SETS = tuple(f"{kind}{version}" for kind in _KINDS for version in (4, 6))
 _OUTCOME_OF = {number: (DIRECTIONS[way], audit) for (way, audit), number in OUTCOMES.items()}
 
 
-class Denied(NamedTuple):
+class KernelDeniedFlow(NamedTuple):
     """A flow that the kernel has denied."""
 
     device: str  # the bridge port of the isolated local endpoint
@@ -29,7 +29,7 @@ class Denied(NamedTuple):
     by_other: bool = False  # another policy has denied the flow (otherpolicy.py)
 
 
-def parse_denied(element: Element, usage: Usage) -> Denied:
+def parse_denied(element: Element, usage: DynamicElementStats) -> KernelDeniedFlow:
     """Decode an element of one of DENIED_SETS."""
     _, second, ip, (number,), *port = key_fields(element, SETS)
     if "_group" in element.set:
@@ -39,7 +39,7 @@ def parse_denied(element: Element, usage: Usage) -> Denied:
     else:
         sender = b""
         (direction, audit) = _OUTCOME_OF[int.from_bytes(second, sys.byteorder)]
-    return Denied(
+    return KernelDeniedFlow(
         port_of(element), direction, ip, protocol_name(number), int.from_bytes(b"".join(port), "big"),
         audit, usage.packets, max(DENIED_S - usage.expires_s, 0), sender,
     )  # fmt: skip

@@ -8,19 +8,19 @@ import msgspec
 
 from meshd.core.plan import names
 from meshd.core.state.internet import host_addresses, is_public
-from meshd.features.policy.audit.deniedsets import Denied
+from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
 from meshd.features.policy.audit.history import End, Flow
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.model.decide import EGRESS, decide
-from meshd.features.policy.model.peers import Peer, Role, address_peer, endpoint_peer
+from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
 from meshd.features.policy.nftables import groups
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
 
 ENDED_S = 3600  # how long a flow counts as denied if another policy cannot judge it again
 
 
-class Holder(NamedTuple):
+class KnownEndpoint(NamedTuple):
     """An endpoint that has or had a bridge port, an address or a MAC."""
 
     id: EndpointId
@@ -28,13 +28,15 @@ class Holder(NamedTuple):
     ended: float = float("inf")  # Unix seconds
 
 
-_Holders = dict[bytes | str, list[Holder]]  # each list is sorted by ``ended``
+_Holders = dict[bytes | str, list[KnownEndpoint]]  # each list is sorted by ``ended``
 
 
-class FlowEnds:
+class FlowEndResolver:
     """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
 
-    def __init__(self, ctx: PolicyContext, domain_rules: DomainRules, former: Iterable[Holder] = ()) -> None:
+    def __init__(
+        self, ctx: PolicyContext, domain_rules: DomainRules, former: Iterable[KnownEndpoint] = ()
+    ) -> None:
         self._tables = ctx.cluster
         self._lan_ports = cache(ctx.publishing.lan_ports)
         self._former = [*former]
@@ -43,12 +45,12 @@ class FlowEnds:
         self._other = ctx.other
         self._networks: dict[NetworkId, _Holders] = {}
 
-    def flow(self, denied: Denied, at: float) -> Flow | None:
+    def flow(self, denied: KernelDeniedFlow, at: float) -> Flow | None:
         """Describe a flow whose last packet came at the time ``at``.
 
         Return None if its network is gone, or if another policy has denied it and now allows it.
         """
-        own = _holder(self._devices, denied.device, at)
+        own = _endpoint_at_time(self._devices, denied.device, at)
         if own is None or (network := own.endpoint.network) not in self._tables.networks:
             return None
         egress = denied.direction == EGRESS
@@ -58,14 +60,16 @@ class FlowEnds:
         if denied.sender:
             far = self._sender(network, denied.sender, size, at)
         else:
-            far = self._identify(network, denied.ip, at)
-        if (egress or denied.sender) and groups.is_group(self._tables.networks[network], denied.ip):
+            far = self._identify_address_owner(network, denied.ip, at)
+        if (egress or denied.sender) and groups.is_multicast_or_broadcast(
+            self._tables.networks[network], denied.ip
+        ):
             group = denied.ip
-        if egress and far.role is Role.OUTSIDE:
+        if egress and far.role is PeerRole.OUTSIDE:
             far = End.of(far.name, far.peer()._replace(domains=self._domains.names(own.id, denied.ip)))
         source, destination = (near, far) if egress else (far, near)
         target = denied.port
-        if destination.role is Role.SERVICE:
+        if destination.role is PeerRole.SERVICE:
             targets = self._policies.of(network).services[destination.name].targets
             target = targets.get((denied.protocol, denied.port), denied.port)
         for name, ip, ports in self._lan_ports(network) if egress else ():
@@ -89,42 +93,42 @@ class FlowEnds:
         if flow.network_policies is not None:
             return idle_s < ENDED_S if self._other.has_ended(flow) else self._other.denying(flow) is not None
         policy = self._policies.of(flow.network)
-        source = self._peer(flow.source)
-        destination = self._peer(flow.destination)
-        if flow.group and groups.allows(policy, source, flow.group, flow.protocol, flow.target):
+        source = self._end_as_peer(flow.source)
+        destination = self._end_as_peer(flow.destination)
+        if flow.group and groups.may_send_to_group(policy, source, flow.group, flow.protocol, flow.target):
             return False
-        if policy.selectors.domains and destination.role is Role.OUTSIDE:
-            caller = _holder(self._endpoints_on(flow.network), source.ip, float("inf"))
+        if policy.selectors.domains and destination.role is PeerRole.OUTSIDE:
+            caller = _endpoint_at_time(self._endpoints_on(flow.network), source.ip, float("inf"))
             if caller and caller.endpoint.name == flow.source.name:
                 resolved = self._domains.names(caller.id, destination.ip)
                 destination = destination._replace(domains=destination.domains + resolved)
         verdict = decide(policy, source, destination, flow.protocol, flow.target)
         return flow.direction in verdict.dropped + verdict.audited
 
-    def _peer(self, end: End) -> Peer:
+    def _end_as_peer(self, end: End) -> Peer:
         peer = end.peer()
-        if peer.role is not Role.OUTSIDE:
+        if peer.role is not PeerRole.OUTSIDE:
             return peer
         return peer._replace(internet=is_public(peer.ip) and peer.ip not in self._hosts)
 
-    def _identify(self, network: NetworkId, ip: bytes, at: float) -> End:
+    def _identify_address_owner(self, network: NetworkId, ip: bytes, at: float) -> End:
         """Identify who had an address: a service, an endpoint, a host or something else."""
         for name, service in self._policies.of(network).services.items():
             if ip in service.ips:
                 return End.of(name, service.peer(ip))
-        if holder := _holder(self._endpoints_on(network), ip, at):
+        if holder := _endpoint_at_time(self._endpoints_on(network), ip, at):
             return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
         peer = address_peer(self._tables.networks[network], ip)
         if not any(ip):  # a NodePort's client (nftables/kubeproxy.py)
             return End.of(peer.role.value, peer)
-        return End.of(peer.role.value if peer.role is Role.HOST else text_ip(ip), peer)
+        return End.of(peer.role.value if peer.role is PeerRole.HOST else text_ip(ip), peer)
 
     def _sender(self, network: NetworkId, mac: bytes, size: int, at: float) -> End:
-        if holder := _holder(self._endpoints_on(network), mac, at):
+        if holder := _endpoint_at_time(self._endpoints_on(network), mac, at):
             return _endpoint_end(holder.endpoint, size)
         if mac == names.gateway_mac(network):
-            return End(Role.HOST.value, Role.HOST)
-        return End(text_mac(mac), Role.UNKNOWN)
+            return End(PeerRole.HOST.value, PeerRole.HOST)
+        return End(text_mac(mac), PeerRole.UNKNOWN)
 
     @cached_property
     def _hosts(self) -> frozenset[bytes]:
@@ -133,7 +137,7 @@ class FlowEnds:
     @cached_property
     def _devices(self) -> _Holders:
         found: _Holders = {}
-        for each in (*self._former, *self._running(self._tables.endpoints.of(self._tables.me))):
+        for each in (*self._former, *self._running_endpoints(self._tables.endpoints.of(self._tables.me))):
             found.setdefault(names.veth(each.id), []).append(each)
         return found
 
@@ -142,16 +146,16 @@ class FlowEnds:
         if network not in self._networks:
             found = self._networks[network] = {}
             former = (each for each in self._former if each.endpoint.network == network)
-            for each in (*former, *self._running(self._tables.endpoints.on(network))):
+            for each in (*former, *self._running_endpoints(self._tables.endpoints.on(network))):
                 for key in (*each.endpoint.ips, each.endpoint.mac):
                     found.setdefault(key, []).append(each)
         return self._networks[network]
 
-    def _running(self, ids: Iterable[EndpointId]) -> Iterable[Holder]:
-        return (Holder(id_, self._tables.endpoints[id_]) for id_ in ids)
+    def _running_endpoints(self, ids: Iterable[EndpointId]) -> Iterable[KnownEndpoint]:
+        return (KnownEndpoint(id_, self._tables.endpoints[id_]) for id_ in ids)
 
 
-def _holder(holders: _Holders, key: bytes | str, at: float) -> Holder | None:
+def _endpoint_at_time(holders: _Holders, key: bytes | str, at: float) -> KnownEndpoint | None:
     """Return the endpoint that had ``key`` at the time ``at``, or else the last one that had it."""
     found = holders.get(key, [])
     return next((each for each in found if at <= each.ended), found[-1] if found else None)

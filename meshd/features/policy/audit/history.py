@@ -6,8 +6,8 @@ from typing import Literal
 
 import msgspec
 
-from meshd.features.policy.audit.suggest import workload
-from meshd.features.policy.model.peers import Peer, Role
+from meshd.features.policy.audit.suggest import workload_labels
+from meshd.features.policy.model.peers import Peer, PeerRole
 from meshd.model import NetworkId, PackedIp
 
 FLOWS_MAX = 10_000
@@ -21,7 +21,7 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """One end of a denied flow."""
 
     name: str  # the name of an endpoint or a service, "host", or an address
-    role: Role
+    role: PeerRole
     ip: PackedIp | None = None
     names: tuple[str, ...] = ()
     labels: tuple[str, ...] = ()
@@ -61,14 +61,14 @@ class Seen(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first: float
     last: float
 
-    def plus(self, other: "Seen | None") -> "Seen":
+    def merged_with(self, other: "Seen | None") -> "Seen":
         """Combine two observations of a flow."""
         if other is None:
             return self
         return Seen(self.packets + other.packets, min(self.first, other.first), max(self.last, other.last))
 
 
-class Saved(msgspec.Struct, frozen=True):
+class SavedHistory(msgspec.Struct, frozen=True):
     """A history as it is stored."""
 
     version: Literal[1]
@@ -88,9 +88,9 @@ class History:
         self.ended: dict[Hashable, tuple[NetworkId, End, float]] = {}
         self._bytes = 0
 
-    def add_ended(self, network: NetworkId, end: End, now: float) -> None:
+    def add_ended_endpoint(self, network: NetworkId, end: End, now: float) -> None:
         """Remember the names and labels of an endpoint that has ended."""
-        key = network, workload(end.labels) or (end.names, end.labels)
+        key = network, workload_labels(end.labels) or (end.names, end.labels)
         self.ended.pop(key, None)
         self.ended[key] = network, end, now
         if len(self.ended) > ENDED_MAX:
@@ -99,16 +99,16 @@ class History:
     def add(self, flow: Flow, seen: Seen) -> bool:
         """Count packets of a flow, and return whether the flow is new."""
         before = self.flows.get(flow)
-        self.flows[flow] = seen.plus(before)
+        self.flows[flow] = seen.merged_with(before)
         if before is None:
-            self._bytes += _size(flow)
+            self._bytes += _stored_flow_bytes(flow)
         return before is None
 
     def remove(self, flows: Iterable[Flow]) -> None:
         """Forget flows."""
         for flow in flows:
             del self.flows[flow]
-            self._bytes -= _size(flow)
+            self._bytes -= _stored_flow_bytes(flow)
 
     def expire(self, now: float) -> None:
         """Forget everything that is older than KEPT_S."""
@@ -145,7 +145,7 @@ class History:
         """Fold each flow into the latest one between the same workloads, such as the last run of a job."""
         latest: dict[Hashable, Flow] = {}
         for flow in sorted(self.flows, key=lambda each: -self.flows[each].last):
-            ends = (workload(end.labels) or end for end in (flow.source, flow.destination))
+            ends = (workload_labels(end.labels) or end for end in (flow.source, flow.destination))
             key = (flow.network, flow.direction, flow.audit, flow.protocol, flow.port, flow.group, *ends)
             if (
                 kept := latest.setdefault((*key, flow.destination.role, flow.network_policies), flow)
@@ -153,23 +153,23 @@ class History:
                 self.add(kept, self.flows[flow])
                 self.remove([flow])
 
-    def saved(self) -> Saved:
+    def saved(self) -> SavedHistory:
         """Return a copy for storage."""
-        return Saved(1, [*self.flows.items()], dict(self.gaps), [*self.ended.values()])
+        return SavedHistory(1, [*self.flows.items()], dict(self.gaps), [*self.ended.values()])
 
-    def restore(self, saved: Saved) -> None:
+    def restore(self, saved: SavedHistory) -> None:
         """Add a stored history."""
         for flow, seen in saved.flows:
             self.add(flow, seen)
         self.gaps |= saved.gaps
         for each in saved.ended:
-            self.add_ended(*each)
+            self.add_ended_endpoint(*each)
 
 
-def _size(flow: Flow) -> int:
+def _stored_flow_bytes(flow: Flow) -> int:
     return len(msgspec.json.encode(flow)) + 64  # and its Seen
 
 
 def _quota_key(end: End) -> Hashable:
     """Return what an end's flows are charged to. All plain addresses of one kind share their room."""
-    return (workload(end.labels) or end.labels or end.name) if end.names or end.labels else end.role
+    return (workload_labels(end.labels) or end.labels or end.name) if end.names or end.labels else end.role

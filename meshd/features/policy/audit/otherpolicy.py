@@ -5,7 +5,7 @@ from typing import NamedTuple, Protocol
 
 from meshd.core.plan.elements import Element
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.policy.audit.deniedsets import Denied
+from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
 from meshd.features.policy.audit.history import Flow
 from meshd.features.policy.model.selectors import Ports
 from meshd.model import NetworkId
@@ -21,7 +21,7 @@ class Flows(NamedTuple):
     masqueraded: bool = False  # the sources are nodes' addresses, but the calls are their clients'
 
 
-class Opinion(NamedTuple):
+class OtherPolicyVerdict(NamedTuple):
     """Another policy's verdict on flows."""
 
     allowed: bool
@@ -43,10 +43,10 @@ class OtherPolicy(Protocol):
     def is_active(self) -> bool:
         """Return whether this host enforces the policy."""
 
-    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> Opinion | None:
+    async def test(self, network: NetworkId, flows: Sequence[Flows]) -> OtherPolicyVerdict | None:
         """Judge flows, or return None if the policy isolates none of their ends. Raises Unavailable."""
 
-    async def denied(self) -> Mapping[Element, Denied | None]:
+    async def denied(self) -> Mapping[Element, KernelDeniedFlow | None]:
         """Read the denied flows from the kernel. None stands for one to discard. Raises KernelError."""
 
     def denying(self, flow: Flow) -> tuple[str, ...] | None:

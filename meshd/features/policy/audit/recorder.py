@@ -15,13 +15,13 @@ import trio
 from meshd.core.plan.elements import Element
 from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError
-from meshd.features.policy.audit.deniedsets import DENIED_SETS, Denied, parse_denied
-from meshd.features.policy.audit.flowends import FlowEnds, Holder
-from meshd.features.policy.audit.history import End, Flow, History, Saved, Seen
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, KernelDeniedFlow, parse_denied
+from meshd.features.policy.audit.flowends import FlowEndResolver, KnownEndpoint
+from meshd.features.policy.audit.history import End, Flow, History, SavedHistory, Seen
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains.replies import DomainRules
 from meshd.features.policy.enforce.enforcer import Enforcer
-from meshd.features.policy.model.peers import Role, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, endpoint_peer
 from meshd.features.policy.nftables.chains import DENIED_MAX
 from meshd.model import Endpoint
 from meshd.system.storage import files
@@ -50,7 +50,7 @@ class Recorder:
         """The flows that the last reading left in the kernel, because one end is not fully known yet."""
         self.lock = trio.Lock()
         self._waiting_since: dict[Element, float] = {}
-        self._former: list[Holder] = []
+        self._former: list[KnownEndpoint] = []
         self._ended = trio.Event()
         self._path: Path | None = None  # set once the file has been read
         self._changed = False
@@ -71,17 +71,19 @@ class Recorder:
         if isinstance(after, Endpoint) and after.created_ms == before.created_ms:
             return
         if not before.labels_pending:
-            self.history.add_ended(before.network, End.of(before.name, endpoint_peer(before)), self._now())
+            self.history.add_ended_endpoint(
+                before.network, End.of(before.name, endpoint_peer(before)), self._now()
+            )
             self._changed = True
         if before.host == cluster.me or cluster.endpoints.at(before.network, cluster.me):
-            self._former.append(Holder(change.key.id, before, self._now()))
+            self._former.append(KnownEndpoint(change.key.id, before, self._now()))
             self._ended.set()
 
     async def run(self) -> None:
         """Load the history, and then read the kernel whenever an endpoint has ended."""
         async with self.lock:
             path = Path(self._ctx.cluster.settings.host.state_dir, FILE)
-            if saved := await trio.to_thread.run_sync(_load, path):
+            if saved := await trio.to_thread.run_sync(_load_history, path):
                 self.history.restore(saved)
             self._path = path
         try:
@@ -95,9 +97,9 @@ class Recorder:
             with trio.CancelScope(shield=True):
                 await self._save()
 
-    def ends(self, former: Iterable[Holder] = ()) -> FlowEnds:
+    def ends(self, former: Iterable[KnownEndpoint] = ()) -> FlowEndResolver:
         """Return an object that identifies and judges flows as of now."""
-        return FlowEnds(self._ctx, self._domain_rules, former)
+        return FlowEndResolver(self._ctx, self._domain_rules, former)
 
     async def read(self) -> None:
         """Move the kernel's denied flows into the history. Raises KernelError."""
@@ -105,7 +107,7 @@ class Recorder:
         tables = self._enforcer.tables
         async with self.lock:
             began = self._now()
-            found = dict[Element, tuple[Denied, float]]()
+            found = dict[Element, tuple[KernelDeniedFlow, float]]()
             in_use = any(policy.isolations for policy in self._ctx.policies.networks.values())
             overflowed = False
             for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
@@ -134,7 +136,7 @@ class Recorder:
                     await cluster.reconciler.unlearn(self._ctx.other.tables, done)
             self._former = [each for each in self._former if began - each.ended < FORMER_S]
 
-    async def _record(self, found: dict[Element, tuple[Denied, float]], now: float) -> bool:
+    async def _record(self, found: dict[Element, tuple[KernelDeniedFlow, float]], now: float) -> bool:
         """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
         history = self.history
         ends = self.ends(self._former)
@@ -149,7 +151,7 @@ class Recorder:
             if (flow := ends.flow(denied, last)) is None:
                 continue
             seen = Seen(denied.packets, min(earlier.get(element, last), last), last)
-            if _is_incomplete(flow) and now - seen.first < WAIT_S:
+            if _has_unidentified_end(flow) and now - seen.first < WAIT_S:
                 self._waiting_since[element] = seen.first
                 self.waiting.append((flow, seen))
             else:
@@ -174,7 +176,7 @@ class Recorder:
         if self._path is None or not (self._changed or len(self.history.flows) < count):
             return
         try:
-            await trio.to_thread.run_sync(_store, self._path, self.history.saved())
+            await trio.to_thread.run_sync(_write_history, self._path, self.history.saved())
             self._changed = False
         except StateError as error:
             why = error.cause
@@ -184,14 +186,14 @@ class Recorder:
         return self._ctx.cluster.clock.wall_ms() / 1000
 
 
-def _is_incomplete(flow: Flow) -> bool:
+def _has_unidentified_end(flow: Flow) -> bool:
     ends = (flow.source, flow.destination) if flow.group is None else (flow.source,)
-    return any(end.pending or end.role is Role.UNKNOWN for end in ends)
+    return any(end.pending or end.role is PeerRole.UNKNOWN for end in ends)
 
 
-def _load(path: Path) -> Saved | None:
+def _load_history(path: Path) -> SavedHistory | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Saved)
+        return msgspec.json.decode(path.read_bytes(), type=SavedHistory)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, msgspec.DecodeError) as error:
@@ -201,5 +203,5 @@ def _load(path: Path) -> Saved | None:
         return None
 
 
-def _store(path: Path, saved: Saved) -> None:
+def _write_history(path: Path, saved: SavedHistory) -> None:
     files.write(path, msgspec.json.encode(saved).decode())

@@ -23,7 +23,7 @@ Answer = tuple[bytes, str]
 """A packed address, and the name that resolved to it."""
 
 
-class Resolved(NamedTuple):
+class ResolvedNames(NamedTuple):
     """The names by which an endpoint knows one address."""
 
     current: tuple[str, ...] = ()
@@ -44,10 +44,10 @@ class Lookups:
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._names)
 
-    def __getitem__(self, ip: bytes) -> Resolved:
+    def __getitem__(self, ip: bytes) -> ResolvedNames:
         names = sorted(self._names.get(ip, ()))
         current = tuple(name for name in names if self.expiry[ip, name] != LAPSED)
-        return Resolved(current, tuple(name for name in names if self.expiry[ip, name] == LAPSED))
+        return ResolvedNames(current, tuple(name for name in names if self.expiry[ip, name] == LAPSED))
 
     def add(self, ip: bytes, name: str, until: float) -> set[bytes]:
         """Record an answer. If there are too many, forget the oldest one that has no open connection."""

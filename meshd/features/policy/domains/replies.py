@@ -16,12 +16,12 @@ from meshd.errors import KernelError
 from meshd.features.dns import answers, message
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
-from meshd.features.dns.watch import Watch
+from meshd.features.dns.watch import LookupWatcher
 from meshd.features.policy.domains import lookupfiles
 from meshd.features.policy.domains.lookups import ANSWERS_MAX, Lookups, expiry_of
-from meshd.features.policy.model.peers import Role, address_peer
-from meshd.features.policy.model.records import Policies, Update
-from meshd.features.policy.model.selectors import Form, domain_patterns
+from meshd.features.policy.model.peers import PeerRole, address_peer
+from meshd.features.policy.model.records import Policies, PolicyUpdate
+from meshd.features.policy.model.selectors import SelectorKind, domain_patterns
 from meshd.model import EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -56,14 +56,14 @@ class DomainRules:
         self._read_at = float("-inf")
         policies.listeners.append(self._policy_changed)
 
-    def watch_of(self, client: str | frozenset[EndpointId]) -> Watch | None:
+    def watch_of(self, client: str | frozenset[EndpointId]) -> LookupWatcher | None:
         """Return the watch on the container with this address or these endpoints, if it needs one."""
-        if not (networks := self._with_rules()):
+        if not (networks := self._networks_with_domain_rules()):
             return None
         endpoints = self._cluster.endpoints
         ids = self._addresses().get(client, ()) if isinstance(client, str) else client
         watched = [id_ for id_ in ids if id_ in endpoints and endpoints[id_].network in networks]
-        return _Watch(self, watched) if watched else None
+        return _LookupWatch(self, watched) if watched else None
 
     def endpoint_changed(self, id_: EndpointId) -> None:
         """Note that a local endpoint was attached, changed or detached."""
@@ -86,7 +86,7 @@ class DomainRules:
     def expire(self) -> None:
         """Stop allowing new connections to the addresses whose time is up, and save what has changed."""
         for id_, lookups in self.lookups.items():
-            self._changed(id_, lookups.expire(self._cluster.clock.now()))
+            self._on_addresses_changed(id_, lookups.expire(self._cluster.clock.now()))
         self._save()
 
     async def prune(self) -> None:
@@ -103,7 +103,7 @@ class DomainRules:
         for id_ in lapsed.keys() & self.lookups.keys():
             lookups = self.lookups[id_]
             unused = [each for each in lapsed[id_] & lookups.lapsed() if each[0] not in lookups.in_use]
-            self._changed(id_, lookups.forget(unused))
+            self._on_addresses_changed(id_, lookups.forget(unused))
 
     def matching_names(self, id_: EndpointId, asked: str) -> dict[str, Set[bytes] | None]:
         """Return the names in domain rules that an endpoint's query stands for.
@@ -136,13 +136,13 @@ class DomainRules:
         if max(sizes, default=0) + len(found.addresses) > ANSWERS_MAX:
             with contextlib.suppress(KernelError):
                 await self._read_connections(CONNECTIONS_FRESH_S)
-        changed = [self._record(id_, names, found) for id_, names in meant.items()]
+        changed = [self._record_dns_answer(id_, names, found) for id_, names in meant.items()]
         # Wait even if nothing has changed: an earlier reply may have added the same addresses just now.
         await self._cluster.reconciler.settled()
         if any(changed):
             self._save()
 
-    def _record(
+    def _record_dns_answer(
         self, id_: EndpointId, names: dict[str, Set[bytes] | None], found: answers.Resolution
     ) -> bool:
         endpoint = self._cluster.endpoints.get(id_)
@@ -152,17 +152,17 @@ class DomainRules:
             return False
         lookups = self.lookups.setdefault(id_, Lookups())
         changed = set[bytes]()
-        outside = [ip for ip in found.addresses if address_peer(network, ip).role is Role.OUTSIDE]
+        outside = [ip for ip in found.addresses if address_peer(network, ip).role is PeerRole.OUTSIDE]
         for name, only in names.items():
             for target, ttl in found.aliases.items() if only is None else ():
                 lookups.add_alias(target, name, expiry_of(ttl, now))
             for ip in (each for each in outside if only is None or each in only):
                 changed |= lookups.add(ip, name, expiry_of(found.addresses[ip], now))
         self._unsaved.add(id_)
-        self._changed(id_, changed)
+        self._on_addresses_changed(id_, changed)
         return bool(changed)
 
-    def _changed(self, id_: EndpointId, ips: Set[bytes]) -> None:
+    def _on_addresses_changed(self, id_: EndpointId, ips: Set[bytes]) -> None:
         if ips:
             self._unsaved.add(id_)
             self.on_change(id_, ips)
@@ -192,13 +192,13 @@ class DomainRules:
                     "a restart will forget the addresses of domain rules", error=str(error), seldom=True
                 )
 
-    def _policy_changed(self, update: Update) -> None:
+    def _policy_changed(self, update: PolicyUpdate) -> None:
         permits = (*update.permits.added, *update.permits.removed)
-        if any(each.destination.form is Form.DOMAIN for each in permits):
+        if any(each.destination.form is SelectorKind.DOMAIN for each in permits):
             self._networks = self._by_address = None
             self._resolver.forget()  # a cached reply for a static name would bypass the watch
 
-    def _with_rules(self) -> set[NetworkId]:
+    def _networks_with_domain_rules(self) -> set[NetworkId]:
         if self._networks is None:
             self._networks = {id_ for id_, each in self._policies.networks.items() if each.selectors.domains}
         return self._networks
@@ -208,7 +208,11 @@ class DomainRules:
         if self._by_address is None:
             endpoints = self._cluster.endpoints
             attachments = self._cluster.attachments
-            here = (id_ for network in self._with_rules() for id_ in endpoints.at(network, self._cluster.me))
+            here = (
+                id_
+                for network in self._networks_with_domain_rules()
+                for id_ in endpoints.at(network, self._cluster.me)
+            )
             containers = {
                 frozenset(attachments.in_same_namespace(attachments[id_]))
                 for id_ in here
@@ -230,7 +234,7 @@ class DomainRules:
         return self._cluster.clock.now(), self._cluster.clock.wall_ms() / 1000
 
 
-class _Watch:
+class _LookupWatch:
     """Watches the lookups of the container that has these endpoints."""
 
     def __init__(self, rules: DomainRules, ids: list[EndpointId]) -> None:
@@ -251,4 +255,4 @@ class _Watch:
 def open_connections(sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
     """Return the source and destination of each connection from these addresses. Raises KernelError."""
     with contextlib.closing(Conntrack()) as table:
-        return table.opened_by(sources)
+        return table.connections_from_sources(sources)

@@ -19,7 +19,7 @@ import msgspec
 import structlog
 
 from meshd.core.plan import elements, names
-from meshd.core.plan.elements import PREFIX, Element, Elements, Usage, Value
+from meshd.core.plan.elements import PREFIX, DynamicElementStats, Element, Elements, Value
 from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP
 from meshd.errors import KernelError
 from meshd.features.policy.nftables.chains import SETS
@@ -41,7 +41,7 @@ _PORTED = {*elements.PROTOCOLS.values()}
 _IPV6_FRAGMENT = 44
 
 
-class Period(msgspec.Struct, array_like=True):
+class DumpWithLog(msgspec.Struct, array_like=True):
     """A dump of the sets, and the log from just before that dump until the next one."""
 
     dump: dict[str, list[bytes]] = {}
@@ -82,7 +82,7 @@ class Connections:
         self._path = path  # holds the copy while no daemon runs
         self._lock = threading.Lock()
         self._log: nflog.PacketLog | None = None
-        self._periods = [Period()]
+        self._periods = [DumpWithLog()]
 
     @property
     def is_behind(self) -> bool:
@@ -99,7 +99,7 @@ class Connections:
         with self._lock:
             if self._log is None:
                 with contextlib.suppress(OSError, msgspec.MsgspecError):
-                    saved = msgspec.msgpack.decode(self._path.read_bytes(), type=list[Period])
+                    saved = msgspec.msgpack.decode(self._path.read_bytes(), type=list[DumpWithLog])
                     self._periods = saved or self._periods
                 try:
                     self._log = nflog.PacketLog(CONNECTION_LOG_GROUP)
@@ -114,7 +114,7 @@ class Connections:
         dump = self.dump(LASTING)
         with self._lock:
             if dump:  # otherwise the table is missing, and the copy is about to be needed
-                self._periods = [self._periods[-1], Period(dump)]
+                self._periods = [self._periods[-1], DumpWithLog(dump)]
         self.save()
         return dump
 
@@ -124,7 +124,7 @@ class Connections:
         with self._lock, contextlib.suppress(OSError):
             periods = self._periods
             if not compressed:
-                periods = [Period(each.dump, [*each.whole_log()]) for each in periods]
+                periods = [DumpWithLog(each.dump, [*each.whole_log()]) for each in periods]
             draft = self._path.with_suffix(".new")
             draft.touch(0o600)
             draft.write_bytes(msgspec.msgpack.encode(periods))
@@ -135,7 +135,7 @@ class Connections:
         with self._lock:
             if self._log is not None:
                 self._log.close()
-            self._log, self._periods = None, [Period()]
+            self._log, self._periods = None, [DumpWithLog()]
 
     def dump(self, sets: Iterable[str]) -> dict[str, list[bytes]]:
         """Dump nftables sets, for ``entries``. Missing sets are left out. Raises KernelError."""
@@ -170,7 +170,7 @@ class Connections:
         with self._lock:
             periods = [*self._periods]
         room = RESTORED_OPEN_MAX
-        for entry in reversed(_replayed(periods) if ports else {}):
+        for entry in reversed(_replay_connection_log(periods) if ports else {}):
             if (name := port_of(entry)) in isolated:
                 found[entry] = b""
             elif name in ports and room:
@@ -183,14 +183,14 @@ def bridge_ports() -> dict[int, str]:
     return {index: name for index, name in interfaces.names().items() if name.startswith(names.VETH)}
 
 
-def entries(dump: Mapping[str, Iterable[bytes]]) -> Iterator[tuple[Element, Usage]]:
+def entries(dump: Mapping[str, Iterable[bytes]]) -> Iterator[tuple[Element, DynamicElementStats]]:
     """Yield the elements in a dump of sets, with their remaining lifetime."""
     for name, chunks in dump.items():
         for chunk in chunks:
             yield from nftelements.parse_usage(name, chunk)
 
 
-def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
+def _replay_connection_log(periods: Iterable[DumpWithLog]) -> dict[Element, None]:
     """Return the entries that the sets held last, oldest first."""
     found: dict[Element, None] = {}
 
@@ -207,7 +207,7 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
             if elements.fits(SETS[entry.set], entry.key, b"") and not is_lingering(entry, usage):
                 add(entry)
         for logged in nflog.parse(period.whole_log()):
-            if (change := _change(logged, devices)) is None:
+            if (change := _parse_logged_change(logged, devices)) is None:
                 continue
             if change[0] == "+":
                 add(change[1])
@@ -216,7 +216,9 @@ def _replayed(periods: Iterable[Period]) -> dict[Element, None]:
     return found
 
 
-def _change(logged: nflog.LoggedPacket, devices: Mapping[int, str]) -> tuple[str, Element] | None:
+def _parse_logged_change(
+    logged: nflog.LoggedPacket, devices: Mapping[int, str]
+) -> tuple[str, Element] | None:
     """Return "+" or "-" and the entry that a logged packet has added or deleted. None if it is not ours."""
     words = logged.prefix.split()
     packet = logged.packet

@@ -45,10 +45,10 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
 
 async def answer(tables: Tables, network: NetworkId) -> list[str]:
     """Tell another host which local endpoints of a network could evade policy (--allow forwarding)."""
-    return [tables.endpoints[id_].name for id_ in _forwarders(tables, network)]
+    return [tables.endpoints[id_].name for id_ in _forwarding_endpoints(tables, network)]
 
 
-def _forwarders(tables: Tables, network: NetworkId) -> list[EndpointId]:
+def _forwarding_endpoints(tables: Tables, network: NetworkId) -> list[EndpointId]:
     here = (id_ for id_ in tables.endpoints.at(network, tables.me) if id_ in tables.attachments)
     return sorted(id_ for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
@@ -58,7 +58,9 @@ def update_alarms(cluster: Cluster, policies: Policies) -> None:
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks
     ]
-    found = {id_: cluster.endpoints[id_] for network in isolated for id_ in _forwarders(cluster, network)}
+    found = {
+        id_: cluster.endpoints[id_] for network in isolated for id_ in _forwarding_endpoints(cluster, network)
+    }
     names = text_first(sorted(each.name for each in found.values()), NAMED_MAX)
     detach = [
         shell.meshctl("detach", cluster.networks.display_name(each.network), "--endpoint", text_id(id_))

@@ -37,7 +37,7 @@ class Enforcer:
         self._last_read: dict[int, int] | None = None
         self._full_at = float("-inf")
 
-    def totals(self) -> dict[tuple[str, bool], int]:
+    def denied_packet_totals(self) -> dict[tuple[str, bool], int]:
         """Return the number of denied packets since the daemon started, by (direction, audit mode).
 
         The kernel's counters are read periodically (``maintain``), so the numbers lag behind.
@@ -51,8 +51,8 @@ class Enforcer:
         """
         cluster = self._cluster
         tables = self.tables
-        tables.release_lost()
-        tables.shrink()
+        tables.remove_lost_policy_elements()
+        tables.remove_unneeded_parts()
         self._update_alarms()
         if leaving := set(tables.leaving):
             existing = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, leaving)

@@ -102,7 +102,7 @@ class Ledger(Ruleset):
             self.put(id_, {} if element is None else {element: b""})
 
 
-async def at_start(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None:
+async def remove_restored_rules(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None:
     """Remove the rules that a restore has brought back. Call this before the first write to the kernel.
 
     If the restore has dropped an isolation, the network's policy counts as lost, so running endpoints keep

@@ -74,7 +74,9 @@ class Rollout:
         return found
 
 
-async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], stamps: _Stamps) -> str:
+async def confirm_policy_change(
+    tables: Tables, programmed: Callable[[], Awaitable[str]], stamps: _Stamps
+) -> str:
     """Confirm a policy change to the host that made it: wait until this host enforces the listed records.
 
     Returns the kernel's error message, or "" on success. Raises Unavailable if the records do not arrive.
@@ -82,7 +84,7 @@ async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], stamp
     missing = stamps
     pause = POLL_FIRST_S
     deadline = trio.current_time() + ARRIVES_S
-    while missing := [stamp for stamp in missing if not _has(tables, *stamp)]:
+    while missing := [stamp for stamp in missing if not _has_record_version(tables, *stamp)]:
         if trio.current_time() > deadline:
             raise Unavailable("the change has not arrived")
         await trio.sleep(pause)
@@ -90,6 +92,6 @@ async def answer(tables: Tables, programmed: Callable[[], Awaitable[str]], stamp
     return await programmed()
 
 
-def _has(tables: Tables, kind: int, id_: bytes, incarnation: int, counter: int) -> bool:
+def _has_record_version(tables: Tables, kind: int, id_: bytes, incarnation: int, counter: int) -> bool:
     item = tables.store.lookup(Key(kind, id_))
     return item is not None and item.version[:2] >= (incarnation, counter)

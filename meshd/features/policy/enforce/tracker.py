@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import IFNAME_BYTES, Element, Usage, key_fields
+from meshd.core.plan.elements import IFNAME_BYTES, DynamicElementStats, Element, key_fields
 from meshd.errors import KernelError
 from meshd.features.policy.enforce import connections
 from meshd.features.policy.enforce.connections import Connections
@@ -37,7 +37,7 @@ _OPENED_FLOWS = tuple(f"{name}_{OUT}{version}" for name in ("flows", "others") f
 _PORT_HISTORY = ("unsure", "legacy")
 
 
-class Tracker:
+class ConnectionTracker:
     """The daemon's part in connection tracking. The rules work without it while it is down."""
 
     def __init__(
@@ -71,10 +71,10 @@ class Tracker:
         try:
             while True:
                 try:
-                    await self._step()
+                    await self._maintain_connections()
                 except KernelError as error:
                     log.debug("the tracked connections could not be read", error=error.what)
-                with trio.move_on_at(wakeups.after(LISTEN_S)):
+                with trio.move_on_at(wakeups.aligned_deadline_after(LISTEN_S)):
                     await self._wake.wait()
                 self._wake = trio.Event()
         finally:
@@ -82,7 +82,7 @@ class Tracker:
                 self._copy.save(compressed=False)
             self._copy.close()
 
-    async def _step(self) -> None:
+    async def _maintain_connections(self) -> None:
         released = self._released
         self._released = set()
         if released:
@@ -102,7 +102,7 @@ class Tracker:
             self._prune_at = now + PRUNE_S
             pods = self._pod_ports() - {names.veth(id_) for id_ in self._tables.ports}
             await self._delete(
-                await trio.to_thread.run_sync(self._unwanted, dump, pods, abandon_on_cancel=True)
+                await trio.to_thread.run_sync(self._find_entries_to_evict, dump, pods, abandon_on_cancel=True)
             )
 
     def _flows_of(self, ends: set[bytes]) -> list[Element]:
@@ -111,18 +111,21 @@ class Tracker:
         likely = {name: [c for c in chunks if any(end in c for end in ends)] for name, chunks in dump.items()}
         return [each for each, _ in connections.entries(likely) if ends & {*key_fields(each, SETS)[:2]}]
 
-    def _unwanted(self, dump: Mapping[str, list[bytes]], pods: set[str]) -> list[Element]:
+    def _find_entries_to_evict(self, dump: Mapping[str, list[bytes]], pods: set[str]) -> list[Element]:
         more = self._copy.dump([*HALF_CLOSED, *ROLE_SETS, *_PORT_HISTORY])
         entries = dict(connections.entries({**dump, **more}))
-        return [*unwanted(entries, connections.bridge_ports().values(), pods=pods)]
+        return [*entries_to_evict(entries, connections.bridge_ports().values(), pods=pods)]
 
     async def _delete(self, entries: list[Element]) -> None:
         if entries:
             await self._reconciler.unlearn(self._tables, entries)
 
 
-def unwanted(
-    entries: Mapping[Element, Usage], ports: Iterable[str], most: int = CROWDED, pods: Container[str] = ()
+def entries_to_evict(
+    entries: Mapping[Element, DynamicElementStats],
+    ports: Iterable[str],
+    most: int = CROWDED,
+    pods: Container[str] = (),
 ) -> Iterator[Element]:
     """Yield the entries of deleted bridge ports, and those that must go to leave ``most`` in each set.
 
@@ -143,11 +146,13 @@ def unwanted(
     for by_port in by_set.values():
         share = _fair_limit([*map(len, by_port.values())], most)
         for own in (each for each in by_port.values() if len(each) > share):
-            for entry in _least_needed(own, entries, share // 2)[: len(own) - share]:
+            for entry in _sort_for_eviction(own, entries, share // 2)[: len(own) - share]:
                 yield from (entry, *_half_closed_elements(entry, entries))
 
 
-def _least_needed(own: list[Element], entries: Mapping[Element, Usage], per_peer: int) -> list[Element]:
+def _sort_for_eviction(
+    own: list[Element], entries: Mapping[Element, DynamicElementStats], per_peer: int
+) -> list[Element]:
     """Sort one port's entries: those beyond a peer's ``per_peer`` first, then half-closed, then idle ones."""
     ranked = sorted(own, key=lambda each: (not _half_closed_elements(each, entries), entries[each].expires_s))
     left = Counter(key_fields(each, SETS)[1] for each in own)

@@ -8,16 +8,16 @@ from meshd.core.plan import portranges
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.errors import BadRequest
 from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, Verdict, decide
-from meshd.features.policy.model.peers import Peer, Role, address_peer, endpoint_peer
+from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
 from meshd.features.policy.model.selectors import (
     ICMP,
     INTERNET,
     INTERNET_WORD,
     TCP,
     UDP,
-    Form,
     Ports,
     Selector,
+    SelectorKind,
     domain_patterns,
     exceptions_of,
     matches,
@@ -40,7 +40,7 @@ class FlowEnd(NamedTuple):
     imagined: bool = False
 
 
-class Outcome(NamedTuple):
+class FlowOutcome(NamedTuple):
     """The verdict on one flow."""
 
     source: FlowEnd
@@ -63,7 +63,7 @@ class PolicySnapshot(NamedTuple):
 
     def examine(
         self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
-    ) -> list[Outcome]:
+    ) -> list[FlowOutcome]:
         """Judge the flows from ``source`` to ``ports`` of ``destination``. Raises BadRequest.
 
         Of the flows that the policy treats alike, only one sample is judged. With ``direct``, flows that
@@ -76,7 +76,7 @@ class PolicySnapshot(NamedTuple):
             for caller in callers
             for each in called
             if len({len(caller.peer.ip), len(each.peer.ip)} - {0}) < 2
-            and Role.ENDPOINT in (caller.peer.role, each.peer.role)
+            and PeerRole.ENDPOINT in (caller.peer.role, each.peer.role)
             for port in self._ports(caller, each, self._to_service_port(caller, each, ports))
             for outcome in self.outcomes(caller, each, port, direct=direct)
         ]
@@ -87,7 +87,7 @@ class PolicySnapshot(NamedTuple):
 
     def outcomes(
         self, source: FlowEnd, destination: FlowEnd, port: Ports, *, direct: bool = False
-    ) -> Iterator[Outcome]:
+    ) -> Iterator[FlowOutcome]:
         """Judge the flows between two ends.
 
         If the destination is a service's backend, ``direct`` also judges flows that bypass the service.
@@ -110,7 +110,11 @@ class PolicySnapshot(NamedTuple):
         number, or if the source is neither a host nor an outside address.
         """
         service = self.policy.services.get(destination.service)
-        if service is None or source.peer.role not in (Role.OUTSIDE, Role.HOST) or asked.first != asked.last:
+        if (
+            service is None
+            or source.peer.role not in (PeerRole.OUTSIDE, PeerRole.HOST)
+            or asked.first != asked.last
+        ):
             return asked
         if any(
             key[0] == asked.protocol and asked.first in (key[1], to) for key, to in service.targets.items()
@@ -122,7 +126,7 @@ class PolicySnapshot(NamedTuple):
                 return Ports(each.protocol, each.target_of(asked.first), each.target_of(asked.first))
         return asked
 
-    def _outcome(self, source: FlowEnd, destination: FlowEnd, port: Ports) -> Outcome:
+    def _outcome(self, source: FlowEnd, destination: FlowEnd, port: Ports) -> FlowOutcome:
         """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
         if names := self.resolved.get((source.peer.ip, destination.peer.ip)):
             destination = destination._replace(peer=destination.peer._replace(domains=names))
@@ -130,20 +134,20 @@ class PolicySnapshot(NamedTuple):
         target = None if service is None else service.targets.get((port.protocol, port.first))
         verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
         if service is None or target is None:
-            return Outcome(source, destination._replace(service=""), port, verdict)
+            return FlowOutcome(source, destination._replace(service=""), port, verdict)
         first = decide(self.policy, source.peer, service.peer_for(source.peer.ip), port.protocol, target)
         both = Verdict(
             dropped=first.dropped + tuple(each for each in verdict.dropped if each == INGRESS),
             audited=first.audited + tuple(each for each in verdict.audited if each == INGRESS),
             rules=tuple(sorted({*first.rules, *verdict.rules})),
         )
-        return Outcome(source, destination, Ports(port.protocol, target, target), both)
+        return FlowOutcome(source, destination, Ports(port.protocol, target, target), both)
 
     def parties(self, selector: Selector) -> list[FlowEnd]:
         """Return the matching endpoints and addresses, but only one from each group with equal rights."""
         kinds: dict[object, FlowEnd] = {}
         asked = {own: names for (own, _), names in self.resolved.items()}
-        for party in self.all_parties(selector):
+        for party in self.matching_flow_ends(selector):
             peer = party.peer
             policy = self.policy
             modes = policy.mode(peer, INGRESS), policy.mode(peer, EGRESS)
@@ -151,15 +155,15 @@ class PolicySnapshot(NamedTuple):
             kinds.setdefault((peer.role, len(peer.ip), peer.resolver, party.service, selectors, modes), party)
         return [*kinds.values()]
 
-    def all_parties(self, selector: Selector) -> Iterator[FlowEnd]:
+    def matching_flow_ends(self, selector: Selector) -> Iterator[FlowEnd]:
         """Yield all matching endpoints, and samples of the other matching addresses."""
-        if selector.form is Form.NAME_OR_SERVICE and selector.value in self.policy.services:
+        if selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in self.policy.services:
             backends = self.policy.services[selector.value].backends
             yield from self._backends(selector.value)
             yield from (each for each in self._endpoints(selector) if not matches(backends, each.peer))
-        elif selector.form in (Form.NAME_OR_SERVICE, Form.NAME, Form.LABELS):
-            yield from [*self._endpoints(selector)] or [_imagined(selector)]
-        elif selector.form is Form.DOMAIN:
+        elif selector.form in (SelectorKind.NAME_OR_SERVICE, SelectorKind.NAME, SelectorKind.LABELS):
+            yield from [*self._endpoints(selector)] or [_hypothetical_endpoint(selector)]
+        elif selector.form is SelectorKind.DOMAIN:
             below = (
                 each for each in self.policy.selectors.domains if selector in domain_patterns(each.value)
             )
@@ -167,17 +171,17 @@ class PolicySnapshot(NamedTuple):
         else:
             yield from self._endpoints(selector)
             yield from self._addresses(selector)
-            if selector.form in (Form.ANY, Form.OUTSIDE, Form.INTERNET):
+            if selector.form in (SelectorKind.ANY, SelectorKind.OUTSIDE, SelectorKind.INTERNET):
                 yield from self._domains([*self.policy.selectors.domains])
-            if selector.form is Form.ANY:
-                yield FlowEnd("a new endpoint", Peer(Role.ENDPOINT), imagined=True)
+            if selector.form is SelectorKind.ANY:
+                yield FlowEnd("a new endpoint", Peer(PeerRole.ENDPOINT), imagined=True)
 
     def _domains(self, selectors: Sequence[Selector]) -> Iterator[FlowEnd]:
         """Yield each DNS name at a public address of each family, one that rules do not single out."""
         ruled = self.policy.selectors
 
         def mentions(peer: Peer) -> int:
-            ranges = sum(each.form is Form.PREFIX for each in ruled.matching(peer))
+            ranges = sum(each.form is SelectorKind.PREFIX for each in ruled.matching(peer))
             return ranges + sum(not matches(each, peer) for each in ruled.internet)
 
         public = [each.peer for each in self._addresses(INTERNET)] if selectors else []
@@ -187,7 +191,7 @@ class PolicySnapshot(NamedTuple):
 
     def _backends(self, service: str) -> list[FlowEnd]:
         selector = self.policy.services[service].backends
-        found = [*self._endpoints(selector)] or [_imagined(selector)]
+        found = [*self._endpoints(selector)] or [_hypothetical_endpoint(selector)]
         return [party._replace(service=service) for party in found]
 
     def _endpoints(self, selector: Selector) -> Iterator[FlowEnd]:
@@ -205,9 +209,11 @@ class PolicySnapshot(NamedTuple):
         subnets = [ipaddress.ip_network(subnet.cidr) for subnet in self.network.subnets]
         prefixes: list[_Prefix] = [*subnets, *(_EVERYWHERE[each.version] for each in subnets)]
         prefixes += (
-            prefix_of(each) for each in (selector, *self.policy.selectors) if each.form is Form.PREFIX
+            prefix_of(each) for each in (selector, *self.policy.selectors) if each.form is SelectorKind.PREFIX
         )
-        if internet := [each for each in (selector, *self.policy.selectors) if each.form is Form.INTERNET]:
+        if internet := [
+            each for each in (selector, *self.policy.selectors) if each.form is SelectorKind.INTERNET
+        ]:
             holes = [*NOT_PUBLIC, *map(ipaddress.ip_network, sorted(self.hosts))]
             holes += (hole for each in internet for hole in exceptions_of(each))
             prefixes += (each for each in holes if each.version in {subnet.version for subnet in subnets})
@@ -224,10 +230,10 @@ class PolicySnapshot(NamedTuple):
                 continue
             if ip in services:
                 yield from self._backends(services[ip])
-            elif selector.form is Form.PREFIX:
+            elif selector.form is SelectorKind.PREFIX:
                 yield FlowEnd(text_ip(ip), peer._replace(resolver=ip in self.resolvers))
-            elif peer.role is not Role.UNKNOWN:
-                yield FlowEnd(_kind_of(peer, selector) if internet else peer.role.value, peer)
+            elif peer.role is not PeerRole.UNKNOWN:
+                yield FlowEnd(_sample_address_label(peer, selector) if internet else peer.role.value, peer)
 
     def _ports(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> list[Ports]:
         """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
@@ -249,22 +255,22 @@ class PolicySnapshot(NamedTuple):
         ]
 
 
-def _kind_of(peer: Peer, asked: Selector) -> str:
+def _sample_address_label(peer: Peer, asked: Selector) -> str:
     """Name a sample address where rules tell the internet from the rest of ``outside``."""
-    if peer.role is not Role.OUTSIDE:
+    if peer.role is not PeerRole.OUTSIDE:
         return str(peer.role.value)
-    return f"{INTERNET_WORD if asked.form is Form.INTERNET else peer.role.value} ({text_ip(peer.ip)})"
+    return f"{INTERNET_WORD if asked.form is SelectorKind.INTERNET else peer.role.value} ({text_ip(peer.ip)})"
 
 
-def _imagined(selector: Selector) -> FlowEnd:
-    if selector.form is Form.LABELS:
-        peer = Peer(Role.ENDPOINT, labels=tuple(selector.value.split(",")))
+def _hypothetical_endpoint(selector: Selector) -> FlowEnd:
+    if selector.form is SelectorKind.LABELS:
+        peer = Peer(PeerRole.ENDPOINT, labels=tuple(selector.value.split(",")))
     else:
-        peer = Peer(Role.ENDPOINT, names=(selector.value,))
+        peer = Peer(PeerRole.ENDPOINT, names=(selector.value,))
     return FlowEnd(selector.value, peer, imagined=True)
 
 
-def explain(outcome: Outcome) -> str:
+def explain(outcome: FlowOutcome) -> str:
     """Say in one sentence what happens to a flow, and why."""
     source, destination, ports, verdict = outcome
     through = f" through service {destination.service}" if destination.service else ""
@@ -282,7 +288,7 @@ def explain(outcome: Outcome) -> str:
     return f"{flow}: neither end is isolated in that direction"
 
 
-def unmatched_note(outcomes: Iterable[Outcome]) -> str:
+def unmatched_note(outcomes: Iterable[FlowOutcome]) -> str:
     """Return a note that names the selectors which matched no running endpoint, or "" if all matched."""
     names = {
         party.name

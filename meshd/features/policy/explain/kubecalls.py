@@ -4,14 +4,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_address
 
 from meshd.features.policy.audit.otherpolicy import Flows
-from meshd.features.policy.explain.examine import FlowEnd, Outcome, PolicySnapshot
-from meshd.features.policy.explain.kubeservices import Call, Way
+from meshd.features.policy.explain.examine import FlowEnd, FlowOutcome, PolicySnapshot
+from meshd.features.policy.explain.kubeservices import ServiceCall, Way
 from meshd.features.policy.model.decide import EGRESS, INGRESS
-from meshd.features.policy.model.peers import Peer, Role, address_peer
+from meshd.features.policy.model.peers import Peer, PeerRole, address_peer
 from meshd.features.policy.model.selectors import Ports
 
 
-def flows(call: Call, ways: Sequence[Way]) -> list[Flows]:
+def network_policy_flows(call: ServiceCall, ways: Sequence[Way]) -> list[Flows]:
     """Return the flows that NetworkPolicy judges."""
     destinations: dict[tuple[tuple[str, ...], Ports, str, bool], set[str]] = {}
     for way in ways:
@@ -25,15 +25,15 @@ def flows(call: Call, ways: Sequence[Way]) -> list[Flows]:
     ]
 
 
-def outcomes(
-    scene: PolicySnapshot, parties: Mapping[str, FlowEnd], call: Call, way: Way
-) -> Iterator[Outcome]:
+def own_policy_outcomes(
+    scene: PolicySnapshot, parties: Mapping[str, FlowEnd], call: ServiceCall, way: Way
+) -> Iterator[FlowOutcome]:
     """Yield the verdicts of meshd's own policy (nftables/kubeproxy.py). ``parties`` are by address."""
 
     def party(ip: str) -> FlowEnd:
         return parties.get(ip) or FlowEnd(ip, address_peer(scene.network, ip_address(ip).packed, scene.hosts))
 
-    def judge(source: FlowEnd, destination: str, ports: Ports, side: str) -> Outcome:
+    def judge(source: FlowEnd, destination: str, ports: Ports, side: str) -> FlowOutcome:
         found = next(scene.outcomes(source, party(destination), ports))
         dropped, audited = ((side,) * (side in each) for each in found.verdict[:2])
         return found._replace(verdict=found.verdict._replace(dropped=dropped, audited=audited))
@@ -41,8 +41,8 @@ def outcomes(
     for source in way.sources:
         seen = party(way.seen_as or source)
         if way.masqueraded:
-            own = source == way.backend or (party(source).peer.role is Role.HOST and not way.relayed)
-            anyone = Peer(Role.OUTSIDE, bytes(len(seen.peer.ip)))
+            own = source == way.backend or (party(source).peer.role is PeerRole.HOST and not way.relayed)
+            anyone = Peer(PeerRole.OUTSIDE, bytes(len(seen.peer.ip)))
             seen = party(source) if own else FlowEnd(f"{party(source).name} (masqueraded)", anyone)
         arrived = judge(seen, way.backend, way.ports, INGRESS)
         sent = judge(party(source), call.address, way.called, EGRESS)

@@ -12,12 +12,12 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.publish import Publication, parse_known
-from meshd.core.state.kubeservices import Forward, Forwarding
+from meshd.core.state.kubeservices import KubeProxyForwarding, ServicePortBackend
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.pods import is_pod
 from meshd.errors import BadRequest, Unavailable
 from meshd.features.hosts import queries
-from meshd.features.policy.model.peers import Role, address_peer
+from meshd.features.policy.model.peers import PeerRole, address_peer
 from meshd.features.policy.model.selectors import Ports, protocol_name
 from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -28,7 +28,7 @@ from meshd.system.kernel.namespace import Namespace
 NAMED_MAX = 8
 
 
-class Question(msgspec.Struct, frozen=True):
+class FirstPacket(msgspec.Struct, frozen=True):
     """The first packet of a call. A protocol and port of 0 stand for all."""
 
     source: bytes
@@ -37,7 +37,7 @@ class Question(msgspec.Struct, frozen=True):
     port: Annotated[int, msgspec.Meta(ge=0, le=65535)]
 
 
-QUERY = Query("kube-proxy-forwarding", Question, Forwarding)
+QUERY = Query("kube-proxy-forwarding", FirstPacket, KubeProxyForwarding)
 
 
 class Way(NamedTuple):
@@ -57,7 +57,7 @@ class Way(NamedTuple):
         return not (self.relayed or self.masqueraded)
 
 
-class Call(NamedTuple):
+class ServiceCall(NamedTuple):
     """A call to a Service."""
 
     network: NetworkId
@@ -81,19 +81,19 @@ class Call(NamedTuple):
         return text_first(sorted(listed), NAMED_MAX)
 
 
-async def answer(kernel: Namespace, asked: Question) -> Forwarding:
+async def answer(kernel: Namespace, asked: FirstPacket) -> KubeProxyForwarding:
     """Read this node's rules, in a thread of their own so that no attach waits. Raises MeshdError."""
     if (len(asked.source), len(asked.destination)) not in ((4, 4), (16, 16)):
         raise BadRequest("the question is not understood")
     return await trio.to_thread.run_sync(kernel.kube_proxy, *msgspec.structs.astuple(asked))
 
 
-async def find(
+async def find_service_call(
     cluster: Cluster, network: NetworkId, sources: Iterable[bytes], address: bytes, ports: Ports
-) -> Call | None:
+) -> ServiceCall | None:
     """Return the call from ``sources``, or None if the address is no Service's. Raises Unavailable."""
     facts = cluster.networks.get(network)
-    if facts is None or not is_kubernetes(facts) or address_peer(facts, address).role is not Role.OUTSIDE:
+    if facts is None or not is_kubernetes(facts) or address_peer(facts, address).role is not PeerRole.OUTSIDE:
         return None
     endpoints = [cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)]
     homes = {text_ip(ip): each.host for each in endpoints for ip in each.ips}
@@ -104,14 +104,16 @@ async def find(
         own = None if ip in homes else next(_nodes_at(cluster, ip), None)  # the caller is a node itself
         callers.setdefault(own or homes.get(ip), []).append(node_ips.get(own or b"", ip))
 
-    entries = await _Search(cluster, address, ports, homes).entries(callers)
+    entries = await _BackendSearch(cluster, address, ports, homes).entries(callers)
     if not (forwards := [each for entry in entries.values() for each in entry.forwards]):
         return None
-    call = Call(network, text_ip(address), forwards[0].service, [])
+    call = ServiceCall(network, text_ip(address), forwards[0].service, [])
     for home, (node, its_forwards, client) in entries.items():
-        for each, called in ((each, called) for each in its_forwards if (called := _called(each, ports))):
+        for each, called in (
+            (each, called) for each in its_forwards if (called := _ports_matching_rule(each, ports))
+        ):
             if not each.backend:
-                call = _without_backends(call, called, cluster.host_name(node))
+                call = _explain_missing_backends(call, called, cluster.host_name(node))
                 continue
             target = Ports(called.protocol, port, port) if (port := each.backend_port) else called
             # The backend's own node judges a call before it masquerades it.
@@ -126,15 +128,15 @@ async def find(
     return call._replace(problem=problem, remedy="call one of the Service's ports")
 
 
-class _Entry(NamedTuple):
+class _EntryNode(NamedTuple):
     """The node that translates some callers' packets."""
 
     node: HostId
-    forwards: list[Forward]
+    forwards: list[ServicePortBackend]
     client: str = ""  # the packets' source when they get there, if their own node has masqueraded them
 
 
-class _Search(NamedTuple):
+class _BackendSearch(NamedTuple):
     cluster: Cluster
     address: bytes
     ports: Ports
@@ -144,15 +146,15 @@ class _Search(NamedTuple):
     def _port(self) -> int:
         return self.ports.first if self.ports.first == self.ports.last else 0
 
-    async def entries(self, callers: Mapping[HostId | None, list[str]]) -> dict[HostId | None, _Entry]:
+    async def entries(self, callers: Mapping[HostId | None, list[str]]) -> dict[HostId | None, _EntryNode]:
         """Find the translating node for the callers of each node."""
         cluster = self.cluster
         owners = [*_nodes_at(self.cluster, text_ip(self.address))]
         if owners and not self._port:
             return {}
         own = await self._ask({home: ips[0] for home, ips in callers.items() if home})
-        found: dict[HostId | None, _Entry] = {
-            home: _Entry(home, each.forwards) for home, each in own.items() if each.forwards
+        found: dict[HostId | None, _EntryNode] = {
+            home: _EntryNode(home, each.forwards) for home, each in own.items() if each.forwards
         }
         clients = {home: own[home].leaves_from if home else "" for home in callers if home not in found}
         if not clients:
@@ -160,28 +162,30 @@ class _Search(NamedTuple):
         sample = next(client or callers[home][0] for home, client in clients.items())
         for node, each in (await self._ask(dict.fromkeys(owners, sample))).items():
             if each.local:
-                return found | {home: _Entry(node, each.forwards, client) for home, client in clients.items()}
+                return found | {
+                    home: _EntryNode(node, each.forwards, client) for home, client in clients.items()
+                }
         if None in clients:  # an outside client may enter at any node, so this one stands for all
             (each,) = (await self._ask({cluster.me: callers[None][0]})).values()
-            found[None] = _Entry(cluster.me, each.forwards)
+            found[None] = _EntryNode(cluster.me, each.forwards)
         # A node without kube-proxy's rules must not spare its callers the backends' policies.
         usual = next((each.forwards for each in found.values()), [])
-        return found | {home: _Entry(home, usual) for home in clients if home}
+        return found | {home: _EntryNode(home, usual) for home in clients if home}
 
-    async def _ask(self, sources: Mapping[HostId, str]) -> dict[HostId, Forwarding]:
+    async def _ask(self, sources: Mapping[HostId, str]) -> dict[HostId, KubeProxyForwarding]:
         protocol = self.ports.protocol_number(4) if self._port else 0
         alive = set(self.cluster.alive())
 
-        async def ask(node: HostId) -> Forwarding:
+        async def ask(node: HostId) -> KubeProxyForwarding:
             if node not in alive:
                 raise Unavailable(f"host {self.cluster.host_name(node)} is down")
-            asked = Question(ip_address(sources[node]).packed, self.address, protocol, self._port)
+            asked = FirstPacket(ip_address(sources[node]).packed, self.address, protocol, self._port)
             found = await queries.ask(self.cluster, node, QUERY, asked)
             # Another proxy's rules count if they lead to pods. Docker's published ports, for example, do not.
             counts = any(each.by_kube_proxy or each.backend in self.homes for each in found.forwards)
             return found if counts else msgspec.structs.replace(found, forwards=[])
 
-        answers, errors = await queries.gather(sources, ask)
+        answers, errors = await queries.run_queries_concurrently(sources, ask)
         if errors:
             raise Unavailable(
                 f"cannot tell whether {text_ip(self.address)} is a Service's: {min(errors.values())}",
@@ -214,7 +218,7 @@ def _nodes_at(tables: Tables, ip: str) -> Iterator[HostId]:
             yield id_
 
 
-def _called(forward: Forward, asked: Ports) -> Ports | None:
+def _ports_matching_rule(forward: ServicePortBackend, asked: Ports) -> Ports | None:
     """Return those of the ports that a rule applies to."""
     protocol = protocol_name(forward.protocol) if forward.protocol else asked.protocol
     if forward.port:
@@ -224,7 +228,7 @@ def _called(forward: Forward, asked: Ports) -> Ports | None:
     return None if asked.protocol else Ports(protocol, 1, 65535)
 
 
-def _without_backends(call: Call, port: Ports, node: str) -> Call:
+def _explain_missing_backends(call: ServiceCall, port: Ports, node: str) -> ServiceCall:
     if not call.service:
         problem = f"kube-proxy on {node} knows no Service with a backend at {call.address}"
         return call._replace(problem=problem, remedy="check the address: kubectl get services -A")

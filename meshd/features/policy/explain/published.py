@@ -18,7 +18,7 @@ from meshd.features.services.model import lanholders
 from meshd.model import Endpoint, HostId, NetworkId, Service, text_ip
 
 
-class Arrival(NamedTuple):
+class PublishedPortCall(NamedTuple):
     """A call as the policy of the called network sees it."""
 
     network: NetworkId
@@ -28,30 +28,36 @@ class Arrival(NamedTuple):
     note: str  # how the call differs from one to ``destination``; "" if it does not
 
 
-async def arrivals(ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, ports: Ports) -> list[Arrival]:
+async def published_port_calls(
+    ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, ports: Ports
+) -> list[PublishedPortCall]:
     """Return the calls that reach a published port, if they meet a policy there. Raises Unavailable."""
     cluster = ctx.cluster
     found = []
     routed = {
         id_ for id_, each in cluster.networks.items() if each.driver in BRIDGED_DRIVERS and not each.internal
     }
-    callers = [each for each in callers if each.network in routed and _like(ip, each.ips)]
+    callers = [each for each in callers if each.network in routed and _same_family_address(ip, each.ips)]
     owners = [id_ for id_, each in cluster.hosts.items() if ip in (each.vtep, *each.addresses)]
-    if is_lan := text_ip(ip) in lancheck.in_use(ctx.service_table.values()):
+    if is_lan := text_ip(ip) in lancheck.lan_addresses_in_use(ctx.service_table.values()):
         owners = [lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {})) or b""]
         if ports.first == ports.last == DNS_PORT and text_ip(ip) in ctx.resolver.redirected:
             return []  # meshd answers these queries itself
-    for publisher, public in _published(ctx, owners, ip) if owners else ():
+    for publisher, public in _published_ports(ctx, owners, ip) if owners else ():
         called = [port for port in public.ports if ports.covers(public.protocol, port)]
-        if not (called and _like(ip, publisher.ips) and ctx.policies.of(publisher.network).isolations):
+        if not (
+            called
+            and _same_family_address(ip, publisher.ips)
+            and ctx.policies.of(publisher.network).isolations
+        ):
             continue
         entries, is_own = owners, False  # the hosts that translate the port, and whether it is the service's
         if is_lan and isinstance(publisher, Service):
-            entries = await _translating(ctx, callers, (ip, public.protocol, called[0]))
+            entries = await _translating_hosts(ctx, callers, (ip, public.protocol, called[0]))
             is_own = text_ip(ip) in publisher.lan_addresses
         inner = Ports(public.protocol, public.target_of(called[0]), public.target_of(called[-1]))
         for caller in callers:
-            source = _like(ip, caller.ips)
+            source = _same_family_address(ip, caller.ips)
             note = "" if is_own else "through a published port"
             if caller.host not in entries:
                 source = _host_address(ctx, caller.host, owners[0], ip)
@@ -61,20 +67,24 @@ async def arrivals(ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, p
                 )
             elif caller.network != publisher.network:
                 note = f"{caller.name} is on another network, so the policy sees only its address"
-            found.append(Arrival(publisher.network, source, _like(ip, publisher.ips), inner, note))
+            found.append(
+                PublishedPortCall(
+                    publisher.network, source, _same_family_address(ip, publisher.ips), inner, note
+                )
+            )
     return found
 
 
-def may_arrive(ctx: PolicyContext, ip: bytes, ports: Ports) -> bool:
+def may_meet_policy(ctx: PolicyContext, ip: bytes, ports: Ports) -> bool:
     """Return whether a call would meet a policy at a published port, if some host had the address."""
     return any(
         ctx.policies.of(publisher.network).isolations and ports.covers(public.protocol, port)
-        for publisher, public in _published(ctx, ctx.cluster.hosts, ip)
+        for publisher, public in _published_ports(ctx, ctx.cluster.hosts, ip)
         for port in public.ports
     )
 
 
-def _published(
+def _published_ports(
     ctx: PolicyContext, hosts: Container[HostId], ip: bytes
 ) -> Iterator[tuple[Service | Endpoint, PortRange]]:
     """Yield the ports that are published on an address of these hosts."""
@@ -88,7 +98,9 @@ def _published(
                 yield endpoint, PortRange(one.first, one.inner, PROTOCOL_NAMES[one.protocol], one.count)
 
 
-async def _translating(ctx: PolicyContext, callers: Sequence[Endpoint], port: lancheck.Port) -> list[HostId]:
+async def _translating_hosts(
+    ctx: PolicyContext, callers: Sequence[Endpoint], port: lancheck.Port
+) -> list[HostId]:
     hosts = {each.host for each in callers}
     answers, silent = await queries.ask_live(ctx.cluster, hosts, lancheck.TRANSLATES, port)
     if silent:
@@ -104,9 +116,11 @@ def _host_address(ctx: PolicyContext, host: HostId, called: HostId, ip: bytes) -
     members = ctx.cluster.members
     facts = ctx.cluster.hosts.get(host)
     hidden = {each for each in (host, called) if each in members and members[each].facts.hidden}
-    return b"" if facts is None or hidden == {host} else _like(ip, (facts.vtep, *facts.addresses))
+    return (
+        b"" if facts is None or hidden == {host} else _same_family_address(ip, (facts.vtep, *facts.addresses))
+    )
 
 
-def _like(ip: bytes, addresses: Sequence[bytes]) -> bytes:
+def _same_family_address(ip: bytes, addresses: Sequence[bytes]) -> bytes:
     """Return the first of the addresses in the family of ``ip``, or b""."""
     return next((each for each in addresses if len(each) == len(ip)), b"")

@@ -6,13 +6,19 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.errors import Conflict
-from meshd.features.apply.tables import UNCHANGED, Source
+from meshd.features.apply.tables import UNCHANGED, SourceFile
 from meshd.features.policy.explain.examine import PolicySnapshot, explain, unmatched_note
-from meshd.features.policy.manifest.document import Expectation, Wanted
+from meshd.features.policy.manifest.document import DeclaredPolicy, FlowExpectation
 from meshd.features.policy.model import spelling
 from meshd.features.policy.model.order import State
 from meshd.features.policy.model.selectors import Selector
-from meshd.features.policy.model.unmatched import advice, has_containers, keyword_note, no_match, unmatched
+from meshd.features.policy.model.unmatched import (
+    has_containers,
+    keyword_note,
+    no_match_message,
+    selector_mistake_hint,
+    unmatched_selectors,
+)
 from meshd.features.services.manifest import ServiceChange
 from meshd.model import text_first
 
@@ -20,7 +26,7 @@ SHOWN = 20  # the most failed tests, and the most warnings for each network, tha
 NAMED = 5  # the most selectors that one warning names
 
 
-class Checked(NamedTuple):
+class CheckResult(NamedTuple):
     """The result of checking a file in which no test has failed."""
 
     passed: int  # the number of tests that passed
@@ -28,11 +34,11 @@ class Checked(NamedTuple):
 
 
 def check(
-    source: Source,
-    networks: Sequence[tuple[Wanted, ServiceChange, State]],
+    source: SourceFile,
+    networks: Sequence[tuple[DeclaredPolicy, ServiceChange, State]],
     resolvers: Sequence[bytes],
     hosts: Set[bytes],
-) -> Checked:
+) -> CheckResult:
     """Run the file's tests, and look for selectors that match nothing. Raises Conflict if a test fails.
 
     A test fails if one of its selectors matches no endpoint. But a new network has no endpoints at all, and
@@ -47,12 +53,12 @@ def check(
         name = target.network.name
         endpoints = target.remaining_endpoints()
         in_tests = (end for test in wanted.tests for end in test.ends())
-        missing = set(unmatched([*wanted.selectors, *in_tests], endpoints, policy.services))
+        missing = set(unmatched_selectors([*wanted.selectors, *in_tests], endpoints, policy.services))
         in_use = has_containers(endpoints)
         unused = {each: place for each, place in wanted.selectors.items() if each in missing}
         if in_use:
             warnings += [
-                f"{source.where(unused[each])}: {no_match(name, [each])}{advice(each)}"
+                f"{source.where(unused[each])}: {no_match_message(name, [each])}{selector_mistake_hint(each)}"
                 for each in [*unused][:SHOWN]
             ]
             if len(unused) > SHOWN:
@@ -61,7 +67,9 @@ def check(
             listed = text_first([*map(str, unused)], NAMED)
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
         for rule in (msgspec.structs.replace(each, network=target.id) for each in wanted.rules):
-            warnings += spelling.keyword_warning(rule, spelling.existing(rule, policy.rules, services))
+            warnings += spelling.keyword_warning(
+                rule, spelling.resolve_requested_rule(rule, policy.rules, services)
+            )
         warnings += keyword_note(wanted.selectors, endpoints, services)
         if not wanted.tests:
             continue
@@ -70,7 +78,7 @@ def check(
         unproven = 0
         for test in wanted.tests:
             absent = [] if test.future else [end for end in test.ends() if end in missing]
-            if failure := next(_failures(source, scene, test, absent if in_use else []), ""):
+            if failure := next(_test_failure_reasons(source, scene, test, absent if in_use else []), ""):
                 failures.append((test.place, failure))
             elif absent:
                 unproven += 1
@@ -78,19 +86,19 @@ def check(
                 passed += 1
         if unproven:
             warnings.append(
-                f"{_tests(unproven)} of network {name} cannot pass until it has endpoints; "
+                f"{_format_test_count(unproven)} of network {name} cannot pass until it has endpoints; "
                 "apply the file again once they run"
             )
     if failures:
         first, *others = (f"{source.where(place)}: {text}" for place, text in failures[:SHOWN])
         count = sum(len(wanted.tests) for wanted, _, _ in networks)
-        what = f"{first}; {len(failures)} of {_tests(count)} failed{UNCHANGED}"
+        what = f"{first}; {len(failures)} of {_format_test_count(count)} failed{UNCHANGED}"
         raise Conflict(what, "these failed too:" if others else "", code="test-failed", lines=others)
-    return Checked(passed, warnings)
+    return CheckResult(passed, warnings)
 
 
-def _failures(
-    source: Source, scene: PolicySnapshot, test: Expectation, absent: Sequence[Selector]
+def _test_failure_reasons(
+    source: SourceFile, scene: PolicySnapshot, test: FlowExpectation, absent: Sequence[Selector]
 ) -> Iterator[str]:
     """Yield the reasons why a test fails. ``absent`` are its selectors that should match, but do not."""
     for caller in test.sources:
@@ -103,10 +111,10 @@ def _failures(
                 yield f"{found} ({note})" if note else found
     if absent:
         yield (
-            f"{no_match(scene.network.name, absent)}{advice(absent[0])} "
+            f"{no_match_message(scene.network.name, absent)}{selector_mistake_hint(absent[0])} "
             "(to test an endpoint that is not running, add future = true)"
         )
 
 
-def _tests(count: int) -> str:
+def _format_test_count(count: int) -> str:
     return f"{count} test{'s' * (count > 1)}"

@@ -4,14 +4,14 @@ from typing import NamedTuple
 
 from meshd.features.apply.lines import Place
 from meshd.features.apply.tables import Table
-from meshd.features.policy.model.requests import RULES_MAX, check_caller, check_counts, rule_of
+from meshd.features.policy.model.requests import RULES_MAX, build_rule, check_counts, check_source_selector
 from meshd.features.policy.model.selectors import (
     ALL_PORTS,
     INTERNET,
-    Form,
     Ports,
     Selector,
-    parse_end,
+    SelectorKind,
+    parse_operator_selector,
     parse_port,
     parse_ports,
     parse_selector,
@@ -21,7 +21,7 @@ from meshd.features.services.manifest import Services
 from meshd.model import Rule
 
 
-class Isolate(NamedTuple):
+class IsolateOptions(NamedTuple):
     """The options of one `meshctl policy isolate`."""
 
     place: Place
@@ -32,7 +32,7 @@ class Isolate(NamedTuple):
     reject: bool
 
 
-class Expectation(NamedTuple):
+class FlowExpectation(NamedTuple):
     """A test in the file: a flow that the policy is expected to allow or to drop."""
 
     place: Place
@@ -47,20 +47,25 @@ class Expectation(NamedTuple):
         return tuple(dict.fromkeys(self.sources + self.destinations))
 
 
-class Wanted(NamedTuple):
+class DeclaredPolicy(NamedTuple):
     """What the file says about one network's policy."""
 
-    isolate: list[Isolate]
+    isolate: list[IsolateOptions]
     rules: list[Rule]  # the allow rules, without their network's id
-    tests: list[Expectation]
+    tests: list[FlowExpectation]
     selectors: dict[Selector, Place]  # where each selector of a service, isolation or rule first appears
 
 
-def read(name: str, table: Table, services: Services) -> Wanted:
+def read(name: str, table: Table, services: Services) -> DeclaredPolicy:
     """Parse the policy in a network's table, which also has ``services``. Raises BadRequest."""
-    isolate = [*map(_isolate, table.tables("isolate"))]
+    isolate = [*map(_parse_isolation, table.tables("isolate"))]
     selectors = {
-        Selector(Form.LABELS, ",".join(sorted(each.selector))): (*table.place, "service", name, "select")
+        Selector(SelectorKind.LABELS, ",".join(sorted(each.selector))): (
+            *table.place,
+            "service",
+            name,
+            "select",
+        )
         for name, each in services.items()
         if each.selector
     }
@@ -68,26 +73,28 @@ def read(name: str, table: Table, services: Services) -> Wanted:
         selectors.setdefault(parse_selector(each.select), (*each.place, "select"))
     rules: dict[Rule, None] = {}
     for entry in table.tables("allow"):
-        rules |= dict.fromkeys(_rules(entry, selectors))
+        rules |= dict.fromkeys(_parse_rules(entry, selectors))
         with table.source.at(*entry.place):  # check after each entry, because lists multiply
             check_counts(name, len(rules), 0)
-    return Wanted(isolate, [*rules], [*map(_test, table.tables("test"))], selectors)
+    return DeclaredPolicy(isolate, [*rules], [*map(_parse_test, table.tables("test"))], selectors)
 
 
-def _isolate(table: Table) -> Isolate:
+def _parse_isolation(table: Table) -> IsolateOptions:
     table.check_keys("select", "ingress", "egress", "audit", "reject")
-    ingress = table.flag("ingress")
-    egress = table.flag("egress")
+    ingress = table.read_bool("ingress")
+    egress = table.read_bool("egress")
     if "ingress" in table.values and not (ingress or egress):
         raise table.error("it isolates neither ingress nor egress", "set one to true, or delete the entry")
-    select = str(_selector(table, "select")) if "select" in table.values else "*"
-    return Isolate(table.place, select, ingress, egress, table.flag("audit"), table.flag("reject"))
+    select = str(_read_selector(table, "select")) if "select" in table.values else "*"
+    return IsolateOptions(
+        table.place, select, ingress, egress, table.read_bool("audit"), table.read_bool("reject")
+    )
 
 
-def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
+def _parse_rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
     """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
     table.check_keys("from", "to", "except", "ports", required=("from", "to"))
-    (sources, destinations), ports = _ends(table), table.texts("ports")
+    (sources, destinations), ports = _parse_from_and_to(table), table.texts("ports")
     if "ports" in table.values and not ports:
         raise table.error("the list is empty", "list ports, or delete the key to allow all traffic", "ports")
     with table.source.at(*table.place, "ports"):
@@ -99,10 +106,10 @@ def _rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
         for each in ends.values():
             selectors.setdefault(each, (*table.place, key))
     with table.source.at(*table.place):
-        return [rule_of(b"", source, to, ports, exceptions) for source in sources for to in destinations]
+        return [build_rule(b"", source, to, ports, exceptions) for source in sources for to in destinations]
 
 
-def _test(table: Table) -> Expectation:
+def _parse_test(table: Table) -> FlowExpectation:
     table.check_keys("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
     port = table.text("port")
     expect = table.text("expect").lower()
@@ -110,20 +117,22 @@ def _test(table: Table) -> Expectation:
         raise table.error(f'expected "allow" or "deny", but found {expect[:80]!r}', "", "expect")
     with table.source.at(*table.place, "port"):
         ports = parse_port(port) if port else ALL_PORTS
-    sources, destinations = (tuple(each.values()) for each in _ends(table))
-    return Expectation(table.place, sources, destinations, ports, expect == "allow", table.flag("future"))
+    sources, destinations = (tuple(each.values()) for each in _parse_from_and_to(table))
+    return FlowExpectation(
+        table.place, sources, destinations, ports, expect == "allow", table.read_bool("future")
+    )
 
 
-def _ends(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
+def _parse_from_and_to(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
     """Return the selectors under ``from`` and under ``to``, each by its text in the file."""
     found: tuple[dict[str, Selector], dict[str, Selector]] = {}, {}
     for key, ends in zip(("from", "to"), found, strict=True):
         is_list = isinstance(table.values[key], list)
         for index, text in enumerate(table.texts(key)):
             with table.source.at(*table.place, key, *([index] if is_list else [])):
-                ends[text] = parse_end(text)
+                ends[text] = parse_operator_selector(text)
                 if key == "from":
-                    check_caller(ends[text])
+                    check_source_selector(ends[text])
         if not ends:
             raise table.error("the list is empty", 'list selectors, or write "*" for everything', key)
     if (pairs := len(found[0]) * len(found[1])) > RULES_MAX:
@@ -132,7 +141,7 @@ def _ends(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
     return found
 
 
-def _selector(table: Table, key: str) -> Selector:
+def _read_selector(table: Table, key: str) -> Selector:
     text = table.text(key)
     with table.source.at(*table.place, key):
         return parse_selector(text)

@@ -9,21 +9,21 @@ import trio
 
 from meshd.core.state.internet import host_addresses
 from meshd.errors import BadRequest
-from meshd.features.apply.output import Output
-from meshd.features.apply.section import Action, Run, Section, Stage, Steps
-from meshd.features.apply.tables import Source, Table
-from meshd.features.networks.manifest import NetworkSection, Target
+from meshd.features.apply.output import TomlWriter
+from meshd.features.apply.section import Action, ManifestRunState, Section, Stage, Steps
+from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.networks.manifest import NetworkSection, NetworkTarget
 from meshd.features.policy import twins
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.explain import judging
 from meshd.features.policy.manifest import checks, document
-from meshd.features.policy.manifest.document import Wanted
+from meshd.features.policy.manifest.document import DeclaredPolicy
 from meshd.features.policy.model import records, requests, spelling
-from meshd.features.policy.model.order import Order, State, Step, missing, order, to_write
-from meshd.features.policy.model.selectors import NAME_PREFIX, Form, Selector
-from meshd.features.policy.model.servicepeers import served
+from meshd.features.policy.model.order import PolicyChangeOrder, State, Step, entries_to_write, missing, order
+from meshd.features.policy.model.selectors import NAME_PREFIX, Selector, SelectorKind
+from meshd.features.policy.model.servicepeers import policy_service
 from meshd.features.services.manifest import ServiceChange, ServiceSection
 from meshd.model import Isolation, NetworkId
 
@@ -34,16 +34,16 @@ class PolicySection(Section):
     parent = "network"
     keys = ("isolate", "allow", "test")
 
-    def __init__(self, run: Run, ctx: PolicyContext, editor: Editor) -> None:
+    def __init__(self, run: ManifestRunState, ctx: PolicyContext, editor: Editor) -> None:
         self._run = run
         self._ctx = ctx
         self._editor = editor
         self._networks = run.section(NetworkSection)
         self._services = run.section(ServiceSection)
-        self._wanted: dict[str, Wanted] = {}
+        self._wanted: dict[str, DeclaredPolicy] = {}
         self._before: dict[NetworkId, State] = {}
         self._after: dict[str, State] = {}
-        self._orders: list[tuple[Target, Order]] = []  # for the networks that stay
+        self._orders: list[tuple[NetworkTarget, PolicyChangeOrder]] = []  # for the networks that stay
 
     def read(self, top: Table) -> None:
         for name, table in top.named("network"):
@@ -54,15 +54,15 @@ class PolicySection(Section):
             now = self._ctx.policies.of(target.id)
             self._before[target.id] = State(dict(now.isolations), dict(now.rules), dict(now.services))
 
-    async def compare(self, source: Source) -> None:
+    async def compare(self, source: SourceFile) -> None:
         await trio.to_thread.run_sync(self._compare, source)
 
-    def _compare(self, source: Source) -> None:
+    def _compare(self, source: SourceFile) -> None:
         """Runs in a thread, because thousands of rules would stall gossip. It reads only the snapshots."""
         for name, change in self._services.changes.items():
             old = new = self._before.setdefault(change.target.id, State())
             if name in self._wanted:
-                new = self._after[name] = _desired(source, self._wanted[name], change, old)
+                new = self._after[name] = _desired_policy(source, self._wanted[name], change, old)
             elif change.target.prune:
                 new = State(services={key: each for key, each in old.services.items() if key in change.after})
             self._report(name, old, new)
@@ -73,14 +73,16 @@ class PolicySection(Section):
 
     def _report(self, name: str, old: State, new: State) -> None:
         def report(action: Action, entry: records.Entry) -> None:
-            self._run.report(action, records.noun(entry), name, requests.describe_entry(entry), group=name)
+            self._run.report(
+                action, records.entry_type_name(entry), name, requests.describe_entry(entry), group=name
+            )
 
-        for entry in to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
+        for entry in entries_to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
             report("change" if records.id_of(entry) in old.isolations else "add", entry)
         for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
             report("remove", entry)
 
-    async def check(self, source: Source) -> None:
+    async def check(self, source: SourceFile) -> None:
         """The file's tests must pass, and the hosts must be able to enforce the new isolations and rules."""
         cluster = self._ctx.cluster
         changes = self._services.changes
@@ -96,7 +98,7 @@ class PolicySection(Section):
             if missing(new.isolations, old.isolations):
                 with source.at("network", network.name, "isolate"):
                     await enforceable.check_isolation(cluster, change.target.id, network)
-            if to_write(new.isolations, old.isolations) or missing(new.rules, old.rules):
+            if entries_to_write(new.isolations, old.isolations) or missing(new.rules, old.rules):
                 with source.at("network", network.name):
                     enforceable.check_versions(cluster, network)
 
@@ -115,13 +117,16 @@ class PolicySection(Section):
                 items += self._editor.records_of(step, local=target.network.driver == "bridge", now_ms=now_ms)
             await self._run.rollout.commit(items)
 
-    def export(self, output: Output) -> None:
-        for name, target in self._networks.exported().items():
+    def export(self, output: TomlWriter) -> None:
+        for name, target in self._networks.networks_to_export().items():
             policy = self._before[target.id]
             place = ("network", name)
             isolations = sorted(policy.isolations.values(), key=attrgetter("selector", "egress", "audit"))
-            output.array(place, "isolate", [_isolation(each, policy) for each in isolations])
-            rules = [(*spelling.of_rule(rule, policy.services), rule.ports) for rule in policy.rules.values()]
+            output.array(place, "isolate", [_export_isolation(each, policy) for each in isolations])
+            rules = [
+                (*spelling.rule_arguments(rule, policy.services), rule.ports)
+                for rule in policy.rules.values()
+            ]
             keys = "from", "to", "except", "ports"
             output.array(place, "allow", [dict(zip(keys, each, strict=True)) for each in sorted(rules)])
             if len(rules) > requests.RULES_MAX or len(isolations) > requests.ISOLATIONS_MAX:
@@ -134,7 +139,7 @@ class PolicySection(Section):
         return twins.warnings(self._ctx.cluster, self._ctx.service_table, self._ctx.policies)
 
 
-def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) -> State:
+def _desired_policy(source: SourceFile, wanted: DeclaredPolicy, change: ServiceChange, old: State) -> State:
     """Return the policy of a network that the file describes. Raises BadRequest, Conflict."""
     target = change.target
     network = change.target.network
@@ -142,14 +147,15 @@ def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) 
     kept = State() if target.prune else old
     known = old.services
     meanings = {
-        name: served(name, services[name], known[name].ips if name in known else ()) for name in services
+        name: policy_service(name, services[name], known[name].ips if name in known else ())
+        for name in services
     }
     meanings |= {name: meanings[name]._replace(owner=known[name].owner) for name in meanings if name in known}
     isolations: dict[bytes, Isolation] = {}
     for place, select, ingress, egress, audit, reject in wanted.isolate:
         with source.at(*place):
             requests.check_enforceable(network)
-            for each in requests.isolations_of(
+            for each in requests.build_isolations(
                 target.id, select, meanings, ingress=ingress, egress=egress, audit=audit, reject=reject
             ):
                 if isolations.setdefault(records.id_of(each), each) != each:
@@ -158,10 +164,10 @@ def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) 
     isolations |= {
         id_: each
         for id_, each in kept.isolations.items()
-        if id_ not in isolations and records.id_of(requests.other_mode(each)) not in isolations
+        if id_ not in isolations and records.id_of(requests.with_audit_toggled(each)) not in isolations
     }
     asked = (msgspec.structs.replace(rule, network=target.id) for rule in wanted.rules)
-    rules = [spelling.existing(rule, old.rules, services) for rule in asked]
+    rules = [spelling.resolve_requested_rule(rule, old.rules, services) for rule in asked]
     policy = State(isolations, {**kept.rules, **{records.id_of(rule): rule for rule in rules}}, meanings)
     with source.at("network", network.name, "allow"):
         if rules:
@@ -170,10 +176,10 @@ def _desired(source: Source, wanted: Wanted, change: ServiceChange, old: State) 
     return policy
 
 
-def _isolation(isolation: Isolation, policy: State) -> dict[str, object]:
+def _export_isolation(isolation: Isolation, policy: State) -> dict[str, object]:
     select = isolation.selector
     service = policy.services.get(select)
-    if service is not None and service.backends != Selector(Form.NAME, select):
+    if service is not None and service.backends != Selector(SelectorKind.NAME, select):
         # Without the prefix "name:", `apply` would also isolate the backends of the service with this name.
         select = NAME_PREFIX + select
     return {

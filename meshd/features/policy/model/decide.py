@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 from meshd.core.state.indexed import discard_nested
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, Role
-from meshd.features.policy.model.rules import Permit, Served, expand
+from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.rules import Permit, PolicyService, expand
 from meshd.features.policy.model.selectors import (
     ANY,
     TCP,
     UDP,
-    Form,
     Ports,
     Selector,
     SelectorIndex,
+    SelectorKind,
     matches,
     parse_selector,
 )
@@ -26,10 +26,10 @@ from meshd.model import Isolation, Rule
 
 INGRESS, EGRESS = "ingress", "egress"
 DNS_PORT = 53
-ISOLATABLE = (Form.ANY, Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
+ISOLATABLE = (SelectorKind.ANY, SelectorKind.LABELS, SelectorKind.NAME, SelectorKind.NAME_OR_SERVICE)
 
 
-class Mode(enum.IntEnum):
+class EnforcementMode(enum.IntEnum):
     """What happens to an endpoint's traffic that no rule allows. If several modes apply, the highest wins."""
 
     OPEN = 0
@@ -37,7 +37,7 @@ class Mode(enum.IntEnum):
     ENFORCE = 2
 
 
-class Delta(NamedTuple):
+class PermitDelta(NamedTuple):
     """The permits (rules in expanded form, see rules.py) that one change to a policy added and removed."""
 
     added: tuple[Permit, ...] = ()
@@ -53,7 +53,7 @@ class Policy:
     def __init__(self) -> None:
         self.isolations: dict[bytes, Isolation] = {}  # the isolations in force, by record id
         self.rules: dict[bytes, Rule] = {}  # the allow rules, by record id
-        self.services: dict[str, Served] = {}
+        self.services: dict[str, PolicyService] = {}
         # For each permit (a rule in expanded form, see rules.py): the ids of the rules that expand to it.
         self.permits: dict[Permit, set[bytes]] = {}
         self.selectors = SelectorIndex()  # the source and destination selectors of all expanded rules
@@ -69,7 +69,7 @@ class Policy:
         cls,
         isolations: Mapping[bytes, Isolation],
         rules: Mapping[bytes, Rule],
-        services: Mapping[str, Served],
+        services: Mapping[str, PolicyService],
     ) -> "Policy":
         """Build a policy from a network's isolations, rules and services."""
         policy = cls()
@@ -83,9 +83,9 @@ class Policy:
     def set_isolations(self, isolations: Mapping[bytes, Isolation]) -> None:
         """Replace all of the network's isolations."""
         self.isolations = dict(isolations)
-        self._isolated = {id_: _isolated(each) for id_, each in isolations.items()}
+        self._isolated = {id_: _isolation_selector(each) for id_, each in isolations.items()}
 
-    def put_rule(self, id_: bytes, rule: Rule | None) -> Delta:
+    def put_rule(self, id_: bytes, rule: Rule | None) -> PermitDelta:
         """Add or replace a rule, or remove it if ``rule`` is None."""
         if (before := self.rules.pop(id_, None)) is not None:
             for text in {before.source, before.destination}:
@@ -94,17 +94,17 @@ class Policy:
             self.rules[id_] = rule
             for text in (rule.source, rule.destination):
                 self._mentions.setdefault(text, set()).add(id_)
-        return self._expand([id_])
+        return self._expand_rules([id_])
 
-    def put_service(self, name: str, service: Served | None) -> Delta:
+    def put_service(self, name: str, service: PolicyService | None) -> PermitDelta:
         """Add or replace a service, or remove it if ``service`` is None."""
         if service is None:
             self.services.pop(name, None)
         else:
             self.services[name] = service
-        return self._expand(self._mentions.get(name, ()))
+        return self._expand_rules(self._mentions.get(name, ()))
 
-    def _expand(self, ids: Iterable[bytes]) -> Delta:
+    def _expand_rules(self, ids: Iterable[bytes]) -> PermitDelta:
         existed: dict[Permit, bool] = {}
         for id_ in ids:
             before = self._expanded.pop(id_, frozenset())
@@ -131,30 +131,30 @@ class Policy:
             discard_nested(self._between, permit[:2], permit.ports)
             self.selectors.count(permit.source, -1)
             self.selectors.count(permit.destination, -1)
-        return Delta(added, removed)
+        return PermitDelta(added, removed)
 
     # --- look-ups -------------------------------------------------------------------------------------------
-    def mode(self, peer: Peer, direction: str) -> Mode:
+    def mode(self, peer: Peer, direction: str) -> EnforcementMode:
         """Return the isolation mode of one end of a flow, for INGRESS or EGRESS.
 
         While the container runtime has not yet reported an endpoint's labels, every isolation applies to it.
         """
-        if peer.role is not Role.ENDPOINT:
-            return Mode.OPEN
+        if peer.role is not PeerRole.ENDPOINT:
+            return EnforcementMode.OPEN
         modes = (
-            Mode.AUDIT if isolation.audit else Mode.ENFORCE
+            EnforcementMode.AUDIT if isolation.audit else EnforcementMode.ENFORCE
             for id_, isolation in self.isolations.items()
             if isolation.egress == (direction == EGRESS)
             and (peer.pending or matches(self._isolated[id_], peer))
         )
-        return max(modes, default=Mode.OPEN)
+        return max(modes, default=EnforcementMode.OPEN)
 
     def rejects(self, peer: Peer, direction: str) -> bool:
         """Return whether an endpoint's denied packets are answered with an error instead of being dropped.
 
         That is never so while its labels are awaited, so that a call which they will allow is tried again.
         """
-        return (peer.role is Role.ENDPOINT and not peer.pending) and any(
+        return (peer.role is PeerRole.ENDPOINT and not peer.pending) and any(
             each.reject and each.egress == (direction == EGRESS) and matches(self._isolated[id_], peer)
             for id_, each in self.isolations.items()
         )
@@ -172,7 +172,7 @@ class Policy:
         return self._between.get((source, destination), frozenset())
 
 
-def _isolated(isolation: Isolation) -> Selector:
+def _isolation_selector(isolation: Isolation) -> Selector:
     """Return an isolation's selector, or "*" (all endpoints) if this meshd cannot understand the selector."""
     try:
         selector = parse_selector(isolation.selector)
@@ -200,11 +200,11 @@ def decide(policy: Policy, source: Peer, destination: Peer, protocol: str, port:
     """Decide whether ``source`` may open a flow to a port of ``destination``. Replies always pass.
 
     ``port`` is 0 for ICMP. A connection through a service needs two decisions, both with the backend's port.
-    The client's host decides with the service's address as the destination (Served.peer), and the backend's
-    host decides with the backend as the destination.
+    The client's host decides with the service's address as the destination (PolicyService.peer), and the
+    backend's host decides with the backend as the destination.
     """
-    to_resolver = destination.resolver or destination.role is Role.DAEMON
-    if source.role is Role.DAEMON or (to_resolver and protocol in (TCP, UDP) and port == DNS_PORT):
+    to_resolver = destination.resolver or destination.role is PeerRole.DAEMON
+    if source.role is PeerRole.DAEMON or (to_resolver and protocol in (TCP, UDP) and port == DNS_PORT):
         return Verdict(exempt=True)
     destinations = policy.selectors.matching(destination)
     rules = {
@@ -219,6 +219,6 @@ def decide(policy: Policy, source: Peer, destination: Peer, protocol: str, port:
         return Verdict(rules=tuple(sorted(rules)))
     modes = {EGRESS: policy.mode(source, EGRESS), INGRESS: policy.mode(destination, INGRESS)}
     return Verdict(
-        dropped=tuple(direction for direction, mode in modes.items() if mode is Mode.ENFORCE),
-        audited=tuple(direction for direction, mode in modes.items() if mode is Mode.AUDIT),
+        dropped=tuple(direction for direction, mode in modes.items() if mode is EnforcementMode.ENFORCE),
+        audited=tuple(direction for direction, mode in modes.items() if mode is EnforcementMode.AUDIT),
     )

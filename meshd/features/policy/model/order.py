@@ -13,7 +13,7 @@ from typing import NamedTuple
 from meshd.features.policy.model import records
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.model.records import Entry
-from meshd.features.policy.model.rules import Served, expand
+from meshd.features.policy.model.rules import PolicyService, expand
 from meshd.features.policy.model.selectors import ALL_PORTS, PORTS_MAX, Ports
 from meshd.model import Isolation, Rule
 
@@ -23,7 +23,7 @@ class State(NamedTuple):
 
     isolations: Mapping[bytes, Isolation] = {}
     rules: Mapping[bytes, Rule] = {}
-    services: Mapping[str, Served] = {}
+    services: Mapping[str, PolicyService] = {}
 
     def policy(self) -> Policy:
         """Build the ``Policy`` object that ``decide`` needs to judge flows."""
@@ -37,14 +37,14 @@ class Step(NamedTuple):
     remove: tuple[Entry, ...] = ()
 
 
-class Order(NamedTuple):
+class PolicyChangeOrder(NamedTuple):
     """The policy steps to take before the network's services are changed, and those to take afterwards."""
 
     before: tuple[Step, ...]
     after: tuple[Step, ...]
 
 
-def order(old: State, new: State) -> Order:
+def order(old: State, new: State) -> PolicyChangeOrder:
     """Return the steps that turn the policy ``old`` into ``new``.
 
     There are always three steps before the network's services are changed, and two afterwards.
@@ -63,10 +63,12 @@ def order(old: State, new: State) -> Order:
                 interim[id_] = rule
     before = (
         Step(add=missing(interim, old.rules)),
-        Step(add=to_write(new.isolations, old.isolations)),
+        Step(add=entries_to_write(new.isolations, old.isolations)),
         Step(remove=missing(old.isolations, new.isolations) + missing(old.rules, interim)),
     )
-    return Order(before, (Step(add=missing(new.rules, interim)), Step(remove=missing(interim, new.rules))))
+    return PolicyChangeOrder(
+        before, (Step(add=missing(new.rules, interim)), Step(remove=missing(interim, new.rules)))
+    )
 
 
 def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
@@ -74,12 +76,14 @@ def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tupl
     return tuple(entry for id_, entry in wanted.items() if id_ not in there)
 
 
-def to_write(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
+def entries_to_write(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
     """Return the rules or isolations of ``wanted`` that ``there`` lacks, or has with other options."""
-    return tuple(entry for id_, entry in wanted.items() if not records.is_same(entry, there.get(id_)))
+    return tuple(
+        entry for id_, entry in wanted.items() if not records.has_same_options(entry, there.get(id_))
+    )
 
 
-def _without_service_names(rule: Rule, services: Mapping[str, Served]) -> Iterable[Rule]:
+def _without_service_names(rule: Rule, services: Mapping[str, PolicyService]) -> Iterable[Rule]:
     """Yield rules that allow the same flows as ``rule``, but name no service."""
     ends: dict[tuple[str, str], list[Ports]] = {}
     for permit in sorted(expand(rule, services)):

@@ -13,7 +13,7 @@ from meshd.model import Endpoint, Network
 BROADCAST = bytes([255] * 4)
 
 
-class Role(enum.Enum):
+class PeerRole(enum.Enum):
     """What is behind an address, as seen from one network."""
 
     ENDPOINT = "endpoint"  # the only role that can be isolated
@@ -28,7 +28,7 @@ class Role(enum.Enum):
 class Peer(NamedTuple):
     """One end of a flow."""
 
-    role: Role
+    role: PeerRole
     ip: bytes = b""  # the packed address; b"" if unspecified, in which case no CIDR selector matches
     names: tuple[str, ...] = ()  # the endpoint's name and aliases, in lower case
     labels: tuple[str, ...] = ()  # the endpoint's labels as "key=value", sorted
@@ -41,19 +41,19 @@ class Peer(NamedTuple):
 def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
     """Describe an endpoint as one end of a flow that uses its address ``ip``."""
     if endpoint.ifname == names.host(endpoint.network):
-        return Peer(Role.HOST, ip)
-    return Peer(Role.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)
+        return Peer(PeerRole.HOST, ip)
+    return Peer(PeerRole.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)
 
 
 def address_peer(network: Network, ip: bytes, hosts: Collection[bytes] = ()) -> Peer:
     """Describe an address that belongs to no endpoint or service. ``hosts`` are the hosts' own addresses."""
     address = ipaddress.ip_address(ip)
     if str(address) in names.NAME_SERVERS:
-        return Peer(Role.DAEMON, ip)
+        return Peer(PeerRole.DAEMON, ip)
     if any(str(address) == subnet.gateway for subnet in network.subnets):
-        return Peer(Role.HOST, ip)
+        return Peer(PeerRole.HOST, ip)
     inside = any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
     inside |= address.is_multicast or ip == BROADCAST or (address.version == 6 and address.is_link_local)
     if inside:
-        return Peer(Role.UNKNOWN, ip)
-    return Peer(Role.OUTSIDE, ip, internet=is_public(ip) and ip not in hosts)
+        return Peer(PeerRole.UNKNOWN, ip)
+    return Peer(PeerRole.OUTSIDE, ip, internet=is_public(ip) and ip not in hosts)

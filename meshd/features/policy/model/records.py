@@ -17,8 +17,8 @@ import msgspec
 
 from meshd.core.state import edits
 from meshd.core.state.store import Change
-from meshd.features.policy.model.decide import Delta, Policy
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.decide import PermitDelta, Policy
+from meshd.features.policy.model.rules import PolicyService
 from meshd.model import ID_BYTES, HostId, Isolation, Item, Kind, NetworkId, Rule
 
 KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
@@ -26,7 +26,7 @@ KINDS = (Kind.RULE, Kind.ISOLATION, Kind.LOCAL_RULE, Kind.LOCAL_ISOLATION)
 Entry = Rule | Isolation
 
 
-def noun(entry: Entry) -> str:
+def entry_type_name(entry: Entry) -> str:
     """Return "rule" or "isolation"."""
     return "rule" if isinstance(entry, Rule) else "isolation"
 
@@ -42,7 +42,7 @@ def id_of(entry: Entry) -> bytes:
     ).digest()
 
 
-def id_on(entry: Entry, network: NetworkId) -> bytes:
+def id_on_network(entry: Entry, network: NetworkId) -> bytes:
     """Return the id that a rule or an isolation would have on another network."""
     return id_of(msgspec.structs.replace(entry, network=network))
 
@@ -56,7 +56,7 @@ def kind_of(entry: Entry, *, local: bool) -> Kind:
 
 def entry_record(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
     """Build the record that adds a rule or an isolation. ``before`` is its earlier record or tombstone."""
-    version = edits.update(before, writer, now_ms)
+    version = edits.edit_version(before, writer, now_ms)
     return edits.with_ancestry(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
 
 
@@ -69,15 +69,15 @@ def tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_m
     if isinstance(body, Isolation):
         after = tuple(sorted((each.id, each.version.counter) for each in staying))
         body = msgspec.structs.replace(body, after=after)
-    version = edits.update(item, writer, now_ms)
+    version = edits.edit_version(item, writer, now_ms)
     return edits.with_ancestry(item, Item(item.kind, item.id, version, body, dead=True))
 
 
-class Update(NamedTuple):
+class PolicyUpdate(NamedTuple):
     """What one record changed in a network's policy."""
 
     network: NetworkId
-    permits: Delta = Delta()
+    permits: PermitDelta = PermitDelta()
     isolations: bool = False  # the isolations in force have changed
     service: str = ""  # the name of a service that has changed
 
@@ -86,7 +86,7 @@ class Policies:
     """The policies of all networks."""
 
     def __init__(self) -> None:
-        self.listeners: list[Callable[[Update], None]] = []
+        self.listeners: list[Callable[[PolicyUpdate], None]] = []
         """Called after each change that affects what is allowed."""
         self.networks: dict[NetworkId, Policy] = {}
         """The policy of each network that has a rule, a service, or an isolation or its tombstone."""
@@ -109,29 +109,29 @@ class Policies:
             self.follow(Change(change.key, None, change.before))
         if isinstance(body, Rule):
             live = item is not None and not item.dead
-            delta = self._policy(body.network).put_rule(id_, body if live else None)
-            self._notify(Update(body.network, delta))
+            delta = self._get_or_create_policy(body.network).put_rule(id_, body if live else None)
+            self._notify(PolicyUpdate(body.network, delta))
         elif isinstance(body, Isolation):
             items = self._isolations.setdefault(body.network, {})
             if item is None:
                 items.pop(id_, None)
             else:
                 items[id_] = item
-            policy = self._policy(body.network)
-            now = _in_force(items)
-            changed = _rejecting(now) != _rejecting(policy.isolations)
+            policy = self._get_or_create_policy(body.network)
+            now = _isolations_in_force(items)
+            changed = _reject_flags(now) != _reject_flags(policy.isolations)
             policy.set_isolations(now)
-            self._notify(Update(body.network, isolations=changed))
+            self._notify(PolicyUpdate(body.network, isolations=changed))
             if not items:
                 del self._isolations[body.network]
         if isinstance(body, Entry):
             self._drop_if_empty(body.network)
 
-    def put_service(self, network: NetworkId, name: str, service: Served | None) -> None:
+    def put_service(self, network: NetworkId, name: str, service: PolicyService | None) -> None:
         """Apply a change of a service. ``service`` is None if it was removed."""
-        policy = self._policy(network)
+        policy = self._get_or_create_policy(network)
         if policy.services.get(name) != service:
-            self._notify(Update(network, policy.put_service(name, service), service=name))
+            self._notify(PolicyUpdate(network, policy.put_service(name, service), service=name))
         self._drop_if_empty(network)
 
     def _drop_if_empty(self, network: NetworkId) -> None:
@@ -139,27 +139,27 @@ class Policies:
         if not (policy.rules or policy.services or network in self._isolations):
             del self.networks[network]
 
-    def _policy(self, network: NetworkId) -> Policy:
+    def _get_or_create_policy(self, network: NetworkId) -> Policy:
         if network not in self.networks:
             self.networks[network] = self._referenced.setdefault(network, Policy())
         return self.networks[network]
 
-    def _notify(self, update: Update) -> None:
-        if update != Update(update.network):
+    def _notify(self, update: PolicyUpdate) -> None:
+        if update != PolicyUpdate(update.network):
             for listener in self.listeners:
                 listener(update)
 
 
-def _rejecting(isolations: Mapping[bytes, Isolation]) -> dict[bytes, bool]:
+def _reject_flags(isolations: Mapping[bytes, Isolation]) -> dict[bytes, bool]:
     return {id_: each.reject for id_, each in isolations.items()}
 
 
-def is_same(one: Entry, other: object) -> bool:
+def has_same_options(one: Entry, other: object) -> bool:
     """Return whether ``other``, the body of a record with the id of ``one``, has the same options."""
     return other is not None and getattr(one, "reject", False) == getattr(other, "reject", False)
 
 
-def _in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
+def _isolations_in_force(items: Mapping[bytes, Item]) -> dict[bytes, Isolation]:
     """Return the isolations to enforce, given a network's isolation records and tombstones.
 
     A tombstone lists the isolations that remain after the removal. Until this host has all of those, the

@@ -12,13 +12,13 @@ from meshd.errors import BadRequest, Conflict
 from meshd.features.policy.model import spelling
 from meshd.features.policy.model.decide import EGRESS, INGRESS, ISOLATABLE, Policy
 from meshd.features.policy.model.records import Entry
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
     INTERNET_WORD,
     KEYWORDS,
-    Form,
     Selector,
-    parse_end,
+    SelectorKind,
+    parse_operator_selector,
     parse_ports,
     parse_selector,
     with_exceptions,
@@ -29,38 +29,38 @@ RULES_MAX = 20_000  # per network
 ISOLATIONS_MAX = 256  # isolations per network; limited because each tombstone lists all other isolations
 POSES = "can send from other endpoints' addresses"
 
-_NO_ENDPOINT = (Form.HOST, Form.OUTSIDE, Form.INTERNET, Form.DOMAIN)
+_NO_ENDPOINT = (SelectorKind.HOST, SelectorKind.OUTSIDE, SelectorKind.INTERNET, SelectorKind.DOMAIN)
 
 
-def rule_of(
+def build_rule(
     network: NetworkId, source: str, destination: str, ports: Iterable[str], exceptions: Sequence[str] = ()
 ) -> Rule:
     """Validate a rule as the operator wrote it, and return it in canonical form. Raises BadRequest."""
-    ends = [parse_end(source), parse_end(destination)]
-    check_caller(ends[0])
+    ends = [parse_operator_selector(source), parse_operator_selector(destination)]
+    check_source_selector(ends[0])
     if all(end.form in _NO_ENDPOINT for end in ends):
         what = f"a rule from {source} to {destination} has no effect, because only endpoints are isolated"
         raise BadRequest(what, "select endpoints on at least one side")
-    if exceptions and not any(end.form is Form.INTERNET for end in ends):
+    if exceptions and not any(end.form is SelectorKind.INTERNET for end in ends):
         what = f"a rule from {source} to {destination} cannot have exceptions"
         raise BadRequest(what, f"only the selector {INTERNET_WORD} can leave addresses out")
-    ends = [with_exceptions(end, exceptions) if end.form is Form.INTERNET else end for end in ends]
+    ends = [with_exceptions(end, exceptions) if end.form is SelectorKind.INTERNET else end for end in ends]
     return Rule(network, str(ends[0]), str(ends[1]), tuple(map(str, parse_ports(ports))))
 
 
-def check_caller(selector: Selector) -> None:
+def check_source_selector(selector: Selector) -> None:
     """Raise BadRequest if a selector cannot describe the side that opens a connection."""
-    if selector.form is Form.DOMAIN:
+    if selector.form is SelectorKind.DOMAIN:
         raise BadRequest(
             f"{selector} can only be a destination, because meshd does not learn the name of a caller",
             "select callers by their addresses, as a CIDR",
         )
 
 
-def isolations_of(
+def build_isolations(
     network: NetworkId,
     select: str,
-    services: Mapping[str, Served],
+    services: Mapping[str, PolicyService],
     *,
     ingress: bool,
     egress: bool,
@@ -80,10 +80,10 @@ def isolations_of(
     if selector.form not in ISOLATABLE:
         raise BadRequest(f"{selector} cannot be isolated", "select endpoints by name, service, labels or *")
     selectors = [selector]
-    if selector.form is Form.NAME_OR_SERVICE and selector.value in services:
+    if selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in services:
         selectors.append(services[selector.value].backends)
     directions = [False] * (ingress or not egress) + [True] * egress
-    texts = dict.fromkeys(map(_isolated_text, selectors))
+    texts = dict.fromkeys(map(_isolation_selector_text, selectors))
     return [
         Isolation(network, text, direction, audit, reject=reject)
         for text in texts
@@ -91,16 +91,20 @@ def isolations_of(
     ]
 
 
-def _isolated_text(selector: Selector) -> str:
+def _isolation_selector_text(selector: Selector) -> str:
     """Format an isolation's selector. A name gets the prefix "name:" only if it could be misread without it.
 
     That is the case if the name is a keyword such as "host", or starts with a digit like an address.
     """
-    plain = selector.form is Form.NAME and selector.value not in KEYWORDS and not selector.value[0].isdigit()
+    plain = (
+        selector.form is SelectorKind.NAME
+        and selector.value not in KEYWORDS
+        and not selector.value[0].isdigit()
+    )
     return selector.value if plain else str(selector)
 
 
-def other_mode(isolation: Isolation) -> Isolation:
+def with_audit_toggled(isolation: Isolation) -> Isolation:
     """Return a copy of an isolation with audit mode toggled. Adding an isolation removes this counterpart."""
     return msgspec.structs.replace(isolation, audit=not isolation.audit, reject=False)
 
@@ -154,7 +158,7 @@ def direction_of(isolation: Isolation) -> str:
 def describe_entry(entry: Entry) -> str:
     """Describe a rule or an isolation in a few words."""
     if isinstance(entry, Rule):
-        source, destination, exceptions = spelling.of_rule(entry)
+        source, destination, exceptions = spelling.rule_arguments(entry)
         but = f" except {' '.join(exceptions)}" if exceptions else ""
         ends = (
             f"{source}{but} to {destination}"

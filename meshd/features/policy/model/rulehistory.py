@@ -10,11 +10,11 @@ from meshd.model import Item, Kind, RuleHistory
 from meshd.system.agent.tables import Tables
 
 
-def split(edit: Item) -> list[Item]:
+def history_and_edit_records(edit: Item) -> list[Item]:
     """Return the records to write for an edit: a live rule's history first, and then the edit itself."""
     if not edits.is_live_rule(edit):
         return [edit]
-    if (seen := edits.seen_by(edit)) == [edit.version]:
+    if (seen := edits.ancestor_versions(edit)) == [edit.version]:
         return [edits.without_metadata(edit)]
     history = RuleHistory(tuple((*version,) for version in seen))
     return [Item(Kind.RULE_HISTORY, edit.id, edit.version, history), edits.without_metadata(edit)]
@@ -26,8 +26,8 @@ def with_history(tables: Tables, edit: Item) -> Item:
         return edit
     history = tables.store.get(Kind.RULE_HISTORY, edit.id)
     if history is not None and history.version == edit.version:
-        return edits.with_seen(edit, edits.seen_by(history))
+        return edits.with_ancestor_versions(edit, edits.ancestor_versions(history))
     writer = tables.members.get(edit.version.writer)
     if writer is not None and not capabilities.is_too_old(writer):
-        return edits.with_seen(edit, [edit.version])
+        return edits.with_ancestor_versions(edit, [edit.version])
     return edit

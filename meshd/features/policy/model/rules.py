@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, Role
+from meshd.features.policy.model.peers import Peer, PeerRole
 from meshd.features.policy.model.selectors import (
     ALL_PORTS,
-    Form,
     Ports,
     Selector,
+    SelectorKind,
     parse_ports,
     parse_selector,
 )
@@ -24,7 +24,7 @@ class Permit(NamedTuple):
     ports: Ports
 
 
-class Served(NamedTuple):
+class PolicyService(NamedTuple):
     """The part of a service that policy depends on."""
 
     backends: Selector  # the selector that matches the service's backends, by labels or by name
@@ -36,16 +36,16 @@ class Served(NamedTuple):
 
     def peer(self, ip: bytes = b"") -> Peer:
         """Describe the service's address as one end of a flow, with the name or labels of its backends."""
-        if self.backends.form is Form.LABELS:
-            return Peer(Role.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
-        return Peer(Role.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
+        if self.backends.form is SelectorKind.LABELS:
+            return Peer(PeerRole.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
+        return Peer(PeerRole.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
 
     def peer_for(self, ip: bytes) -> Peer:
         """Return ``peer`` for the service's address in the same family as ``ip``."""
         return self.peer(next((each for each in self.ips if len(each) == len(ip)), b""))
 
 
-def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
+def expand(rule: Rule, services: Mapping[str, PolicyService]) -> frozenset[Permit]:
     """Expand a rule into permits: simpler rules with one port range and no service names.
 
     ``services`` are the network's services, by name. Resolving a service's name only adds permits, so a host
@@ -60,24 +60,30 @@ def expand(rule: Rule, services: Mapping[str, Served]) -> frozenset[Permit]:
         return frozenset()
     if any(rule.rest):
         return frozenset()
-    sources = [_by_name(source)]
-    if (caller := _service(source, services)) is not None:
+    sources = [_as_name_selector(source)]
+    if (caller := _service_for_selector(source, services)) is not None:
         sources.append(caller.backends)
-    destinations = [(_by_name(destination), each) for each in ports]
-    if (called := _service(destination, services)) is not None:
-        destinations += [(called.backends, target) for each in ports for target in _targets(called, each)]
+    destinations = [(_as_name_selector(destination), each) for each in ports]
+    if (called := _service_for_selector(destination, services)) is not None:
+        destinations += [
+            (called.backends, target) for each in ports for target in _backend_ports(called, each)
+        ]
     return frozenset(Permit(each, *destination) for each in sources for destination in destinations)
 
 
-def _by_name(selector: Selector) -> Selector:
-    return Selector(Form.NAME, selector.value) if selector.form is Form.NAME_OR_SERVICE else selector
+def _as_name_selector(selector: Selector) -> Selector:
+    return (
+        Selector(SelectorKind.NAME, selector.value)
+        if selector.form is SelectorKind.NAME_OR_SERVICE
+        else selector
+    )
 
 
-def _service(selector: Selector, services: Mapping[str, Served]) -> Served | None:
-    return services.get(selector.value) if selector.form is Form.NAME_OR_SERVICE else None
+def _service_for_selector(selector: Selector, services: Mapping[str, PolicyService]) -> PolicyService | None:
+    return services.get(selector.value) if selector.form is SelectorKind.NAME_OR_SERVICE else None
 
 
-def _targets(service: Served, ports: Ports) -> list[Ports]:
+def _backend_ports(service: PolicyService, ports: Ports) -> list[Ports]:
     """Translate the ``ports`` of a rule whose destination is a service into the backends' ports."""
     mapped = [
         Ports(protocol, target, target)

@@ -17,7 +17,7 @@ from meshd.core.plan import portadvice
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 from meshd.core.state import labels
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, Role
+from meshd.features.policy.model.peers import Peer, PeerRole
 
 K = TypeVar("K")
 
@@ -42,7 +42,7 @@ _DNS_LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
 _Prefix = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
-class Form(enum.IntEnum):
+class SelectorKind(enum.IntEnum):
     """What a selector matches."""
 
     ANY = enum.auto()  # every address
@@ -59,24 +59,28 @@ class Form(enum.IntEnum):
 class Selector(NamedTuple):
     """One end of a rule. ``str()`` gives the canonical text, which records hold."""
 
-    form: Form
+    form: SelectorKind
     value: str
 
     def __str__(self) -> str:
         return _PREFIXES.get(self.form, "") + self.value
 
 
-_PREFIXES = {Form.NAME: NAME_PREFIX, Form.DOMAIN: DOMAIN_PREFIX}
+_PREFIXES = {SelectorKind.NAME: NAME_PREFIX, SelectorKind.DOMAIN: DOMAIN_PREFIX}
 
-ANY, HOST, OUTSIDE = Selector(Form.ANY, "*"), Selector(Form.HOST, "host"), Selector(Form.OUTSIDE, "outside")
+ANY, HOST, OUTSIDE = (
+    Selector(SelectorKind.ANY, "*"),
+    Selector(SelectorKind.HOST, "host"),
+    Selector(SelectorKind.OUTSIDE, "outside"),
+)
 KEYWORDS = {selector.value: selector for selector in (ANY, HOST, OUTSIDE)}
-INTERNET = Selector(Form.INTERNET, "internet:all")
+INTERNET = Selector(SelectorKind.INTERNET, "internet:all")
 
 
-def parse_end(text: str) -> Selector:
+def parse_operator_selector(text: str) -> Selector:
     """Parse one end of a rule or a test, as an operator writes it. Raises BadRequest."""
     if text.lower() == SERVICE_INTERNET:
-        return Selector(Form.NAME_OR_SERVICE, INTERNET_WORD)
+        return Selector(SelectorKind.NAME_OR_SERVICE, INTERNET_WORD)
     if _ADDRESS_RANGE.fullmatch(text):  # it would pass as a name
         raise BadRequest(f"{text[:80]!r} is not a selector", "write addresses as a CIDR, such as 10.0.0.0/24")
     return INTERNET if text.lower() == INTERNET_WORD else parse_selector(text)
@@ -87,23 +91,23 @@ def parse_selector(text: str) -> Selector:
     if len(text) > SELECTOR_MAX_CHARS:
         raise BadRequest(f"a selector has {len(text)} characters; the limit is {SELECTOR_MAX_CHARS}")
     if "=" in text:
-        return Selector(Form.LABELS, ",".join(labels.parse_selector([text])))
+        return Selector(SelectorKind.LABELS, ",".join(labels.parse_selector([text])))
     lower = text.lower()
     if lower in KEYWORDS:
         return KEYWORDS[lower]
     if lower.startswith(DOMAIN_PREFIX):
-        return Selector(Form.DOMAIN, _parse_domain(text[len(DOMAIN_PREFIX) :]))
+        return Selector(SelectorKind.DOMAIN, _parse_domain(text[len(DOMAIN_PREFIX) :]))
     if lower.partition("-")[0] == INTERNET.value:
         return with_exceptions(INTERNET, lower.split("-")[1:])
     name = lower.removeprefix(NAME_PREFIX)
     if name == lower and (":" in text or "/" in text or _NUMERIC.fullmatch(text)):
-        return Selector(Form.PREFIX, _parse_prefix(text, _advice(text)))
+        return Selector(SelectorKind.PREFIX, _parse_prefix(text, _selector_syntax_hint(text)))
     if not _NAME.fullmatch(name):
-        raise BadRequest(f"{text[:80]!r} is not a selector", _advice(text))
-    return Selector(Form.NAME_OR_SERVICE if name == lower else Form.NAME, name)
+        raise BadRequest(f"{text[:80]!r} is not a selector", _selector_syntax_hint(text))
+    return Selector(SelectorKind.NAME_OR_SERVICE if name == lower else SelectorKind.NAME, name)
 
 
-def _advice(text: str) -> str:
+def _selector_syntax_hint(text: str) -> str:
     """Say how to write a selector, in case it is refused."""
     if found := re.fullmatch(r"(?:service|svc|container|pod|cidr|ip)[:/](\S+)", text):
         return f"write {found[1]}"
@@ -139,9 +143,9 @@ def _parse_domain(text: str) -> str:
 
 def domain_patterns(name: str) -> Iterator[Selector]:
     """Yield every DOMAIN selector that matches a DNS name: the name, and a wildcard for each parent."""
-    yield Selector(Form.DOMAIN, name)
+    yield Selector(SelectorKind.DOMAIN, name)
     while name := name.partition(".")[2]:
-        yield Selector(Form.DOMAIN, WILDCARD + name)
+        yield Selector(SelectorKind.DOMAIN, WILDCARD + name)
 
 
 def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
@@ -156,13 +160,13 @@ def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
             f"the {len(ordered)} exceptions are too long: a rule has room for {room} characters of them",
             "combine them into wider ranges",
         )
-    return Selector(Form.INTERNET, value)
+    return Selector(SelectorKind.INTERNET, value)
 
 
 @functools.lru_cache(4096)
 def exceptions_of(selector: Selector) -> tuple[_Prefix, ...]:
     """Return the CIDRs that an INTERNET selector leaves out. Other selectors have none."""
-    texts = selector.value.split("-")[1:] if selector.form is Form.INTERNET else []
+    texts = selector.value.split("-")[1:] if selector.form is SelectorKind.INTERNET else []
     return tuple(map(ipaddress.ip_network, texts))
 
 
@@ -188,20 +192,20 @@ def prefix_of(selector: Selector) -> _Prefix:
 def matches(selector: Selector, peer: Peer) -> bool:
     """Return whether a selector matches one end of a flow. Service names are not resolved to backends."""
     match selector.form:
-        case Form.ANY:
+        case SelectorKind.ANY:
             return True
-        case Form.HOST:
-            return peer.role is Role.HOST
-        case Form.OUTSIDE:
-            return peer.role is Role.OUTSIDE
-        case Form.PREFIX:
+        case SelectorKind.HOST:
+            return peer.role is PeerRole.HOST
+        case SelectorKind.OUTSIDE:
+            return peer.role is PeerRole.OUTSIDE
+        case SelectorKind.PREFIX:
             return bool(peer.ip) and ipaddress.ip_address(peer.ip) in prefix_of(selector)
-        case Form.LABELS:
+        case SelectorKind.LABELS:
             return labels.matches(peer.labels, selector.value.split(","))
-        case Form.INTERNET:
+        case SelectorKind.INTERNET:
             left_out = exceptions_of(selector) if peer.ip else ()
             return peer.internet and not any(ipaddress.ip_address(peer.ip) in each for each in left_out)
-        case Form.DOMAIN:
+        case SelectorKind.DOMAIN:
             return any(selector in domain_patterns(name) for name in peer.domains)
         case _:
             return selector.value in peer.names
@@ -229,46 +233,46 @@ class SelectorIndex:
 
     def count(self, selector: Selector, change: int) -> None:
         """Add (1) or remove (-1) one use of a selector."""
-        _count(self._uses, selector, change)
-        if selector.form is Form.PREFIX:
+        _adjust_count(self._uses, selector, change)
+        if selector.form is SelectorKind.PREFIX:
             prefix = prefix_of(selector)
-            _count(self._lengths, (prefix.version, prefix.prefixlen), change)
+            _adjust_count(self._lengths, (prefix.version, prefix.prefixlen), change)
             if prefix.is_multicast and prefix.num_addresses == 1:
-                _count(self.multicast, selector, change)
-        elif selector.form is Form.INTERNET:
-            _count(self.internet, selector, change)
-        elif selector.form is Form.DOMAIN:
-            _count(self.domains, selector, change)
-        elif selector.form is Form.LABELS:
+                _adjust_count(self.multicast, selector, change)
+        elif selector.form is SelectorKind.INTERNET:
+            _adjust_count(self.internet, selector, change)
+        elif selector.form is SelectorKind.DOMAIN:
+            _adjust_count(self.domains, selector, change)
+        elif selector.form is SelectorKind.LABELS:
             parts = selector.value.split(",")
             for end in range(1, len(parts) + 1):
-                _count(self._label_paths, ",".join(parts[:end]), change)
+                _adjust_count(self._label_paths, ",".join(parts[:end]), change)
 
     def matching(self, peer: Peer) -> frozenset[Selector]:
         """Return the selectors that match one end of a flow. They alone determine which rules apply to it."""
         found = [keyword for keyword in KEYWORDS.values() if matches(keyword, peer)]
-        found += (Selector(Form.NAME, name) for name in peer.names)
-        found += (Selector(Form.LABELS, path) for path in self._paths("", peer.labels))
-        if peer.role is Role.OUTSIDE:
+        found += (Selector(SelectorKind.NAME, name) for name in peer.names)
+        found += (Selector(SelectorKind.LABELS, path) for path in self._matching_label_paths("", peer.labels))
+        if peer.role is PeerRole.OUTSIDE:
             found += (each for each in self.internet if matches(each, peer))
             found += (each for name in peer.domains for each in domain_patterns(name))
         if peer.ip and self._lengths:
             ip = ipaddress.ip_address(peer.ip)
             found += (
-                Selector(Form.PREFIX, str(ipaddress.ip_network((ip, length), strict=False)))
+                Selector(SelectorKind.PREFIX, str(ipaddress.ip_network((ip, length), strict=False)))
                 for version, length in self._lengths
                 if version == ip.version
             )
         return frozenset(selector for selector in found if selector in self._uses)
 
-    def _paths(self, start: str, remaining: tuple[str, ...]) -> Iterator[str]:
+    def _matching_label_paths(self, start: str, remaining: tuple[str, ...]) -> Iterator[str]:
         for at, label in enumerate(remaining):
             if (path := start + label) in self._label_paths:
                 yield path
-                yield from self._paths(f"{path},", remaining[at + 1 :])
+                yield from self._matching_label_paths(f"{path},", remaining[at + 1 :])
 
 
-def _count(counter: Counter[K], key: K, change: int) -> None:
+def _adjust_count(counter: Counter[K], key: K, change: int) -> None:
     counter[key] += change
     if not counter[key]:
         del counter[key]
@@ -334,7 +338,8 @@ def parse_port(text: str) -> Ports:
     elif text.lower() in ("*", "all", "any"):
         hint = "for all traffic, give no port"
     raise BadRequest(
-        f"{text[:80]!r} is not a port or a range of ports", portadvice.advice(text, mapping=False) or hint
+        f"{text[:80]!r} is not a port or a range of ports",
+        portadvice.port_syntax_hint(text, mapping=False) or hint,
     )
 
 

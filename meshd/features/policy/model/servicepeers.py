@@ -1,17 +1,19 @@
 """Extracts what network policy needs to know about a service: its backends, ports and addresses. No I/O."""
 
 from meshd.core.state import compose
-from meshd.features.policy.model.rules import Served
-from meshd.features.policy.model.selectors import Form, Selector
+from meshd.features.policy.model.rules import PolicyService
+from meshd.features.policy.model.selectors import Selector, SelectorKind
 from meshd.features.services.model import spec
 from meshd.model import Service
 
 
-def served(name: str, settings: spec.Settings, ips: tuple[bytes, ...] = ()) -> Served:
+def policy_service(name: str, settings: spec.Settings, ips: tuple[bytes, ...] = ()) -> PolicyService:
     """Return the backend selector, port mapping and addresses of a service, for network policy."""
     labels = ",".join(sorted(settings.selector))
     targets = {(each.protocol, each.port): each.target for each in spec.port_maps(settings.ports)}
-    return Served(Selector(Form.LABELS, labels) if labels else Selector(Form.NAME, name), targets, ips)
+    return PolicyService(
+        Selector(SelectorKind.LABELS, labels) if labels else Selector(SelectorKind.NAME, name), targets, ips
+    )
 
 
 def owner_labels(service: Service) -> tuple[str, ...]:

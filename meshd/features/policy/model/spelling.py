@@ -16,15 +16,15 @@ from meshd.features.policy.model.selectors import (
     INTERNET_WORD,
     NAME_PREFIX,
     SERVICE_INTERNET,
-    Form,
     Selector,
+    SelectorKind,
 )
 from meshd.model import Rule
 
 _NAMED = NAME_PREFIX + INTERNET_WORD
 
 
-class RuleWords(NamedTuple):
+class RuleArguments(NamedTuple):
     """The ends of a rule as `policy allow` and the files of `apply` take them."""
 
     source: str
@@ -32,7 +32,7 @@ class RuleWords(NamedTuple):
     exceptions: tuple[str, ...] = ()
 
 
-def of_rule(rule: Rule, services: Container[str] = ()) -> RuleWords:
+def rule_arguments(rule: Rule, services: Container[str] = ()) -> RuleArguments:
     """Return the words for a rule, given the names of its network's services."""
     ends = []
     exceptions = list[str]()
@@ -44,17 +44,17 @@ def of_rule(rule: Rule, services: Container[str] = ()) -> RuleWords:
             exceptions += text.split("-")[1:]
         else:
             ends.append(text)
-    return RuleWords(ends[0], ends[1], tuple(exceptions))
+    return RuleArguments(ends[0], ends[1], tuple(exceptions))
 
 
-def of_selector(selector: Selector) -> str:
+def selector_text(selector: Selector) -> str:
     """Return the text that ``parse_end`` reads as this selector."""
-    if selector == Selector(Form.NAME_OR_SERVICE, INTERNET_WORD):
+    if selector == Selector(SelectorKind.NAME_OR_SERVICE, INTERNET_WORD):
         return SERVICE_INTERNET
     return INTERNET_WORD if selector == INTERNET else str(selector)
 
 
-def existing(rule: Rule, rules: Container[bytes], services: Container[str] = ()) -> Rule:
+def resolve_requested_rule(rule: Rule, rules: Container[bytes], services: Container[str] = ()) -> Rule:
     """Return the rule that a request stands for, if its network has the rules with the ids ``rules``.
 
     A script or a file that once allowed an endpoint called ``internet`` must not open the real internet when
@@ -69,7 +69,7 @@ def existing(rule: Rule, rules: Container[bytes], services: Container[str] = ())
 
 
 def keyword_warning(asked: Rule, rule: Rule) -> list[str]:
-    """Return a warning if ``existing`` has taken the keyword in the rule ``asked`` for a name."""
+    """Return a warning if ``resolve_requested_rule`` has taken the keyword in ``asked`` for a name."""
     if rule == asked or INTERNET.value not in (asked.source, asked.destination):
         return []
     id_ = records.id_of(rule).hex()[:8]

@@ -2,26 +2,28 @@
 
 from collections.abc import Container, Iterable, Mapping
 
-from meshd.features.policy.model.peers import Role, endpoint_peer
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.peers import PeerRole, endpoint_peer
+from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
     DOMAIN_PREFIX,
     INTERNET_WORD,
     SERVICE_INTERNET,
-    Form,
     Selector,
     SelectorIndex,
+    SelectorKind,
 )
 from meshd.model import Endpoint
 
-BY_IDENTITY = (Form.LABELS, Form.NAME, Form.NAME_OR_SERVICE)
+BY_IDENTITY = (SelectorKind.LABELS, SelectorKind.NAME, SelectorKind.NAME_OR_SERVICE)
 
 
-def unmatched(
-    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Mapping[str, Served]
+def unmatched_selectors(
+    selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Mapping[str, PolicyService]
 ) -> list[Selector]:
     """Return those of ``selectors`` that name labels, an endpoint or a service, but match no endpoint."""
-    meanings = {each: _interpretations(each, services) for each in selectors if each.form in BY_IDENTITY}
+    meanings = {
+        each: _expand_name_or_service(each, services) for each in selectors if each.form in BY_IDENTITY
+    }
     index = SelectorIndex()
     for each in {each for found in meanings.values() for each in found}:
         index.count(each, 1)
@@ -29,18 +31,18 @@ def unmatched(
     return [selector for selector, found in meanings.items() if used.isdisjoint(found)]
 
 
-def _interpretations(selector: Selector, services: Mapping[str, Served]) -> list[Selector]:
-    if selector.form is not Form.NAME_OR_SERVICE:
+def _expand_name_or_service(selector: Selector, services: Mapping[str, PolicyService]) -> list[Selector]:
+    if selector.form is not SelectorKind.NAME_OR_SERVICE:
         return [selector]
     service = services.get(selector.value)
-    return [Selector(Form.NAME, selector.value), *([service.backends] if service else [])]
+    return [Selector(SelectorKind.NAME, selector.value), *([service.backends] if service else [])]
 
 
 def keyword_note(
     selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Container[str]
 ) -> list[str]:
     """Return a note if the keyword ``internet`` is used where an endpoint or a service has that name."""
-    if all(each.form is not Form.INTERNET for each in selectors):
+    if all(each.form is not SelectorKind.INTERNET for each in selectors):
         return []
     if INTERNET_WORD in services:
         return [f"{INTERNET_WORD} means all public addresses; for the service, write {SERVICE_INTERNET}"]
@@ -51,10 +53,10 @@ def keyword_note(
 
 def has_containers(endpoints: Iterable[Endpoint]) -> bool:
     """Return whether there is an endpoint that a selector could match. The hosts' own do not count."""
-    return any(endpoint_peer(each).role is Role.ENDPOINT for each in endpoints)
+    return any(endpoint_peer(each).role is PeerRole.ENDPOINT for each in endpoints)
 
 
-def no_match(network: str, selectors: Iterable[Selector]) -> str:
+def no_match_message(network: str, selectors: Iterable[Selector]) -> str:
     """Say that selectors match no endpoint."""
     return f"no endpoint on {network} matches {' or '.join(map(str, selectors))}"
 
@@ -67,9 +69,9 @@ def service_advice(name: str) -> str:
     return ""
 
 
-def advice(selector: Selector) -> str:
+def selector_mistake_hint(selector: Selector) -> str:
     """Return "; " and a tip if a selector looks like a common mistake, or else ""."""
-    if selector.form is not Form.NAME_OR_SERVICE:
+    if selector.form is not SelectorKind.NAME_OR_SERVICE:
         return ""
     if selector.value in ("all", "any"):
         return "; to select everything, write *"

@@ -56,9 +56,9 @@ from meshd.features.policy.nftables.templates import (
     PORT,
     PROTOCOL,
     VERSIONS,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 from meshd.model import text_mac
 
@@ -83,35 +83,39 @@ DENIED_S = 3600
 DENIED_MAX = 16_384  # size limit of each nftables set that records denied flows
 
 
-def _set(*key: str) -> SetSpec:
+def _set_spec(*key: str) -> SetSpec:
     return SetSpec(FAMILY, key)
 
 
 def _sets() -> dict[str, SetSpec]:
     sets = {
-        "tracking": _set(CLASS),  # no rule uses it; its elements choose the form of the tables (needs.py)
-        "watched": _set(PORT),  # the bridge ports of all isolated endpoints
-        "macs": _set("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
-        "totals": _set(CLASS)._replace(learned=True, counted=True, size=16),
+        "tracking": _set_spec(
+            CLASS
+        ),  # no rule uses it; its elements choose the form of the tables (needs.py)
+        "watched": _set_spec(PORT),  # the bridge ports of all isolated endpoints
+        "macs": _set_spec("ether_addr"),  # the MACs of the endpoints that are isolated and not merely audited
+        "totals": _set_spec(CLASS)._replace(learned=True, counted=True, size=16),
     }
     for way in (IN, OUT):
         sets |= {
-            f"isolated_{way}": _set(PORT),  # bridge ports isolated in this direction, even if in audit mode
-            f"enforced_{way}": _set(PORT),
-            f"ports_{way}": _set(PORT, CLASS, PROTOCOL, NUMBER),
-            f"blocks_{way}": _set(PORT, CLASS, PROTOCOL, NUMBER),
-            f"pings_{way}": _set(PORT, CLASS),
-            f"all_{way}": _set(PORT, CLASS),
+            f"isolated_{way}": _set_spec(
+                PORT
+            ),  # bridge ports isolated in this direction, even if in audit mode
+            f"enforced_{way}": _set_spec(PORT),
+            f"ports_{way}": _set_spec(PORT, CLASS, PROTOCOL, NUMBER),
+            f"blocks_{way}": _set_spec(PORT, CLASS, PROTOCOL, NUMBER),
+            f"pings_{way}": _set_spec(PORT, CLASS),
+            f"all_{way}": _set_spec(PORT, CLASS),
         }
     for version, address in ADDRESSES.items():
         to_group = PORT, "ether_addr", address
         denied = {"learned": True, "counted": True, "timeout_s": DENIED_S, "size": DENIED_MAX}
         sets |= {
             # The IP addresses of the endpoints that are isolated and not merely audited.
-            f"addresses{version}": _set(address),
-            f"resolvers{version}": _set(address),
-            f"checkers{version}": _set(address),  # the host's own addresses in the networks
-            f"services{version}": _set(address),
+            f"addresses{version}": _set_spec(address),
+            f"resolvers{version}": _set_spec(address),
+            f"checkers{version}": _set_spec(address),  # the host's own addresses in the networks
+            f"services{version}": _set_spec(address),
             f"who{version}": SetSpec(FAMILY, (address,), (CLASS,)),
             # Maps (the endpoint's subnet, a range of remote addresses) to a class number. A class is a group
             # of remote addresses that the policy treats alike.
@@ -121,24 +125,26 @@ def _sets() -> dict[str, SetSpec]:
             f"resolved{version}": SetSpec(FAMILY, (PORT, address), (CLASS,)),
             f"lapsed{version}": SetSpec(FAMILY, (PORT, address), (CLASS,)),
             # Who may send to a multicast or broadcast address (groups.py), by the sender's MAC.
-            f"group_all{version}": _set(*to_group),
-            f"group_ports{version}": _set(*to_group, PROTOCOL, NUMBER),
-            f"group_blocks{version}": _set(*to_group, PROTOCOL, NUMBER),
+            f"group_all{version}": _set_spec(*to_group),
+            f"group_ports{version}": _set_spec(*to_group, PROTOCOL, NUMBER),
+            f"group_blocks{version}": _set_spec(*to_group, PROTOCOL, NUMBER),
             # The denied multicast and broadcast packets towards an endpoint. The sets' names give the
             # outcome, because nft cannot list a key of more than five fields.
             **dict.fromkeys(
                 (f"audited_group{version}", f"dropped_group{version}"),
-                _set(*to_group, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
+                _set_spec(*to_group, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
             ),
-            f"denied{version}": _set(PORT, CLASS, address, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
-            f"denied_portless{version}": _set(PORT, CLASS, address, PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
+            f"denied{version}": _set_spec(PORT, CLASS, address, PROTOCOL, NUMBER)._replace(**denied),  # type: ignore[arg-type]
+            f"denied_portless{version}": _set_spec(PORT, CLASS, address, PROTOCOL)._replace(**denied),  # type: ignore[arg-type]
         }
     sets |= kubeproxy.POLICY_SETS
     return sets | tracking.SETS | refusal.SETS | portroles.SETS | masqueraded.SETS | barrier.SETS
 
 
 SETS = _sets()
-TO_SERVICES = learned_set("to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX)
+TO_SERVICES = declare_dynamic_set(
+    "to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX
+)
 
 _HOOKS = Template("""
 	chain m_sent {
@@ -311,18 +317,18 @@ _GROUP = """
 PORTED = "{ tcp, udp, sctp }"
 
 
-def _role(way: str, version: int, opened: str) -> str:
+def _connection_role_chains(way: str, version: int, opened: str) -> str:
     """Return the chains that judge packets in the direction ``way``, of connections in ``opened``."""
     return render(
         _ROLE + ASK_BY_ADDRESS + _VERDICT,
-        words(way, version, opened)
-        | masqueraded.conditions(way, version)
-        | kubeproxy.conditions(way, version),
+        template_vars(way, version, opened)
+        | masqueraded.caller_match_expressions(way, version)
+        | kubeproxy.caller_match_expressions(way, version),
         all=f"{ALL_PEERS[version]:x}",
         block=0x10000 - BLOCK_PORTS,
         echo="echo-request" if opened == way else "echo-reply",
         client_port="th sport" if opened == way else "th dport",
-        to_group=f"ether saddr . {words(way, version)['ip']} daddr",
+        to_group=f"ether saddr . {template_vars(way, version)['ip']} daddr",
         flooded="ether daddr & 01:00:00:00:00:00 == 01:00:00:00:00:00",
         ported=PORTED,
         audited=OUTCOMES[opened, True],
@@ -346,15 +352,21 @@ def _bridge_chains() -> str:
         accepted_out=ACCEPTED_OUT,
     )
     for version in VERSIONS:
-        said = words(IN, version)
+        said = template_vars(IN, version)
         key = f"oifname . ether saddr . {said['ip']} daddr . meta l4proto"
         for name in ("audited_group", "dropped_group"):
             text += render(_GROUP, said, name=name, key=key, ported=PORTED)
     for way in BACK:
-        text += render(_WAY, words(way, 4) | kubeproxy.conditions(way, 4), udp4=words(way, 4)["flow"])
+        text += render(
+            _WAY,
+            template_vars(way, 4) | kubeproxy.caller_match_expressions(way, 4),
+            udp4=template_vars(way, 4)["flow"],
+        )
         for version in VERSIONS:
-            text += render(_FIRST, words(way, version) | masqueraded.conditions(way, version))
-            text += "".join(_role(way, version, opened) for opened in BACK)
+            text += render(
+                _FIRST, template_vars(way, version) | masqueraded.caller_match_expressions(way, version)
+            )
+            text += "".join(_connection_role_chains(way, version, opened) for opened in BACK)
     return text
 
 

@@ -17,18 +17,18 @@ from meshd.core.plan.elements import Element, Elements
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of
 from meshd.core.state.internet import NOT_PUBLIC
-from meshd.features.policy.domains.lookups import Resolved
+from meshd.features.policy.domains.lookups import ResolvedNames
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.peers import Peer, Role
+from meshd.features.policy.model.peers import Peer, PeerRole
 from meshd.features.policy.model.rules import Permit
 from meshd.features.policy.model.selectors import (
     ANY,
     HOST,
     ICMP,
     OUTSIDE,
-    Form,
     Ports,
     Selector,
+    SelectorKind,
     domain_patterns,
     exceptions_of,
     prefix_of,
@@ -39,7 +39,7 @@ from meshd.model import Network, NetworkId, Subnet
 K = TypeVar("K")
 V = TypeVar("V")
 
-_BY_ADDRESS = (Form.ANY, Form.OUTSIDE, Form.INTERNET, Form.PREFIX)
+_BY_ADDRESS = (SelectorKind.ANY, SelectorKind.OUTSIDE, SelectorKind.INTERNET, SelectorKind.PREFIX)
 """The selectors that match by address, not by name or label: "*", ``outside``, ``internet`` and CIDRs."""
 
 _NOT_OUTSIDE = tuple(map(ipaddress.ip_network, ("224.0.0.0/4", "255.255.255.255", "fe80::/10", "ff00::/8")))
@@ -60,7 +60,7 @@ class PeerClass(NamedTuple):
     targets: Targets | None = None  # set only for a service: maps each service port to the backends' port
 
 
-class Side(NamedTuple):
+class IsolatedAddress(NamedTuple):
     """One address of a local endpoint, paired with a direction in which the endpoint is isolated."""
 
     port: str  # the name of the endpoint's bridge port
@@ -68,15 +68,15 @@ class Side(NamedTuple):
     peer: Peer
 
 
-class Opening(NamedTuple):
+class AllowedTraffic(NamedTuple):
     """The traffic that one rule allows between a local endpoint and one group of remote ends."""
 
-    side: Side
+    side: IsolatedAddress
     peers: PeerClass
     permit: Permit
 
 
-class Index(Generic[K, V]):
+class SetMultimap(Generic[K, V]):
     """Maps keys to sets of values."""
 
     def __init__(self) -> None:
@@ -137,27 +137,29 @@ class NetworkElements:
         self._policy = policy
         self._subnets: tuple[Subnet, ...] = ()
         self._peers: dict[Hashable, tuple[tuple[Peer, ...], Targets | None]] = {}
-        self._by_term: Index[str, Hashable] = Index()  # finds endpoints and services by name or label
+        self._by_term: SetMultimap[str, Hashable] = (
+            SetMultimap()
+        )  # finds endpoints and services by name or label
         self._services: set[Hashable] = set()
         self._selectors = set(policy.selectors)  # the selectors in use at the last ``flush``
         self._classes_of: dict[Hashable, tuple[PeerClass, ...]] = {}
-        self._members: Index[PeerClass, Hashable] = Index()
+        self._members: SetMultimap[PeerClass, Hashable] = SetMultimap()
         self._number_of: dict[PeerClass, int] = {}
-        self._classes_with: Index[Selector, PeerClass] = Index()
-        self._sides: dict[Side, frozenset[Selector]] = {}
-        self._sides_with: Index[tuple[str, Selector], Side] = Index()
-        # Finds the ``Opening`` objects (allowed traffic) that involve a given local address, class of remote
+        self._classes_with: SetMultimap[Selector, PeerClass] = SetMultimap()
+        self._sides: dict[IsolatedAddress, frozenset[Selector]] = {}
+        self._sides_with: SetMultimap[tuple[str, Selector], IsolatedAddress] = SetMultimap()
+        # Finds the ``AllowedTraffic`` objects that involve a given local address, class of remote
         # ends or rule, so that their nftables set elements can be removed with it.
-        self._openings: Index[Side | PeerClass | Permit, Opening] = Index()
+        self._openings: SetMultimap[IsolatedAddress | PeerClass | Permit, AllowedTraffic] = SetMultimap()
         self._hosts: Set[bytes] = frozenset()
-        self._resolved: dict[tuple[str, bytes], Resolved] = {}  # by (bridge port, remote address)
+        self._resolved: dict[tuple[str, bytes], ResolvedNames] = {}  # by (bridge port, remote address)
         self._stale_resolved: set[tuple[str, bytes]] = set()
         self._stale_peers: set[Hashable] = set()
         self._stale_permits: set[Permit] = set()
         self._stale_ranges = True
-        self._new_sides: set[Side] = set()
+        self._new_sides: set[IsolatedAddress] = set()
         self._new_classes: list[PeerClass] = []
-        self._join(ANY, [PeerClass(version, frozenset([ANY])) for version in ALL_PEERS])
+        self._set_peer_classes(ANY, [PeerClass(version, frozenset([ANY])) for version in ALL_PEERS])
 
     def put_network(self, network: Network | None) -> bool:
         """Store the network's subnets, and return whether they have changed.
@@ -170,7 +172,7 @@ class NetworkElements:
         self._subnets = subnets
         self._stale_ranges = True
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
-        self.put_peer(HOST, [Peer(Role.HOST, each.packed) for each in gateways])
+        self.put_peer(HOST, [Peer(PeerRole.HOST, each.packed) for each in gateways])
         return True
 
     def put_hosts(self, addresses: Set[bytes]) -> None:
@@ -178,7 +180,7 @@ class NetworkElements:
         self._stale_ranges |= addresses != self._hosts and bool(self._policy.selectors.internet)
         self._hosts = addresses
 
-    def put_resolved(self, port: str, ip: bytes, names: Resolved) -> None:
+    def put_resolved_names(self, port: str, ip: bytes, names: ResolvedNames) -> None:
         """Store the DNS names that the endpoint on a bridge port has resolved to an outside address."""
         if any(names):
             self._resolved[port, ip] = names
@@ -194,11 +196,11 @@ class NetworkElements:
         backends' ports.
         """
         if key in self._peers:
-            self._by_term.remove(_terms(self._peers.pop(key)[0]), key)
+            self._by_term.remove(_names_and_labels(self._peers.pop(key)[0]), key)
             self._services.discard(key)
         if addresses := tuple(peers):
             self._peers[key] = addresses, targets
-            self._by_term.add(_terms(addresses), key)
+            self._by_term.add(_names_and_labels(addresses), key)
             if targets is not None:
                 self._services.add(key)
         self._stale_peers.add(key)
@@ -207,15 +209,15 @@ class NetworkElements:
         """Note that these permits (model/rules.py) were added to the policy or removed."""
         self._stale_permits.update(permits)
 
-    def put_sides(self, before: Set[Side], after: Set[Side]) -> None:
+    def put_isolated_addresses(self, before: Set[IsolatedAddress], after: Set[IsolatedAddress]) -> None:
         """Update the (address, direction) pairs for which a local endpoint is isolated."""
         for side in before - after:
-            self._close(side)
+            self._remove_allowed_traffic(side)
             self._new_sides.discard(side)
-            self._match_side(side, frozenset())
+            self._set_side_selectors(side, frozenset())
             del self._sides[side]
         for side in after - before:
-            self._match_side(side, self._policy.selectors.matching(side.peer))
+            self._set_side_selectors(side, self._policy.selectors.matching(side.peer))
             self._new_sides.add(side)
 
     def flush(self) -> None:
@@ -223,8 +225,8 @@ class NetworkElements:
         permits = self._stale_permits
         self._stale_permits = set()
         for permit in permits - {each for each in permits if each in self._policy.permits}:
-            self._close(permit)
-        self._follow_selectors({end for permit in permits for end in permit[:2]})
+            self._remove_allowed_traffic(permit)
+        self._on_selectors_changed({end for permit in permits for end in permit[:2]})
         # Start a new Python set, because a large set stays slow to iterate after clear().
         peers = self._stale_peers
         self._stale_peers = set()
@@ -240,18 +242,22 @@ class NetworkElements:
         self._new_sides = set()
         classes = self._new_classes
         self._new_classes = []
-        for opening in {*self._of_permits(permits), *self._of_sides(sides), *self._of_classes(classes)}:
+        for opening in {
+            *self._traffic_for_permits(permits),
+            *self._traffic_for_addresses(sides),
+            *self._traffic_for_classes(classes),
+        }:
             self._openings.add(opening, opening)
             self._ruleset.put(opening, self._elements(opening))
 
     def clear(self) -> None:
         """Remove all of the network's nftables set elements. This object cannot be used afterwards."""
-        self.put_sides(set(self._sides), set())
+        self.put_isolated_addresses(set(self._sides), set())
         for key in [*self._classes_of]:
-            self._join(key, ())
+            self._set_peer_classes(key, ())
             self._ruleset.put((self._id, key), {})
 
-    def _follow_selectors(self, selectors: Iterable[Selector]) -> None:
+    def _on_selectors_changed(self, selectors: Iterable[Selector]) -> None:
         """Handle those of ``selectors`` that the policy has just started or stopped using.
 
         The endpoints and services that match them may now have other rights, so they are classified again.
@@ -264,15 +270,15 @@ class NetworkElements:
             if selector.form in _BY_ADDRESS:
                 self._stale_ranges |= selector != ANY
                 self._stale_peers |= self._services
-            elif selector.form is Form.DOMAIN:
+            elif selector.form is SelectorKind.DOMAIN:
                 self._stale_resolved |= self._resolved.keys()
             else:
                 candidates = [self._by_term[term] for term in selector.value.split(",")]
                 self._stale_peers |= min(candidates, key=len)
         for side in self._sides if changed else ():
-            self._match_side(side, self._policy.selectors.matching(side.peer))
+            self._set_side_selectors(side, self._policy.selectors.matching(side.peer))
 
-    def _match_side(self, side: Side, selectors: frozenset[Selector]) -> None:
+    def _set_side_selectors(self, side: IsolatedAddress, selectors: frozenset[Selector]) -> None:
         before = self._sides.get(side, frozenset())
         self._sides[side] = selectors
         self._sides_with.remove(((side.way, each) for each in before - selectors), side)
@@ -291,13 +297,13 @@ class NetworkElements:
             # A service's class also includes "*" and CIDRs, as the shared classes cannot translate its ports.
             else:
                 wanted[self._ruleset.key(f"services{version}", peer.ip)] = b""
-            if peer.role is Role.HOST:
+            if peer.role is PeerRole.HOST:
                 wanted[self._ruleset.key(f"nodes{version}", peer.ip)] = b""
             if key == HOST:
                 wanted[self._ruleset.key(f"checkers{version}", peer.ip)] = b""
             if selectors:
                 classes[peer.ip] = PeerClass(version, selectors, targets)
-        self._join(key, classes.values())
+        self._set_peer_classes(key, classes.values())
         for ip, peers in classes.items():
             name = f"who{peers.version}"
             wanted[self._ruleset.key(name, ip)] = self._ruleset.value(name, self._number_of[peers])
@@ -308,14 +314,14 @@ class NetworkElements:
     def _classify_resolved(self, port: str, ip: bytes) -> None:
         """Put an address that an endpoint has resolved into the classes of its current and lapsed names."""
         version = version_of(ip)
-        names = self._resolved.get((port, ip), Resolved())
+        names = self._resolved.get((port, ip), ResolvedNames())
         ruled = self._policy.selectors.domains
         classes = {
             f"{name}{version}": PeerClass(version, selectors)
             for name, some in (("resolved", names.current), ("lapsed", names.lapsed))
             if (selectors := frozenset(s for each in some for s in domain_patterns(each) if s in ruled))
         }
-        self._join((port, ip), classes.values())
+        self._set_peer_classes((port, ip), classes.values())
         key = self._ruleset.key
         value = self._ruleset.value
         wanted = {key(name, port, ip): value(name, self._number_of[each]) for name, each in classes.items()}
@@ -332,7 +338,7 @@ class NetworkElements:
         ranges = [
             each for version in ALL_PEERS for each in address_ranges(version, selectors, subnets, self._hosts)
         ]
-        self._join(OUTSIDE, [peers for _, _, peers in ranges])
+        self._set_peer_classes(OUTSIDE, [peers for _, _, peers in ranges])
         wanted: Elements = {}
         for subnet, (first, last, peers) in itertools.product(subnets, ranges):
             if subnet.version == peers.version:
@@ -345,7 +351,7 @@ class NetworkElements:
                     wanted[self._ruleset.key(f"strangers{peers.version}", own, anybody)] = wanted[key]
         self._ruleset.put((self._id, OUTSIDE), wanted)
 
-    def _join(self, key: Hashable, classes: Iterable[PeerClass]) -> None:
+    def _set_peer_classes(self, key: Hashable, classes: Iterable[PeerClass]) -> None:
         """Put the remote end ``key`` into exactly these classes, and delete classes that become empty."""
         before = set(self._classes_of.pop(key, ()))
         after = set(classes)
@@ -360,42 +366,44 @@ class NetworkElements:
                 self._new_classes.append(peers)
         for peers in before - after:
             if not self._members[peers]:
-                self._close(peers)
+                self._remove_allowed_traffic(peers)
                 self._classes_with.remove(peers.selectors, peers)
                 self._numbers.release(self._number_of.pop(peers))
 
-    def _close(self, part: Side | PeerClass | Permit) -> None:
+    def _remove_allowed_traffic(self, part: IsolatedAddress | PeerClass | Permit) -> None:
         for opening in [*self._openings[part]]:
             self._openings.remove(opening, opening)
             self._ruleset.put(opening, {})
 
-    def _of_permits(self, permits: Iterable[Permit]) -> Iterator[Opening]:
+    def _traffic_for_permits(self, permits: Iterable[Permit]) -> Iterator[AllowedTraffic]:
         for permit in permits:
             for way in (IN, OUT) if permit in self._policy.permits else ():
-                own, other = _ends(permit, way)
+                own, other = _local_and_remote_selectors(permit, way)
                 for side in self._sides_with[way, own]:
-                    yield from (Opening(side, peers, permit) for peers in self._classes_for(side, other))
+                    yield from (
+                        AllowedTraffic(side, peers, permit) for peers in self._classes_for(side, other)
+                    )
 
-    def _of_sides(self, sides: Iterable[Side]) -> Iterator[Opening]:
+    def _traffic_for_addresses(self, sides: Iterable[IsolatedAddress]) -> Iterator[AllowedTraffic]:
         for side in sides:
             permits_of = self._policy.permits_to if side.way == IN else self._policy.permits_from
             for permit in itertools.chain.from_iterable(map(permits_of, self._sides[side])):
-                _, other = _ends(permit, side.way)
-                yield from (Opening(side, peers, permit) for peers in self._classes_for(side, other))
+                _, other = _local_and_remote_selectors(permit, side.way)
+                yield from (AllowedTraffic(side, peers, permit) for peers in self._classes_for(side, other))
 
-    def _of_classes(self, classes: Iterable[PeerClass]) -> Iterator[Opening]:
+    def _traffic_for_classes(self, classes: Iterable[PeerClass]) -> Iterator[AllowedTraffic]:
         for peers in (each for each in classes if each in self._number_of):
             for way, permits_of in ((IN, self._policy.permits_from), (OUT, self._policy.permits_to)):
                 for permit in itertools.chain.from_iterable(map(permits_of, peers.selectors)):
-                    for side in self._sides_with[way, _ends(permit, way)[0]]:
+                    for side in self._sides_with[way, _local_and_remote_selectors(permit, way)[0]]:
                         if version_of(side.peer.ip) == peers.version:
-                            yield Opening(side, peers, permit)
+                            yield AllowedTraffic(side, peers, permit)
 
-    def _classes_for(self, side: Side, selector: Selector) -> Iterator[PeerClass]:
+    def _classes_for(self, side: IsolatedAddress, selector: Selector) -> Iterator[PeerClass]:
         version = version_of(side.peer.ip)
         return (peers for peers in self._classes_with[selector] if peers.version == version)
 
-    def _elements(self, opening: Opening) -> Mapping[Element, bytes]:
+    def _elements(self, opening: AllowedTraffic) -> Mapping[Element, bytes]:
         (port, way, _), peers, (_, _, ports) = opening
         key = self._ruleset.key
         number = self._number_of[peers]
@@ -413,15 +421,15 @@ class NetworkElements:
         return dict.fromkeys(found, b"")
 
 
-def _ends(permit: Permit, way: str) -> tuple[Selector, Selector]:
+def _local_and_remote_selectors(permit: Permit, way: str) -> tuple[Selector, Selector]:
     """Return a rule's two selectors in the order (local endpoint, remote end) for the direction ``way``."""
     return (permit.destination, permit.source) if way == IN else (permit.source, permit.destination)
 
 
-def _terms(peers: tuple[Peer, ...]) -> set[str]:
+def _names_and_labels(peers: tuple[Peer, ...]) -> set[str]:
     """Return the names and labels (or "host") by which a selector can match an endpoint, service or host."""
     first = peers[0]
-    return {HOST.value} if first.role is Role.HOST else {*first.names, *first.labels}
+    return {HOST.value} if first.role is PeerRole.HOST else {*first.names, *first.labels}
 
 
 def port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
@@ -455,12 +463,12 @@ def address_ranges(
     spans: list[tuple[int, int, Selector, bool]] = []
     inside = [*subnets, *_NOT_OUTSIDE]
     for selector in selectors:
-        if selector.form is Form.PREFIX:
+        if selector.form is SelectorKind.PREFIX:
             if (prefix := prefix_of(selector)).version == version:
                 spans.append((int(prefix[0]), int(prefix[-1]) + 1, selector, False))
             continue
         holes = inside
-        if selector.form is Form.INTERNET:
+        if selector.form is SelectorKind.INTERNET:
             holes = [*inside, *NOT_PUBLIC, *map(ipaddress.ip_network, hosts), *exceptions_of(selector)]
         spans.append((0, 1 << 8 * size, selector, False))
         spans += ((int(p[0]), int(p[-1]) + 1, selector, True) for p in holes if p.version == version)

@@ -13,21 +13,21 @@ from meshd.core.plan.elements import Element
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.peers import BROADCAST, Peer, Role, endpoint_peer
+from meshd.features.policy.model.peers import BROADCAST, Peer, PeerRole, endpoint_peer
 from meshd.features.policy.model.rules import Permit
-from meshd.features.policy.model.selectors import Form, Selector, matches, prefix_of
+from meshd.features.policy.model.selectors import Selector, SelectorKind, matches, prefix_of
 from meshd.features.policy.nftables.classes import port_keys
 from meshd.model import Endpoint, Network, NetworkId
 
 
-def is_group(network: Network, ip: bytes) -> bool:
+def is_multicast_or_broadcast(network: Network, ip: bytes) -> bool:
     """Return whether an address is a multicast address, or a broadcast address of the network."""
     return ipaddress.ip_address(ip).is_multicast or ip in _broadcasts(network)
 
 
-def allows(policy: Policy, sender: Peer, group: bytes, protocol: str, port: int) -> bool:
+def may_send_to_group(policy: Policy, sender: Peer, group: bytes, protocol: str, port: int) -> bool:
     """Return whether a rule lets ``sender`` send to a group."""
-    called = _selector(group)
+    called = _address_selector(group)
     return any(
         ports.covers(protocol, port)
         for caller in policy.selectors.matching(sender)
@@ -48,27 +48,29 @@ def elements(
     ``ports`` are the bridge ports of its isolated local endpoints. Neither they nor ``endpoints`` are read if
     the network has no such rule.
     """
-    groups = [*policy.selectors.multicast, *map(_selector, _broadcasts(network))]
+    groups = [*policy.selectors.multicast, *map(_address_selector, _broadcasts(network))]
     permits = [permit for group in groups for permit in policy.permits_to(group)]
     if not permits:
         return
     devices = [*ports]
     senders = [(each.mac, [endpoint_peer(each, ip) for ip in each.ips]) for each in endpoints]
     gateways = (ipaddress.ip_address(each.gateway) for each in network.subnets if each.gateway)
-    senders.append((names.gateway_mac(id_), [Peer(Role.HOST, each.packed) for each in gateways]))
+    senders.append((names.gateway_mac(id_), [Peer(PeerRole.HOST, each.packed) for each in gateways]))
     for permit in permits:
         for mac, peers in senders:
             if _is_sender(permit, peers):
-                yield from (each for device in devices for each in _opened(ruleset, device, mac, permit))
+                yield from (
+                    each for device in devices for each in _permit_elements(ruleset, device, mac, permit)
+                )
 
 
 def _is_sender(permit: Permit, peers: Sequence[Peer]) -> bool:
-    if permit.source.form is Form.PREFIX:
+    if permit.source.form is SelectorKind.PREFIX:
         peers = [each for each in peers if version_of(each.ip) == prefix_of(permit.destination).version]
     return any(matches(permit.source, each) for each in peers)
 
 
-def _opened(ruleset: Ruleset, device: str, mac: bytes, permit: Permit) -> Iterator[Element]:
+def _permit_elements(ruleset: Ruleset, device: str, mac: bytes, permit: Permit) -> Iterator[Element]:
     group = prefix_of(permit.destination)[0]
     ports = permit.ports
     if not ports.protocol:
@@ -84,5 +86,5 @@ def _broadcasts(network: Network) -> list[bytes]:
     return [BROADCAST, *(each[-1].packed for each in subnets if each.version == 4 and each.prefixlen < 31)]
 
 
-def _selector(ip: bytes) -> Selector:
-    return Selector(Form.PREFIX, str(ipaddress.ip_network(ip)))
+def _address_selector(ip: bytes) -> Selector:
+    return Selector(SelectorKind.PREFIX, str(ipaddress.ip_network(ip)))

@@ -7,7 +7,7 @@ kube-proxy, the set ``disguised`` remembers the masqueraded flows, and all other
 
 The rules are an extension (plan/rulesets.py), because the previous release would recreate the policy's tables
 if their text differed, and lose the connections that open meanwhile. They apply only to the bridge ports that
-have an ``element``, which that release deletes.
+have an ``bridge_port_element``, which that release deletes.
 """
 
 from meshd.core.plan.elements import Element
@@ -22,9 +22,9 @@ from meshd.features.policy.nftables.templates import (
     OUT,
     PORT,
     PROTOCOL,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 from meshd.features.policy.nftables.tracking import FLOW_S, LASTING_MAX
 
@@ -56,19 +56,19 @@ $cls set 0:$exact $peer @m_nodes$v $device . $cls @m_all_in jump m_recognise_$he
 """
 
 
-def element(ruleset: Ruleset, port: str) -> Element:
+def bridge_port_element(ruleset: Ruleset, port: str) -> Element:
     """Return the set element that turns the rules on for a bridge port."""
     return ruleset.key("all_in", port, EXACT_REPLIES)
 
 
-def extension(table: str) -> str:
+def nft_script(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     chains = entries = ""
     for version, address in ADDRESSES.items():
         key = f"type {PORT} . {address} . {PROTOCOL} . {NUMBER} . {NUMBER}"
-        chains += learned_set(f"disguised{version}", key, FLOW_S, LASTING_MAX)
+        chains += declare_dynamic_set(f"disguised{version}", key, FLOW_S, LASTING_MAX)
         for way in (IN, OUT):
-            said = words(way, version, IN)
+            said = template_vars(way, version, IN)
             chains += render(
                 _CHAINS + (_ASK_HOST if way == OUT else ""),
                 said,

@@ -22,7 +22,7 @@ them apart, and judges them as an unknown outside address. Another TTL stands fo
 from collections.abc import Mapping
 
 from meshd.core.plan import marks, names
-from meshd.core.plan.elements import LEARNED_SIZE, SetSpec, for_ip
+from meshd.core.plan.elements import LEARNED_SIZE, SetSpec, set_name_for_ip
 from meshd.core.plan.reserved_numbers import (
     DEFERRED,
     DEFERRED_TRACKED,
@@ -46,9 +46,9 @@ from meshd.features.policy.nftables.templates import (
     PORT,
     PROTOCOL,
     VERSIONS,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 from meshd.model import Endpoint, EndpointId, HostId, Network, NetworkId
 
@@ -158,8 +158,8 @@ _INET_CHAINS = f"""
 	}}
 
 	chain m_vouch {{
-		ip daddr @m_pods4 {marks.setting(marks.POD_REPLY)}
-		ip6 daddr @m_pods6 {marks.setting(marks.POD_REPLY)}
+		ip daddr @m_pods4 {marks.nft_set_bits(marks.POD_REPLY)}
+		ip6 daddr @m_pods6 {marks.nft_set_bits(marks.POD_REPLY)}
 	}}
 
 	chain m_forwarded {{
@@ -175,7 +175,7 @@ _BRIDGE_CHAINS = "".join(
     f"""
 	chain m_vouched_{hook} {{
 		type filter hook {hook} priority filter + 15; policy accept;
-		meta mark & {marks.POD_REPLY} != 0 oifname "{names.VETH}*" {marks.setting(FLAG)}
+		meta mark & {marks.POD_REPLY} != 0 oifname "{names.VETH}*" {marks.nft_set_bits(FLAG)}
 	}}
 """
     for hook in ("forward", "output")
@@ -183,9 +183,9 @@ _BRIDGE_CHAINS = "".join(
 CHAINS = {"inet": _INET_CHAINS, FAMILY: _BRIDGE_CHAINS}
 
 
-def conditions(way: str, version: int) -> dict[str, str]:
+def caller_match_expressions(way: str, version: int) -> dict[str, str]:
     """Return the words with which the policy's rules recognise the callers that have a node's address."""
-    peer = words(way, version)["peer"]
+    peer = template_vars(way, version)["peer"]
     ttl = "ip ttl" if version == 4 else "ip6 hoplimit"
     return {
         "node": f"{peer} @m_nodes{version}",
@@ -201,9 +201,12 @@ def chains() -> str:
     text = _LATE
     for version in VERSIONS:
         key = f"type {ADDRESSES[version]} . {PROTOCOL} . {NUMBER}"
-        text += learned_set(f"untranslated{version}", key, _UNTRANSLATED_S, LEARNED_SIZE)
-        text += render(_MAY_DEFER, words(OUT, version), deferred=DEFERRED)
-        text += "".join(render(_ASK, words(way, version, IN) | conditions(way, version)) for way in BACK)
+        text += declare_dynamic_set(f"untranslated{version}", key, _UNTRANSLATED_S, LEARNED_SIZE)
+        text += render(_MAY_DEFER, template_vars(OUT, version), deferred=DEFERRED)
+        text += "".join(
+            render(_ASK, template_vars(way, version, IN) | caller_match_expressions(way, version))
+            for way in BACK
+        )
     return text
 
 
@@ -247,6 +250,6 @@ class KubeProxy(Ruleset):
             if endpoint.ifname == names.host(endpoint.network):
                 own.append(self.key("devices", endpoint.ifname))
             else:
-                own += (self.key(for_ip("pods", ip), ip) for ip in endpoint.ips)
-                own += (self.key(for_ip("selves", ip), ip, ip) for ip in endpoint.ips)
+                own += (self.key(set_name_for_ip("pods", ip), ip) for ip in endpoint.ips)
+                own += (self.key(set_name_for_ip("selves", ip), ip, ip) for ip in endpoint.ips)
         self.put(id_, dict.fromkeys(own, b""))

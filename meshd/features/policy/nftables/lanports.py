@@ -14,8 +14,8 @@ from meshd.core.plan.portranges import PROTOCOLS
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.nftables.classes import Side
-from meshd.features.policy.nftables.templates import BACK, FAMILY, OUT, VERSIONS, render, words
+from meshd.features.policy.nftables.classes import IsolatedAddress
+from meshd.features.policy.nftables.templates import BACK, FAMILY, OUT, VERSIONS, render, template_vars
 from meshd.features.services.balancing.publishing import LanPorts
 
 _ALLOWED, _DENIED, _NO_MAC = "group_ports", "group_blocks", bytes(6)
@@ -28,13 +28,15 @@ $insert m_ask_$role meta l4proto tcp $server_port 53 $server @m_resolvers$v $cls
 """
 
 
-def addition(table: str) -> str:
+def nft_script(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
-    roles = (words(way, version, OUT) for way in BACK for version in VERSIONS)
+    roles = (template_vars(way, version, OUT) for way in BACK for version in VERSIONS)
     return "".join(render(_RULES, each, insert=f"insert rule {FAMILY} {table}") for each in roles)
 
 
-def elements(ruleset: Ruleset, policy: Policy, side: Side, lan: Collection[LanPorts]) -> Iterator[Element]:
+def verdict_elements(
+    ruleset: Ruleset, policy: Policy, side: IsolatedAddress, lan: Collection[LanPorts]
+) -> Iterator[Element]:
     """Yield the verdicts for one address of an endpoint that is isolated for egress."""
     for name, ip, ports in lan:
         if len(ip) != len(side.peer.ip) or (service := policy.services.get(name)) is None:

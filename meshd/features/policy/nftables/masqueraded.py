@@ -22,9 +22,9 @@ from meshd.features.policy.nftables.templates import (
     FAMILY,
     IN,
     PORT,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 
 _KEPT_S, _KEPT_MAX = 24 * 3600, 1 << 18  # a reply whose caller is forgotten is judged as one to the host
@@ -79,19 +79,19 @@ _LATER = """
 """
 
 
-def _connection(way: str, version: int) -> str:
+def _connection_hash_key(way: str, version: int) -> str:
     """Return the key of the map ``masqueraded``: a hash, as nft 1.0.6 cannot add a key of several fields."""
-    said = words(way, version)
+    said = template_vars(way, version)
     fields = (said["device"], "meta l4proto", said["own_port"], said["peer_port"])
     return f"jhash {' . '.join(fields)} mod 4294967295 seed 0x1"
 
 
-def conditions(way: str, version: int) -> dict[str, str]:
+def caller_match_expressions(way: str, version: int) -> dict[str, str]:
     """Return the conditions that match the packets of masqueraded callers, and the replies to those.
 
     ``from_host`` matches the packets that have the gateway's address, whoever sent them.
     """
-    said = words(way, version)
+    said = template_vars(way, version)
     peer = f"{said['peer']} != {said['name_server']} {said['peer']} @m_checkers{version}"
     # Linux 6.1 cannot test a map for a key. So a match also puts the caller's address into the packet.
     unmask = f"update @m_gateway{version} {{ {said['device']} : {said['peer']} }} {said['peer']} set"
@@ -99,7 +99,8 @@ def conditions(way: str, version: int) -> dict[str, str]:
         host = f'iifname != "{names.VETH[0]}*" {peer}'
         return {"from_host": host, "masqueraded": f"{host} {unmask} meta priority map @m_callers{version}"}
     known = (
-        f"meta priority set {_connection(way, version)} {unmask} meta priority map @m_masqueraded{version}"
+        f"meta priority set {_connection_hash_key(way, version)} {unmask} "
+        f"meta priority map @m_masqueraded{version}"
     )
     return {"masqueraded": f"meta pkttype host {peer} {known}"}
 
@@ -108,15 +109,19 @@ def chains() -> str:
     """Return the chains of the bridge table, and the maps that only they use."""
     text = ""
     for version, address in ADDRESSES.items():
-        text += learned_set(f"gateway{version}", f"type {PORT} : {address}", 1, LEARNED_SIZE, "map")
-        text += learned_set(f"masqueraded{version}", f"type {CLASS} : {address}", _KEPT_S, _KEPT_MAX, "map")
+        text += declare_dynamic_set(f"gateway{version}", f"type {PORT} : {address}", 1, LEARNED_SIZE, "map")
+        text += declare_dynamic_set(
+            f"masqueraded{version}", f"type {CLASS} : {address}", _KEPT_S, _KEPT_MAX, "map"
+        )
         for way in BACK:
             template = _LATER + (_FIRST if way == IN else "")
-            text += render(template, words(way, version, IN), connection=_connection(way, version))
+            text += render(
+                template, template_vars(way, version, IN), connection=_connection_hash_key(way, version)
+            )
     return text
 
 
-def elements(ruleset: Ruleset, ips: Iterable[bytes]) -> Elements:
+def endpoint_address_elements(ruleset: Ruleset, ips: Iterable[bytes]) -> Elements:
     """Return the set elements that number a local endpoint's addresses."""
     found: Elements = {}
     for ip in ips:

@@ -8,7 +8,7 @@ come and go cause no reloads.
 from collections.abc import Callable, Mapping
 
 from meshd.core.plan import names
-from meshd.core.plan.rulesets import Reduced, Ruleset
+from meshd.core.plan.rulesets import ReducedTables, Ruleset
 from meshd.core.state.networks.allowed import FORWARDING, allowed
 from meshd.features.policy.nftables import trackingonly
 from meshd.features.policy.nftables.templates import FAMILY
@@ -18,10 +18,10 @@ TRACKING, VERDICTS, IPV6 = 1, 2, 6
 UNKNOWN_NETWORK = b""  # stands for the networks of containers that have no endpoint record
 
 
-def reduced_forms(ruleset: Ruleset) -> list[Reduced]:
+def rulesets_without_verdicts(ruleset: Ruleset) -> list[ReducedTables]:
     """Return the forms of the tables that give no verdicts."""
     return [
-        Reduced(
+        ReducedTables(
             frozenset(ruleset.key("tracking", need) for need in needs),
             trackingonly.sets(versions),
             {FAMILY: trackingonly.chains(versions)},
@@ -46,7 +46,7 @@ class Needs:
         if not attachment.host_if.startswith(names.VETH):
             return
         if endpoint is None:
-            self.add_unknown()
+            self.track_unrecorded_container()
             return
         self.add(endpoint.network, TRACKING)
         # The firewall lets no other endpoint send IPv6, not even from a link-local address.
@@ -54,7 +54,7 @@ class Needs:
             self.add(endpoint.network, IPV6)
         self.network_changed(endpoint.network)
 
-    def add_unknown(self) -> None:
+    def track_unrecorded_container(self) -> None:
         """Have the connections of a container tracked that has no endpoint record."""
         self.add(UNKNOWN_NETWORK, TRACKING, IPV6)
 
@@ -65,17 +65,17 @@ class Needs:
 
     def add(self, network: NetworkId, *needs: int) -> None:
         """Note further needs of a network."""
-        self._put(network, {*self._of.get(network, ()), *needs})
+        self._set_network_needs(network, {*self._of.get(network, ()), *needs})
 
     def release(self, in_use: Callable[[NetworkId], bool], isolated: Callable[[NetworkId], bool]) -> None:
         """End the needs of networks that are not in use, and VERDICTS for those without an isolation."""
         for network, needs in [*self._of.items()]:
             if not in_use(network):
-                self._put(network, set())
+                self._set_network_needs(network, set())
             elif VERDICTS in needs and not isolated(network):
-                self._put(network, needs - {VERDICTS})
+                self._set_network_needs(network, needs - {VERDICTS})
 
-    def _put(self, network: NetworkId, needs: set[int]) -> None:
+    def _set_network_needs(self, network: NetworkId, needs: set[int]) -> None:
         if needs != self._of.pop(network, set()):
             self._ruleset.put(("needs", network), {self._ruleset.key("tracking", n): b"" for n in needs})
         if needs:

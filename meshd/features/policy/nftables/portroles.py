@@ -11,7 +11,15 @@ a rollback, that release would otherwise recreate the table, and lose the connec
 """
 
 from meshd.core.plan.elements import SetSpec
-from meshd.features.policy.nftables.templates import BACK, FAMILY, NUMBER, PORT, VERSIONS, render, words
+from meshd.features.policy.nftables.templates import (
+    BACK,
+    FAMILY,
+    NUMBER,
+    PORT,
+    VERSIONS,
+    render,
+    template_vars,
+)
 from meshd.features.policy.nftables.tracking import IDLE_S
 
 _FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
@@ -56,8 +64,8 @@ def chains() -> str:
     text = _ROLES
     for way in BACK:
         for version in VERSIONS:
-            served, called = (words(way, version, opened) for opened in BACK)
+            served, called = (template_vars(way, version, opened) for opened in BACK)
             roles = {"served": served["role"], "called": called["role"]}
-            text += render(_ADOPT, words(way, version), client=_FIRST_CLIENT_PORT, **roles)
+            text += render(_ADOPT, template_vars(way, version), client=_FIRST_CLIENT_PORT, **roles)
             text += render(_ADOPTED, served) + render(_ADOPTED, called)
     return text

@@ -27,9 +27,9 @@ from meshd.features.policy.nftables.templates import (
     OUT,
     PORT,
     VERSIONS,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 
 _PENDING_S, _PENDING_MAX = 1, 1 << 18  # while a set of refused packets is full, further ones are dropped
@@ -122,11 +122,13 @@ INET_CHAINS = f"""
 def chains() -> str:
     """Return the chains of the bridge table, and the sets that only they use."""
     # The quoted port is a plain integer to nft, so the map for UDP must be filled from an untyped field too.
-    text = learned_set("refused_tcp", f"type {CLASS} : {NUMBER}", _PENDING_S, _PENDING_MAX, "map")
-    text += learned_set("refused_udp", "typeof meta priority : @th,240,16", _PENDING_S, _PENDING_MAX, "map")
+    text = declare_dynamic_set("refused_tcp", f"type {CLASS} : {NUMBER}", _PENDING_S, _PENDING_MAX, "map")
+    text += declare_dynamic_set(
+        "refused_udp", "typeof meta priority : @th,240,16", _PENDING_S, _PENDING_MAX, "map"
+    )
     for way in BACK:
         for version in VERSIONS:
-            said = words(way, version)
+            said = template_vars(way, version)
             key = f"type {PORT} . {ADDRESSES[version]} . {NUMBER} . {NUMBER}"
             # nft 1.0.6 cannot add to a map whose key has several fields, so the key is their hash.
             caller = f"jhash {said['device']} . {said['peer']} . %s mod 4294967295 seed 0x1"
@@ -136,6 +138,6 @@ def chains() -> str:
                 "raw_dport": f"@nh,{_HEADER_BITS[version] + 16},16",
                 "quoted_dport": f"@th,{_ICMP_BITS + _HEADER_BITS[version] + 16},16",
             }
-            text += learned_set(f"refused_{way}{version}", key, _PENDING_S, _PENDING_MAX)
+            text += declare_dynamic_set(f"refused_{way}{version}", key, _PENDING_S, _PENDING_MAX)
             text += render(_REFUSABLE + {IN: _IN, OUT: _OUT}[way], said)
     return text + _TO_HOST

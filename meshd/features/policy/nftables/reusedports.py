@@ -18,7 +18,7 @@ The rules are an extension (plan/rulesets.py), for the same reason as those of h
 
 from collections.abc import Iterable
 
-from meshd.core.plan.elements import Element, Usage
+from meshd.core.plan.elements import DynamicElementStats, Element
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK
 from meshd.features.policy.nftables.templates import (
     ADDRESSES,
@@ -26,9 +26,9 @@ from meshd.features.policy.nftables.templates import (
     FAMILY,
     NUMBER,
     PORT,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 from meshd.features.policy.nftables.tracking import BRIEF_MAX, BRIEF_S, HALF_CLOSED_S, log_statement
 
@@ -72,14 +72,14 @@ m_end_$role tcp flags & rst == rst update @m_closed_$opened$v { $flow }
 """
 
 
-def is_lingering(entry: Element, usage: Usage) -> bool:
+def is_lingering(entry: Element, usage: DynamicElementStats) -> bool:
     """Return whether an entry belongs to a TCP connection that has ended."""
     return entry.set.startswith("open") and usage.expires_s <= LINGER_S
 
 
-def linger_words(way: str) -> dict[str, str]:
+def linger_template_vars(way: str) -> dict[str, str]:
     """Return the words of the chain ``linger``."""
-    ports = render("$device . $own_port . $peer_port", words(way, 4))
+    ports = render("$device . $own_port . $peer_port", template_vars(way, 4))
     return {
         "sent": f"{ports} . @th,32,32",
         "acknowledged": f"{ports} . @th,64,32",
@@ -91,26 +91,26 @@ def linger_words(way: str) -> dict[str, str]:
 def sets(versions: Iterable[int]) -> str:
     """Declare the rules' own sets."""
     keys = {f"reused{v}": f"type {PORT} . {ADDRESSES[v]} . {NUMBER} . {NUMBER}" for v in versions}
-    keys |= {f"fins_{way}": f"typeof {linger_words(way)['acknowledged']}" for way in BACK}
-    return "".join(learned_set(name, key, BRIEF_S, BRIEF_MAX) for name, key in keys.items())
+    keys |= {f"fins_{way}": f"typeof {linger_template_vars(way)['acknowledged']}" for way in BACK}
+    return "".join(declare_dynamic_set(name, key, BRIEF_S, BRIEF_MAX) for name, key in keys.items())
 
 
-def extension(table: str) -> str:
+def nft_script(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     chains = entries = ""
     for way, back in BACK.items():
         for version in ADDRESSES:
             chains += render(
                 _CHAINS,
-                words(way, version),
+                template_vars(way, version),
                 log_end=log_statement("-", f"open_{way}{version}", way),
                 log_open=log_statement("+", f"open_{back}{version}", way),
             )
             for opened in BACK:
-                said = words(way, version, opened)
+                said = template_vars(way, version, opened)
                 chains += render(
                     _LINGER,
-                    said | linger_words(way),
+                    said | linger_template_vars(way),
                     log_end=log_statement("-", f"open_{opened}{version}", way),
                 )
                 for rule in reversed(render(_FIRST_RULES, said, health=HEALTH_CHECK).splitlines()):

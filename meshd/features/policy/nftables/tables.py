@@ -11,15 +11,15 @@ from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.families import version_of
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.policy.domains.lookups import Lookups, Resolved
-from meshd.features.policy.model.decide import EGRESS, INGRESS, Mode
+from meshd.features.policy.domains.lookups import Lookups, ResolvedNames
+from meshd.features.policy.model.decide import EGRESS, INGRESS, EnforcementMode
 from meshd.features.policy.model.peers import endpoint_peer
-from meshd.features.policy.model.records import Policies, Update
+from meshd.features.policy.model.records import Policies, PolicyUpdate
 from meshd.features.policy.model.requests import check_attach
 from meshd.features.policy.nftables import groups, hostreplies, lanports, masqueraded, reusedports
 from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
-from meshd.features.policy.nftables.classes import ClassNumbers, Index, NetworkElements, Side
-from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, reduced_forms
+from meshd.features.policy.nftables.classes import ClassNumbers, IsolatedAddress, NetworkElements, SetMultimap
+from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, rulesets_without_verdicts
 from meshd.features.services.balancing.publishing import LanPorts
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
 
@@ -27,12 +27,12 @@ DIRECTIONS = {IN: INGRESS, OUT: EGRESS}
 _ISOLATING = ("watched", "enforced_in", "enforced_out")  # the sets that show that a bridge port was isolated
 
 
-class Port(NamedTuple):
+class IsolatedPort(NamedTuple):
     """The bridge port of an isolated local endpoint."""
 
     name: str
     network: NetworkId
-    sides: frozenset[Side]
+    sides: frozenset[IsolatedAddress]
 
 
 class PolicyTables(Ruleset):
@@ -52,9 +52,9 @@ class PolicyTables(Ruleset):
         attachments: Mapping[EndpointId, Attachment],
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
-        self.extension = lambda table: hostreplies.extension(table) + reusedports.extension(table)
-        self.reduced = reduced_forms(self)
-        self.ports: dict[EndpointId, Port] = {}
+        self.extension = lambda table: hostreplies.nft_script(table) + reusedports.nft_script(table)
+        self.reduced = rulesets_without_verdicts(self)
+        self.ports: dict[EndpointId, IsolatedPort] = {}
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
         self.lost: dict[NetworkId, set[str]] = {}
@@ -80,15 +80,15 @@ class PolicyTables(Ruleset):
         self._numbers = ClassNumbers()
         # The nftables set elements of each network that has an isolated endpoint on this host.
         self._elements: dict[NetworkId, NetworkElements] = {}
-        self._ports_on: Index[NetworkId, EndpointId] = Index()
-        self._callers: Index[NetworkId, EndpointId] = Index()
+        self._ports_on: SetMultimap[NetworkId, EndpointId] = SetMultimap()
+        self._callers: SetMultimap[NetworkId, EndpointId] = SetMultimap()
         self._stale_ports: set[EndpointId] = set()
         self._stale_isolations: set[NetworkId] = set()
         self._stale_networks: set[NetworkId] = set()
         self._resolvers: tuple[str, ...] = ()
         self._put_resolvers: tuple[str, ...] = ()
         policies.listeners.append(self._policy_changed)
-        self.defer(self._track_running)
+        self.defer(self._track_running_endpoints)
 
     @property
     def tracked(self) -> bool:
@@ -120,7 +120,7 @@ class PolicyTables(Ruleset):
         """Note that a network's record or subnets have changed."""
         self._needs.network_changed(network)
         if self._needs and network not in self._networks:
-            self.defer(self.shrink)
+            self.defer(self.remove_unneeded_parts)
         if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
             self._flush_soon(network)
 
@@ -137,7 +137,7 @@ class PolicyTables(Ruleset):
     def lookups_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
         """Note that a local endpoint's names for these addresses have changed."""
         if (port := self.ports.get(id_)) is not None:
-            self._put_resolved(port, ips, self.lookups.get(id_))
+            self._put_resolved_names(port, ips, self.lookups.get(id_))
             self._flush_soon(port.network)
 
     def set_resolvers(self, resolvers: Iterable[str]) -> None:
@@ -160,7 +160,7 @@ class PolicyTables(Ruleset):
         neither an isolation nor a tombstone, the records were lost.
         """
         if self.unadopted():
-            self._needs.add_unknown()
+            self._needs.track_unrecorded_container()
         watched = {port_of(element) for element in inherited if element.set in _ISOLATING}
         found = {
             port: on for port, on in self._running().items() if port in watched and on not in self.recorded
@@ -169,9 +169,12 @@ class PolicyTables(Ruleset):
             self.lost.setdefault(network, set()).add(port)
         for network in {*found.values()}:
             held = self.wanted() | {**inherited}  # elements that an earlier call kept are no longer inherited
-            self.put(("lost", network), {each: held[each] for each in held if self._belongs(each, network)})
+            self.put(
+                ("lost", network),
+                {each: held[each] for each in held if self._is_lost_policy_element(each, network)},
+            )
 
-    def release_lost(self) -> None:
+    def remove_lost_policy_elements(self) -> None:
         """Remove the nftables set elements that were kept because a network's policy records were lost.
 
         This happens once the network has an isolation record again, or all affected endpoints are detached.
@@ -186,16 +189,18 @@ class PolicyTables(Ruleset):
                 if network in self.recorded or network not in self._networks:
                     del self.lost[network]
 
-    def shrink(self) -> None:
+    def remove_unneeded_parts(self) -> None:
         """Give up the parts of the tables that only removed networks and isolations needed."""
         self._needs.release(self._is_in_use, lambda network: bool(self._policies.of(network).isolations))
 
     def _is_in_use(self, network: NetworkId) -> bool:
         if network == UNKNOWN_NETWORK:
             return bool(self.unadopted()) or any(id_ not in self._endpoints for id_ in self._attachments)
-        return network in self._networks or bool(self._on(network, self._endpoints.at(network, self._me)))
+        return network in self._networks or bool(
+            self._with_attaching_endpoints(network, self._endpoints.at(network, self._me))
+        )
 
-    def _track_running(self) -> None:
+    def _track_running_endpoints(self) -> None:
         for id_, attachment in self._attachments.items():
             self._needs.add_endpoint(self._endpoints.get(id_), attachment)
 
@@ -204,7 +209,7 @@ class PolicyTables(Ruleset):
         known = ((at.host_if, self._endpoints.get(id_)) for id_, at in self._attachments.items())
         return {**self.unadopted(), **{port: endpoint.network for port, endpoint in known if endpoint}}
 
-    def _belongs(self, element: Element, network: NetworkId) -> bool:
+    def _is_lost_policy_element(self, element: Element, network: NetworkId) -> bool:
         """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
         if port := port_of(element):
             return port in self.lost[network]
@@ -221,7 +226,7 @@ class PolicyTables(Ruleset):
             return is_on(self._networks[network])
         return not any(map(is_on, self._networks.values()))
 
-    def _policy_changed(self, update: Update) -> None:
+    def _policy_changed(self, update: PolicyUpdate) -> None:
         if update.isolations:
             self._stale_isolations.add(update.network)
             self.defer(self._flush)
@@ -255,16 +260,20 @@ class PolicyTables(Ruleset):
     def _attachment(self, id_: EndpointId) -> Attachment | None:
         return self._coming[id_][1] if id_ in self._coming else self._attachments.get(id_)
 
-    def _on(self, network: NetworkId, recorded: Iterable[EndpointId]) -> set[EndpointId]:
+    def _with_attaching_endpoints(
+        self, network: NetworkId, recorded: Iterable[EndpointId]
+    ) -> set[EndpointId]:
         """Return the endpoint ids in ``recorded``, plus those that are being attached to ``network``."""
         return {*recorded, *(id_ for id_, (each, _) in self._coming.items() if each.network == network)}
 
     def _flush(self) -> None:
         while self._stale_isolations:
             network = self._stale_isolations.pop()
-            self._stale_ports |= self._on(network, self._endpoints.at(network, self._me))
+            self._stale_ports |= self._with_attaching_endpoints(
+                network, self._endpoints.at(network, self._me)
+            )
         while self._stale_ports:
-            self._put_port(self._stale_ports.pop())
+            self._update_port_isolation(self._stale_ports.pop())
         while self._stale_networks:
             network = self._stale_networks.pop()
             if self._ports_on[network]:
@@ -272,8 +281,8 @@ class PolicyTables(Ruleset):
             else:
                 self._elements.pop(network).clear()
                 for id_ in [*self._callers[network]]:
-                    self._put_caller(network, id_, ())
-            self._put_groups(network)
+                    self._put_masqueraded_caller(network, id_, ())
+            self._put_multicast_rules(network)
         resolvers = (*names.NAME_SERVERS, *self._resolvers) if self._elements else ()
         if resolvers != self._put_resolvers:
             self._put_resolvers = resolvers
@@ -285,35 +294,37 @@ class PolicyTables(Ruleset):
             elements.put_hosts(addresses)
             self._flush_soon(network)
 
-    def _put_resolved(self, port: Port, ips: Iterable[bytes], lookups: Lookups | None) -> None:
+    def _put_resolved_names(self, port: IsolatedPort, ips: Iterable[bytes], lookups: Lookups | None) -> None:
         restricted = any(side.way == OUT for side in port.sides)
         for ip in ips if restricted else ():
-            self._elements[port.network].put_resolved(port.name, ip, lookups[ip] if lookups else Resolved())
+            self._elements[port.network].put_resolved_names(
+                port.name, ip, lookups[ip] if lookups else ResolvedNames()
+            )
 
     def _put_all_lan_ports(self) -> None:
         for port in self.ports.values():
             self._put_lan_ports(port)
 
-    def _put_lan_ports(self, port: Port) -> None:
+    def _put_lan_ports(self, port: IsolatedPort) -> None:
         policy = self._policies.of(port.network)
         wanted = list[Element]()
         for side in (each for each in port.sides if each.way == OUT):
-            wanted += lanports.elements(self, policy, side, self.lan_ports(port.network))
+            wanted += lanports.verdict_elements(self, policy, side, self.lan_ports(port.network))
         if wanted:
-            self.addition = lanports.addition
+            self.addition = lanports.nft_script
         self.put(("lan", port.name), dict.fromkeys(wanted, b""))
 
-    def _put_groups(self, id_: NetworkId) -> None:
+    def _put_multicast_rules(self, id_: NetworkId) -> None:
         """Update the nftables set elements for a network's rules to multicast and broadcast addresses."""
         wanted: Iterable[Element] = ()
         if id_ in self._elements and id_ in self._networks:
-            endpoints = filter(None, map(self._endpoint, self._all_on(id_)))
+            endpoints = filter(None, map(self._endpoint, self._network_endpoint_ids(id_)))
             ports = (self.ports[each].name for each in self._ports_on[id_])
             wanted = groups.elements(self, self._policies.of(id_), id_, self._networks[id_], endpoints, ports)
         self.put(("groups", id_), dict.fromkeys(wanted, b""))
 
-    def _all_on(self, network: NetworkId) -> Iterator[EndpointId]:
-        yield from self._on(network, self._endpoints.on(network))
+    def _network_endpoint_ids(self, network: NetworkId) -> Iterator[EndpointId]:
+        yield from self._with_attaching_endpoints(network, self._endpoints.on(network))
 
     def _resolver_elements(self, resolvers: Iterable[str]) -> Elements:
         found: Elements = {}
@@ -323,7 +334,7 @@ class PolicyTables(Ruleset):
                 found[self.key(f"{name}{ip.version}", ip.packed)] = b""
         return found
 
-    def _put_port(self, id_: EndpointId) -> None:
+    def _update_port_isolation(self, id_: EndpointId) -> None:
         """Isolate a local endpoint's bridge port, or end its isolation, as the current records require."""
         endpoint = self._endpoint(id_)
         attachment = self._attachment(id_)
@@ -336,8 +347,8 @@ class PolicyTables(Ruleset):
         if before is not None:
             self._ports_on.remove([before.network], id_)
             staying = port.sides if port and port.network == before.network else frozenset()
-            self._elements[before.network].put_sides(before.sides, staying & before.sides)
-            self._put_resolved(before, self.lookups.get(id_, ()), None)
+            self._elements[before.network].put_isolated_addresses(before.sides, staying & before.sides)
+            self._put_resolved_names(before, self.lookups.get(id_, ()), None)
             self.put(("lan", before.name), {})
             self._stale_networks.add(before.network)
         if port is not None:
@@ -345,20 +356,20 @@ class PolicyTables(Ruleset):
             self._needs.add(port.network, VERDICTS)
             self._ports_on.add([port.network], id_)
             stayed = before.sides if before and before.network == port.network else frozenset()
-            self._elements_of(port.network).put_sides(stayed & port.sides, port.sides)
-            self._put_resolved(port, self.lookups.get(id_, ()), self.lookups.get(id_))
+            self._elements_of(port.network).put_isolated_addresses(stayed & port.sides, port.sides)
+            self._put_resolved_names(port, self.lookups.get(id_, ()), self.lookups.get(id_))
             self._put_lan_ports(port)
             self._stale_networks.add(port.network)
 
-    def _isolate(self, endpoint: Endpoint, name: str) -> Port | None:
+    def _isolate(self, endpoint: Endpoint, name: str) -> IsolatedPort | None:
         """Update the nftables sets that say in which directions the endpoint's bridge port is isolated.
 
         ``name`` is the bridge port's name. Returns a description of the port, or None if it is not isolated.
         """
         policy = self._policies.of(endpoint.network)
         modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
-        isolated = [way for way, mode in modes.items() if mode is not Mode.OPEN]
-        enforced = [way for way, mode in modes.items() if mode is Mode.ENFORCE]
+        isolated = [way for way, mode in modes.items() if mode is not EnforcementMode.OPEN]
+        enforced = [way for way, mode in modes.items() if mode is EnforcementMode.ENFORCE]
         wanted = [self.key("watched", name)] if isolated else []
         wanted += (self.key(f"isolated_{way}", name) for way in isolated)
         wanted += (self.key(f"enforced_{way}", name) for way in enforced)
@@ -366,7 +377,7 @@ class PolicyTables(Ruleset):
         if OUT in isolated and is_pod:
             wanted.append(self.key("proxied", name))
         if IN in isolated and not is_pod:
-            wanted.append(hostreplies.element(self, name))
+            wanted.append(hostreplies.bridge_port_element(self, name))
         if IN in enforced:
             wanted.append(self.key("barred_in", name))
         if OUT in enforced:
@@ -382,8 +393,10 @@ class PolicyTables(Ruleset):
         gateway = {self.key("gateways", name): names.gateway_mac(endpoint.network)} if enforced else {}
         self.leaving.discard(name)
         self.put(name, dict.fromkeys(wanted, b"") | gateway)
-        sides = (Side(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips)
-        return Port(name, endpoint.network, frozenset(sides)) if isolated else None
+        sides = (
+            IsolatedAddress(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips
+        )
+        return IsolatedPort(name, endpoint.network, frozenset(sides)) if isolated else None
 
     def _elements_of(self, network: NetworkId) -> NetworkElements:
         """Return the object that computes a network's nftables set elements, creating it on first use."""
@@ -392,7 +405,7 @@ class PolicyTables(Ruleset):
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
             self._elements[network].put_network(self._networks.get(network))
             self._elements[network].put_hosts(self.host_addresses())
-            for id_ in self._all_on(network):
+            for id_ in self._network_endpoint_ids(network):
                 self._put_peer(network, id_, self._endpoint(id_))
             for name in policy.services:
                 self._put_service(network, name)
@@ -402,15 +415,15 @@ class PolicyTables(Ruleset):
         peers = [endpoint_peer(endpoint, ip) for ip in endpoint.ips] if endpoint else []
         self._elements[network].put_peer(id_, peers)
         callers = endpoint.ips if endpoint and endpoint.host == self._me else ()
-        self._put_caller(network, id_, callers)
+        self._put_masqueraded_caller(network, id_, callers)
 
-    def _put_caller(self, network: NetworkId, id_: EndpointId, ips: Sequence[bytes]) -> None:
+    def _put_masqueraded_caller(self, network: NetworkId, id_: EndpointId, ips: Sequence[bytes]) -> None:
         """Let the rules recognise a local endpoint's calls to published ports, which are masqueraded."""
         if ips:
             self._callers.add([network], id_)
         elif id_ in self._callers[network]:
             self._callers.remove([network], id_)
-        self.put(("caller", network, id_), masqueraded.elements(self, ips))
+        self.put(("caller", network, id_), masqueraded.endpoint_address_elements(self, ips))
 
     def _put_service(self, network: NetworkId, name: str) -> None:
         if (service := self._policies.of(network).services.get(name)) is None:

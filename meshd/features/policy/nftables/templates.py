@@ -7,7 +7,7 @@ A packet has a direction, and so has its connection: that of the packet which op
 from string import Template
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import expiry
+from meshd.core.plan.elements import timeout_options
 from meshd.core.plan.reserved_numbers import REFUSED
 
 FAMILY = "bridge"
@@ -25,7 +25,7 @@ PASSES = "0:0"
 UNDECIDED = "0:1"
 
 
-def words(way: str, version: int, opened: str = "") -> dict[str, str]:
+def template_vars(way: str, version: int, opened: str = "") -> dict[str, str]:
     """Return the words for packets in the direction ``way``, of a connection in the direction ``opened``."""
     opened = opened or way
     ip = "ip" if version == 4 else "ip6"
@@ -80,7 +80,7 @@ def render(text: str, said: dict[str, str], **more: object) -> str:
     return Template("".join(lines)).substitute(said, **more)
 
 
-def learned_set(name: str, key: str, timeout_s: int, size: int, kind: str = "set") -> str:
+def declare_dynamic_set(name: str, key: str, timeout_s: int, size: int, kind: str = "set") -> str:
     """Declare a set that only the rules use, and whose elements a new table does not take over."""
-    lines = (key, f"size {size}", "flags dynamic,timeout", *expiry(timeout_s, is_map=kind == "map"))
+    lines = (key, f"size {size}", "flags dynamic,timeout", *timeout_options(timeout_s, is_map=kind == "map"))
     return f"\n\t{kind} m_{name} {{\n" + "".join(f"\t\t{line}\n" for line in lines) + "\t}\n"

@@ -48,9 +48,9 @@ from meshd.features.policy.nftables.templates import (
     PORT,
     PROTOCOL,
     VERSIONS,
-    learned_set,
+    declare_dynamic_set,
     render,
-    words,
+    template_vars,
 )
 
 IDLE_S = 30 * 24 * 3600  # how long a TCP connection is remembered without a packet
@@ -343,15 +343,15 @@ def _rate(rate: tuple[int, int], factor: int = 1) -> str:
     return f"{factor * rate[0]}/second burst {factor * rate[1]} packets"
 
 
-def rates(way: str) -> dict[str, str]:
+def rate_limit_vars(way: str) -> dict[str, str]:
     """Return the words for the rate limits of one opener, and of a bridge port in the direction ``way``."""
     limits = {"brief": BRIEF_RATE, "lasting": LASTING_RATE, "open": OPEN_RATE}
     totals = {f"{name}_total": _rate(rate, 2 if way == IN else 1) for name, rate in limits.items()}
     return totals | {f"{name}_rate": _rate(rate) for name, rate in limits.items()}
 
 
-def _direction(way: str, version: int) -> str:
-    said = words(way, version) | rates(way)
+def _render_direction_chains(way: str, version: int) -> str:
+    said = template_vars(way, version) | rate_limit_vars(way)
     back = BACK[way]
     protocol, source, bits, header = _LAYOUT[version]
     peer, quoted_peer = (source, source + bits) if way == IN else (source + bits, source)
@@ -370,13 +370,15 @@ def _direction(way: str, version: int) -> str:
         "log_end_way": log_statement("-", f"open_{way}{version}", way),
     }
     ends = f"{said['device']} . {said['raw_peer']}"
-    text = learned_set(f"passed_{way}{version}", f"typeof {ends} . @th,0,32", BRIEF_S, 2 * BRIEF_MAX)
-    text += learned_set(f"passed_portless_{way}{version}", f"typeof {ends}", BRIEF_S, BRIEF_MAX)
-    text += learned_set(f"fragments_{way}{version}", f"typeof {said['datagram']}", 2, BRIEF_MAX)
+    text = declare_dynamic_set(f"passed_{way}{version}", f"typeof {ends} . @th,0,32", BRIEF_S, 2 * BRIEF_MAX)
+    text += declare_dynamic_set(f"passed_portless_{way}{version}", f"typeof {ends}", BRIEF_S, BRIEF_MAX)
+    text += declare_dynamic_set(f"fragments_{way}{version}", f"typeof {said['datagram']}", 2, BRIEF_MAX)
     text += render(_PACKET + (_OWN_CALL if way == OUT else ""), said)
     for opened in (way, back):
         text += render(
-            _END, words(way, version, opened), log_end=log_statement("-", f"open_{opened}{version}", way)
+            _END,
+            template_vars(way, version, opened),
+            log_end=log_statement("-", f"open_{opened}{version}", way),
         )
     for kind, lasting, key, brief_key in (
         ("udp", "flows", "flow", "any_flow"),
@@ -394,7 +396,7 @@ def rate_sets(versions: Iterable[int]) -> str:
     """Declare the sets that hold the openers' rate limits."""
     openers = {str(version): ADDRESSES[version] for version in versions} | {f"_{way}": PORT for way in BACK}
     return "".join(
-        learned_set(f"{name}_rates{suffix}", f"type {key}", 60, LEARNED_SIZE)
+        declare_dynamic_set(f"{name}_rates{suffix}", f"type {key}", 60, LEARNED_SIZE)
         for name in ("brief", "lasting", "open")
         for suffix, key in openers.items()
     )
@@ -402,4 +404,6 @@ def rate_sets(versions: Iterable[int]) -> str:
 
 def chains() -> str:
     """Return the chains, and the sets that only they use."""
-    return rate_sets(VERSIONS) + "".join(_direction(way, version) for way in BACK for version in VERSIONS)
+    return rate_sets(VERSIONS) + "".join(
+        _render_direction_chains(way, version) for way in BACK for version in VERSIONS
+    )

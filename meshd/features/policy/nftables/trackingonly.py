@@ -21,27 +21,27 @@ from meshd.core.plan.reserved_numbers import HEALTH_CHECK
 from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.nftables import reusedports, tracking
 from meshd.features.policy.nftables.chains import PORTED, SETS, TO_SERVICES
-from meshd.features.policy.nftables.templates import BACK, render, words
+from meshd.features.policy.nftables.templates import BACK, render, template_vars
 from meshd.features.policy.nftables.tracking import log_statement
 from meshd.model import text_mac
 
 _FIN, _SYN, _RST, _PSH, _ACK = 1, 2, 4, 8, 16
 
 
-def _flags(mask: int, operator: str, value: int) -> str:
+def _tcp_flags_match(mask: int, operator: str, value: int) -> str:
     """Return the raw form of ``tcp flags & mask OPERATOR value``. It does not test the protocol."""
     return f"@th,96,32 & {mask << 16:#x} {operator} {value << 16:#x}"
 
 
 _SEGMENTS = {
-    "is_control": _flags(_FIN | _SYN | _RST, "!=", 0),
-    "is_opening": _flags(_SYN | _ACK, "==", _SYN),
-    "has_syn": _flags(_SYN, "!=", 0),
-    "has_rst": _flags(_RST, "!=", 0),
-    "no_rst": _flags(_RST, "==", 0),
-    "no_fin_or_rst": _flags(_FIN | _RST, "==", 0),
+    "is_control": _tcp_flags_match(_FIN | _SYN | _RST, "!=", 0),
+    "is_opening": _tcp_flags_match(_SYN | _ACK, "==", _SYN),
+    "has_syn": _tcp_flags_match(_SYN, "!=", 0),
+    "has_rst": _tcp_flags_match(_RST, "!=", 0),
+    "no_rst": _tcp_flags_match(_RST, "==", 0),
+    "no_fin_or_rst": _tcp_flags_match(_FIN | _RST, "==", 0),
 }
-_IS_DATA = _flags(_FIN | _SYN | _RST | _PSH, "==", _PSH)
+_IS_DATA = _tcp_flags_match(_FIN | _SYN | _RST | _PSH, "==", _PSH)
 _IS_TCP = {4: "@nh,72,8 6", 6: "meta l4proto tcp"}  # the test for IPv6 suits both versions
 
 # The base chains have the names and priorities of those in chains.py, so they stay hooked when rules change.
@@ -186,13 +186,15 @@ def chains(versions: Sequence[int]) -> str:
     for way, back in BACK.items():
         text += _render_shared(_PACKET, way, versions)
         for version in versions:
-            text += render(_TCP + _END, _words(way, version, way)) + render(_END, _words(way, version, back))
+            text += render(_TCP + _END, _tracking_template_vars(way, version, way)) + render(
+                _END, _tracking_template_vars(way, version, back)
+            )
     return text
 
 
 def _render_shared(template: str, way: str, versions: Sequence[int]) -> str:
     """Fill in chains that the IP versions share. A rule that names a version is repeated for each."""
-    each_version = [_words(way, version, way) for version in versions]
+    each_version = [_tracking_template_vars(way, version, way) for version in versions]
     families = "{ " + ", ".join(said["ip"] for said in each_version) + " }"
     return "".join(
         "".join(dict.fromkeys(render(line, said, families=families) for said in each_version))
@@ -200,8 +202,13 @@ def _render_shared(template: str, way: str, versions: Sequence[int]) -> str:
     )
 
 
-def _words(way: str, version: int, opened: str) -> dict[str, str]:
-    said = words(way, version, opened) | tracking.rates(way) | reusedports.linger_words(way) | _SEGMENTS
+def _tracking_template_vars(way: str, version: int, opened: str) -> dict[str, str]:
+    said = (
+        template_vars(way, version, opened)
+        | tracking.rate_limit_vars(way)
+        | reusedports.linger_template_vars(way)
+        | _SEGMENTS
+    )
     if version == 4:
         said["any_flow"] = said["any_flow"].replace("meta l4proto", "ip protocol")
     return said | {

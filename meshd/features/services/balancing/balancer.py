@@ -9,12 +9,12 @@ from contextlib import contextmanager
 from meshd.core.plan import names, portranges
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.routing import RouteSet
-from meshd.core.plan.service_devices import Claim, Served
+from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.indexed import discard_nested, pop_nested
 from meshd.core.state.readiness import Flows
 from meshd.features.services.balancing import elements, flows, internalroutes, pools, resets, rules
-from meshd.features.services.balancing.publishing import Publishing
+from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.balancing.returnpath import ReturnPaths
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId, Service
@@ -27,7 +27,7 @@ class Balancer:
         self,
         me: HostId,
         table: ServiceTable,
-        served: Served,
+        served: ServiceIndex,
         networks: Mapping[NetworkId, Network],
         endpoints: EndpointIndex,
     ) -> None:
@@ -36,13 +36,13 @@ class Balancer:
         self._served = served
         self._networks = networks
         self._endpoints = endpoints
-        self.rules = rules.services(me, self._attaching)
+        self.rules = rules.services(me, self._prepare_attach)
         self.published = rules.published()
         self.return_paths = ReturnPaths(self.published, networks)
         self.rulesets = (self.rules, self.published)
-        self._internal_routes = RouteSet(internalroutes.owns)
+        self._internal_routes = RouteSet(internalroutes.is_internal_routing_rule)
         self.route_sets = (self._internal_routes, self.return_paths.routes)
-        self.publishing = Publishing(me, self.rules, served)
+        self.publishing = PublishedPorts(me, self.rules, served)
         self.stale_flows = flows.StaleFlows()
         self.ending = resets.PendingResets()
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
@@ -66,16 +66,16 @@ class Balancer:
         if before is not service:
             self._replace(id_, before, service)
             for rival in self.publishing.replace(id_, before, service):
-                self._forward(rival, self._backends(rival))
+                self._update_published_ports(rival, self._backends(rival))
         backends = self._backends(id_)
         if service is None:
             self.rules.put(id_, {})
             self._internal_routes.put(id_, ())
-            self._note_udp((id_, False), {})
+            self._record_udp_targets((id_, False), {})
             self._verdicts.pop(id_, None)
         else:
-            self._balance(id_, service, backends)
-        self._forward(id_, backends)
+            self._put_service_elements(id_, service, backends)
+        self._update_published_ports(id_, backends)
 
     def review_flows(self, id_: ServiceId) -> None:
         """Have the next cleanup examine all flows of a service, although its backends have not changed."""
@@ -84,7 +84,7 @@ class Balancer:
         for published in (False, True):
             self.stale_flows.note({}, self._udp.get((id_, published), {}))
 
-    def take_gone(self) -> frozenset[bytes]:
+    def take_removed_backend_ips(self) -> frozenset[bytes]:
         """Empty ``gone``, and return those of its addresses that no other backend has.
 
         A running container's rebuilt record can arrive before the tombstone of its former one.
@@ -93,19 +93,21 @@ class Balancer:
         self.gone = set()
         return frozenset(gone.difference(*self._verdicts.values()) if gone else ())
 
-    def ports_checked(self, taken: Mapping[Claim, Set[int]]) -> None:
+    def ports_checked(self, taken: Mapping[PublishedPortClaim, Set[int]]) -> None:
         """Forward the published ports that have been found free. ``taken`` has those that are not."""
         for id_ in self.publishing.checked(taken):
-            self._forward(id_, self._backends(id_))
+            self._update_published_ports(id_, self._backends(id_))
 
     def _backends(self, id_: ServiceId) -> list[Backend]:
         return self._table.backends(id_) if id_ in self._table else []
 
-    def _forward(self, id_: ServiceId, backends: list[Backend]) -> None:
+    def _update_published_ports(self, id_: ServiceId, backends: list[Backend]) -> None:
         self.publishing.balance(id_, backends)
         service = self._served.services.get(id_)
         ports = self.publishing.forwarded(id_)
-        self._note_udp((id_, True), flows.targets(service, ports, backends, host=True) if service else {})
+        self._record_udp_targets(
+            (id_, True), flows.udp_backends_by_port(service, ports, backends, host=True) if service else {}
+        )
 
     def endpoint_changed(self, id_: EndpointId, before: Endpoint | None) -> None:
         """Handle an added, changed or removed endpoint.
@@ -114,14 +116,14 @@ class Balancer:
         """
         after = self._endpoints.get(id_)
         if (before is not None and before.host == self._me) or (after is not None and after.host == self._me):
-            self._put_local(id_, after)
+            self._put_local_endpoint(id_, after)
         if (
             id_ in self._routed_for
             and before is not None
             and _backend_fields(before) != _backend_fields(after)
         ):
             for service in list(self._routed_for[id_]):
-                self._unroute(service, id_)
+                self._unroute_backend(service, id_)
             if before.host != self._me:  # the reconciler already clears conntrack for local endpoints
                 self.gone.update(before.ips)
         if after is not None and self.gone:
@@ -133,7 +135,7 @@ class Balancer:
         others = {*hosts} - {self._me} if self.return_paths.backends else frozenset()
         if others != self._entry_hosts:
             self._entry_hosts = others
-            in_rules, in_published = elements.of_entry_hosts(self.rules, self.published, others)
+            in_rules, in_published = elements.entry_host_elements(self.rules, self.published, others)
             self.rules.put("hosts", in_rules)
             self.published.put("hosts", in_published)
 
@@ -145,40 +147,46 @@ class Balancer:
         self._served.put(id_, service)
         if was_served != (known.network in self._served.networks):
             for local in self._endpoints.at(known.network, self._me):
-                self._put_local(local, self._endpoints[local])
-        self.rules.put(("ports", id_), pools.of_ports(self.rules, service) if service else {})
+                self._put_local_endpoint(local, self._endpoints[local])
+        self.rules.put(
+            ("ports", id_), pools.port_translation_elements(self.rules, service) if service else {}
+        )
         for endpoint_id, endpoint in list(self._routed.get(id_, {}).items()):
             if service is None:
-                self._unroute(id_, endpoint_id)
+                self._unroute_backend(id_, endpoint_id)
             else:
-                self._route(id_, service, endpoint_id, endpoint)
+                self._route_backend(id_, service, endpoint_id, endpoint)
 
-    def _balance(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
+    def _put_service_elements(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
         network = self._networks[service.network]
         self._internal_routes.put(id_, internalroutes.rules(service.network) if network.internal else ())
-        found = elements.of_service(self.rules, service, network, backends)
-        self.rules.put(id_, found | pools.of_service(self.rules, service, backends))
+        found = elements.service_elements(self.rules, service, network, backends)
+        self.rules.put(id_, found | pools.service_pool_elements(self.rules, service, backends))
         for backend in backends:
             if backend.id not in self._routed.get(id_, ()):
-                self._route(id_, service, backend.id, backend.endpoint)
+                self._route_backend(id_, service, backend.id, backend.endpoint)
         ports = portranges.parse_known(service.ports)
-        self._note_udp((id_, False), flows.targets(service, ports, backends, host=False))
+        self._record_udp_targets(
+            (id_, False), flows.udp_backends_by_port(service, ports, backends, host=False)
+        )
         before = self._verdicts.get(id_, {})
-        self._verdicts[id_] = resets.verdicts(backends)
+        self._verdicts[id_] = resets.connection_actions(backends)
         self.ending.note(service, before, self._verdicts[id_])
         for each in backends:
             if each.state == "draining" and each.flows is Flows.MOVE:
                 self.drained.update((id_, ip) for ip in each.endpoint.ips if before.get(ip) is Flows.KEEP)
 
-    def _route(self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint) -> None:
+    def _route_backend(
+        self, id_: ServiceId, service: Service, endpoint_id: EndpointId, endpoint: Endpoint
+    ) -> None:
         self._routed.setdefault(id_, {})[endpoint_id] = endpoint
         self._routed_for.setdefault(endpoint_id, set()).add(id_)
-        self.rules.put((id_, endpoint_id), elements.of_backend(self.rules, service, endpoint, self._me))
+        self.rules.put((id_, endpoint_id), elements.backend_elements(self.rules, service, endpoint, self._me))
         returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
         hops = elements.next_hops(self.published, service, endpoint) if returns else {}
         self._put_next_hops(endpoint.network, (id_, endpoint_id), hops)
 
-    def _unroute(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
+    def _unroute_backend(self, id_: ServiceId, endpoint_id: EndpointId) -> None:
         endpoint = pop_nested(self._routed, id_, endpoint_id)
         discard_nested(self._routed_for, endpoint_id, id_)
         self.rules.put((id_, endpoint_id), {})
@@ -192,7 +200,7 @@ class Balancer:
         if before != bool(self.return_paths.backends):
             self.set_hosts(self._hosts)
 
-    def _put_local(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+    def _put_local_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         if endpoint is not None and endpoint.host == self._me and endpoint.network in self._served.networks:
             network = endpoint.network
             changed = {id_: endpoint}
@@ -202,24 +210,27 @@ class Balancer:
                     each: self._endpoints[each] for each in self._endpoints.at(network, self._me)
                 } | changed
             for each, local in changed.items():
-                self.rules.put(("local", each), elements.of_local(self.rules, local, self._own.get(network)))
+                self.rules.put(
+                    ("local", each),
+                    elements.local_endpoint_elements(self.rules, local, self._own.get(network)),
+                )
         else:
             self._own = {network: own for network, own in self._own.items() if own != id_}
             self.rules.put(("local", id_), {})
 
     @contextmanager
-    def _attaching(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
+    def _prepare_attach(self, id_: EndpointId, endpoint: Endpoint, _: Attachment) -> Iterator[None]:
         """Add a new endpoint to the nftables sets before its veth exists.
 
         That way even the container's first packet can reach a service.
         """
-        self._put_local(id_, endpoint)
+        self._put_local_endpoint(id_, endpoint)
         try:
             yield
         finally:
-            self._put_local(id_, self._endpoints.get(id_))
+            self._put_local_endpoint(id_, self._endpoints.get(id_))
 
-    def _note_udp(self, owner: tuple[ServiceId, bool], targets: flows.Targets) -> None:
+    def _record_udp_targets(self, owner: tuple[ServiceId, bool], targets: flows.Targets) -> None:
         self.stale_flows.note(self._udp.pop(owner, {}), targets)
         if targets:
             self._udp[owner] = targets

@@ -12,7 +12,7 @@ from meshd.alarms import AlarmKind
 from meshd.core.plan.changes.kinds import NFT
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges
 from meshd.core.plan.kerneloptions import MissingOptionError
-from meshd.core.plan.service_devices import Claim, Served
+from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
 from meshd.core.state.families import version_of
 from meshd.errors import KernelError
 from meshd.features.services.balancing import flows, resets
@@ -35,7 +35,7 @@ REFRESHED_AT_ONCE = 200  # services recomputed before yielding to the event loop
 class DataPlane:
     """Programs this host's services. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex, table: ServiceTable) -> None:
         self._served = served
         self._cluster = cluster
         self._table = table
@@ -51,7 +51,9 @@ class DataPlane:
         # The backends that were just drained, and until which trio time their unanswered flows stay.
         self._answering: dict[tuple[ServiceId, bytes], float] = {}
         self._alarm_subjects: set[str] = set()  # the subjects of the alarms about published ports
-        self._shared_since: dict[Claim, float] = {}  # the claims that are passing to another service
+        self._shared_since: dict[
+            PublishedPortClaim, float
+        ] = {}  # the claims that are passing to another service
         table.listeners.append(self._mark_dirty)
 
     def _mark_dirty(self, id_: ServiceId) -> None:
@@ -59,9 +61,9 @@ class DataPlane:
             self._dirty[id_] = None
             self._changed.set()
         else:  # at start-up, don't defer: the reconciler would delete the service's nftables set elements
-            self._refresh(id_)
+            self._refresh_service(id_)
 
-    def follow_hosts(self) -> None:
+    def update_entry_hosts(self) -> None:
         """Give the load balancer the current list of hosts, any of which may forward clients here."""
         self.balancer.set_hosts(self._cluster.hosts)
 
@@ -71,7 +73,7 @@ class DataPlane:
             self.balancer.publishing.translate(lan_ips)
             self._review_all_flows()
 
-    def _refresh(self, id_: ServiceId) -> None:
+    def _refresh_service(self, id_: ServiceId) -> None:
         served = self._served
         balancer = self.balancer
         before = served.services.get(id_)
@@ -113,7 +115,7 @@ class DataPlane:
         while self._dirty:
             for id_ in list(itertools.islice(self._dirty, REFRESHED_AT_ONCE)):
                 del self._dirty[id_]
-                self._refresh(id_)
+                self._refresh_service(id_)
             await trio.lowlevel.checkpoint()
 
     async def run_cleanup(self) -> None:
@@ -153,7 +155,7 @@ class DataPlane:
 
     async def recheck(self) -> None:
         """Look for new conflicts over published ports. Raises KernelError."""
-        self.follow_hosts()
+        self.update_entry_hosts()
         self._ports_due |= bool(self.balancer.publishing.closed)
         await self._clean_up()
 
@@ -178,9 +180,9 @@ class DataPlane:
         }
         served.absent = {claim for claim in holders if not users.has_own_address(claim.ports)}
         self.balancer.ports_checked({claim: {*ports} for claim, ports in holders.items()})
-        self._report(holders)
+        self._report_port_conflicts(holders)
 
-    def _report(self, holders: dict[Claim, dict[int, str]]) -> None:
+    def _report_port_conflicts(self, holders: dict[PublishedPortClaim, dict[int, str]]) -> None:
         """Update the alarms for published ports that another program, endpoint or service also uses."""
         cluster = self._cluster
         publishing = self.balancer.publishing
@@ -193,7 +195,7 @@ class DataPlane:
         for claim, taken in holders.items():
             ports = claim.ports
             name = services[claim.service].name
-            winners = publishing.winners(claim)
+            winners = publishing.older_conflicting_claims(claim)
             if not (winners or taken):
                 continue
             if winners and {*services[claim.service].lan_addresses} & {
@@ -241,7 +243,9 @@ class DataPlane:
 
     async def _delete_stale_flows(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
-        await self._refresh_all()  # or ``take_gone`` would take a detached backend for a present one
+        await (
+            self._refresh_all()
+        )  # or ``take_removed_backend_ips`` would take a detached backend for a present one
         balancer = self.balancer
         if balancer.drained:
             self._answering |= dict.fromkeys(balancer.drained, trio.current_time() + ANSWERED_WITHIN_S)
@@ -253,9 +257,9 @@ class DataPlane:
         balancer.ending = resets.PendingResets()
         stale = balancer.stale_flows
         balancer.stale_flows = flows.StaleFlows()
-        gone = balancer.take_gone()
+        gone = balancer.take_removed_backend_ips()
         try:
-            await self._forget(ending, stale, gone)
+            await self._delete_conntrack_entries(ending, stale, gone)
         except KernelError:
             balancer.ending.restore(ending)
             balancer.stale_flows.restore(stale)
@@ -263,14 +267,14 @@ class DataPlane:
             balancer.gone |= gone.difference(*(each.ips for each in self._cluster.endpoints.values()))
             raise
 
-    async def _forget(
+    async def _delete_conntrack_entries(
         self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
     ) -> None:
         kernel = self._cluster.kernel
         reconciler = self._cluster.reconciler
         answering = {ip for _, ip in self._answering} - gone
         services = self._served.services.values() if stale else ()
-        lan_ips = {ip for each in services for ip in lanspec.packed(each.lan_addresses)}
+        lan_ips = {ip for each in services for ip in lanspec.packed_addresses(each.lan_addresses)}
         translated = self.balancer.publishing.lan_ips
 
         def awaits_answer(flow: ConntrackEntry) -> bool:

@@ -7,24 +7,24 @@ from meshd.core.plan.elements import Elements, Value
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.reserved_numbers import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.core.state.families import version_of
 from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.features.services.model.table import Backend
 from meshd.model import Endpoint, EndpointId, HostId, Network, Service
 
 
-def address_in(endpoint: Endpoint, version: int) -> bytes | None:
+def address_in_family(endpoint: Endpoint, version: int) -> bytes | None:
     """Return an endpoint's address of one IP version."""
     return next((ip for ip in endpoint.ips if version_of(ip) == version), None)
 
 
 def is_pooled(service: Service, ports: PortRange) -> bool:
     """Return whether a service's own or published ``ports`` use its pool of slots (pools.py)."""
-    return service.affinity or not ports.is_plain
+    return service.affinity or not ports.is_plain_single_port
 
 
-def slots(backends: Iterable[Backend], version: int) -> tuple[int, list[bytes]]:
+def assign_hash_slots(backends: Iterable[Backend], version: int) -> tuple[int, list[bytes]]:
     """Assign the active backends to slots (hash buckets). Return the slot count and each slot's address."""
     ips = [ip for each in backends if (ip := each.address(version))]
     if len(ips) > EXACT_MAX:
@@ -32,15 +32,17 @@ def slots(backends: Iterable[Backend], version: int) -> tuple[int, list[bytes]]:
     return len(ips), ips
 
 
-def entry_slots(
+def published_port_slots(
     service: Service, backends: Sequence[Backend], version: int, me: HostId
 ) -> tuple[int, list[bytes]]:
-    """Return ``slots`` for a published port. Local backends are preferred, unless the service spreads."""
+    """Assign a published port's hash slots. Local backends are preferred, unless the service spreads."""
     local = [each for each in backends if each.endpoint.host == me and each.address(version)]
-    return slots(backends if service.spread else local or backends, version)
+    return assign_hash_slots(backends if service.spread else local or backends, version)
 
 
-def of_service(rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]) -> Elements:
+def service_elements(
+    rules: Ruleset, service: Service, network: Network, backends: Sequence[Backend]
+) -> Elements:
     """Return the nftables set elements that balance connections to a service over its active backends."""
     bridge = names.bridge(service.network)
     plain = [each for each in portranges.parse_known(service.ports) if not is_pooled(service, each)]
@@ -54,14 +56,16 @@ def of_service(rules: Ruleset, service: Service, network: Network, backends: Seq
         found[rules.key(f"reachable{version}", bridge, ip)] = b""
         if network.host_access or (network.driver == "bridge" and not network.internal):
             found[rules.key(f"from_host{version}", ip)] = b""
-        size, ips = slots(backends, version)
+        size, ips = assign_hash_slots(backends, version)
         for port in plain:
             key = (ip, PROTOCOLS[port.protocol], port.port)
-            found |= _balanced(rules, f"sizes{version}", f"slots{version}", key, size, ips, port.target)
+            found |= _hash_slot_elements(
+                rules, f"sizes{version}", f"slots{version}", key, size, ips, port.target
+            )
     return found
 
 
-def of_host_port(
+def host_port_elements(
     rules: Ruleset, service: Service, port: PortRange, backends: Sequence[Backend], me: HostId
 ) -> Elements:
     """Return the nftables set elements that forward a published host port to a service's backends.
@@ -71,13 +75,15 @@ def of_host_port(
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
     for version in map(version_of, service.ips):
-        size, ips = entry_slots(service, backends, version, me)
+        size, ips = published_port_slots(service, backends, version, me)
         found[rules.key(f"ports{version}", *key)] = b""
-        found |= _balanced(rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target)
+        found |= _hash_slot_elements(
+            rules, f"port_sizes{version}", f"port_slots{version}", key, size, ips, port.target
+        )
     return found
 
 
-def _balanced(
+def _hash_slot_elements(
     rules: Ruleset, sizes: str, name: str, key: tuple[Value, ...], size: int, ips: Sequence[bytes], port: int
 ) -> Elements:
     targets = {ip: rules.value(name, ip, port) for ip in set(ips)}
@@ -87,7 +93,7 @@ def _balanced(
     return found
 
 
-def of_backend(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
+def backend_elements(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
     """Return the nftables set elements that make this host route, not bridge, a backend's packets."""
     found = {rules.key("watched", endpoint.mac): b""}
     own = {version_of(ip): ip for ip in service.ips}
@@ -111,11 +117,11 @@ def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Eleme
     return {
         published.key(f"next_hops{version_of(ip)}", own): ip
         for ip in service.ips
-        if (own := address_in(endpoint, version_of(ip))) is not None
+        if (own := address_in_family(endpoint, version_of(ip))) is not None
     }
 
 
-def of_local(rules: Ruleset, endpoint: Endpoint, own: EndpointId | None) -> Elements:
+def local_endpoint_elements(rules: Ruleset, endpoint: Endpoint, own: EndpointId | None) -> Elements:
     """Return the nftables set elements that let a local endpoint exchange packets with services.
 
     ``own`` is this host's --host-access endpoint on the network, if there is one.
@@ -132,7 +138,7 @@ def of_local(rules: Ruleset, endpoint: Endpoint, own: EndpointId | None) -> Elem
     return found
 
 
-def zones(
+def assign_stable_numbers(
     ids: Iterable[bytes], numbers: Sequence[int] = ENTRY_ZONES, reserved: Sequence[int] = ()
 ) -> dict[bytes, int]:
     """Give each host or network one of ``numbers``. It is derived from the id, so it survives a restart."""
@@ -145,15 +151,17 @@ def zones(
     return {id_: number for number, id_ in owners.items()}
 
 
-def of_entry_hosts(rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]) -> tuple[Elements, Elements]:
+def entry_host_elements(
+    rules: Ruleset, published: Ruleset, hosts: Iterable[HostId]
+) -> tuple[Elements, Elements]:
     """Return the nftables set elements that send each reply back to the host that forwarded the request.
 
     The first result is for the ruleset ``rules``, and the second for the ruleset ``published``.
     """
     in_rules: Elements = {}
     in_published: Elements = {}
-    for host, zone in zones(hosts, reserved=(DNS_ZONE, REFUSAL_ZONE)).items():
-        mac = entry_mac(host)
+    for host, zone in assign_stable_numbers(hosts, reserved=(DNS_ZONE, REFUSAL_ZONE)).items():
+        mac = forwarding_source_mac(host)
         in_rules |= {rules.key(name, mac): b"" for name in ("watched", "entries")}
         in_rules[rules.key("marked", zone)] = mac
         for version in (4, 6):

@@ -8,12 +8,17 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshd.core.plan.changes.stale_flows import ConntrackEntry, is_for_host, is_local, is_loopback
+from meshd.core.plan.changes.stale_flows import (
+    ConntrackEntry,
+    bypasses_published_ports,
+    is_local,
+    is_loopback,
+)
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.portranges import PortRange
 from meshd.core.state.families import version_of
 from meshd.core.state.readiness import Flows
-from meshd.features.services.balancing.elements import address_in
+from meshd.features.services.balancing.elements import address_in_family
 from meshd.features.services.model.table import Backend
 from meshd.model import Service
 
@@ -38,7 +43,7 @@ class Frontend(NamedTuple):
 Targets = dict[Frontend, frozenset[Target]]
 
 
-def targets(
+def udp_backends_by_port(
     service: Service, ports: Iterable[PortRange], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
     """Map each of a service's UDP ports to the backends whose existing flows may continue.
@@ -49,8 +54,10 @@ def targets(
     udp = [port for port in ports if port.protocol == "udp"]
     found: Targets = {}
     for ip in service.ips if udp else ():
-        usable = [(each, own) for each in backends if (own := address_in(each.endpoint, version_of(ip)))]
-        staying = [own for each, own in usable if each.flows_at(own) is Flows.KEEP]
+        usable = [
+            (each, own) for each in backends if (own := address_in_family(each.endpoint, version_of(ip)))
+        ]
+        staying = [own for each, own in usable if each.existing_flow_action(own) is Flows.KEEP]
         refused = () if any(each.address(version_of(ip)) for each in backends) else (REFUSED[version_of(ip)],)
         for port in (each for each in udp if each.has_family(version_of(ip))):
             frontend = Frontend(version_of(ip), None if host else ip, port._replace(target=0))
@@ -97,7 +104,7 @@ class StaleFlows:
             for each in (*self._allowed, *self._closed):  # a port that is still in use comes first
                 for port in each.ports.ports:
                     self._by_port.setdefault((each.version, each.ip, port), []).append(each)
-        if is_for_host(flow):
+        if bypasses_published_ports(flow):
             return False
         to_host = is_local(flow.dst, local)
         for frontend in self._by_port.get(

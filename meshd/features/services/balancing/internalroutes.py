@@ -15,6 +15,6 @@ def rules(network: NetworkId) -> list[RoutingRule]:
     return [RoutingRule(version, NAME_TABLE, iif=names.bridge(network)) for version in (4, 6)]
 
 
-def owns(entry: Entry) -> bool:
+def is_internal_routing_rule(entry: Entry) -> bool:
     """Return whether an entry is such a rule."""
     return isinstance(entry, RoutingRule) and entry.table == NAME_TABLE and names.is_ours(entry.iif)

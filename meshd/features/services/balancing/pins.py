@@ -17,12 +17,12 @@ import structlog
 import trio
 
 from meshd.core.plan.elements import Element, key_fields
-from meshd.core.plan.rulesets import Expiring, Ruleset
+from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.core.state.families import version_of
 from meshd.errors import KernelError
 from meshd.features.hosts import queries
 from meshd.features.services.balancing import poolrules, pools
-from meshd.features.services.balancing.pools import Choices
+from meshd.features.services.balancing.pools import AffinityBackends
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -38,7 +38,7 @@ TRIES = 5  # a write fails if a packet has changed one of its pins since they we
 U32 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class Pin(msgspec.Struct, frozen=True, array_like=True):
+class AffinityPin(msgspec.Struct, frozen=True, array_like=True):
     """A caller's backend."""
 
     version: Literal[4, 6]
@@ -48,22 +48,22 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
     left_s: Annotated[int, msgspec.Meta(ge=1, le=poolrules.PINNED_S)]
 
 
-QUERY = Query("service-pins", list[Pin], type(None))
+QUERY = Query("service-pins", list[AffinityPin], type(None))
 
-Pins = dict[tuple[int, int, int], Pin]
+Pins = dict[tuple[int, int, int], AffinityPin]
 """Pins by their IP version, caller and service."""
 
-Known = Mapping[tuple[int, int], Choices]
+Known = Mapping[tuple[int, int], AffinityBackends]
 """The choices of the service that each active backend belongs to, by IP version and the backend's number."""
 
 
-def is_displaced(pin: Pin, known: Known) -> bool:
+def is_displaced(pin: AffinityPin, known: Known) -> bool:
     """Return whether a pin leads to an active backend, but not to the one that a new caller would get."""
     choices = known.get((pin.version, pin.backend))
     return choices is not None and choices.slots[poolrules.slot_of(pin.caller)] != pin.backend
 
 
-def adopts(own: Pin | None, theirs: Pin, known: Known) -> bool:
+def should_adopt_pin(own: AffinityPin | None, theirs: AffinityPin, known: Known) -> bool:
     """Return whether another host's displaced pin replaces this host's own pin."""
     if (theirs.version, theirs.backend) not in known:
         return False
@@ -81,29 +81,29 @@ class PinExchange:
         self._cluster = cluster
         self._table = table
         self._rules = rules
-        self._choices: dict[ServiceId, dict[int, Choices]] = {}  # by service, then by IP version
+        self._choices: dict[ServiceId, dict[int, AffinityBackends]] = {}  # by service, then by IP version
         self._changed: set[ServiceId] = set()
         self._received: Pins = {}
         self._lost: set[tuple[int, int]] = set()  # IP version and number of backends whose pins are void
         self._wake = trio.Event()
-        table.listeners.append(self._note)
+        table.listeners.append(self._on_service_changed)
 
-    def _note(self, id_: ServiceId) -> None:
+    def _on_service_changed(self, id_: ServiceId) -> None:
         backends = self._table.backends(id_) if id_ in self._choices and id_ in self._table else []
         for version, choices in self._choices.get(id_, {}).items():
             active = {
-                pools.number_of(self._table[id_], each.id) for each in backends if each.address(version)
+                pools.backend_number(self._table[id_], each.id) for each in backends if each.address(version)
             }
             self._lost |= {(version, number) for number in choices.members.keys() - active}
-        if id_ in self._choices or self._is_shared(id_):
+        if id_ in self._choices or self._needs_pin_exchange(id_):
             self._changed.add(id_)
             self._wake.set()
 
-    def _is_shared(self, id_: ServiceId) -> bool:
+    def _needs_pin_exchange(self, id_: ServiceId) -> bool:
         service = self._table.get(id_)
         return service is not None and service.affinity and bool(service.published and service.grant)
 
-    async def receive(self, pins: list[Pin]) -> None:
+    async def receive(self, pins: list[AffinityPin]) -> None:
         """Take another host's displaced pins."""
         if len(self._received) < 2 * poolrules.PINS_MAX:
             for pin in pins:
@@ -123,7 +123,7 @@ class PinExchange:
             self._received = {}
             lost = self._lost
             self._lost = set()
-            sends = self._follow_backends() or bool(lost) or trio.current_time() >= due
+            sends = self._refresh_backend_choices() or bool(lost) or trio.current_time() >= due
             known = {
                 (version, number): choices
                 for each in self._choices.values()
@@ -132,34 +132,34 @@ class PinExchange:
             }
             try:
                 if lost:
-                    await self._delete(lost)
+                    await self._delete_lost_backend_pins(lost)
                 if known and received:
-                    await self._adopt(received, known)
+                    await self._adopt_received_pins(received, known)
                 if known and sends:
-                    await self._send(known)
+                    await self._send_displaced_pins(known)
             except KernelError as error:
                 log.warning("callers' backends not shared with other hosts", error=error.what, seldom=True)
             if sends:
                 due = trio.current_time() + RESENT_S
 
-    def _follow_backends(self) -> bool:
+    def _refresh_backend_choices(self) -> bool:
         """Recompute the choices of the changed services. Return whether one has a new active backend."""
         grown = False
         changed = self._changed
         self._changed = set()
         for id_ in changed:
             before = self._choices.pop(id_, {})
-            if self._is_shared(id_):
+            if self._needs_pin_exchange(id_):
                 service = self._table[id_]
                 backends = self._table.backends(id_)
                 self._choices[id_] = {
-                    v: pools.choices(service, backends, v) for v in map(version_of, service.ips)
+                    v: pools.assign_affinity_slots(service, backends, v) for v in map(version_of, service.ips)
                 }
                 for version, after in self._choices[id_].items():
                     grown |= version not in before or bool(after.members.keys() - before[version].members)
         return grown
 
-    async def _delete(self, lost: set[tuple[int, int]]) -> None:
+    async def _delete_lost_backend_pins(self, lost: set[tuple[int, int]]) -> None:
         reconciler = self._cluster.reconciler
         await reconciler.settled()
         for _ in range(TRIES):
@@ -169,7 +169,7 @@ class PinExchange:
             if all(deleted):
                 return
 
-    async def _send(self, known: Known) -> None:
+    async def _send_displaced_pins(self, known: Known) -> None:
         cluster = self._cluster
         await cluster.reconciler.settled()
         displaced = [pin for pin in (await self._read()).values() if is_displaced(pin, known)]
@@ -177,11 +177,11 @@ class PinExchange:
             some = displaced[start : start + PINS_AT_ONCE]
             await queries.ask_all(cluster, {*cluster.alive()} - {cluster.me}, QUERY, some)
 
-    async def _adopt(self, received: Pins, known: Known) -> None:
+    async def _adopt_received_pins(self, received: Pins, known: Known) -> None:
         left = [*received.values()]
         for _ in range(TRIES):
             own = await self._read()
-            wanted = [pin for pin in left if adopts(own.get(_key(pin)), pin, known)]
+            wanted = [pin for pin in left if should_adopt_pin(own.get(_key(pin)), pin, known)]
             left = []
             for start in range(0, len(wanted), PINS_AT_ONCE):
                 some = wanted[start : start + PINS_AT_ONCE]
@@ -201,21 +201,23 @@ class PinExchange:
                     await trio.lowlevel.checkpoint()
         return found
 
-    def _parse(self, learned: Mapping[Element, Expiring]) -> Iterator[Pin]:
+    def _parse(self, learned: Mapping[Element, ExpiringElement]) -> Iterator[AffinityPin]:
         for element, found in learned.items():
             fields = (*key_fields(element, self._rules.sets), found.data)
             caller, service, backend = (int.from_bytes(each, sys.byteorder) for each in fields)
             left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
-            yield Pin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
+            yield AffinityPin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
 
-    def _elements(self, pins: Iterable[Pin]) -> dict[Element, Expiring]:
+    def _elements(self, pins: Iterable[AffinityPin]) -> dict[Element, ExpiringElement]:
         found = {}
         for pin in pins:
             name = f"pins{pin.version}"
             hashes = (n.to_bytes(4, sys.byteorder) for n in (pin.caller, pin.service))
-            found[self._rules.key(name, *hashes)] = Expiring(self._rules.value(name, pin.backend), pin.left_s)
+            found[self._rules.key(name, *hashes)] = ExpiringElement(
+                self._rules.value(name, pin.backend), pin.left_s
+            )
         return found
 
 
-def _key(pin: Pin) -> tuple[int, int, int]:
+def _key(pin: AffinityPin) -> tuple[int, int, int]:
     return pin.version, pin.caller, pin.service

@@ -22,32 +22,32 @@ _SCORES = struct.Struct(f"!{AFFINITY_SLOTS}I")
 _NUMBERED = 1 << 31
 
 
-class Choices(NamedTuple):
+class AffinityBackends(NamedTuple):
     """The active backends of a service with affinity, in one IP version."""
 
     members: dict[int, bytes]  # each backend's number and address
     slots: list[int]  # for each slot, the number of the backend that its new callers get
 
 
-def choices(service: Service, backends: Iterable[Backend], version: int) -> Choices:
+def assign_affinity_slots(service: Service, backends: Iterable[Backend], version: int) -> AffinityBackends:
     """Give each slot to the active backend with the highest hash (rendezvous hashing).
 
     All hosts choose the same backend, and when a backend is added or removed, only its slots change.
     """
     active = {each.id: ip for each in backends if (ip := each.address(version))}
-    numbers = [number_of(service, id_) for id_ in active]
+    numbers = [backend_number(service, id_) for id_ in active]
     scores = (_SCORES.unpack(hashlib.shake_128(id_).digest(_SCORES.size)) for id_ in active)
     slots = [numbers[column.index(max(column))] for column in zip(*scores, strict=True)]
-    return Choices(dict(zip(numbers, active.values(), strict=True)), slots)
+    return AffinityBackends(dict(zip(numbers, active.values(), strict=True)), slots)
 
 
-def number_of(service: Service, endpoint: EndpointId) -> int:
+def backend_number(service: Service, endpoint: EndpointId) -> int:
     """Return the number by which pins refer to a backend. It is the same on all hosts."""
     digest = hashlib.blake2b(endpoint + service.name.encode(), digest_size=4).digest()
     return int.from_bytes(digest, "big") | _NUMBERED
 
 
-def of_ports(rules: Ruleset, service: Service) -> Elements:
+def port_translation_elements(rules: Ruleset, service: Service) -> Elements:
     """Return the set elements that translate a service's pooled ports. They do not depend on the backends."""
     return {
         rules.key(name, ip, PROTOCOLS[each.protocol], port): rules.value(name, each.target_of(port))
@@ -59,7 +59,7 @@ def of_ports(rules: Ruleset, service: Service) -> Elements:
     }
 
 
-def of_service(rules: Ruleset, service: Service, backends: Sequence[Backend]) -> Elements:
+def service_pool_elements(rules: Ruleset, service: Service, backends: Sequence[Backend]) -> Elements:
     """Return the set elements that balance connections to a service's pooled ports."""
     found: Elements = {}
     if not any(is_pooled(service, each) for each in portranges.parse_known(service.ports)):
@@ -67,18 +67,18 @@ def of_service(rules: Ruleset, service: Service, backends: Sequence[Backend]) ->
     for ip in service.ips:
         version = version_of(ip)
         if service.affinity:
-            members, slots = choices(service, backends, version)
+            members, slots = assign_affinity_slots(service, backends, version)
             values = {number: rules.value(f"choices{version}", number) for number in members}
             found |= {rules.key(f"members{version}", ip, number): b"" for number in members}
             found |= {rules.key(f"choices{version}", ip, slot): values[to] for slot, to in enumerate(slots)}
-            found |= _pool(rules, "pool", ip, AFFINITY, members)
+            found |= _pool_slot_elements(rules, "pool", ip, AFFINITY, members)
         else:
-            size, ips = elements.slots(backends, version)
-            found |= _pool(rules, "pool", ip, size, dict(enumerate(ips)))
+            size, ips = elements.assign_hash_slots(backends, version)
+            found |= _pool_slot_elements(rules, "pool", ip, size, dict(enumerate(ips)))
     return found
 
 
-def of_entries(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) -> Elements:
+def host_port_pool_elements(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) -> Elements:
     """Return the set elements that lead host ports into a service's pool. They do not depend on the backends.
 
     ``ranges`` map host ports to the backends' ports.
@@ -101,19 +101,23 @@ def of_entries(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) ->
     return found
 
 
-def of_entry_slots(rules: Ruleset, service: Service, backends: Sequence[Backend], me: HostId) -> Elements:
+def host_port_slot_elements(
+    rules: Ruleset, service: Service, backends: Sequence[Backend], me: HostId
+) -> Elements:
     """Return the set elements that balance connections to a service's pooled host ports."""
     found: Elements = {}
     for ip in service.ips:
         if service.affinity:
-            found |= _pool(rules, "entry", ip, AFFINITY, choices(service, backends, version_of(ip)).members)
+            found |= _pool_slot_elements(
+                rules, "entry", ip, AFFINITY, assign_affinity_slots(service, backends, version_of(ip)).members
+            )
         else:
-            size, ips = elements.entry_slots(service, backends, version_of(ip), me)
-            found |= _pool(rules, "entry", ip, size, dict(enumerate(ips)))
+            size, ips = elements.published_port_slots(service, backends, version_of(ip), me)
+            found |= _pool_slot_elements(rules, "entry", ip, size, dict(enumerate(ips)))
     return found
 
 
-def _pool(rules: Ruleset, kind: str, ip: bytes, size: int, slots: dict[int, bytes]) -> Elements:
+def _pool_slot_elements(rules: Ruleset, kind: str, ip: bytes, size: int, slots: dict[int, bytes]) -> Elements:
     sizes = f"{kind}_sizes{version_of(ip)}"
     name = f"{kind}_slots{version_of(ip)}"
     found = {rules.key(name, ip, slot): backend for slot, backend in slots.items()}

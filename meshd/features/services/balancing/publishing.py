@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.core.plan import portranges
-from meshd.core.plan.elements import Elements, for_ip
+from meshd.core.plan.elements import Elements, set_name_for_ip
 from meshd.core.plan.portranges import PortRange
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.service_devices import Claim, Served, claims_of
+from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex, published_port_claims
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import Backend, ServiceId
@@ -26,16 +26,16 @@ class LanPorts(NamedTuple):
     ports: PortRange  # they lead to the backends' ports
 
 
-class Publishing:
+class PublishedPorts:
     """The state of the ports that services publish on this host."""
 
-    def __init__(self, me: HostId, rules: Ruleset, served: Served) -> None:
+    def __init__(self, me: HostId, rules: Ruleset, served: ServiceIndex) -> None:
         self._me = me
         self._rules = rules
         self._served = served
         self.checks_first = False
         """Whether new ports stay closed until ``checked`` finds them free. At start-up, they stay open."""
-        self.closed: dict[Claim, Set[int] | None] = {}
+        self.closed: dict[PublishedPortClaim, Set[int] | None] = {}
         """Each claim's ports that may be in use, or None for an unchecked claim from start-up."""
         self._open: dict[ServiceId, list[PortRange]] = {}  # host ports -> the backends' ports
         self.lan_ips: Set[bytes] = frozenset()
@@ -44,20 +44,20 @@ class Publishing:
 
     def replace(self, id_: ServiceId, before: Service | None, service: Service | None) -> set[ServiceId]:
         """Handle a changed record, which ``served`` already has. Return the other affected services."""
-        old = {claim: self.closed.pop(claim) for claim in claims_of(id_, before)}
-        for claim in claims_of(id_, service):
+        old = {claim: self.closed.pop(claim) for claim in published_port_claims(id_, before)}
+        for claim in published_port_claims(id_, service):
             if claim in old:
                 self.closed[claim] = old[claim]
             else:
-                self.closed[claim] = _unchecked(claim.ports, old) if self.checks_first else None
+                self.closed[claim] = _ports_to_check(claim.ports, old) if self.checks_first else None
         rivals = (
             rival
-            for claim in (*old, *claims_of(id_, service))
+            for claim in (*old, *published_port_claims(id_, service))
             for rival in self._served.conflicting_claims(claim)
         )
-        return self._reopen({id_, *(rival.service for rival in rivals)}) - {id_}
+        return self._recompute_open_ports({id_, *(rival.service for rival in rivals)}) - {id_}
 
-    def checked(self, taken: Mapping[Claim, Set[int]]) -> set[ServiceId]:
+    def checked(self, taken: Mapping[PublishedPortClaim, Set[int]]) -> set[ServiceId]:
         """Open the ports of these claims that are not ``taken``. Return the services whose ports changed.
 
         An open port stays open if a program binds it later. Otherwise any local user could disable a service.
@@ -68,12 +68,12 @@ class Publishing:
             self.closed[claim] = after = {*taken[claim]} if before is None else before & taken[claim]
             if after != (before or set()):
                 changed.add(claim.service)
-        return self._reopen(changed)
+        return self._recompute_open_ports(changed)
 
-    def winners(self, claim: Claim) -> list[Claim]:
+    def older_conflicting_claims(self, claim: PublishedPortClaim) -> list[PublishedPortClaim]:
         """Return the claims of older services that need some of the same ports."""
 
-        def age(each: Claim) -> tuple[int, ServiceId]:
+        def age(each: PublishedPortClaim) -> tuple[int, ServiceId]:
             return self._served.services[each.service].created_ms, each.service
 
         return sorted(
@@ -87,7 +87,7 @@ class Publishing:
     def translate(self, ips: Set[bytes]) -> None:
         """Replace ``lan_ips``."""
         self.lan_ips = ips
-        self._rules.put("lan", {self._rules.key(for_ip("lan", ip), ip): b"" for ip in ips})
+        self._rules.put("lan", {self._rules.key(set_name_for_ip("lan", ip), ip): b"" for ip in ips})
         self.on_lan_change()
 
     def lan_ports(self, network: NetworkId) -> list[LanPorts]:
@@ -96,7 +96,7 @@ class Publishing:
             LanPorts(service.name, ip, ports)
             for id_ in (self._open if self.lan_ips else ())
             if (service := self._served.services[id_]).network == network
-            for ip in lanspec.packed(service.lan_addresses)
+            for ip in lanspec.packed_addresses(service.lan_addresses)
             for ports in self._open[id_]
             if ip in self.lan_ips and ports.has_address(ip)
         ]
@@ -108,35 +108,39 @@ class Publishing:
             service = self._served.services[id_]
             plain = [each for each in ranges if not elements.is_pooled(service, each)]
             for each in plain:
-                found |= elements.of_host_port(self._rules, service, each, backends, self._me)
+                found |= elements.host_port_elements(self._rules, service, each, backends, self._me)
             if len(plain) < len(ranges):
-                found |= pools.of_entry_slots(self._rules, service, backends, self._me)
+                found |= pools.host_port_slot_elements(self._rules, service, backends, self._me)
         self._rules.put(("host ports", id_), found)
 
-    def _reopen(self, ids: set[ServiceId]) -> set[ServiceId]:
+    def _recompute_open_ports(self, ids: set[ServiceId]) -> set[ServiceId]:
         for id_ in ids:
             self._open.pop(id_, None)
             found: Elements = {}
             if (service := self._served.services.get(id_)) is not None and service.published:
                 self._open[id_] = ranges = [*self._open_ranges(id_, service)]
                 pooled = (each for each in ranges if elements.is_pooled(service, each))
-                found = pools.of_entries(self._rules, service, pooled)
+                found = pools.host_port_pool_elements(self._rules, service, pooled)
             self._rules.put(("entries", id_), found)
         if ids and self.lan_ips:
             self.on_lan_change()
         return ids
 
     def _open_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRange]:
-        for claim in claims_of(id_, service):
-            lost = {port for each in self.winners(claim) for port in claim.ports.shared(each.ports)}
+        for claim in published_port_claims(id_, service):
+            lost = {
+                port
+                for each in self.older_conflicting_claims(claim)
+                for port in claim.ports.shared(each.ports)
+            }
             for part in claim.ports.without(lost.union(self.closed[claim] or ())):
-                yield from portranges.to_backends(part, portranges.parse_known(service.ports))
+                yield from portranges.map_to_backend_ports(part, portranges.parse_known(service.ports))
 
 
-def _unchecked(ports: PortRange, old: Mapping[Claim, Set[int] | None]) -> set[int]:
+def _ports_to_check(ports: PortRange, old: Mapping[PublishedPortClaim, Set[int] | None]) -> set[int]:
     """Return the ports of a new claim that the service's ``old`` claims did not have open already."""
     found = {*ports.ports}
     for claim, closed in old.items():
-        if claim.ports.has_addresses_of(ports):
+        if claim.ports.covers_addresses_of(ports):
             found -= {*claim.ports.shared(ports)}.difference(closed or ())
     return found

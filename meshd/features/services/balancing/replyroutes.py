@@ -75,7 +75,7 @@ class ReplyRoutes:
         for id_, interface in [*self._interfaces.items()]:
             if (endpoint := self._cluster.endpoints.get(id_)) is None:
                 self._interfaces.pop(id_, None)
-            elif (ways := self._ways(id_)) and ways != interface.installed:
+            elif (ways := self._source_routes(id_)) and ways != interface.installed:
                 if error := await self._install(interface.namespace, ways):
                     done = False
                     interface.failing_since = min(interface.failing_since, trio.current_time())
@@ -93,13 +93,13 @@ class ReplyRoutes:
         self._cluster.alarms.update(NO_REPLY_ROUTE, alarm if errors else None)
         return done
 
-    def _ways(self, id_: EndpointId) -> list[Way]:
+    def _source_routes(self, id_: EndpointId) -> list[Way]:
         """Return an endpoint's source routing, or [] if no published service selects it."""
         ports = [
             each
-            for service in (self._table[selecting] for selecting in self._table.selecting(id_))
+            for service in (self._table[selecting] for selecting in self._table.services_with_backend(id_))
             for published in portranges.parse_known(service.published)
-            for each in portranges.to_backends(published, portranges.parse_known(service.ports))
+            for each in portranges.map_to_backend_ports(published, portranges.parse_known(service.ports))
         ]
         if not ports:
             return []

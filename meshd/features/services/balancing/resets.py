@@ -37,7 +37,7 @@ class _Frontends(NamedTuple):
         targets = (each.target for each in port_maps(service.ports) if each.protocol == "tcp")
         return cls(tuple(service.ips), tuple(published), frozenset(targets))
 
-    def carry(self, tracked: ConntrackEntry, service_ips: Container[bytes]) -> bool:
+    def matches_connection(self, tracked: ConntrackEntry, service_ips: Container[bytes]) -> bool:
         if tracked.from_port not in self.targets:
             return False
         return tracked.dst in self.ips or (
@@ -88,14 +88,14 @@ class PendingResets:
         tracked = connection.tracked
         return tracked.reply_src in self.detached or any(
             (flows is Flows.RESET or (flows is Flows.MOVE and not connection.answered))
-            and frontends.carry(tracked, service_ips)
+            and frontends.matches_connection(tracked, service_ips)
             for frontends, flows in self._pending.get(tracked.reply_src, {}).items()
         )
 
 
-def verdicts(backends: Sequence[Backend]) -> dict[bytes, Flows]:
+def connection_actions(backends: Sequence[Backend]) -> dict[bytes, Flows]:
     """Return what happens to the existing connections of each backend address."""
-    return {ip: each.flows_at(ip) for each in backends for ip in each.endpoint.ips}
+    return {ip: each.existing_flow_action(ip) for each in backends for ip in each.endpoint.ips}
 
 
 class ResetConnections:
@@ -113,13 +113,15 @@ class ResetConnections:
                 key = self._rules.key(f"ended{version_of(src)}", src, each.sport, dst, dport)
                 self._until.pop(key, None)
                 self._until[key] = now + REMEMBERED_S
-        self._keep(itertools.islice(self._until, max(0, len(self._until) - REMEMBERED_MAX), None))
+        self._retain_connections(
+            itertools.islice(self._until, max(0, len(self._until) - REMEMBERED_MAX), None)
+        )
 
     def expire(self, now: float) -> None:
         """Forget the connections that ended more than REMEMBERED_S ago."""
         if self._until and next(iter(self._until.values())) <= now:
-            self._keep(key for key, until in self._until.items() if until > now)
+            self._retain_connections(key for key, until in self._until.items() if until > now)
 
-    def _keep(self, keys: Iterable[Element]) -> None:
+    def _retain_connections(self, keys: Iterable[Element]) -> None:
         self._until = {key: self._until[key] for key in keys}
         self._rules.put("ended", dict.fromkeys(self._until, b""))

@@ -29,7 +29,7 @@ class ReturnPaths:
         self._networks = networks
         self.backends: dict[NetworkId, set[Hashable]] = {}
         self._subnets: dict[NetworkId, list[Prefix]] = {}
-        self.routes = RouteSet(_owns, needed_by=[published])
+        self.routes = RouteSet(_is_return_path_entry, needed_by=[published])
 
     def put(self, network: NetworkId, backend: Hashable, *, needed: bool) -> None:
         """Record whether other hosts may forward clients to a backend."""
@@ -42,16 +42,16 @@ class ReturnPaths:
             if not self.backends[network]:
                 del self.backends[network], self._subnets[network]
         if before != self._subnets.get(network):
-            self.routes.put("networks", self._entries())
+            self.routes.put("networks", self._routing_entries())
 
-    def _entries(self) -> Iterator[Entry]:
+    def _routing_entries(self) -> Iterator[Entry]:
         bit = marks.RETURN
-        for network, table in elements.zones(self._subnets, RETURN_TABLES).items():
+        for network, table in elements.assign_stable_numbers(self._subnets, RETURN_TABLES).items():
             bridge = names.bridge(network)
             for subnet in self._subnets[network]:
                 yield RoutingRule(subnet.version, table, iif=bridge, mark=bit, mask=bit)
                 yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=bit, mask=bit)
-                yield route_into(bridge, table, subnet.version)
+                yield default_route_via_bridge(bridge, table, subnet.version)
 
 
 def subnets(network: Network) -> list[Prefix]:
@@ -60,11 +60,11 @@ def subnets(network: Network) -> list[Prefix]:
     return [Prefix(each.network_address.packed, each.prefixlen) for each in parsed]
 
 
-def route_into(bridge: str, table: int, version: int) -> TableRoute:
+def default_route_via_bridge(bridge: str, table: int, version: int) -> TableRoute:
     """Return the route ``default dev BRIDGE``."""
     return TableRoute(table, Prefix.default(version), (Hop(bridge),))
 
 
-def _owns(entry: Entry) -> bool:
+def _is_return_path_entry(entry: Entry) -> bool:
     """A table's number contains the mark bit that leads to it, here and in ports/hostaccess.py."""
     return entry.table & (marks.RETURN | marks.ACCESS) == marks.RETURN

@@ -45,7 +45,7 @@ from meshd.core.plan import marks, names
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.reserved_numbers import ACCEPTED_OUT, CLIENT_LABEL, HEALTH_CHECK
 from meshd.core.plan.rulesets import OnAttach, Ruleset
-from meshd.core.plan.service_devices import SERVICES_MAC, entry_mac
+from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.features.services.balancing import poolrules
 from meshd.model import HostId, text_mac
 
@@ -259,8 +259,8 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
         }
         sets |= {name + version: spec for name, spec in per_family.items()}
     sets |= poolrules.SETS
-    bridge = _render(_BRIDGE).replace("ENTRY_MAC", text_mac(entry_mac(me)))
-    return Ruleset("services", sets, {"bridge": bridge, "inet": _inet()}, on_attach=on_attach)
+    bridge = _render(_BRIDGE).replace("ENTRY_MAC", text_mac(forwarding_source_mac(me)))
+    return Ruleset("services", sets, {"bridge": bridge, "inet": _render_inet_chains()}, on_attach=on_attach)
 
 
 def published() -> Ruleset:
@@ -279,13 +279,14 @@ def published() -> Ruleset:
 
 
 @functools.cache
-def _inet() -> str:
+def _render_inet_chains() -> str:
     draws = {size: f"IPV saddr . th sport mod {size}" for size in (*range(2, EXACT_MAX + 1), WIDE_SLOTS)}
     chains = "".join(
         f"\n\tchain m_of{size} {{\n\t\tmeta priority set jhash {draw} seed 0x1\n\t}}\n"
         for size, draw in draws.items()
     )
-    # An anonymous verdict map would crash an older nft (elements.portable). The usual sizes come first.
+    # An anonymous verdict map would crash an older nft (elements.rewrite_for_older_nft). The usual sizes come
+    # first.
     verdicts = {1: "meta priority set 0:0 return", AFFINITY: "goto m_affinity"}
     verdicts |= {size: f"goto m_of{size}" for size in draws}
     choice = "".join(f"\t\tmeta priority 0:{size:x} {verdict}\n" for size, verdict in verdicts.items())
@@ -320,9 +321,9 @@ def _render(text: str, versions: str = "46") -> str:
         "HEALTH_CHECK": HEALTH_CHECK,
         "OWN_MARK": f"{marks.OWN:#x}",
         "RETURN_MARK": f"{marks.RETURN:#x}",
-        "MARK_REQUEST": f"{marks.clearing(marks.ACCESS | marks.OWN)} | {marks.RETURN:#x}",
+        "MARK_REQUEST": f"{marks.clear_bits_statement(marks.ACCESS | marks.OWN)} | {marks.RETURN:#x}",
         "BOTH_MARKS": f"{marks.OWN | marks.RETURN:#x}",
-        "UNMARK": marks.clearing(marks.OWN | marks.RETURN),
+        "UNMARK": marks.clear_bits_statement(marks.OWN | marks.RETURN),
         "SERVICES_MAC": text_mac(SERVICES_MAC),
     }
     return functools.reduce(

@@ -9,15 +9,15 @@ from meshd.features.services.model.table import (
     ServiceId,
     ServiceTable,
     declared_name,
-    may_declare,
+    may_have_unrecorded_label,
     service_id,
 )
 from meshd.model import Endpoint, EndpointId, NetworkId
 
 
-def owner_of(endpoint: Endpoint) -> str:
+def compose_service_of(endpoint: Endpoint) -> str:
     """Return PROJECT/SERVICE for a long-running Compose container, and "" for any other endpoint."""
-    project, service, one_off = compose.origin(endpoint.labels)
+    project, service, one_off = compose.identity_from_labels(endpoint.labels)
     return f"{project}/{service}" if project and not one_off else ""
 
 
@@ -50,7 +50,7 @@ class Declarations:
                     del declarers[change.key.id]
                 if not declarers:
                     del self._declarers[id_]
-            elif owner := owner_of(endpoint):
+            elif owner := compose_service_of(endpoint):
                 self._changed_owners[endpoint.network].add(owner)
 
     def _service_changed(self, id_: ServiceId) -> None:
@@ -66,7 +66,7 @@ class Declarations:
             changed.update(id_ for id_, service in self._table.on(network).items() if service.owner in owners)
         return changed
 
-    def declarers(self, id_: ServiceId) -> list[Endpoint]:
+    def declaring_endpoints(self, id_: ServiceId) -> list[Endpoint]:
         """Return the endpoints of the running containers that declare a service, oldest first."""
         found = filter(is_running, self._declarers.get(id_, {}).values())
         return sorted(found, key=lambda each: (each.created_ms, each.host, each.name))
@@ -74,16 +74,16 @@ class Declarations:
     def unread(self, id_: ServiceId) -> list[Endpoint]:
         """Return a service's running backends whose label an earlier version of meshd did not record."""
         backends = (each.endpoint for each in self._table.backends(id_)) if id_ in self._table else ()
-        return [each for each in backends if may_declare(each) and is_running(each)]
+        return [each for each in backends if may_have_unrecorded_label(each) and is_running(each)]
 
-    def unlabelled(self, id_: ServiceId) -> list[Endpoint]:
+    def unlabelled_endpoints(self, id_: ServiceId) -> list[Endpoint]:
         """Return the running containers that declare nothing, of the Compose service that owns a service."""
         service = self._table.get(id_)
         if service is None or not service.owner:
             return []
         label = f"{compose.SERVICE}={service.owner.partition('/')[2]}"
-        found = filter(is_running, self._table.labelled(service.network, label))
-        return [each for each in found if each.declares == "" and owner_of(each) == service.owner]
+        found = filter(is_running, self._table.endpoints_with_label(service.network, label))
+        return [each for each in found if each.declares == "" and compose_service_of(each) == service.owner]
 
     def is_declared(self, id_: ServiceId) -> bool:
         """Return whether a container declares an existing service, or may do so on a host that cannot say."""

@@ -19,11 +19,11 @@ from meshd.core.state import labels
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, MeshdError
 from meshd.features.services import manage
-from meshd.features.services.compose.declarations import Declarations, is_running, owner_of
+from meshd.features.services.compose.declarations import Declarations, compose_service_of, is_running
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import labelspec, lanspec, records, spec
 from meshd.features.services.model.labelspec import LABEL
-from meshd.features.services.model.records import Source
+from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, Settings
 from meshd.features.services.model.table import ServiceId, declared_name
 from meshd.features.services.trust import state_is_current
@@ -79,7 +79,7 @@ class DeclaredServices:
 
     async def _apply_labels(self, id_: ServiceId) -> bool:
         """Apply one service's labels, and note any problem. Return False if it must be tried again."""
-        declarers = self._declarations.declarers(id_)
+        declarers = self._declarations.declaring_endpoints(id_)
         if not declarers:
             return await self._remove_if_dropped(id_)
         networks = self._cluster.networks
@@ -87,7 +87,7 @@ class DeclaredServices:
         if network not in networks or networks[network].removing:
             return False
         name = f"{networks.display_name(network)}/{declared_name(declarers[0])}"
-        if alarm := await self._review(id_, name, declarers):
+        if alarm := await self._apply_labels_if_allowed(id_, name, declarers):
             self._problems[id_] = name, alarm
         return alarm is None
 
@@ -98,7 +98,9 @@ class DeclaredServices:
         also = f" (also not applied: the labels of {text_first([name for name, _ in others], NAMED_MAX)})"
         return NOT_APPLIED(first.summary + also * bool(others), first.hint, remedy=first.remedy)
 
-    async def _review(self, id_: ServiceId, name: str, declarers: Sequence[Endpoint]) -> Alarm | None:
+    async def _apply_labels_if_allowed(
+        self, id_: ServiceId, name: str, declarers: Sequence[Endpoint]
+    ) -> Alarm | None:
         """Apply one service's labels if this host may. Return the reason why they are not in effect."""
         newest = declarers[-1]
         where = f"the label {LABEL} of container {newest.name}"
@@ -110,12 +112,13 @@ class DeclaredServices:
         if self._any_local(declarers):
             failure = f"cannot {'update' if id_ in self._table else 'create'} service {declared_name(newest)}"
             try:
-                await self._write(id_, declarers, wanted)
+                await self._create_or_update_service(id_, declarers, wanted)
             except MeshdError as error:
                 return NOT_APPLIED(f"{where} {failure}: {error.what}", RETRYING)
         shown = [f"{self._describe_location(each)} has {text!r}" for text, each in by_label.items()]
         shown += (
-            f"{self._describe_location(each)} has none" for each in self._declarations.unlabelled(id_)[:1]
+            f"{self._describe_location(each)} has none"
+            for each in self._declarations.unlabelled_endpoints(id_)[:1]
         )
         if len(shown) > 1:
             listed = text_first(shown, NAMED_MAX)
@@ -124,7 +127,11 @@ class DeclaredServices:
                 "give them the same label, and recreate or remove the outdated containers",
             )
         service = self._table.get(id_)
-        if service is None or labelspec.text_of(service) in wanted or not (why := self._why_locked(id_)):
+        if (
+            service is None
+            or labelspec.label_for_service(service) in wanted
+            or not (why := self._why_locked(id_))
+        ):
             return None  # the label is in effect, or a container's host applies it or reports why it cannot
         remedy = shell.meshctl("service", "update", name, *labelspec.update_flags(service, *wanted.values()))
         return NOT_APPLIED(f"{where} differs from service {name}, {why}", "to apply the label", remedy=remedy)
@@ -134,7 +141,7 @@ class DeclaredServices:
         service = self._table[id_]
         if not service.label:
             return "which was created by hand" if service.manual else "which an earlier meshd version created"
-        if not labelspec.follows_label(service):
+        if not labelspec.is_managed_by_label(service):
             return "which was changed by hand"
         if unread := self._declarations.unread(id_):
             return (
@@ -149,27 +156,27 @@ class DeclaredServices:
     def _any_local(self, endpoints: Iterable[Endpoint]) -> bool:
         return any(each.host == self._cluster.me for each in endpoints)
 
-    async def _write(
+    async def _create_or_update_service(
         self, id_: ServiceId, declarers: Sequence[Endpoint], wanted: dict[str, Settings]
     ) -> None:
         """Create, adopt or update a service, given the settings of each of its labels. Raises MeshdError."""
         newest = declarers[-1]
         agreed = len(wanted) == 1
         name = declared_name(newest)
-        owner = owner_of(newest)
+        owner = compose_service_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
         settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
-        source = Source(labelspec.text(name, settings), owner)
+        source = SettingsSource(labelspec.text(name, settings), owner)
         service = self._table.get(id_)
         if service is None:
             await self._free_ports(settings, owner)
             request = ServiceRequest(text_id(newest.network), name, **settings._asdict())
             await manage.create(self._ctx, request, source)
-        elif (current := labelspec.text_of(service)) in wanted:
-            is_marked = service.label == current and service.owner in map(owner_of, declarers)
-            if not is_marked and (agreed if service.label else self._adoptable(id_)):
+        elif (current := labelspec.label_for_service(service)) in wanted:
+            is_marked = service.label == current and service.owner in map(compose_service_of, declarers)
+            if not is_marked and (agreed if service.label else self._is_adoptable(id_)):
                 await manage.apply_label(
-                    self._ctx, service, spec.settings_of(service), Source(current, owner)
+                    self._ctx, service, spec.settings_of(service), SettingsSource(current, owner)
                 )
         elif agreed and not self._why_locked(id_):
             await self._free_ports(settings, owner)
@@ -179,10 +186,10 @@ class DeclaredServices:
                 raise  # a mistyped address must not take the working one away
             except Conflict:
                 # A new host port is in use. Close the dropped ones anyway: another label may wait for them.
-                await self._narrow(service, settings)
+                await self._close_undeclared_ports(service, settings)
                 raise
 
-    def _adoptable(self, id_: ServiceId) -> bool:
+    def _is_adoptable(self, id_: ServiceId) -> bool:
         """Return whether a service that equals a label may have been created from it by an earlier version.
 
         Only a Docker container can have the label, so any other backend shows that an operator was at work.
@@ -197,7 +204,7 @@ class DeclaredServices:
 
         The service could never get a backend again, and its name would hide the containers' own.
         """
-        if self._any_local(self._declarations.unlabelled(id_)) and not self._why_locked(id_):
+        if self._any_local(self._declarations.unlabelled_endpoints(id_)) and not self._why_locked(id_):
             try:
                 await manage.remove(self._ctx, text_id(id_))
             except MeshdError:  # meanwhile, the alarm no-backends reports the service
@@ -216,10 +223,12 @@ class DeclaredServices:
                 continue
             theirs = portranges.parse_known(other.published)
             kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
-            if len(kept) < len(theirs) and not (self._declarations.declarers(id_) or self._why_locked(id_)):
-                await self._narrow(other, spec.settings_of(other)._replace(published=kept))
+            if len(kept) < len(theirs) and not (
+                self._declarations.declaring_endpoints(id_) or self._why_locked(id_)
+            ):
+                await self._close_undeclared_ports(other, spec.settings_of(other)._replace(published=kept))
 
-    async def _narrow(self, service: Service, allowed: Settings) -> None:
+    async def _close_undeclared_ports(self, service: Service, allowed: Settings) -> None:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
         if (settings := _with_common_ports(spec.settings_of(service), allowed)) != spec.settings_of(service):
             source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
@@ -232,6 +241,6 @@ def _with_common_ports(settings: Settings, *others: Settings) -> Settings:
     addresses = (each for each in settings.lan_addresses if all(each in one.lan_addresses for one in others))
     return settings._replace(
         published=published,
-        lan_addresses=lanspec.with_ports(addresses, published),
+        lan_addresses=lanspec.addresses_with_open_ports(addresses, published),
         https=tuple(each for each in settings.https if all(each in one.https for one in others)),
     )

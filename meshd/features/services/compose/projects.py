@@ -23,7 +23,7 @@ SHARED_NAME = AlarmKind("compose-projects", check="services")
 NAMED_MAX = 5  # limit on the projects, and on the further names, that the alarm lists
 
 
-class _Claim(NamedTuple):
+class _ServiceNameClaim(NamedTuple):
     """A container's use of its Compose service's name."""
 
     network: NetworkId
@@ -32,14 +32,14 @@ class _Claim(NamedTuple):
     renamed: bool  # it has a service label, so callers have another name for it
 
 
-class Projects:
+class ProjectNameConflicts:
     """Finds the names that lead to containers of more than one Compose project."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable) -> None:
         self._cluster = cluster
         self._table = table
         # Names are keyed by the id that a service of that name has or would have.
-        self._claims: dict[ServiceId, Counter[_Claim]] = {}
+        self._claims: dict[ServiceId, Counter[_ServiceNameClaim]] = {}
         self._due: set[ServiceId] = set()
         self._shared: dict[ServiceId, tuple[str, list[str]]] = {}  # NETWORK/NAME, and the projects
         table.listeners.append(self._due.add)
@@ -47,7 +47,7 @@ class Projects:
     def index(self, change: Change) -> None:
         """Count a changed endpoint's claim."""
         for body, step in ((change.former, -1), (change.body, 1)):
-            if isinstance(body, Endpoint) and body.labels and (claim := _claim(body)):
+            if isinstance(body, Endpoint) and body.labels and (claim := _name_claim_of(body)):
                 self._due.add(id_ := service_id(claim.network, claim.name))
                 claims = self._claims.setdefault(id_, Counter())
                 claims[claim] += step
@@ -62,7 +62,7 @@ class Projects:
             id_ = self._due.pop()
             self._shared.pop(id_, None)
             if (
-                len(claims := self._claimants(id_)) > 1
+                len(claims := self._claims_on_name(id_)) > 1
                 and len(projects := {each.project for each in claims}) > 1
             ):
                 network, name, *_ = claims[0]
@@ -70,7 +70,7 @@ class Projects:
             await trio.lowlevel.checkpoint()
         self._cluster.alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
 
-    def _claimants(self, id_: ServiceId) -> list[_Claim]:
+    def _claims_on_name(self, id_: ServiceId) -> list[_ServiceNameClaim]:
         service = self._table.get(id_)
         if service is None:
             claims = [*self._claims.get(id_, ())]
@@ -78,8 +78,10 @@ class Projects:
         if service.selector:  # the operator has chosen the backends
             return []
         running = (each.endpoint for each in self._table.backends(id_) if is_running(each.endpoint))
-        projects = {compose.origin(each.labels).project for each in running} - {""}
-        return [_Claim(service.network, service.name, project, renamed=False) for project in projects]
+        projects = {compose.identity_from_labels(each.labels).project for each in running} - {""}
+        return [
+            _ServiceNameClaim(service.network, service.name, project, renamed=False) for project in projects
+        ]
 
     def _alarm(self) -> Alarm:
         first, *others = sorted(self._shared, key=lambda id_: (id_ not in self._table, self._shared[id_]))
@@ -97,8 +99,8 @@ class Projects:
         )
 
 
-def _claim(endpoint: Endpoint) -> _Claim | None:
-    project, service, one_off = compose.origin(endpoint.labels)
+def _name_claim_of(endpoint: Endpoint) -> _ServiceNameClaim | None:
+    project, service, one_off = compose.identity_from_labels(endpoint.labels)
     if not project or one_off or not is_running(endpoint) or service.lower() not in names_of(endpoint):
         return None
-    return _Claim(endpoint.network, service.lower(), project, bool(endpoint.declares))
+    return _ServiceNameClaim(endpoint.network, service.lower(), project, bool(endpoint.declares))

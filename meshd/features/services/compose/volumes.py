@@ -10,7 +10,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state.labels import CONTAINER_PREFIX
 from meshd.core.state.store import Change
-from meshd.features.services.compose.declarations import is_running, owner_of
+from meshd.features.services.compose.declarations import compose_service_of, is_running
 from meshd.model import Endpoint, EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
@@ -32,7 +32,7 @@ def holds_data(path: str, *, bind: bool) -> bool:
     return not _NO_DATA.match(path) and (not bind or bool(_DATA.fullmatch(path)))
 
 
-class Volumes:
+class SplitVolumeWatch:
     """Finds the Compose services whose containers have volumes on more than one host."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -44,7 +44,7 @@ class Volumes:
     def index(self, change: Change) -> None:
         """Update the lookup table for a changed endpoint record."""
         for body, present in ((change.former, False), (change.body, True)):
-            if isinstance(body, Endpoint) and body.volume and (owner := owner_of(body)):
+            if isinstance(body, Endpoint) and body.volume and (owner := compose_service_of(body)):
                 self._due.add(key := (owner, body.network))
                 containers = self._containers.setdefault(key, {})
                 containers.pop(change.key.id, None)

@@ -20,7 +20,7 @@ PAUSE_S = 0.5
 OFF_MISSES = 2  # consecutive unanswered probes after which a machine counts as off
 
 
-class Absence:
+class AbsentHostTracker:
     """Tells the service table and the name server which hosts have failed, stopped or shut down."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, directory: Directory) -> None:
@@ -38,7 +38,7 @@ class Absence:
         down = item is not None and item.version.counter != Rank.ALIVE and host != self._cluster.me
         if down != (host in self._failed):
             self._failed ^= {host}
-            self._table.set_failed(self._failed | self._off)
+            self._table.set_failed_hosts(self._failed | self._off)
 
     def restarting(self, event: swim.MemberRestarting) -> None:
         """Watch a host that has announced a restart, if it has endpoints."""
@@ -49,17 +49,17 @@ class Absence:
     async def _watch(self, host: HostId) -> None:
         misses, can_probe = 0, self._can_probe(host)  # later, the stop itself makes streams fail
         await trio.sleep(PAUSE_S)
-        self._table.set_stopped(self._stopped)
+        self._table.set_stopped_hosts(self._stopped)
         while self._is_stopped(host):
             # A machine stays off even if it answers again, because it has booted without its containers.
             if can_probe and host not in self._off:
                 misses = 0 if await self._cluster.peers.is_running(host) else misses + 1
                 if misses >= OFF_MISSES and self._is_stopped(host):
-                    self._set_off(self._off | {host})
+                    self._set_shut_down_hosts(self._off | {host})
             await trio.sleep(PAUSE_S)
         self._stopped.discard(host)
-        self._table.set_stopped(self._stopped)
-        self._set_off(self._off - {host})
+        self._table.set_stopped_hosts(self._stopped)
+        self._set_shut_down_hosts(self._off - {host})
 
     def _is_stopped(self, host: HostId) -> bool:
         """Return whether a host has neither returned nor failed since it announced a restart."""
@@ -71,8 +71,8 @@ class Absence:
         is_blocked = self._cluster.peers.streams.failures.get(host, 0) >= TCP_FAILURES
         return not is_blocked and host not in self._cluster.node.routes.topology.indirect
 
-    def _set_off(self, hosts: set[HostId]) -> None:
+    def _set_shut_down_hosts(self, hosts: set[HostId]) -> None:
         if hosts != self._off:
             self._off = hosts
-            self._table.set_failed(self._failed | hosts)
-            self._directory.set_off(hosts)
+            self._table.set_failed_hosts(self._failed | hosts)
+            self._directory.set_shut_down_hosts(hosts)

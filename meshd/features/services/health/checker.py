@@ -39,7 +39,7 @@ Checks = Mapping[str, Check]
 
 
 @dataclass
-class _Job:
+class _HealthCheckJob:
     """One health check of one endpoint."""
 
     endpoint: EndpointId
@@ -108,18 +108,22 @@ class Checker:
                 endpoint = self._cluster.endpoints.get(id_)
                 for check in set(checks.values()) if endpoint else ():  # services share an equal check
                     services = frozenset(name for name in checks if checks[name] == check)
-                    job = _Job(id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:]))
+                    job = _HealthCheckJob(
+                        id_, check, services, is_dual_stack=bool(endpoint and endpoint.ips[1:])
+                    )
                     nursery.start_soon(self._run_repeatedly, job, False)
                     if job.is_dual_stack:
                         nursery.start_soon(self._run_repeatedly, job, True)
                 while True:
-                    if await self._write(id_, partial(checkresults.keep_only, {*checks})):
+                    if await self._update_endpoint_record(
+                        id_, partial(checkresults.keep_results_for, {*checks})
+                    ):
                         break
                     await trio.sleep(REWRITE_S)
             if not scope.cancel_called:
                 del self._running[id_]
 
-    async def _run_repeatedly(self, job: _Job, second: bool) -> None:
+    async def _run_repeatedly(self, job: _HealthCheckJob, second: bool) -> None:
         """Keep running a check at the endpoint's first address, or at its ``second`` one."""
         check = job.check
         quick = False
@@ -146,7 +150,7 @@ class Checker:
                 if runs and hurries and 0 < verdict.failures < check.failures:
                     pause = RETRY_S
                 elif runs and verdict.result is not Result.UNCHECKED:
-                    while not await self._record(job, second, verdict.result, failure):
+                    while not await self._record_check_result(job, second, verdict.result, failure):
                         if trio.current_time() + REWRITE_S >= began + pause:
                             break
                         await trio.sleep(REWRITE_S)
@@ -156,13 +160,13 @@ class Checker:
             if not second:
                 self.failures.pop((job.endpoint, check), None)
 
-    def _recorded_result(self, job: _Job, version: int) -> Result:
+    def _recorded_result(self, job: _HealthCheckJob, version: int) -> Result:
         """Return the recorded result that all of a check's services share, or else UNCHECKED."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
         found = {checkresults.result(endpoint, name, version) for name in job.services} if endpoint else set()
         return found.pop() if len(found) == 1 else Result.UNCHECKED
 
-    async def _attempt(self, job: _Job, second: bool, *, overlap: bool) -> list[str]:
+    async def _attempt(self, job: _HealthCheckJob, second: bool, *, overlap: bool) -> list[str]:
         """Run a health check, and return the result of each run: "" if it passed, or else the reason.
 
         With ``overlap``, a second run starts in parallel if the first is slow. That finds a hung backend
@@ -185,7 +189,7 @@ class Checker:
             waiting.cancel()
         return [each for each in results if each is not None]
 
-    async def _probe(self, job: _Job, second: bool) -> str | None:
+    async def _probe(self, job: _HealthCheckJob, second: bool) -> str | None:
         """Return why the check fails, "" if it passes, or None if it could not be run."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
         network = self._cluster.networks.get(endpoint.network) if endpoint is not None else None
@@ -199,11 +203,13 @@ class Checker:
             return None  # it would come from the host's own address, which network policy may deny
         try:
             return await probe.probe(probe.route_to(network, endpoint, own, second=second), job.check)
-        except probe.NotRun as error:
+        except probe.CheckNotStarted as error:
             log.warning("health check not run", endpoint=endpoint.name, error=str(error), seldom=True)
             return None
 
-    async def _record(self, job: _Job, second: bool, result: Result, failure: str) -> bool:
+    async def _record_check_result(
+        self, job: _HealthCheckJob, second: bool, result: Result, failure: str
+    ) -> bool:
         """Write a result into the endpoint's record if it is new. Return False if that should be retried."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
         if endpoint is None:
@@ -215,14 +221,16 @@ class Checker:
             self.failures[job.endpoint, job.check] = failure
         if all(self._recorded_result(job, version) is result for version in versions):
             return True
-        if not await self._write(job.endpoint, partial(_with_result, job.services, versions, result)):
+        if not await self._update_endpoint_record(
+            job.endpoint, partial(_with_result, job.services, versions, result)
+        ):
             return False
         address = text_ip(endpoint.ips[-1 if second else 0])
         fields = {"endpoint": endpoint.name, "address": address, "check": str(job.check)}
         log.info("health changed", **fields, result=failure or "passes")
         return True
 
-    async def _write(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
+    async def _update_endpoint_record(self, id_: EndpointId, change: Callable[[Endpoint], Endpoint]) -> bool:
         """Change the endpoint's record. Return False if that failed and should be retried."""
         if not state_is_current(self._cluster):
             # This host's records may be outdated, for example after a restore from a backup. Writing an

@@ -11,7 +11,7 @@ import structlog
 import trio
 
 from meshd.core.plan import names
-from meshd.core.state.readiness import Link
+from meshd.core.state.readiness import InterfaceState
 from meshd.errors import MeshdError
 from meshd.features.endpoints import amend
 from meshd.features.services.trust import state_is_current
@@ -68,16 +68,23 @@ class LinkWatch:
             return False
         # Only the reconciler can tell that a device is gone, because it also finds a renamed one.
         missing = cluster.reconciler.missing()
-        links = {id_: Link.GONE for port, id_ in ports.items() if port not in lost and id_ in missing}
-        links |= {ports[port]: Link.DOWN if is_lost else Link.FINE for port, is_lost in lost.items()}
+        links = {
+            id_: InterfaceState.GONE for port, id_ in ports.items() if port not in lost and id_ in missing
+        }
+        links |= {
+            ports[port]: InterfaceState.DOWN if is_lost else InterfaceState.FINE
+            for port, is_lost in lost.items()
+        }
         failed: list[EndpointId] = []
         async with trio.open_nursery() as nursery:
             for id_, link in links.items():
                 if id_ in cluster.endpoints and cluster.endpoints[id_].link != link:
-                    nursery.start_soon(self._write, id_, link, failed)
+                    nursery.start_soon(self._write_link_state, id_, link, failed)
         return not failed
 
-    async def _write(self, id_: EndpointId, link: Link, failed: list[EndpointId]) -> None:
+    async def _write_link_state(
+        self, id_: EndpointId, link: InterfaceState, failed: list[EndpointId]
+    ) -> None:
         if not state_is_current(self._cluster):
             failed.append(id_)
             return

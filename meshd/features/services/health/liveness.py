@@ -17,9 +17,9 @@ from meshd.core.plan import names, tunnel
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.firewall import FRAME_TYPE, link_local
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.service_devices import Served, entry_mac
+from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.state.networks.encrypted import is_encrypted
-from meshd.core.state.readiness import Silence
+from meshd.core.state.readiness import ProbeSilenceLevel
 from meshd.errors import KernelError
 from meshd.features.monitor import frames
 from meshd.features.services.model.table import ServiceTable
@@ -60,7 +60,7 @@ def probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
 
 
 @dataclass
-class _Probed:
+class _BackendProbeState:
     """The results of probing one backend."""
 
     frames: int = 0  # the kernel's count of the backend's frames, when it was last read
@@ -68,20 +68,20 @@ class _Probed:
     due: int = 0  # the round in which the backend is probed next
 
     @property
-    def silence(self) -> Silence | None:
+    def silence(self) -> ProbeSilenceLevel | None:
         if self.misses < BRIEF_MISSES:
             return None
-        return Silence.BRIEF if self.misses < LASTING_MISSES else Silence.LASTING
+        return ProbeSilenceLevel.BRIEF if self.misses < LASTING_MISSES else ProbeSilenceLevel.LASTING
 
 
 class Liveness:
     """Probes the backends that are in doubt, and tells the service table which of them are silent."""
 
-    def __init__(self, cluster: Cluster, served: Served, table: ServiceTable) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex, table: ServiceTable) -> None:
         self._served = served
         self._cluster = cluster
         self._table = table
-        self._probed: dict[EndpointId, _Probed] = {}
+        self._probed: dict[EndpointId, _BackendProbeState] = {}
         self._round = 0
         self._changed = trio.Event()
         sets = {
@@ -105,9 +105,11 @@ class Liveness:
                 for id_, each in self._table.doubtful_backends().items()
                 if self._may_have_connections(each.network)
             }
-            self._probed = {id_: self._probed.get(id_) or _Probed(due=self._round) for id_ in doubted}
+            self._probed = {
+                id_: self._probed.get(id_) or _BackendProbeState(due=self._round) for id_ in doubted
+            }
             self.ruleset.put(None, {self.ruleset.key("doubted", each.mac): b"" for each in doubted.values()})
-            self._report()
+            self._report_silent_backends()
             if not doubted:
                 await self._changed.wait()
             while not self._changed.is_set():
@@ -138,8 +140,10 @@ class Liveness:
         for id_ in due:
             probed[id_].due = self._round + SETTLED_EVERY
         await reconciler.settled()
-        sources = {network: self._sources(network) for network in {doubted[id_].network for id_ in due}}
-        sent = [id_ for id_ in due if self._send(doubted[id_], sources[doubted[id_].network])]
+        sources = {
+            network: self._probe_source_macs(network) for network in {doubted[id_].network for id_ in due}
+        }
+        sent = [id_ for id_ in due if self._send_probes(doubted[id_], sources[doubted[id_].network])]
         await trio.sleep(ROUND_S * self._cluster.node.slowdown)
         if not sent or self.ruleset.error is not None:
             return
@@ -157,9 +161,9 @@ class Liveness:
             each.frames = count
             if 0 < each.misses < LASTING_MISSES:
                 each.due = self._round
-        self._report()
+        self._report_silent_backends()
 
-    def _sources(self, network: NetworkId) -> list[bytes]:
+    def _probe_source_macs(self, network: NetworkId) -> list[bytes]:
         """Return the MACs to probe from: those that other hosts most likely have in their FDBs.
 
         A host without a daemon has not learnt of this host's newer endpoints, so the oldest is used.
@@ -168,9 +172,9 @@ class Liveness:
         local = (cluster.endpoints[id_] for id_ in cluster.endpoints.at(network, cluster.me))
         oldest = min(local, key=lambda each: each.created_ms, default=None)
         found = [] if oldest is None else [oldest.mac]
-        return [*found, entry_mac(cluster.me)] if self._served.networks.get(network) else found
+        return [*found, forwarding_source_mac(cluster.me)] if self._served.networks.get(network) else found
 
-    def _send(self, backend: Endpoint, sources: list[bytes]) -> bool:
+    def _send_probes(self, backend: Endpoint, sources: list[bytes]) -> bool:
         """Probe each of a backend's addresses. Return whether a missing answer would count as silence."""
         cluster = self._cluster
         ends = (self._cluster.me, backend.host)
@@ -192,5 +196,7 @@ class Liveness:
             return error.errno not in _NOT_SENT
         return True
 
-    def _report(self) -> None:
-        self._table.set_silent({id_: each.silence for id_, each in self._probed.items() if each.silence})
+    def _report_silent_backends(self) -> None:
+        self._table.set_silent_backends(
+            {id_: each.silence for id_, each in self._probed.items() if each.silence}
+        )

@@ -47,7 +47,10 @@ class _Faults:
         self._backends = {id_: trouble for id_, trouble in troubles.items() if not trouble.is_over}
         is_up = any(
             each.state == "ready"
-            or (_is_busy(service, each) and not troubles.get(each.id, FaultHistory()).lasting)
+            or (
+                _is_serving_despite_timeouts(service, each)
+                and not troubles.get(each.id, FaultHistory()).lasting
+            )
             for each in backends
         )
         self.review_at = min((*times, self.outage.update(now, present=not is_up)))
@@ -78,9 +81,9 @@ class Monitor:
         self._faults: dict[ServiceId, _Faults] = {}  # only for services that had a fault recently
         self._due = set(table)
         self._wake = trio.Event()
-        table.listeners.append(self._changed)
+        table.listeners.append(self._schedule_recount)
 
-    def _changed(self, id_: ServiceId) -> None:
+    def _schedule_recount(self, id_: ServiceId) -> None:
         self._due.add(id_)
         self._wake.set()
 
@@ -91,7 +94,7 @@ class Monitor:
             self._due.update(id_ for id_, faults in self._faults.items() if faults.review_at <= now)
             due, self._due, self._wake = self._due, set(), trio.Event()
             for number, id_ in enumerate(due, 1):
-                self._recount(id_)
+                self._recount_backends(id_)
                 if number % COUNTED_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
             self._update_alarms()
@@ -99,7 +102,7 @@ class Monitor:
                 await self._wake.wait()
             await trio.sleep(BATCH_S)
 
-    def _recount(self, id_: ServiceId) -> None:
+    def _recount_backends(self, id_: ServiceId) -> None:
         is_known = self._counts.pop(id_, None) is not None
         faults = self._faults.pop(id_, None) or _Faults()
         if id_ not in self._table:
@@ -109,7 +112,7 @@ class Monitor:
         was_down = faults.is_down
         counts = self._counts[id_] = Counter(ready=0)
         counts.update(backend.state for backend in backends)
-        if elsewhere := self._at_other_sites(service):
+        if elsewhere := self._hosts_at_other_sites(service):
             backends = [each for each in backends if each.endpoint.host not in elsewhere]
             if counts.total() and not backends:
                 return
@@ -120,7 +123,7 @@ class Monitor:
             fields = self._fields(id_, service)
             self._cluster.events.publish("service-down" if faults.is_down else "service-up", **fields)
 
-    def _at_other_sites(self, service: Service) -> frozenset[HostId]:
+    def _hosts_at_other_sites(self, service: Service) -> frozenset[HostId]:
         """Return the hosts that a service's network cannot reach from here. Their own site reports faults."""
         network = self._cluster.networks.get(service.network)
         return (
@@ -136,7 +139,7 @@ class Monitor:
         for id_, faults in self._faults.items():
             if id_ not in self._table:
                 continue
-            name = "/".join(self._names(self._table[id_]))
+            name = "/".join(self._network_and_service_names(self._table[id_]))
             if faults.outage.flapping:
                 flapping.append(name)
             elif faults.outage.present:
@@ -145,7 +148,7 @@ class Monitor:
                 partial[name] = faults.lost, self._counts[id_].total()
         self._report_down(sorted(down), "")
         self._report_down(sorted(flapping), "repeatedly")
-        self._cluster.alarms.update(LOST_BACKENDS, _lost_alarm(partial) if partial else None)
+        self._cluster.alarms.update(LOST_BACKENDS, _lost_backends_alarm(partial) if partial else None)
 
     def _report_down(self, names: Sequence[str], how: str) -> None:
         if not names:
@@ -159,7 +162,7 @@ class Monitor:
     def backends(self) -> dict[tuple[str, str, str], int]:
         """Return the backend counts by network, service and state. Zeros are omitted except for "ready"."""
         return {
-            (*self._names(self._table[id_]), state): count
+            (*self._network_and_service_names(self._table[id_]), state): count
             for id_, counts in self._counts.items()
             if id_ in self._table
             for state, count in counts.items()
@@ -182,20 +185,20 @@ class Monitor:
         before = change.former
         after = change.body
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
-            state, reason = readiness.overall(after)
-            if state != readiness.overall(before).state:
+            state, reason = readiness.overall_readiness(after)
+            if state != readiness.overall_readiness(before).state:
                 fields = endpoint_fields(self._cluster, change.key.id, after)
                 self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
-    def _names(self, service: Service) -> tuple[str, str]:
+    def _network_and_service_names(self, service: Service) -> tuple[str, str]:
         return self._cluster.networks.display_name(service.network) or text_id(service.network), service.name
 
     def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
-        network, name = self._names(service)
+        network, name = self._network_and_service_names(service)
         return {"id": text_id(id_), "network": network, "name": name, "ips": [*map(text_ip, service.ips)]}
 
 
-def _lost_alarm(partial: Mapping[str, tuple[int, int]]) -> Alarm:
+def _lost_backends_alarm(partial: Mapping[str, tuple[int, int]]) -> Alarm:
     """Describe the services that have lost backends, given each one's lost and total backends."""
     first, *others = sorted(partial)
     lost, total = partial[first]
@@ -222,6 +225,6 @@ def _out_of_service(service: Service, backends: Sequence[Backend]) -> Iterator[E
             yield each.id
 
 
-def _is_busy(service: Service, backend: Backend) -> bool:
+def _is_serving_despite_timeouts(service: Service, backend: Backend) -> bool:
     """Return whether a backend still gets connections although its checks time out."""
     return backend.active and checkresults.result(backend.endpoint, service.name) is Result.SLOW

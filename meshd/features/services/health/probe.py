@@ -33,7 +33,7 @@ class Route(NamedTuple):
     device: str  # the device that the socket is bound to; "" for none
 
 
-class NotRun(Exception):
+class CheckNotStarted(Exception):
     """This host could not start the check, which says nothing about the endpoint's health."""
 
 
@@ -65,11 +65,11 @@ def route_to(
 
 
 async def probe(route: Route, check: Check) -> str:
-    """Return why the endpoint fails the check, or "" if it passes. Raises NotRun."""
+    """Return why the endpoint fails the check, or "" if it passes. Raises CheckNotStarted."""
     with await _socket(route) as sock:
         deadline = trio.current_time() + check.timeout_s
         failure = await _run(sock, route, check, deadline)
-        await _finish(sock, 0 if isinstance(failure, TimedOut) else CLOSE_S)
+        await _close_gracefully(sock, 0 if isinstance(failure, TimedOut) else CLOSE_S)
     return failure
 
 
@@ -89,7 +89,7 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
             if check.tls:
                 name = check.host.partition(":")[0].encode() or None
                 stream = trio.SSLStream(stream, _tls(), server_hostname=name, https_compatible=True)
-            failure = await _get(stream, Address(route.address, check.port), check)
+            failure = await _run_http_check(stream, Address(route.address, check.port), check)
         except OSError as error:
             return connect_failure(check.port, error.errno or 0)
         except trio.BrokenResourceError as error:
@@ -111,7 +111,7 @@ def _tls() -> "ssl.SSLContext":  # quoted, because ssl is loaded on first use (i
     return context
 
 
-async def _finish(sock: trio.socket.SocketType, wait_s: float) -> None:
+async def _close_gracefully(sock: trio.socket.SocketType, wait_s: float) -> None:
     """Shut the connection down, and wait up to ``wait_s`` for the server to close its side.
 
     Network policy recognises health checks by their socket's priority (SO_PRIORITY). Packets that the kernel
@@ -135,12 +135,14 @@ async def _socket(route: Route) -> trio.socket.SocketType:
         if sock is not None:
             sock.close()
         if isinstance(error, OSError):
-            raise NotRun(f"from {route.source} on {route.device or 'this host'}: {error.strerror}") from None
+            raise CheckNotStarted(
+                f"from {route.source} on {route.device or 'this host'}: {error.strerror}"
+            ) from None
         raise
     return sock
 
 
-async def _get(stream: trio.abc.Stream, server: Address, check: Check) -> str:
+async def _run_http_check(stream: trio.abc.Stream, server: Address, check: Check) -> str:
     """Send a GET request. Return "" for a status below 400, or else why the check fails."""
     path = check.path
     host = check.host or server

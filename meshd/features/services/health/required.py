@@ -16,17 +16,17 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 
-class _Question(msgspec.Struct, frozen=True):
+class _CheckFailureQuery(msgspec.Struct, frozen=True):
     endpoint: bytes
     service: str
 
 
-QUERY = Query("check-failure", _Question, str, timeout_s=1.0)
+QUERY = Query("check-failure", _CheckFailureQuery, str, timeout_s=1.0)
 
 
 def checks_of(table: ServiceTable, endpoint: EndpointId) -> Checks:
     """Return the checks of the services that select an endpoint."""
-    services = (table[id_] for id_ in table.selecting(endpoint))
+    services = (table[id_] for id_ in table.services_with_backend(endpoint))
     return {service.name: check for service in services if (check := _check_of(service)) is not None}
 
 
@@ -39,24 +39,28 @@ def _check_of(service: Service) -> Check | None:
         check = checkspec.parse(service.check)
     except BadRequest:
         return None
-    port = check.port or spec.check_port(service)
+    port = check.port or spec.default_health_check_port(service)
     return check._replace(port=port) if port else None
 
 
-async def failures(cluster: Cluster, service: Service, backends: Iterable[Backend]) -> dict[EndpointId, str]:
+async def fetch_failure_reasons(
+    cluster: Cluster, service: Service, backends: Iterable[Backend]
+) -> dict[EndpointId, str]:
     """Ask each failing backend's host why the health check fails. Skip hosts that do not answer."""
     hosts = {
         each.id: each.endpoint.host
         for each in backends
         if each.state == "unhealthy" and service.name in checkresults.failed(each.endpoint)
     }
-    found, _ = await queries.gather(
-        hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _Question(id_, service.name))
+    found, _ = await queries.run_queries_concurrently(
+        hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _CheckFailureQuery(id_, service.name))
     )
     return found
 
 
-async def answer(service_table: ServiceTable, checker: Checker, asked: _Question) -> str:
+async def local_failure_reason(
+    service_table: ServiceTable, checker: Checker, asked: _CheckFailureQuery
+) -> str:
     """Return why a local backend failed its last check, or "" if it passed."""
     check = checks_of(service_table, asked.endpoint).get(asked.service)
     return "" if check is None else checker.failures.get((asked.endpoint, check), "")

@@ -6,7 +6,7 @@ A record's check is read by checkspec.py alone, so that it means the same to eve
 import re
 
 from meshd.features.services.model import checkspec
-from meshd.features.services.model.checkspec import Check, invalid
+from meshd.features.services.model.checkspec import Check, invalid_check_error
 
 _ITSELF = ("", "localhost", "127.0.0.1", "0.0.0.0", "[::1]", "[::]")
 _URL = re.compile(r"(tcp|https?)://(\[[0-9a-f:]+\]|[\w.-]*)(?::([0-9]{1,5}))?([/?][^\s\"']*)?", re.IGNORECASE)
@@ -40,22 +40,30 @@ _NOT_IN_PATH = re.compile(r"[\"`]|\$[{(]|\|\||^[^']*'$")
 def read(text: str) -> Check:
     """Parse a health check. Raises BadRequest, with the check in meshd's form if that is evident."""
     if len(text) >= checkspec.CHECK_MAX_CHARS:
-        raise invalid(text, f"shorten it to fewer than {checkspec.CHECK_MAX_CHARS} characters")
+        raise invalid_check_error(text, f"shorten it to fewer than {checkspec.CHECK_MAX_CHARS} characters")
     target, *words = [word.rstrip(",;") for word in text.split()] or [""]
     apart = _JOINED_TO_PATH.sub(r"\1 ", _JOINED.sub(" ", text))
     if len(apart.split()) > len(text.split()):
-        raise invalid(text, f"separate the settings with spaces (a comma in the path is %2C): {apart}")
-    target = _own_form(text, target.partition("#")[0])  # no HTTP client sends a URL's fragment
-    if not checkspec.is_target(target) or (words and ":" not in target and "=" not in words[0]):
-        raise invalid(text, _advice(text))
+        raise invalid_check_error(
+            text, f"separate the settings with spaces (a comma in the path is %2C): {apart}"
+        )
+    target = _normalize_target(text, target.partition("#")[0])  # no HTTP client sends a URL's fragment
+    if not checkspec.is_check_without_settings(target) or (
+        words and ":" not in target and "=" not in words[0]
+    ):
+        raise invalid_check_error(text, _check_syntax_hint(text))
     for word in words:
         if word.partition("=")[0] not in checkspec.SETTINGS and (hint := setting_advice(word)):
-            raise invalid(text, hint)
+            raise invalid_check_error(text, hint)
     check = checkspec.parse(" ".join((target, *words)))
     if _HOST_AS_PATH.fullmatch(target):
-        raise invalid(text, "give no host, and put the port before the path, as in http:8000:/ready")
+        raise invalid_check_error(
+            text, "give no host, and put the port before the path, as in http:8000:/ready"
+        )
     if odd := _NOT_IN_PATH.search(check.path):
-        raise invalid(text, f"remove {odd[0][-1]} from the path, or write it as %{ord(odd[0][-1]):X}")
+        raise invalid_check_error(
+            text, f"remove {odd[0][-1]} from the path, or write it as %{ord(odd[0][-1]):X}"
+        )
     return check
 
 
@@ -69,7 +77,7 @@ def setting_advice(word: str, prefix: str = "") -> str:
     return f"write {prefix}{name}={value[:80] or 'VALUE'}" if name in checkspec.SETTINGS else ""
 
 
-def _own_form(text: str, target: str) -> str:
+def _normalize_target(text: str, target: str) -> str:
     """Rewrite a target that can mean only one thing. Raises BadRequest for a URL that names a host."""
     kind, colon, rest = target.partition(":")
     if port_first := re.fullmatch(r"(?://)?([0-9]+):?(/.*)?", rest):
@@ -80,10 +88,12 @@ def _own_form(text: str, target: str) -> str:
     if usual := _USUAL_PATH.fullmatch(target):
         return usual[1] + usual[2]
     if (url := _URL.fullmatch(target)) is None:
-        raise invalid(text, _advice(text))
+        raise invalid_check_error(text, _check_syntax_hint(text))
     if url[2].lower() not in _ITSELF:
         as_path = "" if url[3] or url[1] == "tcp" else f", or {target.replace('//', '/', 1)} if it is a path"
-        raise invalid(text, f"a check calls each backend, not {url[2]}; write {_from_url(url)}{as_path}")
+        raise invalid_check_error(
+            text, f"a check calls each backend, not {url[2]}; write {_from_url(url)}{as_path}"
+        )
     return _from_url(url)
 
 
@@ -98,7 +108,7 @@ def _from_url(url: re.Match[str]) -> str:
     return ":".join(part for part in (kind, port, path) if part) + named
 
 
-def _advice(text: str) -> str:
+def _check_syntax_hint(text: str) -> str:
     text = text.strip(" '\"")
     if text.lower() in ("none", "no", "off", "false", "disable"):
         return "for no check, leave it out; meshctl service update takes --no-check"
@@ -111,6 +121,6 @@ def _advice(text: str) -> str:
     )
     if parts and any(parts.groups()):
         kind = (parts[1] or ("http" if parts[3] else "tcp")).lower()
-        if checkspec.is_target(meant := ":".join(filter(None, (kind, parts[2], parts[3])))):
+        if checkspec.is_check_without_settings(meant := ":".join(filter(None, (kind, parts[2], parts[3])))):
             return f"write {meant}"
     return checkspec.FORMS

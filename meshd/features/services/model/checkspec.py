@@ -47,53 +47,55 @@ class Check(NamedTuple):
 
     def settings(self) -> dict[str, str]:
         """Return the settings that differ from their defaults."""
-        return {name: value for name, value in _values(self).items() if value != _DEFAULTS[name]}
+        return {name: value for name, value in _formatted_settings(self).items() if value != _DEFAULTS[name]}
 
 
-def _values(check: Check) -> dict[str, str]:
+def _formatted_settings(check: Check) -> dict[str, str]:
     durations = (f"{each:.3f}".rstrip("0").rstrip(".") + "s" for each in (check.timeout_s, check.interval_s))
     return dict(
         zip(SETTINGS, (check.host, *durations, str(check.failures), str(check.successes)), strict=True)
     )
 
 
-_DEFAULTS = _values(Check(0, ""))
+_DEFAULTS = _formatted_settings(Check(0, ""))
 
 
 def parse(text: str) -> Check:
     """Parse a health check as a record stores it; checkinput.py reads a user's. Raises BadRequest."""
     target, *words = text.split(" ")
     found = _FORM.fullmatch(target) if len(text) < CHECK_MAX_CHARS else None
-    if found is None or not is_target(target):
-        raise invalid(text, FORMS)
+    if found is None or not is_check_without_settings(target):
+        raise invalid_check_error(text, FORMS)
     given: dict[str, str] = {}
     for word in filter(None, words):
         name, equals, value = word.partition("=")
         if name not in SETTINGS or not equals or name in given:
             names = ", ".join(SETTINGS)
-            raise invalid(text, f"{word[:40]!r} is unknown or repeated; write NAME=VALUE for any of {names}")
+            raise invalid_check_error(
+                text, f"{word[:40]!r} is unknown or repeated; write NAME=VALUE for any of {names}"
+            )
         given[name] = value
     values = _DEFAULTS | given
     if values["host"] and found[1] == "tcp":
-        raise invalid(text, "only an http or https check has a host")
+        raise invalid_check_error(text, "only an http or https check has a host")
     if values["host"] and not _HOST.fullmatch(values["host"]):
-        raise invalid(text, "write the host as NAME or NAME:PORT, such as shop.example.com")
+        raise invalid_check_error(text, "write the host as NAME or NAME:PORT, such as shop.example.com")
     check = Check(
         port=int(found[2] or 0),
         path=found[3] or ("" if found[1] == "tcp" else "/"),
         tls=found[1] == "https",
         host=values["host"],
-        timeout_s=_seconds(text, "timeout", values["timeout"]),
-        interval_s=_seconds(text, "interval", values["interval"]),
-        failures=_count(text, "failures", values["failures"]),
-        successes=_count(text, "successes", values["successes"]),
+        timeout_s=_parse_duration(text, "timeout", values["timeout"]),
+        interval_s=_parse_duration(text, "interval", values["interval"]),
+        failures=_parse_count(text, "failures", values["failures"]),
+        successes=_parse_count(text, "successes", values["successes"]),
     )
     if len(str(check)) >= CHECK_MAX_CHARS:
-        raise invalid(text, f"shorten it to fewer than {CHECK_MAX_CHARS} characters")
+        raise invalid_check_error(text, f"shorten it to fewer than {CHECK_MAX_CHARS} characters")
     return check
 
 
-def is_target(text: str) -> bool:
+def is_check_without_settings(text: str) -> bool:
     """Return whether a text is a check without settings."""
     found = _FORM.fullmatch(text)
     return found is not None and not (found[1] == "tcp" and found[3]) and 1 <= int(found[2] or 1) <= 65535
@@ -126,21 +128,21 @@ def update_flags(has: str, wanted: str) -> list[str]:
     return [word for key in LABEL_KEYS if before.get(key) != after[key] for word in (f"--{key}", after[key])]
 
 
-def _seconds(text: str, name: str, value: str) -> float:
+def _parse_duration(text: str, name: str, value: str) -> float:
     parts = _DURATION.findall(value)
     ms = round(sum(float(number) * _UNIT_MS[unit] for number, unit in parts))
     is_whole = not _DURATION.sub("", value) and (len(parts) == 1 or all(unit for _, unit in parts))
     if not is_whole or not DURATION_MIN_MS <= ms <= DURATION_MAX_MS:
-        raise invalid(text, f"the {name} is a duration from 100ms to 1h, such as 5s")
+        raise invalid_check_error(text, f"the {name} is a duration from 100ms to 1h, such as 5s")
     return ms / 1000
 
 
-def _count(text: str, name: str, value: str) -> int:
+def _parse_count(text: str, name: str, value: str) -> int:
     if not (value.isascii() and value.isdigit() and 1 <= int(value) <= COUNT_MAX):
-        raise invalid(text, f"{name} is a number from 1 to {COUNT_MAX}")
+        raise invalid_check_error(text, f"{name} is a number from 1 to {COUNT_MAX}")
     return int(value)
 
 
-def invalid(text: str, hint: str) -> BadRequest:
+def invalid_check_error(text: str, hint: str) -> BadRequest:
     """Return the error for a check that is refused."""
     return BadRequest(f"check {text[:80]!r} is not valid", hint)

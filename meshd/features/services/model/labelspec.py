@@ -56,9 +56,11 @@ def parse(text: str, default_name: str) -> Declaration:
         elif value and key in options and (key in REPEATABLE or not options[key]):
             options[key].append(value)
         elif word not in ("affinity", "spread"):
-            raise BadRequest(f"{word[:80]!r} is unknown or repeated", _advice(word, ports, options))
+            raise BadRequest(
+                f"{word[:80]!r} is unknown or repeated", _unknown_word_hint(word, ports, options)
+            )
     if not ports:
-        raise BadRequest("it names no port", portadvice.advice(text) or f"write {FORM}")
+        raise BadRequest("it names no port", portadvice.port_syntax_hint(text) or f"write {FORM}")
     if not name:
         raise BadRequest("it names no service", "outside Compose, start the label with the service's name")
     wanted = Settings(
@@ -87,22 +89,26 @@ def _check_is_name(word: str, ports: list[str], default_name: str) -> None:
             raise BadRequest(what, f"write {meant}; for a service of that name, write {word} {bare}/tcp")
 
 
-def _advice(word: str, ports: list[str], options: dict[str, list[str]]) -> str:
+def _unknown_word_hint(word: str, ports: list[str], options: dict[str, list[str]]) -> str:
     """Say what to write instead of an unknown word, given the ports and options before it."""
     key, _, value = word[:80].partition("=")
     if word.lower() in _PROTOCOLS:
         return f"write {ports[-1][:80].partition('/')[0] if ports else 'PORT'}/{word.lower()}"
     if (switch := key.lower().removeprefix("session")) in ("affinity", "spread"):
         return f"write just {switch} to turn it on, and nothing to leave it off"
-    if "published=" in word and (meant := portadvice.rewritten(word)):
+    if "published=" in word and (meant := portadvice.to_meshd_port_syntax(word)):
         return f"write {meant.partition(':')[2]} publish={meant}"
-    if key in ("port", "ports") and (meant := portadvice.rewritten(value)):
+    if key in ("port", "ports") and (meant := portadvice.to_meshd_port_syntax(value)):
         return f"write just {meant}"
     if options["check"] and (
         word.startswith("/") or re.match(r"(?i)\W*(cmd|curl|wget)", options["check"][0])
     ):
         return "a check is one word and runs no command, as in check=http:8000:/ready"
-    hint = "" if key in options else checkinput.setting_advice(word, "check-") or portadvice.advice(word)
+    hint = (
+        ""
+        if key in options
+        else checkinput.setting_advice(word, "check-") or portadvice.port_syntax_hint(word)
+    )
     return hint or f"write {FORM}"
 
 
@@ -123,17 +129,17 @@ def text(name: str, settings: Settings) -> str:
     return " ".join(words + ["affinity"] * settings.affinity + ["spread"] * settings.spread)
 
 
-def text_of(service: Service) -> str:
+def label_for_service(service: Service) -> str:
     """Return the label that would declare a service as it is now, apart from its selector."""
     return text(service.name, spec.settings_of(service))
 
 
-def follows_label(service: Service) -> bool:
+def is_managed_by_label(service: Service) -> bool:
     """Return whether a label created the service, and nobody has changed it since a label last did.
 
     Comparing the settings also detects a change that was made on a host with an earlier version of meshd.
     """
-    return not service.selector and service.label == text_of(service)
+    return not service.selector and service.label == label_for_service(service)
 
 
 def update_flags(service: Service, wanted: Settings) -> list[str]:

@@ -35,7 +35,7 @@ def all_claims(tables: Tables) -> dict[bytes, dict[HostId, LanClaim]]:
     return found
 
 
-def takes_part(tables: Tables, host: HostId) -> bool:
+def has_current_claims(tables: Tables, host: HostId) -> bool:
     """Return whether a host's daemon is alive and knows LAN addresses, so that its claims are current."""
     member = tables.members[host]
     return member.state is State.ALIVE and not capabilities.is_too_old(member)
@@ -43,7 +43,7 @@ def takes_part(tables: Tables, host: HostId) -> bool:
 
 def holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:
     """Return the host that answers for an address. One without a daemon counts if a probe has found it."""
-    live = {host: claim for host, claim in claims.items() if takes_part(tables, host)}
+    live = {host: claim for host, claim in claims.items() if has_current_claims(tables, host)}
     answers = {claim.answer for claim in live.values()} - {b""}
     holders = [host for host in live if live[host].term]
     holders = holders or [host for host, claim in claims.items() if claim.term and claim.mac in answers]
@@ -52,15 +52,17 @@ def holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:
 
 def describe(tables: Tables, ip: bytes, claims: dict[HostId, LanClaim]) -> LanHolder:
     """Describe the state of an address, given its claims."""
-    live = {host: claim for host, claim in claims.items() if takes_part(tables, host)}
+    live = {host: claim for host, claim in claims.items() if has_current_claims(tables, host)}
     text = text_ip(ip)
     host = holder(tables, claims)
     for one, claim in sorted(live.items()):
         if claim.elsewhere in live:
             name = "" if host is None else tables.host_name(host)
-            return LanHolder(text, name, "two-sites", *two_sites(tables, text, one, claim.elsewhere))
+            return LanHolder(
+                text, name, "two-sites", *explain_site_conflict(tables, text, one, claim.elsewhere)
+            )
     if host is not None:
-        return _held(tables, text, host, live)
+        return _describe_held_address(tables, text, host, live)
     if answer := next((claim.answer for claim in live.values() if claim.answer), b""):
         reason = f"another machine, with the MAC {text_mac(answer)}, uses the address"
         return LanHolder(text, "", "in-use", reason, "remove it from that machine, or choose another address")
@@ -73,7 +75,7 @@ def describe(tables: Tables, ip: bytes, claims: dict[HostId, LanClaim]) -> LanHo
     return LanHolder(text, "", "no-host", reason, "connect a host to that LAN, or choose another address")
 
 
-def two_sites(tables: Tables, text: str, one: HostId, other: HostId) -> tuple[str, str]:
+def explain_site_conflict(tables: Tables, text: str, one: HostId, other: HostId) -> tuple[str, str]:
     """Return the reason and the advice for an address whose subnet two hosts have at different sites."""
     both = f"{tables.host_name(one)} and {tables.host_name(other)}"
     return (
@@ -82,7 +84,9 @@ def two_sites(tables: Tables, text: str, one: HostId, other: HostId) -> tuple[st
     )
 
 
-def _held(tables: Tables, text: str, host: HostId, live: dict[HostId, LanClaim]) -> LanHolder:
+def _describe_held_address(
+    tables: Tables, text: str, host: HostId, live: dict[HostId, LanClaim]
+) -> LanHolder:
     name = tables.host_name(host)
     if host not in live:
         whole = f"{text}/{128 if ':' in text else 32}"

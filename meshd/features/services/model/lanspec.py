@@ -26,7 +26,7 @@ def parse(texts: tuple[str, ...]) -> tuple[str, ...]:
 
 
 @functools.lru_cache(1024)
-def packed(texts: tuple[str, ...]) -> tuple[bytes, ...]:
+def packed_addresses(texts: tuple[str, ...]) -> tuple[bytes, ...]:
     """Pack the addresses in a service's record, skipping any that only a newer meshd can read."""
     found = []
     for text in texts:
@@ -35,7 +35,7 @@ def packed(texts: tuple[str, ...]) -> tuple[bytes, ...]:
     return tuple(found)
 
 
-def with_ports(texts: Iterable[str], published: tuple[str, ...]) -> tuple[str, ...]:
+def addresses_with_open_ports(texts: Iterable[str], published: tuple[str, ...]) -> tuple[str, ...]:
     """Return those addresses on which one of the ``published`` ports is open."""
     ranges = portranges.parse_known(published)
     return tuple(text for text in texts if any(each.has_address(ip_address(text).packed) for each in ranges))
@@ -44,7 +44,7 @@ def with_ports(texts: Iterable[str], published: tuple[str, ...]) -> tuple[str, .
 def check_ports(texts: tuple[str, ...], ports: tuple[str, ...], published: tuple[str, ...]) -> None:
     """Raise BadRequest if no published port is open on one of the addresses."""
     for text in texts:
-        if not with_ports([text], published):
+        if not addresses_with_open_ports([text], published):
             own = portranges.parse_known(ports)[0]
             where = f"[{text}]" if ":" in text else text
             raise BadRequest(

@@ -22,7 +22,7 @@ from meshd.features.services.model.table import service_id
 from meshd.model import Grant, HostId, Item, Kind, Service
 
 
-class Source(NamedTuple):
+class SettingsSource(NamedTuple):
     """Where a service's settings come from. The fields are those of ``Service``."""
 
     label: str = ""
@@ -30,15 +30,15 @@ class Source(NamedTuple):
     manual: bool = False
 
 
-OPERATOR = Source(manual=True)
+OPERATOR = SettingsSource(manual=True)
 
 
-def source_of(service: Service) -> Source:
+def source_of(service: Service) -> SettingsSource:
     """Return where a service's settings come from."""
-    return Source(service.label, service.owner, service.manual)
+    return SettingsSource(service.label, service.owner, service.manual)
 
 
-def reservation(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
+def address_reservation_grant(book: GrantBook, network: bytes, index: int, me: HostId) -> Item:
     """Build the grant that reserves the address number ``index`` for a service.
 
     Raises ValueError unless the host ``me`` owns the address.
@@ -56,32 +56,32 @@ def release(service: Service) -> Item:
 
 def created(service: Service, before: Item | None, random: int) -> Item:
     """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
-    version = edits.service_creation(before, service.creator, service.created_ms, random)
+    version = edits.service_creation_version(before, service.creator, service.created_ms, random)
     kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
     return edits.with_ancestry(
         before, Item(kind, service_id(service.network, service.name), version, service)
     )
 
 
-def updated(
-    item: Item, settings: Settings, me: HostId, source: Source | None = None, *, now_ms: int = 0
+def updated_record(
+    item: Item, settings: Settings, me: HostId, source: SettingsSource | None = None, *, now_ms: int = 0
 ) -> Item:
     """Build the next version of a service's record. Its source stays the same unless one is given."""
     source = source or source_of(body_of(item))
     body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
-    return edits.with_ancestry(item, Item(item.kind, item.id, edits.update(item, me, now_ms), body))
+    return edits.with_ancestry(item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body))
 
 
-def removed(item: Item, me: HostId) -> Item:
+def service_tombstone(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
-    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **Source()._asdict())
+    body = msgspec.structs.replace(body_of(item), **empty._asdict(), **SettingsSource()._asdict())
     return edits.with_ancestry(
-        item, Item(item.kind, item.id, edits.service_removal(item, me), body, dead=True)
+        item, Item(item.kind, item.id, edits.service_removal_version(item, me), body, dead=True)
     )
 
 
-def ended(before: Item | None, after: Item | None) -> Service | None:
+def service_releasing_address(before: Item | None, after: Item | None) -> Service | None:
     """Return the service of the record ``before``, if its successor ``after`` frees the service's address.
 
     That is the case if ``after`` is the service's tombstone, or a later creation of the service. Otherwise

@@ -110,7 +110,7 @@ def parse_settings(
     if not ports:
         raise BadRequest("port: a service needs at least one port", "add one, such as --port 80:8000")
     for each in published:
-        served = {port for part in portranges.to_backends(each, ports) for port in part.ports}
+        served = {port for part in portranges.map_to_backend_ports(each, ports) for port in part.ports}
         if lacking := next((each.target_of(port) for port in each.ports if port not in served), None):
             raise BadRequest(
                 f"publish: {each} leads to port {lacking}/{each.protocol}, which the service lacks",
@@ -130,9 +130,10 @@ def parse_settings(
         )
     lan_addresses = lanspec.parse(wanted.lan_addresses)
     if not interim:
-        lanspec.check_ports(lan_addresses, _texts(ports), _texts(published))
+        lanspec.check_ports(lan_addresses, _format_ports(ports), _format_ports(published))
     return Settings(
-        _texts(ports), selector, _texts(published), str(check or ""), wanted.affinity, https, wanted.spread,
+        _format_ports(ports), selector, _format_ports(published), str(check or ""),
+        wanted.affinity, https, wanted.spread,
         lan_addresses,
     )  # fmt: skip
 
@@ -153,7 +154,7 @@ def check_network(network: Network, settings: Settings) -> None:
         why = f"its {network.driver} endpoints' packets bypass the host"
     elif isolates_ports(network):
         why = "its endpoints are isolated from each other (isolate-ports)"
-    elif network.driver == "overlay" and vips.packed(network):
+    elif network.driver == "overlay" and vips.packed_vips(network):
         why = "its endpoints answer ARP themselves (option vip)"
     elif settings.published and network.internal:
         raise BadRequest(
@@ -199,12 +200,12 @@ def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
     return tuple(PortMap(port, each.target_of(port), each.protocol) for each in ranges for port in each.ports)
 
 
-def check_port(service: Service) -> int | None:
+def default_health_check_port(service: Service) -> int | None:
     """Return the default port of a health check: the backend port of the service's first TCP port."""
     return next((each.target for each in port_maps(service.ports) if each.protocol == "tcp"), None)
 
 
-def _texts(ports: Iterable[PortRange]) -> tuple[str, ...]:
+def _format_ports(ports: Iterable[PortRange]) -> tuple[str, ...]:
     return tuple(map(str, ports))
 
 

@@ -13,7 +13,7 @@ from meshd.core.state import compose, labels, readiness
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.names import names_of
 from meshd.core.state.readiness import Backend as Backend
-from meshd.core.state.readiness import Reach, Silence
+from meshd.core.state.readiness import ProbeSilenceLevel, RemoteReachability
 from meshd.core.state.readiness import State as State
 from meshd.features.services.model.labelspec import UNUSABLE
 from meshd.model import ID_BYTES, Endpoint, EndpointId, HostId, Network, NetworkId, Service
@@ -31,17 +31,19 @@ def service_id(network: NetworkId, name: str) -> ServiceId:
     return hashlib.blake2b(network + name.encode(), digest_size=ID_BYTES, person=b"meshd service").digest()
 
 
-def selects(service: Service, endpoint: Endpoint) -> bool:
+def is_backend_of(service: Service, endpoint: Endpoint) -> bool:
     """Return whether an endpoint is one of the service's backends. A --host-access endpoint never is."""
     if endpoint.network != service.network or endpoint.ifname == names.host(service.network):
         return False
-    if compose.origin(endpoint.labels).one_off:  # it has its service's labels, but runs another command
+    if compose.identity_from_labels(
+        endpoint.labels
+    ).one_off:  # it has its service's labels, but runs another command
         return False
     if service.selector:
         return labels.matches(endpoint.labels, service.selector)
     if service.name not in names_of(endpoint):  # a container has the service that it declares as an alias
         return False
-    return not service.label or declared_name(endpoint) == service.name or may_declare(endpoint)
+    return not service.label or declared_name(endpoint) == service.name or may_have_unrecorded_label(endpoint)
 
 
 def declared_name(endpoint: Endpoint) -> str:
@@ -49,7 +51,7 @@ def declared_name(endpoint: Endpoint) -> str:
     return "" if endpoint.declares in (None, UNUSABLE) else str(endpoint.declares).partition(" ")[0]
 
 
-def may_declare(endpoint: Endpoint) -> bool:
+def may_have_unrecorded_label(endpoint: Endpoint) -> bool:
     """Return whether an earlier version of meshd read the container's label, and so did not record it."""
     is_dockers = endpoint.ifname == labels.DOCKER_IFNAME
     return is_dockers and endpoint.declares is None and not endpoint.labels_pending
@@ -77,8 +79,8 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._backends: dict[ServiceId, dict[EndpointId, Endpoint]] = {}
         self._on_host: dict[HostId, set[EndpointId]] = {}  # the backends on each host
         self._selected_by: dict[EndpointId, set[ServiceId]] = {}
-        self._reach = Reach()
-        self._decided: dict[ServiceId, list[Backend]] = {}  # caches ``backends``
+        self._reach = RemoteReachability()
+        self._decided: dict[ServiceId, list[Backend]] = {}  # caches ``evaluate_backends``
         self.listeners: list[Callable[[ServiceId], None]] = []
         """Called when a service was created, updated or removed, or its backends may have changed."""
 
@@ -99,7 +101,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         """Return a network's services. The caller must not modify the result."""
         return self._records.get(network, {}) if network in self._by_term else {}
 
-    def selecting(self, endpoint: EndpointId) -> Set[ServiceId]:
+    def services_with_backend(self, endpoint: EndpointId) -> Set[ServiceId]:
         """Return the services that have this endpoint as a backend."""
         return self._selected_by.get(endpoint, frozenset())
 
@@ -107,7 +109,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         """Return a copy of every service's backends."""
         return {id_: {*self._backends[id_]} for id_ in self._services}
 
-    def labelled(self, network: NetworkId, label: str) -> list[Endpoint]:
+    def endpoints_with_label(self, network: NetworkId, label: str) -> list[Endpoint]:
         """Return the endpoints that have a label ("key=value"), on a network that has services."""
         return [self._endpoints[id_] for id_ in sorted(self._endpoints_by_term[network].get(label, ()))]
 
@@ -116,14 +118,17 @@ class ServiceTable(Mapping[ServiceId, Service]):
         owner = self._services[id_].owner.partition("/")[0]
         if not project or owner in ("", project):
             return False
-        return all(compose.origin(each.labels).project != project for each in self._backends[id_].values())
+        return all(
+            compose.identity_from_labels(each.labels).project != project
+            for each in self._backends[id_].values()
+        )
 
     def backends(self, id_: ServiceId) -> list[Backend]:
         """Return a service's backends with their states (state/readiness.py), sorted by id."""
         service = self._services[id_]
         if id_ not in self._decided and (network := self._networks.get(service.network)) is not None:
             endpoints = sorted(self._backends[id_].items())
-            self._decided[id_] = readiness.backends(service, network, endpoints, self._reach)
+            self._decided[id_] = readiness.evaluate_backends(service, network, endpoints, self._reach)
         return [*self._decided.get(id_, ())]
 
     def doubtful_backends(self) -> dict[EndpointId, Endpoint]:
@@ -158,45 +163,45 @@ class ServiceTable(Mapping[ServiceId, Service]):
         """Update the services' backends after an endpoint was added, changed or removed."""
         if not self._services:
             return
-        affected = set(self.selecting(id_))
+        affected = set(self.services_with_backend(id_))
         for service in affected:
-            self._deselect(service, id_)
+            self._remove_backend(service, id_)
         if before is not None and before.network in self._by_term:
-            for term in _terms(before):
-                _discard(self._endpoints_by_term[before.network], term, id_)
+            for term in _names_and_labels(before):
+                _discard_from_index(self._endpoints_by_term[before.network], term, id_)
         if after is not None and after.network in self._by_term:
             self._index_endpoint(id_, after)
-            for term in _terms(after):
+            for term in _names_and_labels(after):
                 for service in self._by_term[after.network].get(term, ()):
-                    if selects(self._services[service], after):
-                        self._select(service, id_, after)
-        self._notify(affected | self.selecting(id_))
+                    if is_backend_of(self._services[service], after):
+                        self._add_backend(service, id_, after)
+        self._notify(affected | self.services_with_backend(id_))
 
-    def set_failed(self, hosts: Set[HostId]) -> None:
+    def set_failed_hosts(self, hosts: Set[HostId]) -> None:
         """Set the hosts that are considered failed."""
         changed = self._reach.failed ^ hosts
         self._reach = self._reach._replace(failed=frozenset(hosts))
-        self._notify_hosts(changed)
+        self._notify_services_on_hosts(changed)
 
-    def set_stopped(self, hosts: Set[HostId]) -> None:
+    def set_stopped_hosts(self, hosts: Set[HostId]) -> None:
         """Set the hosts whose daemon has stopped, but which are not considered failed yet."""
         changed = self._reach.stopped ^ hosts
         self._reach = self._reach._replace(stopped=frozenset(hosts))
-        self._notify_hosts(changed)
+        self._notify_services_on_hosts(changed)
 
     def set_broken(self, paths: Set[tuple[HostId, bool]]) -> None:
         """Set the broken data paths, as (host, whether the path is encrypted)."""
         changed = self._reach.broken ^ paths
         self._reach = self._reach._replace(broken=frozenset(paths))
-        self._notify_hosts({host for host, _ in changed})
+        self._notify_services_on_hosts({host for host, _ in changed})
 
-    def set_silent(self, silent: Mapping[EndpointId, Silence]) -> None:
+    def set_silent_backends(self, silent: Mapping[EndpointId, ProbeSilenceLevel]) -> None:
         """Set the doubted backends that do not answer this host's probes."""
         changed = self._reach.silent.items() ^ silent.items()
         self._reach = self._reach._replace(silent=silent)
-        self._notify({service for id_, _ in changed for service in self.selecting(id_)})
+        self._notify({service for id_, _ in changed for service in self.services_with_backend(id_)})
 
-    def _notify_hosts(self, hosts: Iterable[HostId]) -> None:
+    def _notify_services_on_hosts(self, hosts: Iterable[HostId]) -> None:
         endpoints = (id_ for host in hosts for id_ in self._on_host.get(host, ()))
         self._notify({service for id_ in endpoints for service in self._selected_by[id_]})
 
@@ -212,9 +217,9 @@ class ServiceTable(Mapping[ServiceId, Service]):
             return
         if before is not None:
             for endpoint_id in list(self._backends[id_]):
-                self._deselect(id_, endpoint_id)
+                self._remove_backend(id_, endpoint_id)
             del self._services[id_], self._backends[id_]
-            _discard(self._by_term[before.network], self._term.pop(id_), id_)
+            _discard_from_index(self._by_term[before.network], self._term.pop(id_), id_)
             if service is None and not self._by_term[before.network]:
                 del self._by_term[before.network], self._endpoints_by_term[before.network]
         if service is not None:
@@ -234,23 +239,23 @@ class ServiceTable(Mapping[ServiceId, Service]):
         self._term[id_] = min(terms, key=lambda term: len(services.get(term, ())))
         services.setdefault(self._term[id_], set()).add(id_)
         for endpoint_id in min((endpoints.get(term, set()) for term in terms), key=len):
-            if selects(service, endpoint := self._endpoints[endpoint_id]):
-                self._select(id_, endpoint_id, endpoint)
+            if is_backend_of(service, endpoint := self._endpoints[endpoint_id]):
+                self._add_backend(id_, endpoint_id, endpoint)
 
     def _index_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> None:
-        for term in _terms(endpoint):
+        for term in _names_and_labels(endpoint):
             self._endpoints_by_term[endpoint.network].setdefault(term, set()).add(id_)
 
-    def _select(self, service: ServiceId, id_: EndpointId, endpoint: Endpoint) -> None:
+    def _add_backend(self, service: ServiceId, id_: EndpointId, endpoint: Endpoint) -> None:
         self._backends[service][id_] = endpoint
         self._selected_by.setdefault(id_, set()).add(service)
         self._on_host.setdefault(endpoint.host, set()).add(id_)
 
-    def _deselect(self, service: ServiceId, id_: EndpointId) -> None:
+    def _remove_backend(self, service: ServiceId, id_: EndpointId) -> None:
         endpoint = self._backends[service].pop(id_)
-        _discard(self._selected_by, id_, service)
+        _discard_from_index(self._selected_by, id_, service)
         if id_ not in self._selected_by:
-            _discard(self._on_host, endpoint.host, id_)
+            _discard_from_index(self._on_host, endpoint.host, id_)
 
     def _notify(self, services: Collection[ServiceId]) -> None:
         for id_ in services:
@@ -260,11 +265,11 @@ class ServiceTable(Mapping[ServiceId, Service]):
                 listener(id_)
 
 
-def _terms(endpoint: Endpoint) -> tuple[str, ...]:
+def _names_and_labels(endpoint: Endpoint) -> tuple[str, ...]:
     return (*endpoint.labels, *names_of(endpoint))
 
 
-def _discard(index: dict[K, set[bytes]], key: K, id_: bytes) -> None:
+def _discard_from_index(index: dict[K, set[bytes]], key: K, id_: bytes) -> None:
     if key in index:
         index[key].discard(id_)
         if not index[key]:

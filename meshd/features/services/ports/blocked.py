@@ -32,7 +32,7 @@ _SET_RPFILTER = {  # from the strictest value to the loosest
 _HOST_ACCESS = {TrafficKind.SENT: "loose", TrafficKind.FROM_HOST: "no"}
 
 
-class _Block(NamedTuple):
+class _FirewallBlock(NamedTuple):
     firewall: str  # the name by which the operator knows it
     traffic: str
     commands: Sequence[str]
@@ -45,14 +45,17 @@ def alarms(
 
     ``reported`` holds the chains whose default drop already has an alarm.
     """
-    by_firewall: dict[str, list[_Block]] = {}
+    by_firewall: dict[str, list[_FirewallBlock]] = {}
     for flow in wanted:
-        for block in (*_by_rules(flow, uplinks, firewalls, reported), *_by_kernel(flow, uplinks)):
+        for block in (
+            *_firewall_rule_blocks(flow, uplinks, firewalls, reported),
+            *_rp_filter_blocks(flow, uplinks),
+        ):
             by_firewall.setdefault(block.firewall, []).append(block)
     return [_alarm(firewall, blocks) for firewall, blocks in by_firewall.items()]
 
 
-def _alarm(firewall: str, blocks: Sequence[_Block]) -> Alarm:
+def _alarm(firewall: str, blocks: Sequence[_FirewallBlock]) -> Alarm:
     first, *others = dict.fromkeys(block.traffic for block in blocks)
     distinct = dict.fromkeys(command for block in blocks for command in block.commands)
     distinct.pop(remedies.RELOAD_FIREWALLD, None)  # one reload at the end is enough
@@ -66,40 +69,40 @@ def _alarm(firewall: str, blocks: Sequence[_Block]) -> Alarm:
     return BLOCKED(summary, "to allow that, run", remedy=" && ".join(commands), subject=firewall)
 
 
-def _by_kernel(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[_Block]:
+def _rp_filter_blocks(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[_FirewallBlock]:
     """Find strict rp_filter on a second uplink, which the kernel applies after DNAT."""
     for each in uplinks:
         if each.is_strict and flow.is_on(each):
             loosen = shell.command("sysctl", "-w", f"net/ipv4/conf/{each.device}/rp_filter=2")
-            yield _Block(
+            yield _FirewallBlock(
                 "the strict reverse-path filter (rp_filter)", f"{flow.text} on {each.device}", [loosen]
             )
 
 
-def _by_rules(
+def _firewall_rule_blocks(
     flow: Flow, uplinks: Sequence[Uplink], firewalls: foreign.Firewalls, reported: Set[Chain]
-) -> Iterator[_Block]:
+) -> Iterator[_FirewallBlock]:
     for blocker in checker.find(firewalls, list(flows.required_traffic(flow, uplinks))):
         if _is_reverse_path_filter(blocker):
-            yield _reverse_path(flow, blocker.chain)
+            yield _reverse_path_block(flow, blocker.chain)
         elif flow.way in _HOST_ACCESS:
             continue
         elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
-            yield _strict_forwarding(flow)
+            yield _strict_forwarding_block(flow)
         elif blocker.traffic.hook != "prerouting" and blocker.chain not in reported:
-            yield _filter(flow, blocker)
+            yield _filter_chain_block(flow, blocker)
     for uplink in uplinks:
         if uplink.is_second and flow.is_on(uplink):
-            yield from _on_second_uplink(flow, uplink.device, firewalls)
+            yield from _second_uplink_blocks(flow, uplink.device, firewalls)
 
 
-def _on_second_uplink(flow: Flow, device: str, firewalls: foreign.Firewalls) -> Iterator[_Block]:
+def _second_uplink_blocks(flow: Flow, device: str, firewalls: foreign.Firewalls) -> Iterator[_FirewallBlock]:
     for blocker in checker.find(firewalls, flows.second_uplink_traffic(flow, device)):
         if _is_reverse_path_filter(blocker):
             if blocker.traffic.hook == "forward" or flows.sees_container_address(flow, blocker.base["prio"]):
-                yield _reverse_path(flow, blocker.chain, device)
+                yield _reverse_path_block(flow, blocker.chain, device)
         elif remedies.is_strict_forwarding(blocker.chain, blocker.rule):
-            yield _strict_forwarding(flow)
+            yield _strict_forwarding_block(flow)
 
 
 def _is_reverse_path_filter(blocker: checker.Blocker) -> bool:
@@ -107,29 +110,29 @@ def _is_reverse_path_filter(blocker: checker.Blocker) -> bool:
     return any(verdicts.tested_field(part).startswith("fib ") for part in parts)
 
 
-def _reverse_path(flow: Flow, chain: Chain, second_uplink: str = "") -> _Block:
+def _reverse_path_block(flow: Flow, chain: Chain, second_uplink: str = "") -> _FirewallBlock:
     traffic = f"{flow.text} on {second_uplink}" if second_uplink else flow.text
     if chain.table == remedies.FIREWALLD:
-        return _Block(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
+        return _FirewallBlock(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
     if flow.way in _HOST_ACCESS:
-        allow = remedies.Allow(in_device=flow.bridge, name_table=True)
+        allow = remedies.SuggestedAcceptRule(in_device=flow.bridge, name_table=True)
     elif second_uplink:
-        allow = remedies.Allow(in_device=second_uplink, dnat=True, name_table=True)
+        allow = remedies.SuggestedAcceptRule(in_device=second_uplink, dnat=True, name_table=True)
     else:
-        allow = remedies.Allow(in_device=_BRIDGES, mark=marks.RETURN, name_table=True)
+        allow = remedies.SuggestedAcceptRule(in_device=_BRIDGES, mark=marks.RETURN, name_table=True)
     remedy = remedies.insert_rule(chain, allow)
-    return _Block(f"the reverse-path filter in {remedy.firewall}", traffic, remedy.commands)
+    return _FirewallBlock(f"the reverse-path filter in {remedy.firewall}", traffic, remedy.commands)
 
 
-def _strict_forwarding(flow: Flow) -> _Block:
-    command = remedies.allow_translated(remedies.port_range(flow.ports, "-"), flow.protocol)
-    return _Block("firewalld (StrictForwardPorts)", flow.text, [command])
+def _strict_forwarding_block(flow: Flow) -> _FirewallBlock:
+    command = remedies.strict_forwarding_exemption(remedies.port_range(flow.ports, "-"), flow.protocol)
+    return _FirewallBlock("firewalld (StrictForwardPorts)", flow.text, [command])
 
 
-def _filter(flow: Flow, blocker: checker.Blocker) -> _Block:
+def _filter_chain_block(flow: Flow, blocker: checker.Blocker) -> _FirewallBlock:
     """Describe a refusal in a forward or output chain."""
-    allow = remedies.Allow(out_device=_BRIDGES, name_table=True)
+    allow = remedies.SuggestedAcceptRule(out_device=_BRIDGES, name_table=True)
     if blocker.traffic.hook == "forward":
         allow = allow._replace(protocol=flow.protocol, ports=flow.targets)
     remedy = blocker.remedy(allow)
-    return _Block(remedy.firewall, flow.text, remedy.commands)
+    return _FirewallBlock(remedy.firewall, flow.text, remedy.commands)

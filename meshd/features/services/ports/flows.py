@@ -60,34 +60,36 @@ class Flow(NamedTuple):
 
 def required_traffic(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[RequiredTraffic]:
     """Yield a flow's packets at each hook that they pass."""
-    request = _request(flow)
+    request = _request_traffic(flow)
     match flow.way:
         case TrafficKind.PUBLISHED:
             if devices := [each.device for each in uplinks if flow.is_on(each)]:
                 yield request._replace(
-                    in_devices=devices, other_fields=_reverse_path(strict=True, marked=True)
+                    in_devices=devices, other_fields=_reverse_path_results(strict=True, marked=True)
                 )
         case TrafficKind.CALLED:
-            yield request._replace(other_fields=_reverse_path(strict=True, marked=True))
+            yield request._replace(other_fields=_reverse_path_results(strict=True, marked=True))
         case TrafficKind.FORWARDED:
             for hook in _ROUTING_HOOKS:
-                yield request._replace(hook=hook, other_fields=_reverse_path(marked=True))
+                yield request._replace(hook=hook, other_fields=_reverse_path_results(marked=True))
             yield request._replace(hook="output", in_devices=(), port=CLIENT_PORT, state="untracked")
         case TrafficKind.CHECKED:
             yield request._replace(hook="output", in_devices=())
         case TrafficKind.SENT:
             for hook, marked in (("prerouting", flow.marked), ("forward", False)):
-                yield request._replace(hook=hook, out_devices=(), other_fields=_reverse_path(marked=marked))
+                yield request._replace(
+                    hook=hook, out_devices=(), other_fields=_reverse_path_results(marked=marked)
+                )
         case TrafficKind.FROM_HOST:
             # Even a loose check fails, because the source is one of the host's addresses.
-            lookups = _reverse_path() | {"fib saddr": False, "fib saddr . mark": False}
+            lookups = _reverse_path_results() | {"fib saddr": False, "fib saddr . mark": False}
             for hook in _ROUTING_HOOKS:
                 yield request._replace(hook=hook, state="untracked", other_fields=lookups)
 
 
 def second_uplink_traffic(flow: Flow, device: str) -> list[RequiredTraffic]:
     """Return a published port's requests on a second uplink, where they fail a strict reverse-path check."""
-    request = _request(flow)._replace(in_devices=[device], other_fields=_reverse_path())
+    request = _request_traffic(flow)._replace(in_devices=[device], other_fields=_reverse_path_results())
     return [request._replace(hook=hook) for hook in _ROUTING_HOOKS]
 
 
@@ -96,7 +98,7 @@ def sees_container_address(flow: Flow, priority: int) -> bool:
     return priority > DSTNAT and (flow.version, priority) != (6, FIREWALLD_PREROUTING)
 
 
-def _request(flow: Flow) -> RequiredTraffic:
+def _request_traffic(flow: Flow) -> RequiredTraffic:
     is_translated = flow.way in (TrafficKind.PUBLISHED, TrafficKind.CALLED)
     return RequiredTraffic(
         "forward",
@@ -109,6 +111,6 @@ def _request(flow: Flow) -> RequiredTraffic:
     )
 
 
-def _reverse_path(*, strict: bool = False, marked: bool = False) -> dict[str, bool]:
+def _reverse_path_results(*, strict: bool = False, marked: bool = False) -> dict[str, bool]:
     """Describe whether a strict reverse-path check passes without the packet's mark, and with it."""
     return {"fib saddr . iif": strict, "fib saddr . mark . iif": marked}

@@ -25,8 +25,8 @@ from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.services.balancing.elements import zones
-from meshd.features.services.balancing.returnpath import route_into, subnets
+from meshd.features.services.balancing.elements import assign_stable_numbers
+from meshd.features.services.balancing.returnpath import default_route_via_bridge, subnets
 from meshd.features.services.ports.flows import Flow, TrafficKind
 from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
@@ -53,14 +53,14 @@ _CHAINS = f"""\
 	}}
 
 	chain m_mark {{
-		ct state untracked fib daddr oifname @m_devices {marks.setting(_MARK | marks.RETURN)} accept
-		fib saddr oifname @m_devices {marks.setting(_MARK)}
+		ct state untracked fib daddr oifname @m_devices {marks.nft_set_bits(_MARK | marks.RETURN)} accept
+		fib saddr oifname @m_devices {marks.nft_set_bits(_MARK)}
 	}}
 
 	chain m_after {{
 		type filter hook prerouting priority 199; policy accept;
-		meta mark & {marks.ACCESS:#x} != 0 iifname @m_bridges {marks.clearing(_MARK)} \
-ct state untracked {marks.clearing(marks.RETURN)}
+		meta mark & {marks.ACCESS:#x} != 0 iifname @m_bridges {marks.clear_bits_statement(_MARK)} \
+ct state untracked {marks.clear_bits_statement(marks.RETURN)}
 	}}
 """
 
@@ -84,7 +84,7 @@ class HostAccess:
 
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
-        if self._needed and self._wanted() != self._marked:
+        if self._needed and self._networks_to_mark() != self._marked:
             self._cluster.tasks.background(self._update)
 
     async def check(self) -> None:
@@ -92,7 +92,7 @@ class HostAccess:
         cluster = self._cluster
         in_use = any(each.host_access and each.driver == "overlay" for each in cluster.networks.values())
         self._needed = in_use and await cluster.reconciler.in_kernel_thread(
-            lambda: _uses_mark(cluster.kernel.openings.firewalls())
+            lambda: _has_marked_rpfilter_rule(cluster.kernel.openings.firewalls())
         )
         await self._update()
 
@@ -117,14 +117,14 @@ class HostAccess:
             if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
         }
 
-    def _wanted(self) -> set[NetworkId]:
+    def _networks_to_mark(self) -> set[NetworkId]:
         plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
         return {*plain} if self._needed else set()
 
     async def _update(self) -> None:
         rules = self.ruleset
         before = self._marked
-        self._marked = self._wanted()
+        self._marked = self._networks_to_mark()
         found: Elements = {}
         for id_ in self._marked:
             found |= {
@@ -132,19 +132,19 @@ class HostAccess:
                 rules.key("devices", names.host(id_)): b"",
             }
         rules.put("networks", found)
-        self.routes.put("networks", self._entries())
+        self.routes.put("networks", self._routing_entries())
         if self._marked != before:
             await self._cluster.reconciler.settled()  # ``flows`` needs to know whether the kernel took them
 
-    def _entries(self) -> Iterator[Entry]:
-        for id_, table in zones(self._marked, ACCESS_TABLES).items():
+    def _routing_entries(self) -> Iterator[Entry]:
+        for id_, table in assign_stable_numbers(self._marked, ACCESS_TABLES).items():
             for subnet in subnets(self._cluster.networks[id_]):
                 yield RoutingRule(subnet.version, table, iif="lo", to=subnet, mark=marks.ACCESS, mask=_BOTH)
                 yield RoutingRule(subnet.version, table, iif="lo", source=subnet, mark=_BOTH, mask=_BOTH)
-                yield route_into(names.bridge(id_), table, subnet.version)
+                yield default_route_via_bridge(names.bridge(id_), table, subnet.version)
 
 
-def _uses_mark(firewalls: foreign.Firewalls) -> bool:
+def _has_marked_rpfilter_rule(firewalls: foreign.Firewalls) -> bool:
     """Return whether a table on the prerouting hook has a strict reverse-path rule that uses the mark."""
     return any(
         verdicts.tested_field(part) == "fib saddr . mark . iif"

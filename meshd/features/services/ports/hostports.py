@@ -10,7 +10,7 @@ import msgspec
 from meshd.core.plan import portranges, publish
 from meshd.core.plan.portranges import PROTOCOLS, PortRange
 from meshd.core.plan.publish import PortIndex, Publication
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.errors import Conflict
 from meshd.features.hosts import queries
 from meshd.features.services.model import lanspec
@@ -27,7 +27,7 @@ HostPort = tuple[int, str]
 """A port number on a host, and its protocol ("tcp" or "udp")."""
 
 
-class Question(msgspec.Struct, frozen=True):
+class FreePortsQuery(msgspec.Struct, frozen=True):
     """Asks a host whether it can publish these ports."""
 
     ports: list[HostPort]  # single ports on every address
@@ -35,7 +35,7 @@ class Question(msgspec.Struct, frozen=True):
     ranges: tuple[str, ...] = ()  # port ranges, and ports on an address, as records store them
 
 
-class Taken(msgspec.Struct, frozen=True):
+class TakenPort(msgspec.Struct, frozen=True):
     """A port that a host cannot publish."""
 
     port: HostPort
@@ -43,7 +43,7 @@ class Taken(msgspec.Struct, frozen=True):
     absent: str = ""  # instead of a holder: the asked range, if the host has none of its addresses
 
 
-QUERY = Query("service-ports", Question, list[Taken])
+QUERY = Query("service-ports", FreePortsQuery, list[TakenPort])
 
 
 class PortUsers:
@@ -61,7 +61,9 @@ class PortUsers:
         kernel = cluster.kernel
         addresses = await in_kernel(kernel.local_addresses)
         services = (cast("Service", each.body) for each in cluster.store.live(Kind.SERVICE))
-        users = cls(addresses, (ip for each in services for ip in lanspec.packed(each.lan_addresses)))
+        users = cls(
+            addresses, (ip for each in services for ip in lanspec.packed_addresses(each.lan_addresses))
+        )
         for other in await in_kernel(kernel.published_elsewhere):
             users._add(f"another cluster's daemon (table inet {other.table})", other)
         for listener in await in_kernel(kernel.listeners):
@@ -107,26 +109,26 @@ def _is_open(wanted: PortRange, addresses: Iterable[bytes]) -> bool:
     return any(map(wanted.has_address, addresses))
 
 
-async def taken_here(cluster: Cluster, question: Question) -> list[Taken]:
+async def local_ports_in_use(cluster: Cluster, question: FreePortsQuery) -> list[TakenPort]:
     """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
     users = await PortUsers.read(cluster)
     found = []
     singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
     for each in (*singles, *portranges.parse_known(question.ranges)):
         if holders := users.holders(each, question.families):
-            found.append(Taken((min(holders), each.protocol), holders[min(holders)]))
+            found.append(TakenPort((min(holders), each.protocol), holders[min(holders)]))
         elif not users.has_address(each):
-            found.append(Taken((each.port, each.protocol), "", absent=str(each)))
+            found.append(TakenPort((each.port, each.protocol), "", absent=str(each)))
     return found
 
 
-async def hosts_with(cluster: Cluster, served: Served, address: str) -> list[HostId]:
+async def hosts_with_address(cluster: Cluster, served: ServiceIndex, address: str) -> list[HostId]:
     """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
     where = ip_network(address)
     published = (each for one in served.services.values() for each in portranges.parse_known(one.published))
     if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
         return []
-    question = Question([], [], (str(PortRange(1, 1, "tcp", where=where)),))
+    question = FreePortsQuery([], [], (str(PortRange(1, 1, "tcp", where=where)),))
     answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
     # A member that is too old ignores the question's address, and so never reports it as absent.
     too_old = {member.id for member in minimum_version.old_members(cluster)}
@@ -144,8 +146,10 @@ async def check(
 
     ``lan_addresses`` are those of the ports' service. Raises Conflict, naming the hosts that use a port.
     """
-    singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain)
-    question = Question(singles, families, tuple(str(each) for each in wanted if not each.is_plain))
+    singles = sorted((each.port, each.protocol) for each in wanted if each.is_plain_single_port)
+    question = FreePortsQuery(
+        singles, families, tuple(str(each) for each in wanted if not each.is_plain_single_port)
+    )
     answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
     conflicts = sorted(
         f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
@@ -166,5 +170,5 @@ async def check(
     return [
         f"no host has an address for {text}; the port opens on a host when it gets one"
         for text in question.ranges
-        if absent[text] == len(answers) and not lanspec.with_ports(lan_addresses, (text,))
+        if absent[text] == len(answers) and not lanspec.addresses_with_open_ports(lan_addresses, (text,))
     ]

@@ -29,7 +29,7 @@ class PortWatch:
         self._cluster = cluster
         self._services = services
         self.tables = Tables()
-        self._follow_timeouts()
+        self._sync_tcp_timeouts()
         self.host_access = HostAccess(cluster)
         self.rulesets = (*self.tables.rulesets, self.host_access.ruleset)
         self._publishing: dict[EndpointId, Endpoint] = {}  # this host's endpoints with published ports
@@ -61,8 +61,8 @@ class PortWatch:
         else:
             self.tables.put(id_, service.network, published=bool(service.published))
 
-    def _follow_timeouts(self) -> None:
-        self.tables.follow_host(sysctls.changed(sysctls.TCP_TIMEOUT, sysctls.TCP_TIMEOUTS_S))
+    def _sync_tcp_timeouts(self) -> None:
+        self.tables.follow_host(sysctls.non_default_values(sysctls.TCP_TIMEOUT, sysctls.TCP_TIMEOUTS_S))
 
     async def check(self) -> None:
         """Follow the host's conntrack timeouts, and update the alarms. Raises KernelError.
@@ -70,11 +70,11 @@ class PortWatch:
         A firewall must block a port at two checks in a row, because meshd may be about to restore its accept
         rules after a reload.
         """
-        self._follow_timeouts()
+        self._sync_tcp_timeouts()
         await self.host_access.check()
         cluster = self._cluster
         wanted = list(itertools.islice(self._flows(), FLOWS_MAX))
-        found = await cluster.reconciler.in_kernel_thread(self._examine, wanted) if wanted else []
+        found = await cluster.reconciler.in_kernel_thread(self._firewall_alarms, wanted) if wanted else []
         firewalls = {alarm.subject for alarm in found}
         for firewall in self._suspected - firewalls:
             cluster.alarms.clear(blocked.BLOCKED, firewall)
@@ -83,7 +83,7 @@ class PortWatch:
                 cluster.alarms.report(alarm)
         self._suspected = firewalls
 
-    def _examine(self, wanted: Sequence[Flow]) -> list[Alarm]:
+    def _firewall_alarms(self, wanted: Sequence[Flow]) -> list[Alarm]:
         """Runs in the kernel thread."""
         kernel = self._cluster.kernel
         inputs = (
@@ -100,18 +100,18 @@ class PortWatch:
     def _flows(self) -> Iterator[Flow]:
         yield from self.host_access.flows()
         for endpoint in self._publishing.values():
-            yield from _of_endpoint(endpoint)
+            yield from _endpoint_flows(endpoint)
         cluster = self._cluster
         for id_, service in self._services.items():
-            yield from _of_service(service, TrafficKind.PUBLISHED)
+            yield from _service_flows(service, TrafficKind.PUBLISHED)
             if not cluster.endpoints.at(service.network, cluster.me):
                 continue
-            yield from _of_service(service, TrafficKind.CALLED)
+            yield from _service_flows(service, TrafficKind.CALLED)
             local = (each.id for each in self._services.backends(id_) if each.endpoint.host == cluster.me)
             if (backend := next(local, None)) is None:
                 continue
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
-                yield from _of_service(service, TrafficKind.FORWARDED)
+                yield from _service_flows(service, TrafficKind.FORWARDED)
             if check := checks_of(self._services, backend).get(service.name):
                 owner = f"service {service.name}"
                 bridge = names.bridge(service.network)
@@ -119,7 +119,7 @@ class PortWatch:
                     yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
-def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
+def _endpoint_flows(endpoint: Endpoint) -> Iterator[Flow]:
     owner = f"endpoint {endpoint.name}"
     bridge = names.bridge(endpoint.network)
     for each in publish.parse_known(endpoint.published):
@@ -130,12 +130,12 @@ def _of_endpoint(endpoint: Endpoint) -> Iterator[Flow]:
             yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
 
 
-def _of_service(service: Service, way: TrafficKind) -> Iterator[Flow]:
+def _service_flows(service: Service, way: TrafficKind) -> Iterator[Flow]:
     """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
     owner = f"service {service.name}"
     bridge = names.bridge(service.network)
     own, published = map(portranges.parse_known, (service.ports, service.published))
-    to_backends = (part for each in published for part in portranges.to_backends(each, own))
+    to_backends = (part for each in published for part in portranges.map_to_backend_ports(each, own))
     for each in own if way is TrafficKind.CALLED else to_backends:
         for version in filter(each.has_family, map(version_of, service.ips)):
             yield Flow(way, owner, bridge, version, each.protocol, each.ports, each.target, each.where)

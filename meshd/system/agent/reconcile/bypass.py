@@ -4,18 +4,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple, Protocol
 
 from meshd.core.plan.elements import Element
-from meshd.core.plan.network_state import Part
+from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.core.plan.view import View
 from meshd.model import EndpointId, NetworkId
 
 
-class Written(NamedTuple):
+class WrittenKernelState(NamedTuple):
     """The state that the reconciler has just written. Use it only during the call that receives it."""
 
     view: View  # may have only the changed endpoints
-    parts: Mapping[NetworkId, Part]
+    parts: Mapping[NetworkId, DesiredNetworkState]
     # Yields each feature's set elements with the ruleset's name, also those kept from the previous run.
     elements: Callable[[], Iterable[tuple[str, Element]]]
     barred_ports: Set[str]  # the bridge ports that the previous run isolated, and that have no record so far
@@ -30,10 +30,12 @@ class Bypass(Protocol):
     def before_rules(self, changes: Sequence[tuple[Ruleset, Changes]]) -> None:
         """Return to the bridge the endpoints that these set elements, which are written next, apply to."""
 
-    def after_changes(self, written: Written, changed: Mapping[NetworkId, Set[EndpointId]]) -> None:
+    def after_changes(
+        self, written: WrittenKernelState, changed: Mapping[NetworkId, Set[EndpointId]]
+    ) -> None:
         """Follow a change of some networks and endpoints."""
 
-    def after_comparison(self, written: Written) -> None:
+    def after_comparison(self, written: WrittenKernelState) -> None:
         """Compare everything, and repair the differences."""
 
     def missing(self) -> list[Finding]:

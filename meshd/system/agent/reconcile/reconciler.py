@@ -10,13 +10,13 @@ import structlog
 import trio
 
 from meshd.config import EVENT_SETTLE_S, VANISHED_GRACE_S
-from meshd.core.plan.barrier import Slot
+from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.ops import Op
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.core.plan.elements import Element, Elements, Usage
+from meshd.core.plan.elements import DynamicElementStats, Element, Elements
 from meshd.core.plan.routing import RouteSet
-from meshd.core.plan.rulesets import Expiring, Ruleset
+from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.core.plan.tunnel import Tunnel
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
@@ -27,7 +27,7 @@ from meshd.system.agent.reconcile.bypass import Bypass
 from meshd.system.agent.reconcile.listener import EventListener
 from meshd.system.agent.reconcile.pending import PendingAttach, PendingChanges
 from meshd.system.agent.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallSchedule
-from meshd.system.agent.reconcile.writer import Desired, Findings, KernelWriter
+from meshd.system.agent.reconcile.writer import DesiredState, Findings, KernelWriter
 from meshd.system.agent.routing import RouteSets
 from meshd.system.agent.rulesets import Rulesets
 from meshd.system.agent.singleflight import SingleFlight
@@ -120,7 +120,7 @@ class Reconciler:
         """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).remove)
 
-    async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, Usage]:
+    async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, DynamicElementStats]:
         """Return the elements that packets have added to the dynamic nftables set ``name``.
 
         Raises KernelError.
@@ -135,12 +135,12 @@ class Reconciler:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
-    async def expiring(self, ruleset: Ruleset, name: str) -> dict[Element, Expiring]:
+    async def expiring(self, ruleset: Ruleset, name: str) -> dict[Element, ExpiringElement]:
         """Return the elements of a ruleset's dynamic nftables map ``name``. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).expiring, name)
 
     async def relearn(
-        self, ruleset: Ruleset, old: dict[Element, Expiring], new: dict[Element, Expiring]
+        self, ruleset: Ruleset, old: dict[Element, ExpiringElement], new: dict[Element, ExpiringElement]
     ) -> bool:
         """Replace elements of a ruleset's dynamic nftables sets. Return False if the kernel refuses."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).relearn, old, new)
@@ -151,11 +151,12 @@ class Reconciler:
 
         Raises KernelError if the kernel cannot be read.
         """
-        await self._compare(deletions=False)
+        await self._run_full_comparison(deletions=False)
         if self.trouble is not None:
             self._changes.close()
             raise self.trouble
-        self._rulesets.offer_inherited()  # so that features notice lost records before the first attach
+        # So that features notice lost records before the first attach.
+        self._rulesets.review_pre_restart_elements()
 
     async def run(self) -> None:
         """Reconcile until cancelled. Call ``start`` first."""
@@ -164,7 +165,7 @@ class Reconciler:
                 nursery.start_soon(self._listener.run, self._events)
                 while True:
                     self._loop.beat()
-                    await self._step()
+                    await self._reconcile_once()
         finally:
             self._changes.close()
 
@@ -234,14 +235,14 @@ class Reconciler:
                 await self.settled()
                 yield
             finally:
-                recorded = self._is_recorded(id_)
+                recorded = self._is_attach_recorded(id_)
                 del self._attaches[id_]
                 if not recorded:
                     self._endpoint_changed(endpoint.network, id_)
                     with trio.CancelScope(shield=True):
                         await self.settled()
 
-    def _is_recorded(self, id_: EndpointId) -> bool:
+    def _is_attach_recorded(self, id_: EndpointId) -> bool:
         view = self._view()
         coming = self._attaches[id_]
         return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
@@ -315,7 +316,7 @@ class Reconciler:
         """Return the accept rules that could not be added to other firewalls' forward chains, and why."""
         return self._forwarding.blocked
 
-    def refused_filters(self) -> Mapping[Slot, KernelError]:
+    def refused_filters(self) -> Mapping[FilterAttachPoint, KernelError]:
         """Return the tc filters of the policy barrier that the kernel has rejected, and why."""
         return self._writer.status.refused_filters
 
@@ -347,7 +348,7 @@ class Reconciler:
             await self.settled()
             scheduled = self._changes.scheduled
             view = self._view_with_attaches().frozen()
-            found = await self.in_kernel_thread(self._writer.inspect, view, self._tunnel())
+            found = await self.in_kernel_thread(self._writer.inspect, view, self._desired_tunnel())
             await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
             await self.in_kernel_thread(self._forwarding.add_findings, found)
             await self.in_kernel_thread(self._writer.add_filter_findings, found)
@@ -361,18 +362,18 @@ class Reconciler:
 
     async def check_tunnel(self) -> None:
         """Compare the WireGuard tunnel with its desired state now, and repair it."""
-        want = self._tunnel()
+        want = self._desired_tunnel()
         if want is not None and self._changes.applied == self._changes.scheduled:
             await self.in_kernel_thread(lambda: self.tunnels.ensure(want, deletions=False, look=True))
 
-    def _tunnel(self) -> Tunnel | None:
+    def _desired_tunnel(self) -> Tunnel | None:
         return self.tunnels.wanted({each.endpoint.network for each in self._attaches.values()})
 
     # --- the loop -------------------------------------------------------------------------------------------
     def _wake(self) -> None:
         self._wakeup.set()
 
-    async def _step(self) -> None:
+    async def _reconcile_once(self) -> None:
         """Apply pending changes to the kernel. Then run a full comparison if one is due, or wait for work."""
         self._wakeup = trio.Event()
         if self._changes.applied < self._changes.scheduled:
@@ -382,11 +383,11 @@ class Reconciler:
         now = trio.current_time()
         due = self._comparisons.due_at()
         if now >= due:
-            await self._compare(deletions=self._deletions_allowed())
+            await self._run_full_comparison(deletions=self._deletions_allowed())
             return
         if self._writer.status.deletions_withheld:
             if self._comparisons.take_sync_check(now) and self._deletions_allowed():
-                await self._compare(deletions=True)
+                await self._run_full_comparison(deletions=True)
                 return
             due = min(due, self._comparisons.sync_check_at)
         transit = self._namespace.transit
@@ -394,9 +395,9 @@ class Reconciler:
         if now >= checks.due_at or (transit.limited and now >= checks.not_before and transit.is_outdated()):
             await self._check_firewalls()
             return
-        due = min(due, wakeups.within(self._loop.every_s), checks.due_at)
+        due = min(due, wakeups.aligned_deadline_within(self._loop.every_s), checks.due_at)
         if transit.limited:
-            due = min(due, wakeups.after(SWITCH_READ_S))
+            due = min(due, wakeups.aligned_deadline_after(SWITCH_READ_S))
         with trio.move_on_at(due):
             await self._wakeup.wait()
 
@@ -409,15 +410,17 @@ class Reconciler:
         else:
             view = view.narrow(set().union(*batch.endpoints.values()))
         peers = {each.attachment.host_if: each.spec for each in self._attaches.values()}
-        desired = self._desired(view, deletions=deletions)
+        desired = self._take_desired_state(view, deletions=deletions)
         await self.in_kernel_thread(self._writer.apply, batch, desired, peers)
         self._retry_failures()
         self._changes.done(batch)
         self._report_forwarding()
 
-    def _desired(self, view: View, *, deletions: bool) -> Desired:
+    def _take_desired_state(self, view: View, *, deletions: bool) -> DesiredState:
         elements = self._rulesets.take_changes()  # first, because deferred work may put routes too
-        return Desired(view, self._tunnel(), elements, self._route_sets.take_changes(), deletions)
+        return DesiredState(
+            view, self._desired_tunnel(), elements, self._route_sets.take_changes(), deletions
+        )
 
     async def _repair_entries(self, entries: Mapping[RowKey, EntryEvent]) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
@@ -429,7 +432,7 @@ class Reconciler:
         repaired, enough = await self.in_kernel_thread(self._writer.repair_entries, entries, now)
         if repaired:
             self._report(reports.KernelRepaired(repaired))
-        self._report_contested(contested)
+        self._report_contested_objects(contested)
         if not enough:
             self._comparisons.request(trio.current_time() + EVENT_SETTLE_S)
 
@@ -445,9 +448,9 @@ class Reconciler:
         self._firewall_checks.end(now, trio.current_time(), failed=self._forwarding.failed)
         self._retry_failures()
         self._report_forwarding()
-        self._report_contested(contested)
+        self._report_contested_objects(contested)
 
-    async def _compare(self, *, deletions: bool) -> None:
+    async def _run_full_comparison(self, *, deletions: bool) -> None:
         """Dump the kernel, repair all differences, and report changes made by other programs."""
         now = trio.current_time()
         contested = self._writer.status.contested
@@ -457,8 +460,8 @@ class Reconciler:
         view = self._view_with_attaches().frozen()
         protected = set(self._protected)
         if deletions:
-            self._rulesets.offer_inherited()
-        desired = self._desired(view, deletions=deletions)
+            self._rulesets.review_pre_restart_elements()
+        desired = self._take_desired_state(view, deletions=deletions)
         result = await self.in_kernel_thread(
             self._writer.compare, desired, self._rulesets.active(), protected, now
         )
@@ -472,11 +475,11 @@ class Reconciler:
         if missing := self.missing() & view.attachments.keys():
             self._report(reports.PortsChanged({view.attachments[id_].host_if for id_ in missing}))
         if result.cut_off:
-            self._report(reports.DevicesCutOff(result.cut_off))
+            self._report(reports.OrphanDevicesDeleted(result.cut_off))
         if result.repaired_extras:
             self._report(reports.ExtrasRepaired(result.repaired_extras))
         self._report_forwarding()
-        self._report_contested(contested)
+        self._report_contested_objects(contested)
 
     def _retry_failures(self) -> None:
         status = self._writer.status
@@ -489,6 +492,6 @@ class Reconciler:
         for event in self._forwarding.take_reports():
             self._report(event)
 
-    def _report_contested(self, before: Set[Named]) -> None:
+    def _report_contested_objects(self, before: Set[Named]) -> None:
         if (contested := self._writer.status.contested) != before:
-            self._report(reports.KernelFight(contested))
+            self._report(reports.ContestedObjectsChanged(contested))

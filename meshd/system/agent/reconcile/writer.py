@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.core.plan.barrier import Slot
+from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.kinds import ROUTE, Named
 from meshd.core.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, SetFirewall, expand_bulk
 from meshd.core.plan.changes.routing import Wanted
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.core.plan.desired import BRIDGED_DRIVERS, desired_parts
+from meshd.core.plan.desired import BRIDGED_DRIVERS, desired_state_by_network
 from meshd.core.plan.firewall import render
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
@@ -24,9 +24,9 @@ from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import EndpointId, NetworkId
 from meshd.system.agent.forwarding import ForwardingManager
-from meshd.system.agent.reconcile.bypass import Bypass, Written
+from meshd.system.agent.reconcile.bypass import Bypass, WrittenKernelState
 from meshd.system.agent.reconcile.pending import Batch
-from meshd.system.agent.routing import RouteKeeper
+from meshd.system.agent.routing import RouteReconciler
 from meshd.system.agent.rulesets import Rulesets
 from meshd.system.agent.tunnels import Tunnels
 from meshd.system.kernel.devices.links import PeerSpec
@@ -41,7 +41,9 @@ class KernelStatus(NamedTuple):
     """A copy of the kernel thread's results, for the event loop to read."""
 
     failed: dict[Op, KernelError]  # the ops that the kernel has rejected
-    refused_filters: dict[Slot, KernelError]  # the policy barrier's tc filters that it has rejected
+    refused_filters: dict[
+        FilterAttachPoint, KernelError
+    ]  # the policy barrier's tc filters that it has rejected
     vanished: dict[EndpointId, float]  # the local endpoints whose device is missing, and since when
     orphans: dict[EndpointId, str]  # those whose device was deleted with its parent interface
     counts: dict[str, int]  # how many objects are ``missing`` and ``stale``
@@ -51,7 +53,7 @@ class KernelStatus(NamedTuple):
     deletions_withheld: bool  # whether unwanted objects are kept until this host is in sync
 
 
-class Desired(NamedTuple):
+class DesiredState(NamedTuple):
     """A copy of the state to write, taken on the event loop."""
 
     view: View
@@ -90,9 +92,9 @@ class KernelWriter:
         self._cpu_time = cpu_time
         self._cache = KernelCache()
         self._barrier = namespace.barrier
-        self.routes = RouteKeeper(namespace.routing, namespace.has_other_cluster)
+        self.routes = RouteReconciler(namespace.routing, namespace.has_other_cluster)
         self._bypass: Bypass | None = None
-        self._publish()
+        self._publish_status()
 
     def set_bypass(self, bypass: Bypass | None) -> None:
         """Tell ``bypass`` of all writes from now on, and close the former one, which would miss them."""
@@ -100,11 +102,11 @@ class KernelWriter:
             self._bypass.close()
         self._bypass = bypass
 
-    def _written(self, view: View) -> Written:
+    def _written_state(self, view: View) -> WrittenKernelState:
         barred = {each.port for each in self._barrier.inherited}
-        return Written(view, self._cache.desired.parts, self._rulesets.elements, barred)
+        return WrittenKernelState(view, self._cache.desired.parts, self._rulesets.elements, barred)
 
-    def _publish(self) -> None:
+    def _publish_status(self) -> None:
         cache = self._cache
         barrier = self._barrier
         counts = cache.counts()
@@ -122,12 +124,12 @@ class KernelWriter:
             routes_failed=bool(self.routes.refused or self.routes.error),
             deletions_withheld=cache.deletions_withheld
             or self.routes.deletions_withheld
-            or self._rulesets.has_inherited()
+            or self._rulesets.has_pre_restart_elements()
             or bool(barrier.expendable(keep_pods=self._rulesets.pods_pending())),
         )
 
     # --- changes and repairs --------------------------------------------------------------------------------
-    def apply(self, batch: Batch, desired: Desired, peers: Mapping[str, PeerSpec]) -> None:
+    def apply(self, batch: Batch, desired: DesiredState, peers: Mapping[str, PeerSpec]) -> None:
         """Write a batch of changes without reading the kernel. ``peers`` has the veth pairs to create."""
         view = desired.view
         networks = batch.networks
@@ -142,11 +144,11 @@ class KernelWriter:
         self.routes.finish(_changed_devices(ops), deletions=desired.deletions)
         if self._bypass is not None:
             changed = {**dict.fromkeys(networks, frozenset[EndpointId]()), **batch.endpoints}
-            self._bypass.after_changes(self._written(view), changed)
+            self._bypass.after_changes(self._written_state(view), changed)
         self._enable_forwarding(view, networks | batch.endpoints.keys())
         if (batch.networks or batch.everything) and desired.deletions:
             self._disable_forwarding(view)
-        self._publish()
+        self._publish_status()
 
     def repair_entries(self, entries: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[Op], bool]:
         """Repair changed FDB and neighbour entries. Return the applied ops, and whether they were enough."""
@@ -154,30 +156,30 @@ class KernelWriter:
         self._apply_ops(ops)
         done = [op for op in ops if op not in self._cache.failed]
         self._cache.count_repairs(done, now)
-        self._publish()
+        self._publish_status()
         return done, enough and len(done) == len(ops)
 
     def repair_firewalls(self, now: float) -> None:
         """Follow other programs' changes to their firewalls and to IP forwarding."""
-        self._cache.flapping.note_rules(self._forwarding.repair(), now)
-        self._publish()
+        self._cache.flapping.count_rule_repairs(self._forwarding.repair(), now)
+        self._publish_status()
 
     def compare(
-        self, desired: Desired, rulesets: Sequence[Ruleset], protected: Set[str], now: float
+        self, desired: DesiredState, rulesets: Sequence[Ruleset], protected: Set[str], now: float
     ) -> Comparison:
         """Dump the kernel and repair all differences. The devices in ``protected`` are left alone."""
         result = Comparison()
         began = self._cpu_time()
         try:
-            self._compare(desired, rulesets, protected, now, result)
+            self._compare_and_repair(desired, rulesets, protected, now, result)
         except KernelError as error:
             result.error = error
         result.cost_s = self._cpu_time() - began
         return result
 
-    def _compare(
+    def _compare_and_repair(
         self,
-        desired: Desired,
+        desired: DesiredState,
         rulesets: Sequence[Ruleset],
         protected: Set[str],
         now: float,
@@ -204,10 +206,10 @@ class KernelWriter:
         )
         self.routes.finish(_changed_devices(ops), deletions=deletions)
         rerouted = [*map(ROUTE.named, restored), *self.routes.take_repaired()]
-        cache.flapping.note_rules(rerouted, now)
+        cache.flapping.count_rule_repairs(rerouted, now)
         result.repaired_extras += rerouted
         if self._bypass is not None:
-            self._bypass.after_comparison(self._written(view))
+            self._bypass.after_comparison(self._written_state(view))
         result.cut_off = [name for name in unrecorded if name not in links]
         self._enable_forwarding(view, view.networks.keys())
         if deletions:
@@ -234,7 +236,7 @@ class KernelWriter:
     def _apply_with_tunnel(
         self,
         ops: Sequence[Op],
-        desired: Desired,
+        desired: DesiredState,
         *,
         read_tunnel: bool = False,
         peers: Mapping[str, PeerSpec] | None = None,
@@ -278,13 +280,13 @@ class KernelWriter:
         if self._bypass is not None:
             self._bypass.spare(port, spared=exempt)
         self._barrier.spare(port, self._cache.have.links, spared=exempt)
-        self._publish()
+        self._publish_status()
 
     # --- findings -------------------------------------------------------------------------------------------
     def inspect(self, view: View, tunnel: Tunnel | None) -> Findings:
         """Compare the kernel with the desired state, which is computed while another thread reads the FDB."""
         self._namespace.read_ahead()
-        parts = desired_parts(view)
+        parts = desired_state_by_network(view)
         dump = self._namespace.dump(view.cluster, expected=[part.kernel for part in parts.values()])
         found = self._cache.inspect(view, parts, dump)
         if tunnel is not None:

@@ -7,8 +7,8 @@ import errno
 from pathlib import Path
 from typing import Any
 
-from meshd.core.plan.host.bridges import DeviceConfiguration, Move, Nic
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.host.bridges import DeviceConfiguration, Nic, NicMoveRequest
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import configuration, linkdump, portmove, uppers
 from meshd.system.kernel.devices.configuration import Device
@@ -49,17 +49,17 @@ class Bridging:
             accept_ra=self._accepts_ra(seen.ifindex),
         )
 
-    def macvlans_and_ipvlans(self, index: int) -> list[Upper]:
+    def macvlans_and_ipvlans(self, index: int) -> list[StackedDevice]:
         """Return the macvlans and ipvlans on a NIC. While any exist, the NIC cannot join a bridge.
 
         Raises KernelError.
         """
         kinds = (*uppers.MACVLANS, *uppers.IPVLANS)
-        return [upper for upper in uppers.visible(self._netlink, index) if upper.kind in kinds]
+        return [upper for upper in uppers.visible_upper_devices(self._netlink, index) if upper.kind in kinds]
 
-    def dependent(self, index: int) -> Upper | None:
+    def dependent(self, index: int) -> StackedDevice | None:
         """Return any device stacked on the ifindex ``index``, such as a VLAN, or None. Raises KernelError."""
-        return uppers.dependent(self._netlink, index)
+        return uppers.find_dependent_device(self._netlink, index)
 
     def _accepts_ra(self, index: int) -> bool:
         forwards, accept_ra = forwarding.device_settings(self._netlink).get(index, (0, 0))
@@ -88,7 +88,7 @@ class Bridging:
             advertised=configuration.needs_advertisements(things),
         )
 
-    def join(self, move: Move) -> None:
+    def join(self, move: NicMoveRequest) -> None:
         """Add a NIC to a bridge, and move the NIC's configuration to the bridge.
 
         Raises KernelError, whose message says whether anything could not be rolled back.
@@ -100,12 +100,14 @@ class Bridging:
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
         had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
         lost = [
-            configuration.moved_to(thing, Device(move.index, move.nic), nic) for thing in had if move.restore
+            configuration.with_moved_next_hops(thing, Device(move.index, move.nic), nic)
+            for thing in had
+            if move.restore
         ]
         target = Device(bridge.ifindex, move.bridge)
         portmove.join(self._netlink, nic, target, move.mac, lost, queue=bridge.txqueuelen)
 
-    def leave(self, move: Move) -> list[KernelError]:
+    def leave(self, move: NicMoveRequest) -> list[KernelError]:
         """Remove a NIC from a bridge, and give the NIC its addresses and routes back from the bridge.
 
         If ``move.restore`` is set, also restore any addresses and routes that the NIC had when it joined and
@@ -122,11 +124,11 @@ class Bridging:
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
         # The NIC gets back the addresses and routes that it brought to the bridge, unless another NIC brought
         # the same ones. The last NIC to leave also gets any that were added to the bridge later.
-        mine = configuration.keys(configuration.without(had, theirs))
-        gained = configuration.keys([] if move.others else configuration.without(now, before))
+        mine = configuration.keys(configuration.subtract_items(had, theirs))
+        gained = configuration.keys([] if move.others else configuration.subtract_items(now, before))
         moving = [thing for thing in now if configuration.key(thing) in mine | gained]
         there = [*now, *configuration.read(self._netlink, nic.number)]
-        lost = configuration.without(had, there) if move.restore else []
+        lost = configuration.subtract_items(had, there) if move.restore else []
         source = Device(move.index, move.nic)
         return portmove.leave(self._netlink, nic, bridge, move.mac, moving, lost, source)
 

@@ -124,7 +124,7 @@ def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     found = [_config_item(NEWADDR, head, said) for head, said in held if head[4] == index]
     for version in (socket.AF_INET, socket.AF_INET6):
         for head, said in _routes_on(link, version, index):
-            found += _route(head, said, index)
+            found += _route_config_items(head, said, index)
     with suppress(KernelError):  # nexthop objects need Linux 5.3
         selection = bytes(NHMSG.size) + frames.u32(NHA_OIF, index)
         for (family, _, protocol, _, flags), said in _dump(link, NEWNEXTHOP, selection):
@@ -137,7 +137,7 @@ def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     return found
 
 
-def _route(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
+def _route_config_items(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     family, _, _, _, table, protocol, _, _, flags = head
     table = frames.number(said.get(RTA_TABLE)) or table
     automatic = table == RT_TABLE_LOCAL and protocol == hostroutes.RTPROT_KERNEL
@@ -213,15 +213,15 @@ def keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
     return set(map(key, things))
 
 
-def without(things: Iterable[ConfigItem], others: Iterable[ConfigItem]) -> list[ConfigItem]:
+def subtract_items(things: Iterable[ConfigItem], others: Iterable[ConfigItem]) -> list[ConfigItem]:
     """Return the ``things`` that are not among ``others``, regardless of device and remaining lifetime."""
     known = keys(others)
     return [thing for thing in things if key(thing) not in known]
 
 
-def ordered(things: Iterable[ConfigItem]) -> list[ConfigItem]:
+def in_dependency_order(things: Iterable[ConfigItem]) -> list[ConfigItem]:
     """Sort a device's configuration into the order in which it must be added, starting with addresses."""
-    return sorted(things, key=_rank)
+    return sorted(things, key=_dependency_rank)
 
 
 def is_v6_address(thing: ConfigItem) -> bool:
@@ -234,7 +234,7 @@ def address_of(thing: ConfigItem) -> bytes:
     return thing.get(IFA_LOCAL) or thing.get(IFA_ADDRESS)
 
 
-def local_v6(link: netlink.Netlink, index: int) -> set[bytes]:
+def usable_ipv6_addresses(link: netlink.Netlink, index: int) -> set[bytes]:
     """Return those IPv6 addresses of a device that can already receive packets, in packed form.
 
     An address can receive packets once the kernel has added its local route.
@@ -259,9 +259,9 @@ def learned_neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     return found
 
 
-def put(things: Iterable[ConfigItem], source: Device, target: Device) -> list[bytes]:
+def copy_requests(things: Iterable[ConfigItem], source: Device, target: Device) -> list[bytes]:
     """Pack requests that copy ``things`` from the device ``source`` to ``target``, in dependency order."""
-    return [_put(thing, source, target) for thing in ordered(things)]
+    return [_copy_request(thing, source, target) for thing in in_dependency_order(things)]
 
 
 def delete_requests(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
@@ -270,20 +270,24 @@ def delete_requests(things: Iterable[ConfigItem], device: Device) -> list[bytes]
     Nexthop objects are skipped: adding a nexthop object to the new device has already removed it from the old
     device.
     """
-    return [_delete_request(thing, device) for thing in reversed(ordered(things)) if thing.kind != NEWNEXTHOP]
+    return [
+        _delete_request(thing, device)
+        for thing in reversed(in_dependency_order(things))
+        if thing.kind != NEWNEXTHOP
+    ]
 
 
-def _rank(thing: ConfigItem) -> int:
+def _dependency_rank(thing: ConfigItem) -> int:
     if thing.kind != NEWROUTE:
         return {NEWADDR: 0, NEWNEXTHOP: 1, NEWNEIGH: 4}[thing.kind]
     return 3 if thing.get(RTA_GATEWAY) or thing.get(RTA_VIA) or thing.get(RTA_MULTIPATH) else 2
 
 
-def _put(thing: ConfigItem, source: Device, target: Device) -> bytes:
+def _copy_request(thing: ConfigItem, source: Device, target: Device) -> bytes:
     if thing.kind == NEWADDR:
         return _put_address(thing, source, target)
     flags = frames.CREATE | (frames.APPEND if thing.kind == NEWROUTE else frames.REPLACE)
-    return _message(thing, thing.kind, flags, source, target)
+    return _pack_moved_item(thing, thing.kind, flags, source, target)
 
 
 def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
@@ -308,21 +312,21 @@ def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
             label = moved if len(moved) <= LABEL_MAX_CHARS else target.name
         attrs[IFA_LABEL] = label.encode() + b"\0"
     body = IFADDRMSG.pack(family, prefix, 0, scope, target.number)
-    return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _join(attrs))
+    return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _pack_attributes(attrs))
 
 
 def _delete_request(thing: ConfigItem, device: Device) -> bytes:
     if thing.kind == NEWADDR:
         family, prefix, _, scope, _ = thing.head
         attrs = {at: value for at, value in thing.attrs if at in (IFA_ADDRESS, IFA_LOCAL)}
-        body = IFADDRMSG.pack(family, prefix, 0, scope, device.number) + _join(attrs)
+        body = IFADDRMSG.pack(family, prefix, 0, scope, device.number) + _pack_attributes(attrs)
         return frames.request(addresses.RTM_DELADDR, 0, body)
     if thing.kind == NEWNEIGH:
         return neighbours.neigh_request(neighbours.RTM_DELNEIGH, device.number, thing.get(NDA_DST))
-    return _message(thing, hostroutes.RTM_DELROUTE, 0, device, device)
+    return _pack_moved_item(thing, hostroutes.RTM_DELROUTE, 0, device, device)
 
 
-def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: Device) -> bytes:
+def _pack_moved_item(thing: ConfigItem, kind: int, flags: int, source: Device, target: Device) -> bytes:
     """Encode a route, nexthop object or neighbour, moved from the device ``source`` to ``target``."""
     attrs = dict(thing.attrs)
     head = thing.head
@@ -339,10 +343,10 @@ def _message(thing: ConfigItem, kind: int, flags: int, source: Device, target: D
             attrs[RTA_MULTIPATH] = _moved_hops(attrs[RTA_MULTIPATH], source, target)
         if kind == hostroutes.RTM_DELROUTE:
             attrs.pop(RTA_EXPIRES, None)
-    return frames.request(kind, flags, _HEADS[thing.kind].pack(*head) + _join(attrs))
+    return frames.request(kind, flags, _HEADS[thing.kind].pack(*head) + _pack_attributes(attrs))
 
 
-def _join(attrs: dict[int, bytes]) -> bytes:
+def _pack_attributes(attrs: dict[int, bytes]) -> bytes:
     return b"".join(frames.attribute(at, value) for at, value in attrs.items())
 
 
@@ -391,7 +395,7 @@ def _is_autoconf(address: ConfigItem) -> bool:
     return is_v6_address(address) and bool(frames.number(address.get(IFA_FLAGS)) & IFA_F_MANAGETEMPADDR)
 
 
-def moved_to(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
+def with_moved_next_hops(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
     """Return ``thing`` with its multipath next hops changed from the device ``source`` to ``target``.
 
     Anything other than a multipath route is returned unchanged.
@@ -405,7 +409,9 @@ def moved_to(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
 def pack(things: Iterable[ConfigItem]) -> bytes:
     """Encode a device's configuration for storage on disk, as concatenated netlink messages."""
     return b"".join(
-        frames.request(thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _join(dict(thing.attrs)))
+        frames.request(
+            thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _pack_attributes(dict(thing.attrs))
+        )
         for thing in things
     )
 

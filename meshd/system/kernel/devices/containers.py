@@ -21,7 +21,11 @@ from meshd.system.kernel.netlink import netlink
 
 def container_device_name(seen: LinkInfo) -> str | None:
     """If a device is the macvlan or ipvlan of an endpoint in any cluster, return meshd's name for it."""
-    link = linkdump.to_container_device(seen, seen.alias.split(":")[1]) if linkdump.is_marked(seen) else None
+    link = (
+        linkdump.to_container_device(seen, seen.alias.split(":")[1])
+        if linkdump.has_meshd_alias(seen)
+        else None
+    )
     return None if link is None else link.name
 
 
@@ -54,10 +58,10 @@ class ContainerDevices:
         expected = self._on_host
         self._on_host = set(filter(self._netlink.index_of, self._on_host))
         container_devices: list[LinkInfo] = []
-        for nsid in nsids.known(self._netlink):
+        for nsid in nsids.assigned_nsids(self._netlink):
             there = nsids.devices(self._netlink, nsid)
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
-            own = nsids.own(self._netlink) if named else None
+            own = nsids.own_nsid(self._netlink) if named else None
             for name, seen in named:
                 if seen.nsid == own:
                     self.found[name] = (nsid, seen.ifindex)

@@ -141,7 +141,7 @@ def plumb(
     steps: list[Step] = []
     if not moved:
         what = f"{made} cannot be moved into the namespace as {ifname}"
-        steps += [Step(False, what, linkdump.get_request(made)), _move(what, ifname, mtu)]
+        steps += [Step(False, what, linkdump.get_request(made)), _move_link_step(what, ifname, mtu)]
     steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
     # Make a macvlan or ipvlan device announce its addresses. Otherwise, machines on the LAN keep sending to
     # the MAC of the addresses' previous owner.
@@ -150,16 +150,20 @@ def plumb(
     if any(len(ip) == 16 for ip, _ in addrs):
         steps.append(Step(True, f"IPv6 cannot be turned on for {ifname}", b""))
     else:
-        steps.append(Step(True, "", _link(0, linkwrite.NO_LINK_LOCAL), _INDEX_OF_LINK, optional=True))
-    steps += [_address(ifname, ip, prefix) for ip, prefix in addrs]
-    steps.append(Step(True, f"{ifname} cannot be brought up", _link(IFF_UP, b""), _INDEX_OF_LINK))
-    steps.append(Step(True, "lo cannot be brought up", _link(IFF_UP, linkwrite.name_attribute("lo"))))
-    return steps + [_route(ifname, route) for route in routes]
+        steps.append(
+            Step(True, "", _newlink_request(0, linkwrite.NO_LINK_LOCAL), _INDEX_OF_LINK, optional=True)
+        )
+    steps += [_add_address_step(ifname, ip, prefix) for ip, prefix in addrs]
+    steps.append(Step(True, f"{ifname} cannot be brought up", _newlink_request(IFF_UP, b""), _INDEX_OF_LINK))
+    steps.append(
+        Step(True, "lo cannot be brought up", _newlink_request(IFF_UP, linkwrite.name_attribute("lo")))
+    )
+    return steps + [_add_route_step(ifname, route) for route in routes]
 
 
 def set_mtu(ifname: str, mtu: int) -> Step:
     """Return the step that sets the MTU of an interface that is already in the container."""
-    message = _link(0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu))
+    message = _newlink_request(0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu))
     return Step(True, f"{ifname} cannot have an MTU of {mtu}", message)
 
 
@@ -172,16 +176,28 @@ def rate_limit_steps(
     """
     steps: list[Step] = []
     if egress[0]:
-        steps.append(Step(True, f"{ifname} cannot be rate-limited", shaping.limit(*egress), shaping.INDEX_AT))
+        steps.append(
+            Step(
+                True,
+                f"{ifname} cannot be rate-limited",
+                shaping.rate_limit_request(*egress),
+                shaping.INDEX_AT,
+            )
+        )
     if ingress[0]:
         steps += [
             Step(False, f"{host_if} cannot be found", linkdump.get_request(host_if)),
-            Step(False, f"{host_if} cannot be rate-limited", shaping.limit(*ingress), shaping.INDEX_AT),
+            Step(
+                False,
+                f"{host_if} cannot be rate-limited",
+                shaping.rate_limit_request(*ingress),
+                shaping.INDEX_AT,
+            ),
         ]
     return steps
 
 
-def _link(flags: int, more: bytes) -> bytes:
+def _newlink_request(flags: int, more: bytes) -> bytes:
     """Pack an RTM_NEWLINK request with the attributes ``more``.
 
     Unless those attributes name the device, the sending process must insert the ifindex.
@@ -189,15 +205,15 @@ def _link(flags: int, more: bytes) -> bytes:
     return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
-def _move(what: str, ifname: str, mtu: int) -> Step:
+def _move_link_step(what: str, ifname: str, mtu: int) -> Step:
     """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
-    message = _link(
+    message = _newlink_request(
         0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu) + frames.u32(IFLA_NET_NS_FD, 0)
     )
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
 
 
-def _address(ifname: str, ip: bytes, prefix: int) -> Step:
+def _add_address_step(ifname: str, ip: bytes, prefix: int) -> Step:
     """Add an address. IPv6 skips duplicate address detection (RFC 4862), which would delay its use."""
     how = frames.ACK | frames.CREATE | frames.REPLACE
     flags = addresses.NODAD if len(ip) == 16 else b""
@@ -216,7 +232,7 @@ def source_routing_steps(
     steps: list[Step] = []
     for version in (4, 6):
         some = [way for way in ways if way.version == version]
-        if len(some) > 1 or always or not _is_way_out(version, routes, there):
+        if len(some) > 1 or always or not _has_preferred_default_route(version, routes, there):
             for way in some:
                 steps += _source_route_steps(way, ifname, there)
     return steps
@@ -234,7 +250,9 @@ def add_source_routing(link: Netlink, ways: Sequence[Way]) -> None:
         source = ipaddress.ip_address(way.rules[0].source)
         if source.packed not in there.interfaces:
             raise KernelError(f"no interface has the address {source}")
-        if _is_way_out(way.version, (), there._replace(ifindex=there.interfaces[source.packed])):
+        if _has_preferred_default_route(
+            way.version, (), there._replace(ifindex=there.interfaces[source.packed])
+        ):
             continue
         steps = _source_route_steps(replace(way, query_rules=[]), "", there)
         for error in link.transact([step.message for step in steps if not step.optional]):
@@ -242,7 +260,7 @@ def add_source_routing(link: Netlink, ways: Sequence[Way]) -> None:
                 raise error
 
 
-def _is_way_out(version: int, routes: Sequence[Route], there: ContainerState) -> bool:
+def _has_preferred_default_route(version: int, routes: Sequence[Route], there: ContainerState) -> bool:
     """Return whether the container's preferred default route uses the interface being attached."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     defaults = [
@@ -267,8 +285,8 @@ def _source_route_steps(way: Way, ifname: str, there: ContainerState) -> Iterato
     via = ipaddress.ip_address(way.gateway).packed if way.gateway else None
     default = ipaddress.ip_network("0.0.0.0/0" if way.version == 4 else "::/0")
     for prefix in way.prefixes:
-        yield _route(way.ifname, Route(ipaddress.ip_network(prefix), None, table=way.table), index)
-    yield _route(way.ifname, Route(default, via, table=way.table), index)
+        yield _add_route_step(way.ifname, Route(ipaddress.ip_network(prefix), None, table=way.table), index)
+    yield _add_route_step(way.ifname, Route(default, via, table=way.table), index)
     wanted = [*way.rules, *way.query_rules]
     for rule in wanted:
         if rule.table == way.table:
@@ -299,11 +317,11 @@ def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
     return rules.request(kind, family, rule.priority, rule.table, match, **fields)
 
 
-def _route(ifname: str, route: Route, index: int = 0) -> Step:
+def _add_route_step(ifname: str, route: Route, index: int = 0) -> Step:
     """Return the step that adds a route. If ``index`` is 0, the sending process inserts the ifindex."""
     ip = route.dst.network_address.packed
     on_link = route.via is None and route.dst.version == 4
-    body = hostroutes.unicast(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
+    body = hostroutes.unicast_header(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
     body += frames.u32(hostroutes.RTA_OIF, index)
     index_at = 0 if index else frames.HEADER_BYTES + len(body) - 4
     if route.dst.prefixlen:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.host.parents import Parent, Upper, missing_feature
+from meshd.core.plan.host.parents import Parent, StackedDevice, unsupported_device_error
 from meshd.core.plan.objects import Addr
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
@@ -39,7 +39,7 @@ class ContainerDevice(msgspec.Struct, frozen=True):
     mac: bytes | None  # None to use the parent's MAC
 
 
-class Lan:
+class LanDevices:
     """Kernel operations for macvlan and ipvlan networks. They block; use one thread at a time."""
 
     def __init__(self, link: netlink.Netlink, container_devices: ContainerDevices) -> None:
@@ -66,7 +66,7 @@ class Lan:
             device.name, device.kind, device.mode, device.parent, device.mtu, device.mac
         )
         try:
-            self._make(device.name, device.kind, new, device.alias, up=False)
+            self._create_device(device.name, device.kind, new, device.alias, up=False)
         except KernelError as error:
             raise self._explain_conflict(device, error) from None
 
@@ -74,11 +74,15 @@ class Lan:
         """Improve an error by naming the conflicting device on the same parent, if there is one."""
         if error.errno == errno.EBUSY:
             kinds = uppers.IPVLANS if device.kind == "macvlan" else uppers.MACVLANS
-            found = (upper for upper in uppers.visible(self._netlink, device.parent) if upper.kind in kinds)
-            other = next(found, Upper(kinds[0]))
+            found = (
+                upper
+                for upper in uppers.visible_upper_devices(self._netlink, device.parent)
+                if upper.kind in kinds
+            )
+            other = next(found, StackedDevice(kinds[0]))
             hint = f"macvlan and ipvlan cannot share a parent: use -d {kinds[0]}, or another --parent"
         elif error.errno == errno.EINVAL and device.kind == "macvlan":
-            for other in uppers.visible(self._netlink, device.parent):
+            for other in uppers.visible_upper_devices(self._netlink, device.parent):
                 if other.kind in uppers.MACVLANS and "passthru" in (other.mode, device.mode):
                     break
             else:
@@ -89,13 +93,13 @@ class Lan:
         what = f"no {device.kind} can be created: the parent carries {other}; nothing was changed"
         return KernelError(what, hint, errno=error.errno)
 
-    def ipvlan_on(self, parent: int) -> Upper | None:
+    def ipvlan_on(self, parent: int) -> StackedDevice | None:
         """Return an ipvlan that already exists on the interface ``parent``, if any. Raises KernelError."""
         return uppers.ipvlan_on(self._netlink, parent)
 
-    def dependent(self, index: int) -> Upper | None:
+    def dependent(self, index: int) -> StackedDevice | None:
         """Return any device stacked on the ifindex ``index``, such as a VLAN, or None. Raises KernelError."""
-        return uppers.dependent(self._netlink, index)
+        return uppers.find_dependent_device(self._netlink, index)
 
     def add_link_local(self, index: int, ip: bytes) -> None:
         """Give a device a short-lived link-local address. Does nothing where IPv6 is off."""
@@ -112,7 +116,7 @@ class Lan:
         """
         parents.check_new_vlan(self._netlink, name, parent, number)
         try:
-            return self._make(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
+            return self._create_device(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
         except KernelError as error:
             hint = VLAN_HINTS.get(error.errno, error.hint)
             raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
@@ -143,7 +147,7 @@ class Lan:
         """Delete the neighbour entries that probing for address conflicts created. Raises KernelError."""
         conflict.forget(self._netlink, index, ips)
 
-    def _make(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:
+    def _create_device(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:
         messages = [new, *(lanlinks.set_alias(name, alias, inet6=inet6) for inet6 in (False, True))]
         if up:
             messages.append(linkwrite.change(linkwrite.name_attribute(name), up=True))
@@ -161,5 +165,5 @@ class Lan:
         if answers[0] is None:
             self._netlink.transact([linkwrite.delete(name)])
         elif refused.errno == errno.EOPNOTSUPP and not self.supports(kind):
-            raise missing_feature(kind)
+            raise unsupported_device_error(kind)
         raise failures.with_context(f"{kind} device {name}", refused)

@@ -10,7 +10,14 @@ from collections.abc import Iterable
 from typing import NamedTuple, cast
 
 from meshd.core.plan import names
-from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, Link, LinkKind, Port, Vxlan, container_device
+from meshd.core.plan.objects import (
+    CONTAINER_DEVICE_KINDS,
+    BridgePortFlags,
+    Link,
+    LinkKind,
+    Vxlan,
+    container_device,
+)
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, netlink
 
@@ -62,7 +69,7 @@ PORT_FLAGS = {
     "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30,
     "neigh_suppress": 32, "isolated": 33, "locked": 39,
 }  # fmt: skip
-"""Maps each field of plan.objects.Port to its bridge port attribute (IFLA_BRPORT_*)."""
+"""Maps each field of plan.objects.BridgePortFlags to its bridge port attribute (IFLA_BRPORT_*)."""
 MACVLAN_MODES = {"private": 1, "vepa": 2, "bridge": 4, "passthru": 8}
 IPVLAN_MODES = {"l2": 0, "l3": 1, "l3s": 2}
 _MODES = {"macvlan": MACVLAN_MODES, "macvtap": MACVLAN_MODES, "ipvlan": IPVLAN_MODES, "ipvtap": IPVLAN_MODES}
@@ -169,8 +176,8 @@ def parse_body(attrs: bytes) -> LinkInfo:
     """Read one RTM_NEWLINK message without its netlink header."""
     _, hardware, index, flags, _ = IFINFOMSG.unpack_from(attrs)
     found = frames.attributes(attrs, IFINFOMSG.size)
-    info = frames.within(found, IFLA_LINKINFO)
-    families = frames.within(found, IFLA_AF_SPEC)
+    info = frames.nested_attributes(found, IFLA_LINKINFO)
+    families = frames.nested_attributes(found, IFLA_AF_SPEC)
     port = info.get(IFLA_INFO_SLAVE_DATA) if frames.text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
     return LinkInfo(
         ifindex=index,
@@ -184,12 +191,12 @@ def parse_body(attrs: bytes) -> LinkInfo:
         peer=frames.number(found.get(IFLA_LINK)),
         nsid=_S32.unpack(found[IFLA_LINK_NETNSID])[0] if IFLA_LINK_NETNSID in found else NOT_ELSEWHERE,
         inet6=AF_INET6 in families,
-        inet=frames.within(families, AF_INET).get(IFLA_INET_CONF, b""),
-        data=frames.within(info, IFLA_INFO_DATA),
+        inet=frames.nested_attributes(families, AF_INET).get(IFLA_INET_CONF, b""),
+        data=frames.nested_attributes(info, IFLA_INFO_DATA),
         port=None if port is None else frames.attributes(port),
         flags=flags,
         hardware=hardware,
-        altnames=tuple(map(frames.text, frames.array(found.get(IFLA_PROP_LIST, b"")))),
+        altnames=tuple(map(frames.text, frames.attribute_values(found.get(IFLA_PROP_LIST, b"")))),
         txqueuelen=frames.number(found.get(IFLA_TXQLEN)),
     )
 
@@ -226,10 +233,10 @@ def alias_bytes(head: str) -> bytes:
 def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes]]:
     """Parse an AF_BRIDGE link event into the port's ifindex and its bridge port attributes."""
     index = IFINFOMSG.unpack_from(chunk, start + frames.HEADER_BYTES)[2]
-    return index, frames.within(frames.attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
+    return index, frames.nested_attributes(frames.attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
 
 
-def is_marked(seen: LinkInfo) -> bool:
+def has_meshd_alias(seen: LinkInfo) -> bool:
     """Return whether a device's alias shows that meshd created it, for any cluster."""
     return seen.alias.startswith(f"{names.MARK}:")
 
@@ -258,7 +265,7 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
             # This kernel has no "locked" flag for bridge ports. Report the desired value, because the
             # reconciler would otherwise keep trying to set the flag.
             flags["locked"] = seen.kind == "vxlan"
-        port = Port(**flags)
+        port = BridgePortFlags(**flags)
     # On a LAN bridge, the operator may turn on STP and multicast snooping.
     bridge = seen.data if seen.kind == "bridge" and not names.is_lan_bridge(seen.alias) else {}
     return Link(

@@ -52,7 +52,7 @@ class Links:
         self._container_devices = container_devices
         self._own_events = own_events
         # A kernel without IPv6 refuses IPv6 attributes. Check on lo, which every namespace has.
-        self._inet6 = any(seen.inet6 for seen in self._get(["lo"]).values())
+        self._inet6 = any(seen.inet6 for seen in self._get_link_infos(["lo"]).values())
 
     def indices(self, wanted: Sequence[str], there: Set[str] = frozenset()) -> dict[str, int]:
         """Return the ifindex of each of these devices that exists.
@@ -62,7 +62,9 @@ class Links:
         found = {name: self._netlink.index_of(name) for name in wanted if name in there}
         known = {name: index for name, index in found.items() if index is not None}
         unsure = [name for name in wanted if name not in known]
-        return known | {name: linkdump.index_of(answer) for name, answer in self._look_up(unsure).items()}
+        return known | {
+            name: linkdump.index_of(answer) for name, answer in self._get_raw_links(unsure).items()
+        }
 
     def passes(self, port: str, bridge: str) -> bool:
         """Return whether a bridge and its port are ready to forward frames.
@@ -73,7 +75,7 @@ class Links:
         (net/core/link_watch.c). Since Linux 6.8, looking up the device, as this method does, runs that work
         at once (rtnl_getlink). Raises KernelError.
         """
-        found = self._get([port, bridge])
+        found = self._get_link_infos([port, bridge])
         as_port = found[port].port if port in found else None
         if as_port is None:
             return True
@@ -88,7 +90,7 @@ class Links:
         Raises KernelError.
         """
         found = {}
-        for name, answer in self._look_up(ports).items():
+        for name, answer in self._get_raw_links(ports).items():
             attrs = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
             found[name] = (
                 attrs.get(IFLA_CARRIER) == b"\0" and frames.number(attrs.get(IFLA_CARRIER_UP_COUNT)) > 0
@@ -113,7 +115,7 @@ class Links:
 
     def delete(self, wanted: Sequence[str]) -> list[KernelError | None]:
         """Delete devices. A missing device counts as success; one without meshd's alias is an error."""
-        found = self._get(wanted)
+        found = self._get_link_infos(wanted)
         outcome: list[KernelError | None] = [None] * len(wanted)
         doomed: dict[int, int] = {}
         for i, name in enumerate(wanted):
@@ -121,7 +123,7 @@ class Links:
             if seen is None:
                 if name.startswith(names.CONTAINER_DEVICE):
                     outcome[i] = self._container_devices.delete(name)
-            elif linkdump.is_marked(seen):
+            elif linkdump.has_meshd_alias(seen):
                 self._own_events.device(name, None)
                 doomed[i] = seen.ifindex
             else:
@@ -157,13 +159,13 @@ class Links:
 
         Before Linux 6.2, the device has to be set down briefly for that.
         """
-        found = self._get([old, new])
+        found = self._get_link_infos([old, new])
         if old not in found:
             return failures.no_device(old)
-        if not linkdump.is_marked(found[old]):
+        if not linkdump.has_meshd_alias(found[old]):
             return failures.name_taken(old)
         if new in found:
-            ours = linkdump.is_marked(found[new])
+            ours = linkdump.has_meshd_alias(found[new])
             return (
                 _device_error(new, KernelError("", errno=errno.EEXIST)) if ours else failures.name_taken(new)
             )
@@ -182,7 +184,9 @@ class Links:
 
         An existing device is yielded only if it could not be adjusted.
         """
-        found = self._get([link.name for link in links] + [link.parent for link in links if link.parent])
+        found = self._get_link_infos(
+            [link.name for link in links] + [link.parent for link in links if link.parent]
+        )
         masters = {name: self._netlink.index_of(name) for name in {link.master for link in links} if name}
         # For each device to write: the device, its bridge's ifindex, and its netlink requests.
         todo: list[tuple[Link, int, list[bytes]]] = []
@@ -192,14 +196,14 @@ class Links:
             master = masters.get(link.master or "") or 0
             spec = None if seen else peers.get(link.name)
             lower = parent.ifindex if parent else 0
-            error = self._obstacle(link, seen, master, parent)
+            error = self._parent_or_bridge_error(link, seen, master, parent)
             if error is None and spec is None:
                 error = _why_unusable(link, seen, lower)
             if error is not None:
                 yield link, error
             elif seen is None or not _is_up_to_date(link, seen, master):
                 self._own_events.device(link.name, link)
-                todo.append((link, master, self._requests(link, seen, master, lower, spec)))
+                todo.append((link, master, self._create_or_adjust_requests(link, seen, master, lower, spec)))
         sends = _batches(requests for _, _, requests in todo)
         answers = iter([answer for some in sends for answer in self._netlink.transact(some)])
         for link, master, requests in todo:
@@ -216,7 +220,7 @@ class Links:
                 error = self._finish_creation(link.name, self._netlink.transact(again))
             yield link, error
 
-    def _obstacle(
+    def _parent_or_bridge_error(
         self, link: Link, seen: LinkInfo | None, master: int, parent: LinkInfo | None
     ) -> KernelError | None:
         """Return the reason why a device cannot be put on its parent or into its bridge, or None."""
@@ -229,7 +233,7 @@ class Links:
                 return KernelError(*conflict)
         return failures.no_device(link.master) if link.master and not master else None
 
-    def _requests(
+    def _create_or_adjust_requests(
         self, link: Link, seen: LinkInfo | None, master: int, parent: int, spec: PeerSpec | None
     ) -> list[bytes]:
         if seen is not None:
@@ -253,10 +257,10 @@ class Links:
             self._netlink.transact([linkwrite.delete(name)])
         return _device_error(name, refused)
 
-    def _get(self, wanted: Sequence[str]) -> dict[str, LinkInfo]:
-        return {name: linkdump.parse(answer) for name, answer in self._look_up(wanted).items()}
+    def _get_link_infos(self, wanted: Sequence[str]) -> dict[str, LinkInfo]:
+        return {name: linkdump.parse(answer) for name, answer in self._get_raw_links(wanted).items()}
 
-    def _look_up(self, wanted: Sequence[str]) -> dict[str, bytes]:
+    def _get_raw_links(self, wanted: Sequence[str]) -> dict[str, bytes]:
         distinct = list(dict.fromkeys(wanted))
         found: dict[str, bytes] = {}
         answers = self._netlink.get([*map(linkdump.get_request, distinct)])
@@ -295,7 +299,7 @@ def _why_unusable(link: Link, seen: LinkInfo | None, parent: int) -> KernelError
     if seen is None:
         made_here = link.kind != "veth" or (link.peer and link.master)
         return None if made_here else failures.no_device(link.name)
-    if not linkdump.is_marked(seen):
+    if not linkdump.has_meshd_alias(seen):
         return failures.name_taken(link.name)
     have = linkdump.to_link(seen, None, link.parent if seen.peer == parent else "another device")
     why = (

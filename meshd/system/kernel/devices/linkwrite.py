@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
-from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
 from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.linkdump import IFLA_BR_MCAST_SNOOPING, IFLA_BR_STP_STATE
@@ -49,10 +49,16 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     if link.kind == "bridge" and mtu:
         mtu += 1 if mtu == MTU_MIN_V6 else -1
     new = new_device(
-        link.name, link.kind, _data(link, df), mtu=mtu, mac=link.mac, master=master, parent=parent
+        link.name,
+        link.kind,
+        _pack_kind_settings(link, df),
+        mtu=mtu,
+        mac=link.mac,
+        master=master,
+        parent=parent,
     )
     messages = [new, *_configure_and_set_up(link, 0, inet6)]
-    return [*messages, localnet(link.name, on=True)] if link.localnet else messages
+    return [*messages, route_localnet_request(link.name, on=True)] if link.localnet else messages
 
 
 def create_pair(
@@ -91,7 +97,7 @@ def new_device(
     more = frames.u32(linkdump.IFLA_LINK, parent) if parent else b""
     more += mtu_attribute(mtu) if mtu else b""
     more += b"" if mac is None else frames.attribute(linkdump.IFLA_ADDRESS, mac)
-    more += frames.attribute(linkdump.IFLA_LINKINFO, _info(kind, data))
+    more += frames.attribute(linkdump.IFLA_LINKINFO, _pack_link_info(kind, data))
     more += frames.u32(linkdump.IFLA_MASTER, master) if master else b""
     return change(name_attribute(name) + more, flags=frames.CREATE | frames.EXCL)
 
@@ -107,7 +113,9 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
     if link.mac is not None and seen.mac != link.mac:
         first += frames.attribute(linkdump.IFLA_ADDRESS, link.mac)
     if link.vxlan is not None and seen.vxlan != link.vxlan:
-        first += frames.attribute(linkdump.IFLA_LINKINFO, _info("vxlan", _adjustable(link.vxlan)))
+        first += frames.attribute(
+            linkdump.IFLA_LINKINFO, _pack_link_info("vxlan", _pack_mutable_vxlan_settings(link.vxlan))
+        )
     messages = [change(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
         # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down in the same request, because
@@ -115,13 +123,13 @@ def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> 
         messages.append(change(mtu_attribute(link.mtu), seen.ifindex, up=False))
     messages += _configure_and_set_up(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     if link.localnet != seen.localnet:
-        messages.append(localnet(link.name, on=link.localnet))
+        messages.append(route_localnet_request(link.name, on=link.localnet))
     return messages
 
 
-def localnet(name: str, *, on: bool) -> bytes:
+def route_localnet_request(name: str, *, on: bool) -> bytes:
     """Pack a request that sets route_localnet, which allows routing from 127.0.0.0/8 to a device."""
-    return _inet(name, {linkdump.IPV4_DEVCONF_ROUTE_LOCALNET: on})
+    return _ipv4_sysctls_request(name, {linkdump.IPV4_DEVCONF_ROUTE_LOCALNET: on})
 
 
 def change(
@@ -188,21 +196,21 @@ def _configure_and_set_up(link: Link, index: int, inet6: bool) -> list[bytes]:
         + alias_attribute(link.alias)
         + (NO_LINK_LOCAL if inet6 else b"")
     )
-    info = _bridge(netfilter=link.netfilter) if link.kind == "bridge" else b""
+    info = _pack_bridge_settings(netfilter=link.netfilter) if link.kind == "bridge" else b""
     if link.port is not None and link.master is not None:
-        info += _port(link.port)
+        info += _pack_bridge_port_flags(link.port)
     if info:
         more += frames.attribute(linkdump.IFLA_LINKINFO, info)
     return [
         change(name + more, index),
-        *([_inet(link.name, linkdump.NARROW)] if link.narrow else []),
-        *([_inet(link.name, linkdump.ACCEPT_LOCAL)] if link.accept_local else []),
-        *([_inet(link.name, linkdump.QUIET)] if link.quiet else []),
+        *([_ipv4_sysctls_request(link.name, linkdump.NARROW)] if link.narrow else []),
+        *([_ipv4_sysctls_request(link.name, linkdump.ACCEPT_LOCAL)] if link.accept_local else []),
+        *([_ipv4_sysctls_request(link.name, linkdump.QUIET)] if link.quiet else []),
         change(name, index, up=link.up),
     ]
 
 
-def _bridge(*, netfilter: bool) -> bytes:
+def _pack_bridge_settings(*, netfilter: bool) -> bytes:
     """Pack a bridge's settings: no STP and no multicast snooping.
 
     If ``netfilter`` is true, bridged packets also go through netfilter. Otherwise that setting is left as it
@@ -211,22 +219,22 @@ def _bridge(*, netfilter: bool) -> bytes:
     data = _NO_STP_OR_SNOOPING
     if netfilter:
         data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
-    return _info("bridge", data)
+    return _pack_link_info("bridge", data)
 
 
-def _info(kind: str, data: bytes) -> bytes:
+def _pack_link_info(kind: str, data: bytes) -> bytes:
     specific = frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
     return frames.string(linkdump.IFLA_INFO_KIND, kind) + specific
 
 
-def _inet(name: str, knobs: Mapping[int, int]) -> bytes:
+def _ipv4_sysctls_request(name: str, knobs: Mapping[int, int]) -> bytes:
     """Pack a request that sets a device's IPv4 sysctls, because the daemon cannot write to /proc/sys."""
     values = b"".join(frames.u32(at, value) for at, value in knobs.items())
     inet = frames.attribute(linkdump.AF_INET, frames.attribute(linkdump.IFLA_INET_CONF, values))
     return change(name_attribute(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
 
 
-def _data(link: Link, df: bool) -> bytes:
+def _pack_kind_settings(link: Link, df: bool) -> bytes:
     if link.kind == "bridge":
         # With a default VLAN, the kernel stores every FDB entry twice, so turn the default VLAN off. A bridge
         # with the host's NICs as ports keeps it, because the operator may need it.
@@ -234,10 +242,10 @@ def _data(link: Link, df: bool) -> bytes:
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:
         return mode_attribute(link.kind, link.mode)
-    return b"" if link.vxlan is None else _vxlan(link.vxlan, df)
+    return b"" if link.vxlan is None else _pack_vxlan_settings(link.vxlan, df)
 
 
-def _adjustable(vxlan: Vxlan) -> bytes:
+def _pack_mutable_vxlan_settings(vxlan: Vxlan) -> bytes:
     """Pack the VXLAN settings that we change in place."""
     kind = linkdump.IFLA_VXLAN_LOCAL if len(vxlan.local) == 4 else linkdump.IFLA_VXLAN_LOCAL6
     return (
@@ -247,11 +255,11 @@ def _adjustable(vxlan: Vxlan) -> bytes:
     )
 
 
-def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
+def _pack_vxlan_settings(vxlan: Vxlan, df: bool) -> bytes:
     settings = {IFLA_VXLAN_UDP_CSUM: 1}
     if df:
         settings[IFLA_VXLAN_DF] = VXLAN_DF_SET
-    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _adjustable(vxlan)
+    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _pack_mutable_vxlan_settings(vxlan)
     data += frames.attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
     # The plan omits this range: it cannot be changed in place, and recreating a device would lose packets.
     sources = linkdump.PORT_RANGE.pack(VXLAN_SOURCE_PORTS[0], VXLAN_SOURCE_PORTS[-1])
@@ -260,7 +268,7 @@ def _vxlan(vxlan: Vxlan, df: bool) -> bytes:
 
 
 @functools.cache
-def _port(port: Port) -> bytes:
+def _pack_bridge_port_flags(port: BridgePortFlags) -> bytes:
     flags = b"".join(
         frames.attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
     )

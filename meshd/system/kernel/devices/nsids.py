@@ -18,9 +18,9 @@ _RTGENMSG = struct.Struct("4x")  # struct rtgenmsg: the address family, padded
 _S32 = struct.Struct("=i")
 
 
-def known(link: netlink.Netlink) -> list[int]:
+def assigned_nsids(link: netlink.Netlink) -> list[int]:
     """Return every namespace id (nsid) that our network namespace has assigned. Raises KernelError."""
-    return [nsid for nsid in _ids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
+    return [nsid for nsid in _parse_nsids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
 
 
 def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
@@ -34,7 +34,7 @@ def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
         return []
 
 
-def own(link: netlink.Netlink) -> int:
+def own_nsid(link: netlink.Netlink) -> int:
     """Return the nsid by which this namespace refers to itself.
 
     The kernel assigns this id the first time that we dump a device in another namespace whose veth peer or
@@ -49,7 +49,7 @@ def of_process(link: netlink.Netlink, pid: int) -> int:
     return _get(link, frames.s32(NETNSA_PID, pid))
 
 
-def assign_to_named(link: netlink.Netlink) -> None:
+def assign_to_named_namespaces(link: netlink.Netlink) -> None:
     """Give an id to each namespace in /run/netns that lacks one.
 
     The kernel assigns an id when a device moves to a namespace, but not when a device is created there."""
@@ -65,12 +65,12 @@ def _get(link: netlink.Netlink, which: bytes) -> int:
     (answer,) = link.get([_request(RTM_GETNSID, which)])
     if isinstance(answer, KernelError):
         raise answer
-    return _ids([answer])[0]
+    return _parse_nsids([answer])[0]
 
 
 def _request(kind: int, attributes: bytes = b"") -> bytes:
     return frames.request(kind, 0, _RTGENMSG.pack() + attributes)
 
 
-def _ids(chunks: list[bytes]) -> list[int]:
+def _parse_nsids(chunks: list[bytes]) -> list[int]:
     return [_S32.unpack(found[NETNSA_NSID])[0] for _, found in frames.parse(chunks, RTM_NEWNSID, _RTGENMSG)]

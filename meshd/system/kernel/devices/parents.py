@@ -43,13 +43,15 @@ def read_parent(link: netlink.Netlink, name: str | None) -> Parent:
     return Parent(
         **nic_fields(seen, devices.get(seen.master)),
         promiscuous=bool(seen.flags & IFF_PROMISC),
-        addresses=tuple(_text(one) for one in held),
-        stable=tuple(_text(one) for one in held if one.scope == addresses.SCOPE_GLOBAL and one.lasting),
-        solicits=_solicits(held),
+        addresses=tuple(_format_cidr(one) for one in held),
+        stable=tuple(
+            _format_cidr(one) for one in held if one.scope == addresses.SCOPE_GLOBAL and one.lasting
+        ),
+        solicits=_neighbour_solicitation_readiness(held),
     )
 
 
-def _text(address: addresses.AddressInfo) -> str:
+def _format_cidr(address: addresses.AddressInfo) -> str:
     return f"{ipaddress.ip_address(address.ip)}/{address.prefix}"
 
 
@@ -81,7 +83,7 @@ def _vlan_on(devices: Collection[linkdump.LinkInfo], lower: int, number: int) ->
     return next((seen for seen in on_lower if lanlinks.vlan_id(seen) == number), None)
 
 
-def _solicits(held: Sequence[addresses.AddressInfo]) -> Literal["yes", "soon", "no"]:
+def _neighbour_solicitation_readiness(held: Sequence[addresses.AddressInfo]) -> Literal["yes", "soon", "no"]:
     """Return whether the kernel can send neighbour solicitations from a device with these addresses.
 
     The device needs a link-local address that has passed duplicate address detection. Without one, the kernel

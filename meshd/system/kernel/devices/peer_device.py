@@ -1,6 +1,6 @@
 """Reads an endpoint's interface inside its container, without entering the container (see containers.py)."""
 
-from meshd.core.plan.objects import PeerDevice
+from meshd.core.plan.objects import ContainerInterface
 from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel.devices import lanlinks, linkdump
@@ -8,13 +8,13 @@ from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.rtnetlink import addresses
 
 
-def read(link: netlink.Netlink, port: str) -> PeerDevice | None:
+def read(link: netlink.Netlink, port: str) -> ContainerInterface | None:
     """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
     here = linkdump.get(link, port)
     return read_at(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
 
 
-def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> PeerDevice | None:
+def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> ContainerInterface | None:
     """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
     (answer,) = link.get([lanlinks.get_in_namespace(index, nsid)])
     if isinstance(answer, KernelError):
@@ -25,4 +25,4 @@ def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) ->
     except KernelError:  # the device or its namespace was deleted just now
         return None
     ips = dict.fromkeys(text_ip(each.ip) for each in found if each.ifindex == index)
-    return PeerDevice(there.name, up and there.up, tuple(ips), there.mac, there.peer)
+    return ContainerInterface(there.name, up and there.up, tuple(ips), there.mac, there.peer)

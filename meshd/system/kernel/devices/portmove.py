@@ -60,28 +60,30 @@ def join(
     """
     before = configuration.read(link, nic.number)
     on_bridge = configuration.read(link, bridge.number)
-    again = configuration.without(lost, [*before, *on_bridge])
+    again = configuration.subtract_items(lost, [*before, *on_bridge])
     later = [thing for thing in before if configuration.is_v6_address(thing)]
     steps = [
-        _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
-        _link(nic, f"{nic.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)),
-        *_start(bridge, queue),
+        _change_link_step(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
+        _change_link_step(
+            nic, f"{nic.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)
+        ),
+        *_activate_bridge_steps(bridge, queue),
         *_add_steps([*before, *again], nic, bridge),
         *_delete_steps([thing for thing in before if thing not in later], nic),
     ]
     steps += _copy_neighbours(link, nic, bridge, len(steps))
     refused = _run_steps(link, steps)
     if not refused:
-        _wait_for(link, later, bridge)
+        _wait_for_ipv6_addresses(link, later, bridge)
         refused = _run_steps(link, _delete_steps(later, nic))
     left = [item for item in configuration.read(link, nic.number) if not configuration.is_link_local(item)]
     if not refused and not left:
         return before
     why = refused[0] if refused else KernelError(f"{nic.name} still has {_items_text(left)}")
     problems = _run_steps(link, _add_steps(before, nic, nic))
-    _wait_for(link, later, nic)
-    added = configuration.without(configuration.read(link, bridge.number), on_bridge)
-    problems += _run_steps(link, [*_delete_steps(added, bridge), _standalone(nic)])
+    _wait_for_ipv6_addresses(link, later, nic)
+    added = configuration.subtract_items(configuration.read(link, bridge.number), on_bridge)
+    problems += _run_steps(link, [*_delete_steps(added, bridge), _leave_bridge_step(nic)])
     raise _rollback_error(why, nic, before, configuration.read(link, nic.number), problems)
 
 
@@ -104,7 +106,7 @@ def leave(
     """
     put_back = _add_steps(lost, source or nic, nic)
     if bridge is None:
-        return _run_steps(link, [*put_back, _standalone(nic)])
+        return _run_steps(link, [*put_back, _leave_bridge_step(nic)])
     later = [thing for thing in moving if configuration.is_v6_address(thing)]
     steps = [
         *_add_steps(moving, bridge, nic),
@@ -113,15 +115,18 @@ def leave(
     ]
     steps += _copy_neighbours(link, bridge, nic, len(steps))
     refused = _run_steps(link, steps)
-    _wait_for(link, later, nic)
-    new_mac = _link(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
-    return refused + _run_steps(link, [*_delete_steps(later, bridge), _standalone(nic), new_mac])
+    _wait_for_ipv6_addresses(link, later, nic)
+    new_mac = _change_link_step(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
+    return refused + _run_steps(link, [*_delete_steps(later, bridge), _leave_bridge_step(nic), new_mac])
 
 
-def _start(bridge: Device, queue: int) -> list[_Step]:
+def _activate_bridge_steps(bridge: Device, queue: int) -> list[_Step]:
     """Return steps that activate a bridge at once, by raising its txqueuelen and then restoring it."""
     lengths = (queue + 1, queue)
-    return [_link(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length)) for length in lengths]
+    return [
+        _change_link_step(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length))
+        for length in lengths
+    ]
 
 
 def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
@@ -130,17 +135,17 @@ def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used
     Only as many are copied as fit into a netlink batch that already has ``used`` requests.
     """
     known = configuration.learned_neighbours(link, source.number)[: max(0, config.NETLINK_BATCH - used)]
-    return [(message, _ANY, "neighbours") for message in configuration.put(known, source, target)]
+    return [(message, _ANY, "neighbours") for message in configuration.copy_requests(known, source, target)]
 
 
-def _wait_for(link: netlink.Netlink, things: Sequence[ConfigItem], device: Device) -> None:
+def _wait_for_ipv6_addresses(link: netlink.Netlink, things: Sequence[ConfigItem], device: Device) -> None:
     """Wait up to BRIDGE_V6_SETTLE_S for IPv6 addresses to work on a device.
 
     A time-out is not an error: at worst a packet is lost.
     """
     wanted = {configuration.address_of(thing) for thing in things}
     until = time.monotonic() + BRIDGE_V6_SETTLE_S
-    while wanted - configuration.local_v6(link, device.number) and time.monotonic() < until:
+    while wanted - configuration.usable_ipv6_addresses(link, device.number) and time.monotonic() < until:
         time.sleep(BRIDGE_V6_SETTLE_STEP_S)
 
 
@@ -152,17 +157,17 @@ def fits(things: Iterable[ConfigItem]) -> bool:
     return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES
 
 
-def _link(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
+def _change_link_step(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
     return linkwrite.change(attributes, device.number, up=up), (), what
 
 
-def _standalone(nic: Device) -> _Step:
-    return _link(nic, f"{nic.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
+def _leave_bridge_step(nic: Device) -> _Step:
+    return _change_link_step(nic, f"{nic.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
 
 
 def _add_steps(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
-    ordered = configuration.ordered(things)
-    steps = zip(configuration.put(ordered, source, target), ordered, strict=True)
+    ordered = configuration.in_dependency_order(things)
+    steps = zip(configuration.copy_requests(ordered, source, target), ordered, strict=True)
     return [(message, _THERE, f"{configuration.text(thing)} on {target.name}") for message, thing in steps]
 
 
@@ -190,7 +195,7 @@ def _rollback_error(
     problems: Sequence[KernelError],
 ) -> KernelError:
     """Build the error for a failed move, saying whether the rollback restored everything."""
-    missing = configuration.without(before, now)
+    missing = configuration.subtract_items(before, now)
     if missing or problems:
         told = _items_text(missing) if missing else problems[0].what
         return KernelError(

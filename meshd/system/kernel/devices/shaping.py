@@ -24,7 +24,7 @@ _RATE = struct.Struct("=BBHhHI")  # cell log, link layer, overhead, cell align, 
 _QOPT = struct.Struct("=12s12sIII")  # rate, peak rate, limit (bytes), buffer, mtu
 
 
-def limit(bits_per_second: int, burst_bits: int) -> bytes:
+def rate_limit_request(bits_per_second: int, burst_bits: int) -> bytes:
     """Pack a request that limits a device's transmit rate, replacing any existing limit.
 
     If ``burst_bits`` is 0, the burst is the data that the rate allows in SHAPING_BURST_S. The burst is always

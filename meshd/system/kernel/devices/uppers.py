@@ -12,7 +12,7 @@ import errno
 import secrets
 from collections.abc import Iterator
 
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite, nsids
 from meshd.system.kernel.devices.linkdump import LinkInfo
 from meshd.system.kernel.netlink import frames, netlink
@@ -28,24 +28,24 @@ IFLA_VXLAN_LINK = 3
 INVALID_NAME = "m/trial"
 
 
-def visible(link: netlink.Netlink, index: int) -> Iterator[Upper]:
+def visible_upper_devices(link: netlink.Netlink, index: int) -> Iterator[StackedDevice]:
     """Yield the devices stacked on an interface, in all visible namespaces. Raises KernelError."""
     for seen in linkdump.read(link):
-        if _lower(seen) == index and not seen.elsewhere:
-            yield Upper(seen.kind, seen.name, seen.mode)
-    known = nsids.known(link)
-    yield from _in_namespaces(link, index, known)
-    nsids.assign_to_named(link)
-    yield from _in_namespaces(link, index, sorted({*nsids.known(link)} - {*known}))
+        if _lower_ifindex(seen) == index and not seen.elsewhere:
+            yield StackedDevice(seen.kind, seen.name, seen.mode)
+    known = nsids.assigned_nsids(link)
+    yield from _uppers_in_namespaces(link, index, known)
+    nsids.assign_to_named_namespaces(link)
+    yield from _uppers_in_namespaces(link, index, sorted({*nsids.assigned_nsids(link)} - {*known}))
 
 
-def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
+def ipvlan_on(link: netlink.Netlink, index: int) -> StackedDevice | None:
     """Return an ipvlan that already exists on the interface ``index``, if any. Raises KernelError."""
     parent = linkdump.get(link, "", index)
     if parent is None:
         return None
     if parent.kind in IPVLANS:  # the kernel would put a new ipvlan on this ipvlan's NIC
-        return Upper(parent.kind, parent.name, parent.mode)
+        return StackedDevice(parent.kind, parent.name, parent.mode)
     (error,) = link.transact(
         [lanlinks.new_container_device(INVALID_NAME, "macvlan", "bridge", index, 0, None)]
     )
@@ -55,17 +55,17 @@ def ipvlan_on(link: netlink.Netlink, index: int) -> Upper | None:
     # nothing, because the kernel then checks the macvlan's parent instead.
     if refusal == errno.EINVAL and parent.kind not in MACVLANS:
         return None
-    hidden = Upper("ipvlan") if refusal == errno.EBUSY else None
-    return next((upper for upper in visible(link, index) if upper.kind in IPVLANS), hidden)
+    hidden = StackedDevice("ipvlan") if refusal == errno.EBUSY else None
+    return next((upper for upper in visible_upper_devices(link, index) if upper.kind in IPVLANS), hidden)
 
 
-def dependent(link: netlink.Netlink, index: int) -> Upper | None:
+def find_dependent_device(link: netlink.Netlink, index: int) -> StackedDevice | None:
     """Return a device that would be deleted with this interface, if any. Raises KernelError.
 
     Call this only just before deleting the interface. The check briefly creates a passthru macvlan on the
     interface, and the interface loses frames meanwhile.
     """
-    if found := next(visible(link, index), None):
+    if found := next(visible_upper_devices(link, index), None):
         return found
     name = f"mt{secrets.token_hex(4)}"
     # Detect devices in namespaces that we cannot see: creating a passthru macvlan fails if the parent carries
@@ -73,17 +73,19 @@ def dependent(link: netlink.Netlink, index: int) -> Upper | None:
     create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
     error, _ = link.transact([create, linkwrite.delete(name)])
     kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
-    return Upper(kind) if kind else None
+    return StackedDevice(kind) if kind else None
 
 
-def _in_namespaces(link: netlink.Netlink, index: int, namespaces: list[int]) -> Iterator[Upper]:
+def _uppers_in_namespaces(
+    link: netlink.Netlink, index: int, namespaces: list[int]
+) -> Iterator[StackedDevice]:
     for nsid in namespaces:
         for seen in nsids.devices(link, nsid):
-            if _lower(seen) == index and seen.elsewhere and seen.nsid == nsids.own(link):
-                yield Upper(seen.kind, seen.name, seen.mode, elsewhere=True)
+            if _lower_ifindex(seen) == index and seen.elsewhere and seen.nsid == nsids.own_nsid(link):
+                yield StackedDevice(seen.kind, seen.name, seen.mode, elsewhere=True)
 
 
-def _lower(seen: LinkInfo) -> int:
+def _lower_ifindex(seen: LinkInfo) -> int:
     if seen.kind == "vxlan":
         return frames.number(seen.data.get(IFLA_VXLAN_LINK))
     return seen.peer if seen.kind in STACKED else 0

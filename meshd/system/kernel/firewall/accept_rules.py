@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 
 from meshd.core.plan.changes.kinds import NFT, Named
 from meshd.core.plan.host import accept_rules
-from meshd.core.plan.host.accept_rules import Addition, Hook
-from meshd.core.plan.objects import Chain, ClosedChain, Finding
+from meshd.core.plan.host.accept_rules import Hook, InsertedRule
+from meshd.core.plan.objects import BlockingChainFinding, Chain, Finding
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall import blockers, foreign, nfttool
@@ -23,7 +23,7 @@ WHY_MISPLACED = "they are not directly before the chain's default drop"
 WHY_NEEDLESS = "that chain drops nothing without these rules, or open_forward is off"
 
 
-class Edit(NamedTuple):
+class AcceptRuleChange(NamedTuple):
     """A change that meshd has made to its rules in a forward chain."""
 
     chain: Chain
@@ -34,8 +34,8 @@ class _Difference(NamedTuple):
     """meshd's rules for one base chain, as they are and as they should be."""
 
     chain: Chain
-    have: dict[int, Addition]  # by handle
-    want: list[Addition]
+    have: dict[int, InsertedRule]  # by handle
+    want: list[InsertedRule]
 
     @property
     def is_settled(self) -> bool:
@@ -43,13 +43,13 @@ class _Difference(NamedTuple):
         return sorted(self.have.values(), key=by_chain) == sorted(self.want, key=by_chain)
 
 
-def named(chain: Chain) -> Named:
+def rules_display_name(chain: Chain) -> Named:
     """Return the display name of meshd's rules in a forward chain."""
     # Earlier versions recognise these rules in another host's trace evidence by the word "accepts".
     return NFT, f"accepts for our bridges in chain {chain}"
 
 
-class Openings:
+class AcceptRuleManager:
     """Manages one cluster's rules in the other firewalls of a namespace. Use one thread at a time.
 
     ``generation`` returns a number that changes with the other firewalls. ``table`` is the name of the
@@ -73,7 +73,7 @@ class Openings:
             self._firewalls = foreign.Firewalls(self._own_events, generation)
         return self._firewalls
 
-    def ensure(self, hook: Hook, *, wanted: bool) -> list[Edit]:
+    def ensure(self, hook: Hook, *, wanted: bool) -> list[AcceptRuleChange]:
         """Add, move or remove the rules on one hook, and update ``blocked``.
 
         Raises KernelError if the firewalls cannot be read.
@@ -95,11 +95,11 @@ class Openings:
             except KernelError as error:
                 refused[each.chain] = error
         if hook == "input":
-            self.blocked[hook] = blockers.of_queries(self.firewalls(), refused)
+            self.blocked[hook] = blockers.dns_blocking_chains(self.firewalls(), refused)
         if hook != "forward":  # services/ports reports the output chains that stay closed
             return []
-        self.blocked[hook] = refused | blockers.of_forwarding(firewalls) if wanted else {}
-        edits = [Edit(each.chain, kind) for each in done if (kind := self._kind(each))]
+        self.blocked[hook] = refused | blockers.blocking_forward_chains(firewalls) if wanted else {}
+        edits = [AcceptRuleChange(each.chain, kind) for each in done if (kind := self._change_kind(each))]
         self._opened = {each.chain for each in differences if each.want and each.chain not in refused}
         return edits
 
@@ -112,7 +112,7 @@ class Openings:
         """Return the internal networks' bridges that Docker isolates only for IPv4. Raises KernelError."""
         isolated: dict[str, set[str]] = {"ip": set(), "ip6": set(), "inet": set()}
         for table, (base, *_) in self.firewalls().on("forward").items():
-            isolated[base["family"]] |= accept_rules.docker_internal(table.chains)
+            isolated[base["family"]] |= accept_rules.docker_internal_bridges(table.chains)
         return isolated["ip"] - isolated["ip6"]
 
     def findings(self) -> tuple[list[Finding], list[Finding]]:
@@ -129,16 +129,20 @@ class Openings:
                 why = WHY_MISPLACED if each.have else WHY_SHUT
                 refused = self.blocked["forward"].get(each.chain)
                 why, remedy = (f"{why}; {refused.what}", refused.remedy) if refused else (why, "")
-                missing.append(ClosedChain(*named(each.chain), why, remedy, each.chain.family))
+                missing.append(
+                    BlockingChainFinding(*rules_display_name(each.chain), why, remedy, each.chain.family)
+                )
             elif not each.is_settled:
-                stale.append(Finding(*named(each.chain), WHY_NEEDLESS))
+                stale.append(Finding(*rules_display_name(each.chain), WHY_NEEDLESS))
         if self._wanted.get("forward"):
-            blocked |= blockers.of_forwarding(firewalls)
+            blocked |= blockers.blocking_forward_chains(firewalls)
         for chain, error in blocked.items():
-            missing.append(ClosedChain(*named(chain), error.what, error.remedy, chain.family))
+            missing.append(
+                BlockingChainFinding(*rules_display_name(chain), error.what, error.remedy, chain.family)
+            )
         return missing, stale
 
-    def _kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
+    def _change_kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
         """Name the change that settled a difference. Rules that only moved are not worth a report."""
         if not each.want:
             return "removed"
@@ -152,11 +156,17 @@ class Openings:
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
                 continue
-            have = accept_rules.present(table.chains, accept_rules.comment(hook, self._table))
+            have = accept_rules.installed_rules(
+                table.chains, accept_rules.ownership_comment(hook, self._table)
+            )
             found = []
             for base in bases:
                 wanted = self._wanted.get(hook)
-                plan = accept_rules.plan(base, table.chains, devices, self.relay_device) if wanted else None
+                plan = (
+                    accept_rules.plan_accept_rules(base, table.chains, devices, self.relay_device)
+                    if wanted
+                    else None
+                )
                 if plan is not None and plan.shared:
                     refused[foreign.chain_of(base)] = blockers.shared_chain_error(plan.shared)
                 want = plan.additions if plan is not None else []
@@ -179,7 +189,7 @@ class Openings:
             rule = {
                 **table,
                 "chain": new.chain,
-                "comment": accept_rules.comment(hook, self._table),
+                "comment": accept_rules.ownership_comment(hook, self._table),
                 "expr": [*matches, {"counter": None}, verdict],
             }
             at_end = new.before is None

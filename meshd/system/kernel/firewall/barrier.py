@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 
 from meshd.core.plan import barrier, names
-from meshd.core.plan.barrier import GuardedDirection, Slot
+from meshd.core.plan.barrier import FilterAttachPoint, GuardedDirection
 from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.kerneloptions import MissingOptionError
@@ -26,12 +26,12 @@ class Barrier:
         self._netlink = link
         self._guarded: set[GuardedDirection] = set()
         self._pending: set[GuardedDirection] = set()  # the endpoints whose rules are not in the kernel yet
-        self._installed: dict[Slot, bytes] = {}
+        self._installed: dict[FilterAttachPoint, bytes] = {}
         self._was_read = False
         self._exempt_ports: set[str] = set()
         self.inherited: set[GuardedDirection] = set()
         """The endpoints that the daemon's previous run protected, and that have no record so far."""
-        self.refused: dict[Slot, KernelError] = {}
+        self.refused: dict[FilterAttachPoint, KernelError] = {}
         """The filters that could not be written or deleted."""
 
     @property
@@ -53,7 +53,7 @@ class Barrier:
         lifted = False
         for element, data in changes.items():
             if element.set in barrier.ALL_SETS:
-                barred = barrier.guarded_by_element(element)
+                barred = barrier.decode_guarded_direction(element)
                 if data is None:
                     lifted |= barred in self._guarded or barred in self.inherited
                     for each in (self._guarded, self._pending, self.inherited):
@@ -61,7 +61,7 @@ class Barrier:
                 else:
                     self._pending.add(barred)
         if lifted:
-            self._converge(links)
+            self._sync_filters(links)
 
     def extend(self, links: Mapping[str, Link], changed: Iterable[str], *, has_rules: bool) -> None:
         """Add the filters for newly isolated endpoints, and for the devices that were ``changed``.
@@ -74,13 +74,13 @@ class Barrier:
                 slot: each for slot, each in self._installed.items() if slot.device not in devices
             }
         if added or (devices and self.in_use):
-            self._converge(links)
+            self._sync_filters(links)
 
     def spare(self, port: str, links: Mapping[str, Link], *, spared: bool) -> None:
         """Leave a new bridge port without the qdisc, so that another program can add its own, or end that."""
         if not spared:
             self._exempt_ports.discard(port)
-            self._converge(links)
+            self._sync_filters(links)
             return
         self._exempt_ports.add(port)
         if any(slot.device == port for slot in self._installed):
@@ -101,23 +101,24 @@ class Barrier:
         before = self._installed
         self._installed = self._read(links)
         if not self._was_read:
-            self.inherited = barrier.guarded_in_filters(self._installed, links) - self._guarded
+            self.inherited = barrier.guarded_directions_in_filters(self._installed, links) - self._guarded
             self._was_read = True
         if deletions:
             self.inherited -= self.expendable(keep_pods=keep_pods)
         damaged = [slot for slot, program in before.items() if self._installed.get(slot) != program]
-        self._converge(links)
-        return [_named(slot) for slot in damaged if slot in self._installed]
+        self._sync_filters(links)
+        return [_filter_display_name(slot) for slot in damaged if slot in self._installed]
 
     def findings(self, links: Mapping[str, Link]) -> tuple[list[Finding], list[Finding]]:
         """Return the missing and the unwanted filters, for ``meshctl diff``. Raises KernelError."""
         barred = self._guarded | self._pending
         have = self._read(links)
-        wanted = barrier.wanted(barred, links)
+        wanted = barrier.desired_filters(barred, links)
 
-        def finding(slot: Slot, why: str) -> Finding:
+        def finding(slot: FilterAttachPoint, why: str) -> Finding:
             return Finding(
-                *_named(slot), why + (f"; {self.refused[slot].what}" if slot in self.refused else "")
+                *_filter_display_name(slot),
+                why + (f"; {self.refused[slot].what}" if slot in self.refused else ""),
             )
 
         missing = [
@@ -138,12 +139,12 @@ class Barrier:
         found = ((name, self._netlink.index_of(name)) for name in {*devices})
         return {name: index for name, index in found if index is not None}
 
-    def _read(self, links: Mapping[str, Link]) -> dict[Slot, bytes]:
+    def _read(self, links: Mapping[str, Link]) -> dict[FilterAttachPoint, bytes]:
         # A device that another program has renamed is left alone, and so keeps its filters.
         return tcfilters.read(self._netlink, self._indices(filter(names.is_ours, links)))
 
-    def _converge(self, links: Mapping[str, Link]) -> None:
-        wanted = barrier.wanted(self._guarded | self.inherited, links)
+    def _sync_filters(self, links: Mapping[str, Link]) -> None:
+        wanted = barrier.desired_filters(self._guarded | self.inherited, links)
         puts = {
             slot: program
             for slot, program in wanted.items()
@@ -166,6 +167,6 @@ class Barrier:
         self.refused = refused
 
 
-def _named(slot: Slot) -> Named:
+def _filter_display_name(slot: FilterAttachPoint) -> Named:
     where = f"dev {slot.device} {slot.hook} pref {BARRIER_PREFERENCE} handle {slot.handle}"
     return "tc", f"filter {where} (policy barrier)"

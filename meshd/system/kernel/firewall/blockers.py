@@ -23,7 +23,7 @@ LEGACY = (
 DROPS_QUERIES = "drops containers' DNS queries to this host"
 
 
-def of_forwarding(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
+def blocking_forward_chains(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
     """Return the forward chains that drop meshd's packets and that it cannot open. Raises KernelError."""
     found = {}
     for table, bases in firewalls.on("forward").items():
@@ -33,7 +33,7 @@ def of_forwarding(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
             blocker = _outbound_blocker(table, base) if judged else None
             if blocker and (table.is_owned or _is_zone_target(blocker.rule)):
                 found[blocker.chain] = _outbound_error(blocker)
-    for closed in legacy.closed_forward():
+    for closed in legacy.blocking_forward_chains():
         chain = Chain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
     return found
@@ -47,7 +47,7 @@ def shared_chain_error(chain: str) -> KernelError:
     )
 
 
-def of_queries(
+def dns_blocking_chains(
     firewalls: foreign.Firewalls, refused: Mapping[Chain, KernelError]
 ) -> dict[Chain, KernelError]:
     """Return the input chains that drop containers' DNS queries. Raises KernelError.
@@ -55,15 +55,17 @@ def of_queries(
     ``refused`` holds the errors of the attempts to add accept rules.
     """
     found = {}
-    for program in legacy.closed_input():
+    for program in legacy.dns_blocking_firewalls():
         chain = Chain(program, legacy.TABLE, "INPUT")
         server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
-        remedy = remedies.insert_legacy_rule(chain, remedies.Allow(f"{BRIDGE}*", destination=server))
+        remedy = remedies.insert_legacy_rule(
+            chain, remedies.SuggestedAcceptRule(f"{BRIDGE}*", destination=server)
+        )
         found[chain] = KernelError(f"{program} {DROPS_QUERIES}", remedy=remedy)
-    senders = foreign.topology()[0] if firewalls.on("input") else []
+    senders = foreign.bridges_and_uplinks()[0] if firewalls.on("input") else []
     by_chain: dict[Chain, dict[str, checker.Blocker]] = {}
-    for blocker in checker.find(firewalls, _queries(senders)):
-        if not _mentions(blocker.table, blocker.traffic.family):
+    for blocker in checker.find(firewalls, _dns_query_traffic(senders)):
+        if not _has_name_server_rule(blocker.table, blocker.traffic.family):
             by_chain.setdefault(blocker.chain, {})[blocker.traffic.family] = blocker
     for chain, by_family in by_chain.items():
         what = refused[chain].what if chain in refused else f"chain {chain} {DROPS_QUERIES}"
@@ -76,18 +78,18 @@ def of_queries(
     return found
 
 
-def pass_queries(firewalls: foreign.Firewalls, senders: Sequence[foreign.Sender]) -> bool:
+def firewalls_accept_dns(firewalls: foreign.Firewalls, senders: Sequence[foreign.BridgePacketSource]) -> bool:
     """Predict whether all firewalls accept DNS queries from containers on another program's bridge."""
-    if any(map(legacy.closed_input, {each.bridge for each in senders})):
+    if any(map(legacy.dns_blocking_firewalls, {each.bridge for each in senders})):
         return False
-    return not any(checker.find(firewalls, _queries(senders)))
+    return not any(checker.find(firewalls, _dns_query_traffic(senders)))
 
 
 def _outbound_blocker(table: foreign.Table, base: dict[str, Any]) -> checker.Blocker | None:
     """Check whether a chain that drops by default drops a bridge's packets to every uplink."""
     if not verdicts.denies_by_default(base, table.rules(base["name"])):
         return None
-    senders, uplinks = foreign.topology()
+    senders, uplinks = foreign.bridges_and_uplinks()
     for sender in senders:
         traffic = sender.traffic("forward")._replace(out_devices=uplinks)
         if sender.outbound and (blocker := checker.check_chain(table, base, traffic)):
@@ -104,19 +106,23 @@ def _outbound_error(blocker: checker.Blocker) -> KernelError:
     what = OWNED if blocker.table.is_owned else DROPS_OUTBOUND
     if blocker.chain.table == remedies.FIREWALLD:
         outranked = blocker.rule is not None and verdicts.tests_source(blocker.rule)
-        return KernelError(what, errno=errno.EPERM, remedy=remedies.trust_bridges(outranked=outranked))
+        return KernelError(
+            what, errno=errno.EPERM, remedy=remedies.firewalld_trust_commands(outranked=outranked)
+        )
     return KernelError(f"{what}; let that program forward packets from {BRIDGE}*", errno=errno.EPERM)
 
 
 def _query_remedy(blocker: checker.Blocker) -> str:
     if remedies.is_strict_forwarding(blocker.chain, blocker.rule):
-        return f"{remedies.allow_translated('53', 'udp', local=True)} && {remedies.RELOAD_FIREWALLD}"
+        return (
+            f"{remedies.strict_forwarding_exemption('53', 'udp', local=True)} && {remedies.RELOAD_FIREWALLD}"
+        )
     server = blocker.traffic.destination
-    allow = remedies.Allow(f"{BRIDGE}*", destination=server, prepend=blocker.rule is not None)
+    allow = remedies.SuggestedAcceptRule(f"{BRIDGE}*", destination=server, prepend=blocker.rule is not None)
     return blocker.remedy(allow).command
 
 
-def _mentions(table: foreign.Table, family: str) -> bool:
+def _has_name_server_rule(table: foreign.Table, family: str) -> bool:
     """Return whether the operator has a rule for the name server's address, other than a refusal.
 
     Such a rule is taken to accept the queries, even if meshd cannot evaluate its other conditions.
@@ -130,7 +136,7 @@ def _mentions(table: foreign.Table, family: str) -> bool:
     )
 
 
-def _queries(senders: Sequence[foreign.Sender]) -> list[RequiredTraffic]:
+def _dns_query_traffic(senders: Sequence[foreign.BridgePacketSource]) -> list[RequiredTraffic]:
     """Describe DNS queries as an input chain sees them, after the redirect to the server."""
     return [
         sender.traffic("input")._replace(

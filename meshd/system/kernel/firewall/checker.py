@@ -25,9 +25,9 @@ class Blocker(NamedTuple):
         """The base chain. The rule may be in a chain that this one calls."""
         return foreign.chain_of(self.base)
 
-    def remedy(self, allow: remedies.Allow) -> remedies.Remedy:
+    def remedy(self, allow: remedies.SuggestedAcceptRule) -> remedies.Remedy:
         """Return the commands that add an accept rule, for the program that manages the chain."""
-        return remedies.for_chain(self.chain, self.table.names, self.traffic.hook, allow)
+        return remedies.remedy_for_chain(self.chain, self.table.names, self.traffic.hook, allow)
 
 
 def find(firewalls: foreign.Firewalls, required: Sequence[RequiredTraffic]) -> Iterator[Blocker]:
@@ -45,7 +45,7 @@ def check_chain(table: foreign.Table, base: dict[str, Any], traffic: RequiredTra
     if base["hook"] != traffic.hook or base["family"] not in ("inet", traffic.family):
         return None
     results = [
-        verdicts.judge(table.rules, base, packet, skip_undecidable=traffic.skip_undecidable)
+        verdicts.predict_verdict(table.rules, base, packet, skip_undecidable=traffic.skip_undecidable)
         for packet in traffic.packets()
     ]
     if any(verdict.accepted for verdict in results):

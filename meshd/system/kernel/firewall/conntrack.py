@@ -19,7 +19,7 @@ from typing import NamedTuple
 from meshd.core.plan.changes.stale_flows import (
     ConntrackEntry,
     FlowChanges,
-    Published,
+    PublishedPort,
     TcpConnection,
     is_stale,
 )
@@ -71,7 +71,7 @@ _ABSENT = (errno.EINVAL, errno.EOPNOTSUPP, errno.EPROTONOSUPPORT)
 _Requests = list[tuple[bytes, Collection[bytes]]]
 
 
-class _Entry(NamedTuple):
+class _DumpedConntrackEntry(NamedTuple):
     tracked: ConntrackEntry
     family: int
     name: bytes  # the netlink attributes that identify the conntrack entry in a delete request
@@ -102,19 +102,19 @@ class Conntrack:
             return 0
         matters = changed.unmasqueraded_ips or any(one.address is None for one in changed.published)
         here = local() if matters else frozenset()
-        at: dict[tuple[int, int], tuple[Published, ...]] = {}
+        at: dict[tuple[int, int], tuple[PublishedPort, ...]] = {}
         for one in changed.published:
             at[one.protocol, one.dport] = (*at.get((one.protocol, one.dport), ()), one)
         return self._delete(
             entry
-            for dump, marks in _requests(changed, count)
+            for dump, marks in _stale_flow_dump_requests(changed, count)
             for entry in self._dump(dump, marks)
             if is_stale(
                 entry.tracked, changed._replace(published=at.get(_protocol_and_port(entry.tracked), ())), here
             )
         )
 
-    def forget_udp(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
+    def delete_stale_udp_flows(self, ports: Set[int], stale: Callable[[ConntrackEntry], bool]) -> int:
         """Delete the conntrack entries of UDP flows to ``ports`` for which ``stale`` returns True.
 
         Return the number of deleted entries. Raises KernelError.
@@ -127,12 +127,12 @@ class Conntrack:
             entry
             for family in (AF_INET, AF_INET6)
             for entry in self._dump(
-                _filtered(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _search_patterns(marks)
+                _filtered_dump_request(family, CTA_TUPLE_ORIG, udp, FILTER_PROTOCOL), _search_patterns(marks)
             )
             if entry.tracked.protocol == IPPROTO_UDP and stale(entry.tracked)
         )
 
-    def _delete(self, stale: Iterable[_Entry]) -> int:
+    def _delete(self, stale: Iterable[_DumpedConntrackEntry]) -> int:
         """Delete conntrack entries, and return how many there were.
 
         An entry that is listed twice counts once.
@@ -150,7 +150,7 @@ class Conntrack:
         Raises KernelError.
         """
         timeout_s = functools.cache(lambda name: sysctls.read(sysctls.CONNTRACK + name) or 0)
-        return sum(_is_in_use(entry, timeout_s) for entry in self._redirected(ips))
+        return sum(_is_in_use(entry, timeout_s) for entry in self._entries_redirected_to(ips))
 
     def redirected_tcp(self, ips: Set[bytes]) -> list[TcpConnection]:
         """Return the TCP connections that DNAT has directed to these addresses. Raises KernelError.
@@ -158,10 +158,10 @@ class Conntrack:
         Those in TIME_WAIT are left out, because a new SYN replaces their entries. After the server's reset it
         does not: a client that reuses its port would reach the same server again.
         """
-        tcp = (entry for entry in self._redirected(ips) if entry.tracked.protocol == IPPROTO_TCP)
+        tcp = (entry for entry in self._entries_redirected_to(ips) if entry.tracked.protocol == IPPROTO_TCP)
         return [_connection(entry) for entry in tcp if _state(entry) != TIME_WAIT]
 
-    def _redirected(self, ips: Set[bytes]) -> Iterator[_Entry]:
+    def _entries_redirected_to(self, ips: Set[bytes]) -> Iterator[_DumpedConntrackEntry]:
         if self._count() != 0:
             for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)):
                 if entry.tracked.reply_src in ips and entry.tracked.is_redirected:
@@ -179,16 +179,16 @@ class Conntrack:
             entries = self._reread(dict(attempts[at : at + REREAD_AT_ONCE]))
             self._delete(entry for entry in entries if not _connection(entry).answered)
 
-    def _reread(self, families: Mapping[bytes, int]) -> Iterator[_Entry]:
+    def _reread(self, families: Mapping[bytes, int]) -> Iterator[_DumpedConntrackEntry]:
         """Yield the present state of those named entries that still exist."""
         gets = [request(IPCTNL_MSG_CT_GET, family, name) for name, family in families.items()]
         for (name, family), answer in zip(families.items(), self._socket().get(gets), strict=True):
             if isinstance(answer, KernelError):
                 failures.check("reading a conntrack entry", [answer], {errno.ENOENT})
-            elif (entry := _entry(family, attributes(answer, BODY_BYTES))) and entry.name == name:
+            elif (entry := _parse_entry(family, attributes(answer, BODY_BYTES))) and entry.name == name:
                 yield entry
 
-    def opened_by(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
+    def connections_from_sources(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
         """Return the source and destination of each connection from these addresses. Raises KernelError."""
         pairs = (
             entry.tracked[1:3]
@@ -202,10 +202,10 @@ class Conntrack:
         Each comes with the client's port, and whether it is an established TCP connection.
         """
         for family in {frames.family(source) for source, _ in pairs}:
-            chunks = netlink.dump_unless(self._socket(), request(IPCTNL_MSG_CT_GET, family), _ABSENT)
+            chunks = netlink.dump_or_empty(self._socket(), request(IPCTNL_MSG_CT_GET, family), _ABSENT)
             for body in frames.messages(chunks, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW):
                 is_wanted = _ADDRESSES[family].unpack_from(body) in pairs
-                if is_wanted and (entry := _entry(family, attributes(body, NFGENMSG.size))):
+                if is_wanted and (entry := _parse_entry(family, attributes(body, NFGENMSG.size))):
                     is_tcp = entry.tracked.protocol == IPPROTO_TCP
                     yield entry.tracked, entry.sport, is_tcp and _state(entry) == ESTABLISHED
 
@@ -223,25 +223,25 @@ class Conntrack:
         attrs = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
         return None if attrs is None else int.from_bytes(attrs, "big")
 
-    def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_Entry]:
+    def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_DumpedConntrackEntry]:
         """Yield conntrack entries, parsing only the buffers that contain a byte string from ``marks``."""
-        chunks = netlink.dump_unless(self._socket(), dump, _ABSENT)
+        chunks = netlink.dump_or_empty(self._socket(), dump, _ABSENT)
         relevant = (chunk for chunk in chunks if any(mark in chunk for mark in marks))
         for (family, _), attrs in frames.parse(relevant, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW, NFGENMSG):
-            if entry := _entry(family, attrs):
+            if entry := _parse_entry(family, attrs):
                 yield entry
 
 
-def _protocol_info(entry: _Entry) -> Mapping[int, bytes]:
+def _protocol_info(entry: _DumpedConntrackEntry) -> Mapping[int, bytes]:
     kind = CTA_PROTOINFO_SCTP if entry.tracked.protocol == IPPROTO_SCTP else CTA_PROTOINFO_TCP
-    return frames.within(attributes(entry.protocol_info), kind)
+    return frames.nested_attributes(attributes(entry.protocol_info), kind)
 
 
-def _state(entry: _Entry) -> int:
+def _state(entry: _DumpedConntrackEntry) -> int:
     return int.from_bytes(_protocol_info(entry).get(CTA_PROTOINFO_STATE, b""))
 
 
-def _connection(entry: _Entry) -> TcpConnection:
+def _connection(entry: _DumpedConntrackEntry) -> TcpConnection:
     state = _state(entry)
     is_open = state in (SYN_RECV, ESTABLISHED, FIN_WAIT)
     if state == CLOSE_WAIT:  # a client that has closed its half may still wait for the response
@@ -250,7 +250,7 @@ def _connection(entry: _Entry) -> TcpConnection:
     return TcpConnection(entry.tracked, entry.sport, state not in (SYN_SENT, CLOSE), is_open, entry.name)
 
 
-def _is_in_use(entry: _Entry, timeout_s: Callable[[str], int]) -> bool:
+def _is_in_use(entry: _DumpedConntrackEntry, timeout_s: Callable[[str], int]) -> bool:
     """Return whether a flow still needs its server. ``timeout_s`` reads one of conntrack's timeouts."""
     protocol = entry.tracked.protocol
     if protocol == IPPROTO_UDP:
@@ -262,7 +262,7 @@ def _is_in_use(entry: _Entry, timeout_s: Callable[[str], int]) -> bool:
     return _connection(entry).is_open
 
 
-def _requests(changed: FlowChanges, count: int | None) -> _Requests:
+def _stale_flow_dump_requests(changed: FlowChanges, count: int | None) -> _Requests:
     """Return the dump requests that find all conntrack entries that ``changed`` may have made stale.
 
     Each request is paired with packed addresses and ports to search for. A buffer of the dump needs parsing
@@ -281,7 +281,7 @@ def _requests(changed: FlowChanges, count: int | None) -> _Requests:
     for ip in v4:
         from_it = nested(CTA_TUPLE_IP, attribute(CTA_IP_SRC[4], ip))
         asked += [
-            (_filtered(AF_INET, which, from_it, FILTER_SRC), (ip,))
+            (_filtered_dump_request(AF_INET, which, from_it, FILTER_SRC), (ip,))
             for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY)
         ]
     if v6:
@@ -302,16 +302,16 @@ def _dport(port: int) -> bytes:
     return attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
 
 
-def _dump_to_port(one: Published) -> bytes:
+def _dump_to_port(one: PublishedPort) -> bytes:
     flags = FILTER_PROTOCOL | FILTER_DST_PORT
     to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one.dport))
     if one.address is not None and len(one.address) == 4:
         flags |= FILTER_DST
         to_it += nested(CTA_TUPLE_IP, attribute(CTA_IP_DST[4], one.address))
-    return _filtered(frames.family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
+    return _filtered_dump_request(frames.family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
 
 
-def _filtered(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
+def _filtered_dump_request(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
     """Pack a dump request for entries that match ``tuple_`` in the fields that ``flags`` selects."""
     of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
     body = nested(which, tuple_) + nested(CTA_FILTER, frames.u32(of, flags))
@@ -323,10 +323,10 @@ def request(kind: int, family: int, body: bytes = b"") -> bytes:
     return frames.request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
 
 
-def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
+def _parse_entry(family: int, attrs: Mapping[int, bytes]) -> _DumpedConntrackEntry | None:
     """Parse a conntrack entry, or return None if it is not IP. ICMP entries get port 0."""
-    one = _tuple(frames.within(attrs, CTA_TUPLE_ORIG))
-    other = _tuple(frames.within(attrs, CTA_TUPLE_REPLY))
+    one = _parse_tuple(frames.nested_attributes(attrs, CTA_TUPLE_ORIG))
+    other = _parse_tuple(frames.nested_attributes(attrs, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
     name = nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
@@ -336,13 +336,13 @@ def _entry(family: int, attrs: Mapping[int, bytes]) -> _Entry | None:
     status, left_s = (int.from_bytes(attrs.get(kind, b"")) for kind in (CTA_STATUS, CTA_TIMEOUT))
     tracked = ConntrackEntry(protocol, src, dst, dport, from_, from_port, back, bool(status & IPS_SEEN_REPLY))
     info = attrs.get(CTA_PROTOINFO, b"")
-    return _Entry(tracked, family, name, info, sport, bool(status & IPS_ASSURED), left_s)
+    return _DumpedConntrackEntry(tracked, family, name, info, sport, bool(status & IPS_ASSURED), left_s)
 
 
-def _tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:
+def _parse_tuple(parts: Mapping[int, bytes]) -> tuple[int, bytes, bytes, int, int] | None:
     """Read (protocol, source, destination, source port, destination port)."""
-    addresses = frames.within(parts, CTA_TUPLE_IP)
-    ports = frames.within(parts, CTA_TUPLE_PROTO)
+    addresses = frames.nested_attributes(parts, CTA_TUPLE_IP)
+    ports = frames.nested_attributes(parts, CTA_TUPLE_PROTO)
     src = addresses.get(CTA_IP_SRC[4]) or addresses.get(CTA_IP_SRC[16])
     dst = addresses.get(CTA_IP_DST[4]) or addresses.get(CTA_IP_DST[16])
     if src is None or dst is None or CTA_PROTO_NUM not in ports:

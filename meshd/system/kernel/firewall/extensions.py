@@ -22,12 +22,12 @@ _MULTIPORT = struct.Struct("=BB15H15s?")  # flags, count, ports, whether each po
 _READ = ("comment", "conntrack", "multiport", "rpfilter")
 
 
-def are_in(rule: dict[str, Any]) -> bool:
-    """Return whether ``resolve`` has anything to read in a rule."""
-    return any(verdicts.extension(part, "match") in _READ for part in rule["expr"])
+def has_readable_extensions(rule: dict[str, Any]) -> bool:
+    """Return whether ``rewrite_as_nft`` has anything to read in a rule."""
+    return any(verdicts.iptables_extension_name(part, "match") in _READ for part in rule["expr"])
 
 
-def resolve(rule: dict[str, Any], expressions: bytes) -> None:
+def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
     """Rewrite a listed rule's comment, ``--ctstate``, ``--dports`` and ``-m rpfilter`` in nft's own form.
 
     ``expressions`` is the rule's NFTA_RULE_EXPRESSIONS. meshd's own comments become extensions too, when its
@@ -35,18 +35,26 @@ def resolve(rule: dict[str, Any], expressions: bytes) -> None:
     """
     settings = {
         frames.text(data.get(NFTA_MATCH_NAME)): data.get(NFTA_MATCH_INFO, b"")
-        for name, data in map(parse_expression, frames.array(expressions))
+        for name, data in map(parse_expression, frames.attribute_values(expressions))
         if name == "match"
     }
     if "comment" in settings:
         rule["comment"] = frames.text(settings["comment"])
     for index, part in enumerate(rule["expr"]):
-        if verdicts.extension(part, "match") == "rpfilter" and settings.get("rpfilter"):
-            rule["expr"][index] = _reverse_path(settings["rpfilter"][0]) or part
-    places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "multiport"]
+        if verdicts.iptables_extension_name(part, "match") == "rpfilter" and settings.get("rpfilter"):
+            rule["expr"][index] = _translate_rpfilter(settings["rpfilter"][0]) or part
+    places = [
+        i
+        for i, part in enumerate(rule["expr"])
+        if verdicts.iptables_extension_name(part, "match") == "multiport"
+    ]
     if len(places) == 1 and (ports := _destination_ports(settings.get("multiport", b""))):
         rule["expr"][places[0]] = ports
-    places = [i for i, part in enumerate(rule["expr"]) if verdicts.extension(part, "match") == "conntrack"]
+    places = [
+        i
+        for i, part in enumerate(rule["expr"])
+        if verdicts.iptables_extension_name(part, "match") == "conntrack"
+    ]
     if len(places) == 1 and len(info := settings.get("conntrack", b"")) >= _CONNTRACK.size:
         tested, inverted, mask = _CONNTRACK.unpack_from(info)
         if tested & ~XT_CONNTRACK_STATE_ALIAS == XT_CONNTRACK_STATE and not mask & ~sum(STATES.values()):
@@ -68,7 +76,7 @@ def _destination_ports(info: bytes) -> verdicts.Part | None:
     return {"match": {"op": "!=" if inverted else "==", "left": port, "right": {"set": wanted}}}
 
 
-def _reverse_path(flags: int) -> verdicts.Part | None:
+def _translate_rpfilter(flags: int) -> verdicts.Part | None:
     if flags & XT_RPFILTER_LOOSE and flags & XT_RPFILTER_ACCEPT_LOCAL:
         return None  # nft has no such check
     keys = {"saddr": True, "mark": flags & XT_RPFILTER_VALID_MARK, "iif": not flags & XT_RPFILTER_LOOSE}
@@ -79,4 +87,4 @@ def _reverse_path(flags: int) -> verdicts.Part | None:
 def parse_expression(packed: bytes) -> tuple[str, dict[int, bytes]]:
     """Return the name and the attributes of one expression of an nftables rule."""
     outer = frames.attributes(packed)
-    return frames.text(outer.get(NFTA_EXPR_NAME)), frames.within(outer, NFTA_EXPR_DATA)
+    return frames.text(outer.get(NFTA_EXPR_NAME)), frames.nested_attributes(outer, NFTA_EXPR_DATA)

@@ -23,11 +23,11 @@ NFTA_TABLE_OWNER, NFTA_RULE_TABLE, NFTA_RULE_HANDLE, NFTA_RULE_EXPRESSIONS = 7, 
 _ABOUT = "reading other tables' chains"
 
 
-def listing(own_events: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
+def list_nft_objects(own_events: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]]:
     """Run ``nft list WHAT`` and return the objects of one kind, "chain" or "rule". Raises KernelError."""
     try:
         output = nfttool.run(own_events, ["-j", "-a", "-t", "list", *what], about=_ABOUT)
-        found = [item[kind] for item in nfttool.listed(output) if kind in item]
+        found = [item[kind] for item in nfttool.parse_json_listing(output) if kind in item]
     except ValueError as error:
         raise KernelError(_ABOUT, errno=errno.EBADMSG, words=f"not JSON: {error}") from None
     for rule in found if kind == "rule" else ():  # nft prints a statement that has no JSON form as text
@@ -38,9 +38,11 @@ def listing(own_events: OwnEvents, kind: str, *what: str) -> list[dict[str, Any]
 def _rules_of(own_events: OwnEvents, family: str, table: str) -> list[dict[str, Any]]:
     """List the rules of a table, also if its name is an nft keyword. Raises KernelError."""
     try:
-        return listing(own_events, "rule", "table", family, table)
+        return list_nft_objects(own_events, "rule", "table", family, table)
     except KernelError:
-        return [rule for rule in listing(own_events, "rule", "ruleset", family) if rule["table"] == table]
+        return [
+            rule for rule in list_nft_objects(own_events, "rule", "ruleset", family) if rule["table"] == table
+        ]
 
 
 def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
@@ -77,11 +79,13 @@ class Table:
         if self.is_owned and chain not in self.chains:
             self.chains[chain] = []
             with contextlib.suppress(KernelError):
-                self.chains[chain] = listing(self._own_events, "rule", "chain", *self._place, chain)
+                self.chains[chain] = list_nft_objects(self._own_events, "rule", "chain", *self._place, chain)
         return self.chains.get(chain, [])
 
     def _resolve_extensions(self, rules: list[dict[str, Any]]) -> None:
-        if not (unclear := {rule["handle"]: rule for rule in rules if extensions.are_in(rule)}):
+        if not (
+            unclear := {rule["handle"]: rule for rule in rules if extensions.has_readable_extensions(rule)}
+        ):
             return
         family, name = self._place
         request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
@@ -90,7 +94,7 @@ class Table:
         kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
         for _, attrs in frames.parse(chunks, kind, nftelements.NFGENMSG):
             if rule := unclear.get(int.from_bytes(attrs[NFTA_RULE_HANDLE])):
-                extensions.resolve(rule, attrs.get(NFTA_RULE_EXPRESSIONS, b""))
+                extensions.rewrite_as_nft(rule, attrs.get(NFTA_RULE_EXPRESSIONS, b""))
 
 
 class Firewalls:
@@ -118,7 +122,7 @@ class Firewalls:
 
     @functools.cached_property
     def _chains(self) -> list[dict[str, Any]]:
-        return [] if self.generation is None else listing(self._own_events, "chain", "chains")
+        return [] if self.generation is None else list_nft_objects(self._own_events, "chain", "chains")
 
     def _table(self, *place: str) -> Table:
         family, name = place
@@ -136,7 +140,7 @@ def is_owned(family: str, table: str) -> bool:
     return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
 
 
-class Sender(NamedTuple):
+class BridgePacketSource(NamedTuple):
     """The containers on one bridge, as the source of simulated packets that test other firewalls."""
 
     bridge: str
@@ -152,16 +156,16 @@ class Sender(NamedTuple):
         )
 
 
-def topology() -> tuple[list[Sender], list[str]]:
+def bridges_and_uplinks() -> tuple[list[BridgePacketSource], list[str]]:
     """Return a description of the containers on our bridges, and the names of the host's uplink interfaces.
 
-    There is one Sender for each address of each bridge. If the host has none of our bridges, there is one
-    Sender per address family, which stands for any future bridge. Raises KernelError.
+    There is one BridgePacketSource for each address of each bridge. If the host has none of our bridges,
+    there is one Sender per address family, which stands for any future bridge. Raises KernelError.
     """
     with netlink.connect(_ABOUT) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
         devices = interfaces.names()
-    senders: list[Sender] = []
+    senders: list[BridgePacketSource] = []
     uplinks: dict[str, None] = {}
     for each in found:
         device = devices.get(each.ifindex, "lo")
@@ -173,5 +177,8 @@ def topology() -> tuple[list[Sender], list[str]]:
         if not names.is_ours(device):
             uplinks |= {device: None} if routed and device != "lo" else {}
         elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
-            senders.append(Sender(device, family, str(ip) if routed else "", routed))
-    return senders or [Sender(names.ANY_BRIDGE, "ip"), Sender(names.ANY_BRIDGE, "ip6")], list(uplinks)
+            senders.append(BridgePacketSource(device, family, str(ip) if routed else "", routed))
+    return senders or [
+        BridgePacketSource(names.ANY_BRIDGE, "ip"),
+        BridgePacketSource(names.ANY_BRIDGE, "ip6"),
+    ], list(uplinks)

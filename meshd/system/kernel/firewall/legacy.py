@@ -87,7 +87,7 @@ class Rule(NamedTuple):
     by_address: bool  # the rule selects addresses or an ipset, whatever the protocol
 
 
-class ClosedChain(NamedTuple):
+class BlockingChain(NamedTuple):
     """A FORWARD chain that drops our bridges' packets."""
 
     command: str  # iptables-legacy or ip6tables-legacy
@@ -95,7 +95,7 @@ class ClosedChain(NamedTuple):
     docker_bridges: list[str]  # the bridges whose unpublished ports rely on that drop
 
 
-def closed_forward() -> list[ClosedChain]:
+def blocking_forward_chains() -> list[BlockingChain]:
     """Return the FORWARD chains that drop our bridges' packets."""
     found = []
     for family in FAMILIES:
@@ -106,7 +106,7 @@ def closed_forward() -> list[ClosedChain]:
                 before = [rule for at, rule in rules.items() if start <= at < min(drops)]
                 docker = {rule.next for rule in rules.values() if rule.target == "ERROR DOCKER"}
                 bridges = [frames.text(rule.out) for rule in before if rule.verdict in docker and rule.out]
-                found.append(ClosedChain(family.command, len(before) + 1, bridges))
+                found.append(BlockingChain(family.command, len(before) + 1, bridges))
     return found
 
 
@@ -116,7 +116,7 @@ def drops_ipv6_within(device: str) -> bool:
     return table is not None and _evaluate_chain(*table, WITHIN, device=f"{device}\0")[0] == DROP
 
 
-def closed_input(bridge: str = "") -> list[str]:
+def dns_blocking_firewalls(bridge: str = "") -> list[str]:
     """Return which of iptables-legacy and ip6tables-legacy drop DNS queries in their INPUT chain.
 
     The queries come from ``bridge`` or, by default, from meshd's bridges.
@@ -140,7 +140,7 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
     reported as rule number 0.
     """
     found = {}
-    for family, place, rule, packed in listed("raw", "mangle", TABLE):
+    for family, place, rule, packed in read_rules("raw", "mangle", TABLE):
         if rule.target == "REJECT" or (not rule.target and rule.verdict == DROP):
             (found[*place, rule.by_address],) = _PACKETS.unpack_from(packed, family.size - _PACKETS.size)
     return found
@@ -148,16 +148,16 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
 
 def extensions() -> Iterator[tuple[Place, Rule, str, bytes]]:
     """Yield the name and the packed settings of every match and target."""
-    for family, place, rule, packed in listed("raw", "mangle", "nat", TABLE, "security"):
-        for name, settings in matches(packed, family.size, len(packed)):
+    for family, place, rule, packed in read_rules("raw", "mangle", "nat", TABLE, "security"):
+        for name, settings in parse_extensions(packed, family.size, len(packed)):
             yield place, rule, name, settings
 
 
-def listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
+def read_rules(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
     """Yield the rules of these tables in both families, parsed and packed."""
     for family in FAMILIES:
         for table in tables:
-            if (read := _entries(family, table)) is None:
+            if (read := _read_raw_table(family, table)) is None:
                 continue
             (_, hooks, *offsets, _, _), entries = read
             starts = {
@@ -181,7 +181,7 @@ def listed(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
                     yield family, place, rule, entries[at : rule.next]
 
 
-def _in_use(family: Family, table: str) -> bool:
+def _is_table_loaded(family: Family, table: str) -> bool:
     try:
         return table in Path(f"/proc/thread-self/net/{family.names}").read_text().split()
     except FileNotFoundError:
@@ -198,15 +198,15 @@ def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
 
     Return None if the table is unused or unreadable.
     """
-    if (read := _entries(family, TABLE)) is None:
+    if (read := _read_raw_table(family, TABLE)) is None:
         return None
     info, entries = read
     return dict(parse(entries, family)), info[2 + hook]
 
 
-def _entries(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
+def _read_raw_table(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
     """Return a table's struct ipt_getinfo and its raw rules, or None if it is unused or unreadable."""
-    if not _in_use(family, table):
+    if not _is_table_loaded(family, table):
         return None
     with suppress(OSError), socket.socket(family.domain, socket.SOCK_DGRAM) as sock:
         for _ in range(EAGAIN_TRIES):
@@ -244,8 +244,8 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
             int.from_bytes(entries[start : start + size]) for start in range(at, interfaces, size)
         )
         protocol_or_flags = any(entries[interfaces + 4 * INTERFACE_BYTES : at + family.flags + 2])
-        used = {name for name, _ in matches(entries, at + family.size, at + target_at)}
-        name, verdict = _extension(entries, at + target_at)
+        used = {name for name, _ in parse_extensions(entries, at + family.size, at + target_at)}
+        name, verdict = _parse_target(entries, at + target_at)
         certain = not (source_mask or protocol_or_flags) and used <= _SILENT
         by_address = bool(source_mask or destination_mask or "set" in used) and not protocol_or_flags
         into = into[: len(into_mask.rstrip(b"\0"))]
@@ -257,7 +257,7 @@ def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
         at += length
 
 
-def matches(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
+def parse_extensions(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
     """Yield the name and the packed settings of each match or target between two offsets."""
     while at < end:
         length, name, _ = _EXTENSION.unpack_from(entries, at)
@@ -265,7 +265,7 @@ def matches(entries: bytes, at: int, end: int) -> Iterator[tuple[str, bytes]]:
         at += max(length, _EXTENSION.size)
 
 
-def _extension(entries: bytes, at: int) -> tuple[str, int]:
+def _parse_target(entries: bytes, at: int) -> tuple[str, int]:
     """Return a rule's target and verdict.
 
     For the pseudo-rule that starts a user-defined chain, the target is "ERROR <chain>".

@@ -61,23 +61,23 @@ class MarkRule(NamedTuple):
 def read() -> list[MarkRule]:
     """Return the uses of the mark in all rules that are not meshd's. Raises KernelError."""
     with netlink.connect("reading other firewalls' rules", netlink.NETLINK_NETFILTER) as link:
-        return [*_in_nftables(link), *_in_legacy()]
+        return [*_nftables_mark_rules(link), *_legacy_mark_rules()]
 
 
-def _in_legacy() -> Iterator[MarkRule]:
+def _legacy_mark_rules() -> Iterator[MarkRule]:
     for place, rule, name, settings in legacy.extensions():
-        for use in _extension(name, settings):
+        for use in _extension_mark_uses(name, settings):
             yield MarkRule(*place, use, names.BRIDGE.encode() in (rule.into, rule.out))
 
 
-def _extension(name: str, settings: bytes) -> Iterator[Use]:
+def _extension_mark_uses(name: str, settings: bytes) -> Iterator[Use]:
     if name in ("mark", "MARK"):
         value, mask = _XT_MARK.unpack_from(settings)
         yield Comparison(mask, value, value) if name == "mark" else Assignment(value)
 
 
-def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
-    chunks = netlink.dump_unless(link, nftelements.request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
+def _nftables_mark_rules(link: netlink.Netlink) -> Iterator[MarkRule]:
+    chunks = netlink.dump_or_empty(link, nftelements.request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
     kind = nftelements.SUBSYSTEM << 8 | foreign.NFT_MSG_NEWRULE
     for (number, _), rule in frames.parse(chunks, kind, nftelements.NFGENMSG):
         family = nftelements.FAMILY_NAMES[number]
@@ -86,11 +86,11 @@ def _in_nftables(link: netlink.Netlink) -> Iterator[MarkRule]:
         comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
         if names.is_our_table(table) or accept_rules.COMMENT.search(comments):
             continue
-        parts = [*map(extensions.parse_expression, frames.array(packed))]
-        for use in _uses(parts, _Sets(link, family, table)):
+        parts = [*map(extensions.parse_expression, frames.attribute_values(packed))]
+        for use in _expression_mark_uses(parts, _Sets(link, family, table)):
             chain = frames.text(rule[NFTA_RULE_CHAIN])
             handle = int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
-            compared = [_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]
+            compared = [_nested_data_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]
             yield MarkRule(family, table, chain, handle, use, names.BRIDGE.encode() in compared)
 
 
@@ -105,27 +105,29 @@ class _Sets(NamedTuple):
         which = frames.string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self.table)
         which += frames.attribute(nftelements.NFTA_SET_ELEM_LIST_SET, name)
         request = nftelements.request(nftelements.NFT_MSG_GETSETELEM, self.family, which)
-        chunks = netlink.dump_unless(self.link, request, _NOTHING_TO_READ)
+        chunks = netlink.dump_or_empty(self.link, request, _NOTHING_TO_READ)
         kind = nftelements.SUBSYSTEM << 8 | nftelements.NFT_MSG_NEWSETELEM
         for _, found in frames.parse(chunks, kind, nftelements.NFGENMSG):
-            for element in frames.array(found.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
-                yield _value(frames.attributes(element), nftelements.NFTA_SET_ELEM_KEY)
+            for element in frames.attribute_values(found.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
+                yield _nested_data_value(frames.attributes(element), nftelements.NFTA_SET_ELEM_KEY)
 
 
-def _uses(parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Use]:
+def _expression_mark_uses(parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Use]:
     for index, (name, data) in enumerate(parts):
         if name in ("match", "target"):  # their attributes have the same numbers
             extension = frames.text(data[extensions.NFTA_MATCH_NAME])
-            yield from _extension(extension, data.get(extensions.NFTA_MATCH_INFO, b""))
+            yield from _extension_mark_uses(extension, data.get(extensions.NFTA_MATCH_INFO, b""))
         elif name == "meta" and int.from_bytes(data[NFTA_META_KEY]) == NFT_META_MARK:
             source, settings = parts[index - 1]
             if NFTA_META_DREG in data:
-                yield from _follow(data[NFTA_META_DREG], parts[index + 1 :], sets)
+                yield from _find_mark_comparisons(data[NFTA_META_DREG], parts[index + 1 :], sets)
             elif source in _CONSTANTS:
-                yield Assignment(frames.number(_value(settings, _CONSTANTS[source])))
+                yield Assignment(frames.number(_nested_data_value(settings, _CONSTANTS[source])))
 
 
-def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Comparison]:
+def _find_mark_comparisons(
+    register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets
+) -> Iterator[Comparison]:
     """Follow the mark from its load into ``register`` to its comparison. A rule that copies it has none."""
     mask = WHOLE
     is_swapped = False
@@ -136,7 +138,7 @@ def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -
 
     for index, (name, data) in enumerate(parts):
         if name == "lookup":
-            at = _offset(register)
+            at = _register_offset(register)
             keys = {number(key[at : at + 4]) for key in sets.keys_of(data[NFTA_LOOKUP_SET]) if key[at:]}
             if is_swapped:  # the keys are the bounds of intervals, and 0 begins the gap before the first
                 yield Comparison(mask, min(keys - {0}, default=1), max(keys, default=1))
@@ -148,26 +150,28 @@ def _follow(register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets) -
         if name == "byteorder":
             is_swapped = True
         elif name == "bitwise":
-            mask &= number(_value(data, NFTA_BITWISE_MASK), b"\xff")
+            mask &= number(_nested_data_value(data, NFTA_BITWISE_MASK), b"\xff")
         else:
             if name == "range":
-                low = _value(data, NFTA_RANGE_FROM_DATA)
-                high = _value(data, NFTA_RANGE_TO_DATA)
+                low = _nested_data_value(data, NFTA_RANGE_FROM_DATA)
+                high = _nested_data_value(data, NFTA_RANGE_TO_DATA)
                 yield Comparison(mask, number(low), number(high))
             elif name == "cmp":
-                low = high = _value(data, NFTA_CMP_DATA)  # shorter than the mark if it is a prefix
+                low = high = _nested_data_value(
+                    data, NFTA_CMP_DATA
+                )  # shorter than the mark if it is a prefix
                 if int.from_bytes(data[NFTA_CMP_OP]) > NFT_CMP_NEQ:  # one bound, or a range's first
                     kind, second = parts[index + 1] if parts[index + 1 :] else ("", {})
-                    high = _value(second, NFTA_CMP_DATA) if kind == "cmp" else WHOLE.to_bytes(4)
+                    high = _nested_data_value(second, NFTA_CMP_DATA) if kind == "cmp" else WHOLE.to_bytes(4)
                 yield Comparison(mask & number(b"\xff" * len(low)), number(low), number(high))
             return
 
 
-def _offset(register: bytes) -> int:
+def _register_offset(register: bytes) -> int:
     """Return where a register's bytes begin in a concatenation. Registers have 16 bytes or 4."""
     number = int.from_bytes(register)
     return (number - NFT_REG32_00) * 4 if number >= NFT_REG32_00 else (number - 1) * 16
 
 
-def _value(data: Attributes, kind: int) -> bytes:
-    return frames.within(data, kind).get(nftelements.NFTA_DATA_VALUE, b"")
+def _nested_data_value(data: Attributes, kind: int) -> bytes:
+    return frames.nested_attributes(data, kind).get(nftelements.NFTA_DATA_VALUE, b"")

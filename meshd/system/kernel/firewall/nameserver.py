@@ -16,7 +16,7 @@ from meshd.core.plan.objects import Addr, Finding
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump, linkwrite
 from meshd.system.kernel.firewall import blockers, foreign
-from meshd.system.kernel.firewall.accept_rules import Openings
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleManager
 from meshd.system.kernel.netlink.netlink import Netlink
 from meshd.system.kernel.rtnetlink import addresses
 
@@ -29,7 +29,7 @@ _NO_IPV6 = (errno.EACCES, errno.EOPNOTSUPP, errno.EAFNOSUPPORT)
 _Repair = tuple[Finding, list[bytes]]  # a missing object, and the netlink requests that restore it
 
 
-class OtherPort(NamedTuple):
+class ForeignBridgePort(NamedTuple):
     """The host end of a container's veth on another program's bridge."""
 
     name: str
@@ -39,7 +39,7 @@ class OtherPort(NamedTuple):
 class NameServerAccess:
     """Keeps the name server reachable from containers."""
 
-    def __init__(self, openings: Openings, link: Netlink) -> None:
+    def __init__(self, openings: AcceptRuleManager, link: Netlink) -> None:
         self._openings = openings
         self._link = link
         self._opened_at: foreign.Firewalls | None = None  # the other firewalls, if they accept the queries
@@ -77,11 +77,11 @@ class NameServerAccess:
 
     def _repairs(self) -> list[_Repair]:
         of_lo = [*self._address_repairs(_ADDRESSES, LOOPBACK["lo"])]
-        of_pair = [*self._pair_repairs()]
+        of_pair = [*self._veth_pair_repairs()]
         self._serves_resolved |= not of_pair
         return of_lo + of_pair if self._serves_resolved else of_lo
 
-    def _pair_repairs(self) -> Iterator[_Repair]:
+    def _veth_pair_repairs(self) -> Iterator[_Repair]:
         for name in (RESOLVED, RESOLVED_PEER):
             if (device := linkdump.get(self._link, name)) is None:
                 # systemd-resolved forgets a deleted device's settings, and only root may set them again.
@@ -106,7 +106,7 @@ class NameServerAccess:
             hint = "" if commands else f"let that program accept input from {BRIDGE}*"
             raise KernelError(errors[-1].problem, hint, remedy=" && ".join(commands))
 
-    def other_ports(self, veths: Set[str]) -> dict[OtherPort, list[str]]:
+    def other_ports(self, veths: Set[str]) -> dict[ForeignBridgePort, list[str]]:
         """Find out which of our containers are also attached to other programs' bridges.
 
         ``veths`` names the host ends of our containers' veth pairs. The result maps each port of another
@@ -123,10 +123,12 @@ class NameServerAccess:
             if each.name in veths:
                 ours.setdefault(each.nsid, []).append(each.name)
         ports = [e for e in devices if e.nsid in ours and e.port is not None and not is_ours(e.name)]
-        bridges = self._accepted({each.master for each in ports}, self._opened_at) if ports else set()
-        return {OtherPort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
+        bridges = (
+            self._bridges_accepting_dns({each.master for each in ports}, self._opened_at) if ports else set()
+        )
+        return {ForeignBridgePort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
 
-    def _accepted(self, bridges: Set[int], firewalls: foreign.Firewalls) -> set[int]:
+    def _bridges_accepting_dns(self, bridges: Set[int], firewalls: foreign.Firewalls) -> set[int]:
         """Return the ``bridges`` that have an address and from which all firewalls accept DNS queries."""
         held = [each for each in addresses.read(self._link) if each.scope == addresses.SCOPE_GLOBAL]
         found = set()
@@ -135,9 +137,10 @@ class NameServerAccess:
             ips = [ip_address(each.ip) for each in held if each.ifindex == index]
             if bridge is not None and ips:
                 senders = [
-                    foreign.Sender(bridge.name, "ip" if ip.version == 4 else "ip6", str(ip)) for ip in ips
+                    foreign.BridgePacketSource(bridge.name, "ip" if ip.version == 4 else "ip6", str(ip))
+                    for ip in ips
                 ]
-                if blockers.pass_queries(firewalls, senders):
+                if blockers.firewalls_accept_dns(firewalls, senders):
                     found.add(index)
         return found
 

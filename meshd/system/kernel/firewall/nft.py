@@ -34,15 +34,15 @@ from meshd.core.plan.elements import (
     PREFIX,
     PROTOCOLS,
     SETS,
+    DynamicElementStats,
     Element,
     Elements,
     SetSpec,
-    Usage,
     fits,
     key_fields,
 )
 from meshd.core.plan.firewall import script
-from meshd.core.plan.rulesets import Expiring
+from meshd.core.plan.rulesets import ExpiringElement
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nftforms, nfttool
 from meshd.system.kernel.firewall.nftsocket import NftSocket
@@ -117,7 +117,7 @@ class Firewall:
         self.addition = ""  # more rules for ``extension``, which do not change its hash
         # The texts between which the tables can change in place (nftforms.py). The full one comes first.
         self.forms: Sequence[str] = ()
-        self._objects: list[nftforms.Object] = []  # the chains and sets of our tables, as last listed
+        self._objects: list[nftforms.NftObject] = []  # the chains and sets of our tables, as last listed
         self._extended = ""  # the chain that names the tables' extension, as last listed
         self._handles: list[
             int
@@ -128,11 +128,11 @@ class Firewall:
         self._adopted = False  # another process loaded the tables, and ``_make_portable`` has yet to run
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
         self.foreign: set[Element] = set()  # those of them that another program has added
-        # The value of NftSocket.epoch() when the cached rules and set elements last matched the kernel. That
-        # value changes whenever another program edits nftables.
+        # The value of NftSocket.foreign_change_epoch() when the cached rules and set elements last matched
+        # the kernel. That value changes whenever another program edits nftables.
         self._epoch: int | None = None
 
-    def sibling(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
+    def for_feature_tables(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
         """Return a Firewall for the nftables tables of the feature ``name``. It shares this object's socket.
 
         A feature's tables differ from meshd's main tables in two ways. Set elements that rules have added at
@@ -148,7 +148,7 @@ class Firewall:
 
     def is_untouched(self) -> bool:
         """Return True if our nftables tables cannot have changed since we last read or wrote them."""
-        return self._epoch == self.socket.epoch()
+        return self._epoch == self.socket.foreign_change_epoch()
 
     def current(self, candidate: str = "") -> tuple[str, Elements]:
         """Return the ruleset text that our tables were created from, and their set elements.
@@ -158,7 +158,7 @@ class Firewall:
         text ``candidate`` or one of ``forms``. Another version's tables count as a reduced form if they have
         its sets, and the next ``change`` replaces their rules. Raises KernelError.
         """
-        epoch = self.socket.epoch()
+        epoch = self.socket.foreign_change_epoch()
         if epoch == self._epoch:
             return self._text, dict(self.elements)
         families = self._families()
@@ -167,16 +167,20 @@ class Firewall:
             self.elements = {}
         else:
             handles = self._handles
-            listing, seal = self._listing(families)
+            listing, seal = self._current_and_stored_hashes(families)
             if seal and candidate and not self._text and seal[0] != _hash(candidate):
                 self.socket.options.test_used(candidate)  # the previous daemon may have adapted the text
             texts = {
-                _hash(self._adapted(text)): text for text in (self._text, candidate, *self.forms) if text
+                _hash(self._without_unsupported_statements(text)): text
+                for text in (self._text, candidate, *self.forms)
+                if text
             }
             if (
                 seal is None
                 or seal[1] != listing
-                or not (text := texts.get(seal[0]) or nftforms.with_sets(self.forms[1:], self._objects))
+                or not (
+                    text := texts.get(seal[0]) or nftforms.script_matching_sets(self.forms[1:], self._objects)
+                )
                 or self._former_tables(held := self.read_elements())
             ):
                 self._epoch = None
@@ -186,10 +190,10 @@ class Firewall:
             self._text = text
             self.elements = held
             self._parts = seal[2] if seal[0] in texts else _OUTDATED
-            self._pruned_for, self._sizes = None, _sizes(held)
+            self._pruned_for, self._sizes = None, _element_counts_by_set(held)
             self._adopted |= handles != self._handles
             if handles and handles != self._handles:  # a saved ruleset was loaded, with old learned elements
-                self._restore_learned()
+                self._restore_learned_elements()
         self._epoch = epoch  # from before the read, so that a change during the read causes another one
         return self._text, dict(self.elements)
 
@@ -206,7 +210,7 @@ class Firewall:
         """Return the elements that rules have added to a dynamic set at run time. Raises KernelError."""
         return self._read(self.table, [name])
 
-    def usage(self, name: str) -> dict[Element, Usage]:
+    def usage(self, name: str) -> dict[Element, DynamicElementStats]:
         """Return the elements of a dynamic nftables set, with their packet count and remaining lifetime."""
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
@@ -219,12 +223,12 @@ class Firewall:
         if self.socket.commit(delete):
             self.socket.commit([*add, *delete], whole=True)
 
-    def expiring(self, name: str) -> dict[Element, Expiring]:
+    def expiring(self, name: str) -> dict[Element, ExpiringElement]:
         """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
 
-    def relearn(self, old: Mapping[Element, Expiring], new: Mapping[Element, Expiring]) -> bool:
+    def relearn(self, old: Mapping[Element, ExpiringElement], new: Mapping[Element, ExpiringElement]) -> bool:
         """Replace elements of dynamic maps in one transaction. Return False if a packet changed one first."""
         # A deletion ignores the value. Adding the old element first fails if the key now has another one.
         compares, puts = (nftelements.put_expiring(self.table, each, self._sets) for each in (old, new))
@@ -242,7 +246,7 @@ class Firewall:
         if found == (text, elements):
             return False
         if found[0] in self.forms and text in self.forms:
-            self._change_form(text, elements)
+            self._replace_rules_keeping_sets(text, elements)
         else:
             self._replace(text, elements)
         return True
@@ -253,7 +257,7 @@ class Firewall:
             return
         if self._extended == _EXTENDED + _hash(self.extension):
             if self.addition and _ADDED + _hash(self.addition) not in {each.name for each in self._objects}:
-                self._change_form(self._text, self.elements)
+                self._replace_rules_keeping_sets(self._text, self.elements)
             return
         if self._extended:  # another version's
             self._replace(self._text, self.elements)
@@ -276,7 +280,7 @@ class Firewall:
         gone = {key: b"" for key in deletes if key in have}
         gone |= {key: b"" for key, data in puts.items() if have.get(key, data) != data}
         new = {key: data for key, data in puts.items() if have.get(key) != data}
-        self._sizes += _sizes(new)
+        self._sizes += _element_counts_by_set(new)
         try:
             self._load_needed_parts()
         except KernelError as error:
@@ -286,7 +290,7 @@ class Firewall:
                 self._commit({key: b"" for key in gone if key not in new}, {})
         else:
             refused = self._commit(gone, new)
-        self._sizes -= _sizes(gone)
+        self._sizes -= _element_counts_by_set(gone)
         self._emptied |= dict.fromkeys((key.set for key in gone), time.monotonic())
         for key in gone:
             del have[key]
@@ -324,15 +328,15 @@ class Firewall:
         text = self._text
         if not text or not (self._pruner.conditions(text) or self._parts == _OUTDATED):
             return
-        holding = self._holding(text, {*self._sizes, *self._emptied})
+        holding = self._active_conditions(text, {*self._sizes, *self._emptied})
         if holding == self._pruned_for:
             return
-        needed, parts = self._pruned(text, holding)
+        needed, parts = self._prune_ruleset_text(text, holding)
         if parts != self._parts:
-            self._check_seal()
+            self._check_rules_unchanged()
             epoch = self._epoch
             self._epoch = None
-            self.socket.run(nftforms.clearing(self.table, self._objects, needed, ()) + needed)
+            self.socket.run(nftforms.cleanup_commands(self.table, self._objects, needed, ()) + needed)
             self._parts = parts
             self._pruned_for = holding
             self._seal(text, self._families())
@@ -355,37 +359,40 @@ class Firewall:
                 renewal += "" if name in managed else self.socket.saved(kind, family, self.table, name)
         if renewal:
             try:
-                self._change_form(self._text, self.elements, renewal)
+                self._replace_rules_keeping_sets(self._text, self.elements, renewal)
             except KernelError as error:
                 log.warning("the table is recreated as a whole", table=self.table, error=error.what)
                 self._replace(self._text, self.elements)
         self._adopted = False
 
-    def _check_seal(self) -> None:
+    def _check_rules_unchanged(self) -> None:
         """Raise KernelError if another program has changed the rules. A new seal would hide that."""
         if self.is_untouched():
             return
         handles = self._handles
-        listing, seal = self._listing(self._families())
+        listing, seal = self._current_and_stored_hashes(self._families())
         handles, self._handles = self._handles, handles  # ``current`` has yet to notice new ones
-        if seal != (_hash(self._adapted(self._text)), listing, self._parts) or handles != self._handles:
-            raise self._changed_by_another()
+        if (
+            seal != (_hash(self._without_unsupported_statements(self._text)), listing, self._parts)
+            or handles != self._handles
+        ):
+            raise self._foreign_change_error()
 
-    def _changed_by_another(self) -> KernelError:
+    def _foreign_change_error(self) -> KernelError:
         return KernelError(f"another program has changed the table {self.table}", errno=errno.ESTALE)
 
-    def _holding(self, text: str, filled: Iterable[str]) -> frozenset[str]:
+    def _active_conditions(self, text: str, filled: Iterable[str]) -> frozenset[str]:
         """Return the conditions of ``text`` that hold while the sets ``filled`` have elements."""
         conditions = self._pruner.conditions(text)
         if self._tables is None and any(not each.startswith("@") for each in conditions):
             main = self.table.partition("_")[0]
             self._tables = [f"{family} {name.removeprefix(main)}" for name, family in self.socket.tables()]
-        return conditions & {*map(pruning.filled, filled), *(self._tables or ())}
+        return conditions & {*map(pruning.nonempty_set_condition, filled), *(self._tables or ())}
 
-    def _pruned(self, text: str, holding: frozenset[str]) -> tuple[str, str]:
+    def _prune_ruleset_text(self, text: str, holding: frozenset[str]) -> tuple[str, str]:
         """Return the needed parts of ``text`` for this kernel, and the ending for their seal's name."""
         needed = self._pruner.prune(text, holding)
-        return self._adapted(needed), "" if needed == text else f"_{_hash(needed)}"
+        return self._without_unsupported_statements(needed), "" if needed == text else f"_{_hash(needed)}"
 
     def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
         table = self.table
@@ -394,54 +401,65 @@ class Firewall:
         return self.socket.commit(messages, whole=self._is_feature_table)
 
     def _replace(self, text: str, elements: Elements) -> None:
-        epoch = self.socket.epoch()
+        epoch = self.socket.foreign_change_epoch()
         self._epoch = None
-        kerneloptions.check(self._adapted(text), self.socket.options.missing)
+        kerneloptions.check_script_supported(
+            self._without_unsupported_statements(text), self.socket.options.missing
+        )
         families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
         # absent.
-        clear = nfttool.deletion(self.table, families)
+        clear = nfttool.delete_table_script(self.table, families)
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
-        clear += "".join(nfttool.deletion(name, [family]) for name, family in self._former_tables(elements))
+        clear += "".join(
+            nfttool.delete_table_script(name, [family]) for name, family in self._former_tables(elements)
+        )
         learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
-        self._load(clear, text, elements | self._declared_in(text, learned))
-        self._note_loaded(text, elements, epoch)
+        self._load(clear, text, elements | self._elements_of_declared_sets(text, learned))
+        self._record_loaded_ruleset(text, elements, epoch)
 
-    def _change_form(self, text: str, elements: Elements, between: str = "") -> None:
+    def _replace_rules_keeping_sets(self, text: str, elements: Elements, between: str = "") -> None:
         """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place.
 
         The script ``between`` runs while the tables have no rules.
         """
         epoch = self._epoch
         self._epoch = None
-        kerneloptions.check(self._adapted(text), self.socket.options.missing)
+        kerneloptions.check_script_supported(
+            self._without_unsupported_statements(text), self.socket.options.missing
+        )
         filled = {PREFIX + element.set for element in self.elements}
-        clear = nftforms.clearing(self.table, self._objects, text + self.extension, filled)
-        self._load(clear + between, text, elements | self._declared_in(text, self._unrestored))
-        self._note_loaded(text, elements, epoch)
+        clear = nftforms.cleanup_commands(self.table, self._objects, text + self.extension, filled)
+        self._load(clear + between, text, elements | self._elements_of_declared_sets(text, self._unrestored))
+        self._record_loaded_ruleset(text, elements, epoch)
 
-    def _restore_learned(self) -> None:
+    def _restore_learned_elements(self) -> None:
         """Add the initial elements to reloaded tables. Those without a set wait for the change of form."""
         learned = self.initial_elements(lambda _: {})
-        declared = self._declared_in(self._text, learned)
+        declared = self._elements_of_declared_sets(self._text, learned)
         self._unrestored = {element: data for element, data in learned.items() if element not in declared}
         self._commit({}, declared)
 
-    def _declared_in(self, text: str, elements: Elements) -> Elements:
+    def _elements_of_declared_sets(self, text: str, elements: Elements) -> Elements:
         """Leave out the elements of the sets that this form of the tables lacks."""
         if not (self.forms and elements):
             return elements
-        declared = {each.name for each in nftforms.declared(text) if each.kind != "chain"}
+        declared = {each.name for each in nftforms.declared_objects(text) if each.kind != "chain"}
         return {element: data for element, data in elements.items() if PREFIX + element.set in declared}
 
-    def _note_loaded(self, text: str, elements: Elements, epoch: int | None) -> None:
+    def _record_loaded_ruleset(self, text: str, elements: Elements, epoch: int | None) -> None:
         self._text, self.elements, self.foreign, self._unrestored = "", {}, set(), {}
         self._emptied.clear()
         if created := self._families():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)
-        self._text, self.elements, self._sizes, self._epoch = text, elements, _sizes(elements), epoch
+        self._text, self.elements, self._sizes, self._epoch = (
+            text,
+            elements,
+            _element_counts_by_set(elements),
+            epoch,
+        )
 
     def _seal(self, text: str, families: list[str]) -> None:
         """Seal the rules that were just written, by a transaction that also deleted the former seal.
@@ -449,13 +467,13 @@ class Firewall:
         Raises KernelError if another program has flushed the tables since, or loaded a saved copy of them.
         """
         handles = self._handles
-        listing, found = self._listing(families)
+        listing, found = self._current_and_stored_hashes(families)
         if found or not families:
             self._handles = handles  # ``current`` has yet to notice new ones
-            raise self._changed_by_another()
-        name = f"{PREFIX}seal_{_hash(self._adapted(text))}_{listing}{self._parts}"
+            raise self._foreign_change_error()
+        name = f"{PREFIX}seal_{_hash(self._without_unsupported_statements(text))}_{listing}{self._parts}"
         self.socket.run(f"add chain {families[0]} {self.table} {name}\n")
-        self._objects.append(nftforms.Object("chain", families[0], name))
+        self._objects.append(nftforms.NftObject("chain", families[0], name))
 
     def _extension_script(self) -> str:
         family = self._declared.findall(self.extension)[0]
@@ -465,22 +483,24 @@ class Firewall:
             if script
         )
 
-    def _adapted(self, text: str) -> str:
+    def _without_unsupported_statements(self, text: str) -> str:
         """Return a ruleset text without the dispensable statements that this kernel is known to lack."""
-        return kerneloptions.without(text, self.socket.options.missing)
+        return kerneloptions.apply_option_fallbacks(text, self.socket.options.missing)
 
     def _load(self, clear: str, text: str, elements: Elements) -> None:
         """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
         extension = self._extension_script() if text and self.extension else ""
         self._tables = None
-        holding = self._holding(text, _sizes(elements))
-        needed, parts = self._pruned(text, holding)
+        holding = self._active_conditions(text, _element_counts_by_set(elements))
+        needed, parts = self._prune_ruleset_text(text, holding)
         try:
             self.socket.run(clear + script(needed, elements, self.table, self._sets) + extension)
         except KernelError as error:
             if not self.socket.options.explain(error, text):
                 raise
-            kerneloptions.check(self._adapted(text), self.socket.options.missing)
+            kerneloptions.check_script_supported(
+                self._without_unsupported_statements(text), self.socket.options.missing
+            )
             self._load(clear, text, elements)
         else:
             self._parts = parts
@@ -529,7 +549,7 @@ class Firewall:
         found: list[ForeignPort] = []
         inet = {name for name, family in self.socket.tables() if family == "inet"}
         for table in sorted(filter(_ANOTHERS.match, inet - {self.table})):
-            found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port(table)))
+            found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port_of_table(table)))
             for name, family in _PUBLISHED:
                 for of in self._read(table, [name]):
                     *address, protocol, port = key_fields(of)
@@ -541,7 +561,7 @@ class Firewall:
         found = [family for name, family in self.socket.tables() if name == self.table]
         return sorted(found, key=lambda family: (family != "inet", family))
 
-    def _listing(self, families: list[str]) -> tuple[str, tuple[str, ...] | None]:
+    def _current_and_stored_hashes(self, families: list[str]) -> tuple[str, tuple[str, ...] | None]:
         """Return a hash of nft's current listing of our tables, and the hashes stored at their creation.
 
         The stored hashes are in the name of an empty chain. They are of the ruleset text, of the original
@@ -555,14 +575,14 @@ class Firewall:
         for family in families:
             output = self.socket.listing(family, self.table)
             try:
-                items = nfttool.listed(output)
+                items = nfttool.parse_json_listing(output)
             except ValueError:
                 return _hash(output), None  # unparsable, so these are not the tables that we created
             for item in items:
                 ((kind, value),) = item.items()
                 self._handles += [value["handle"]] if kind == "table" else []
                 if kind in nftforms.KINDS:
-                    self._objects.append(nftforms.Object(kind, family, value["name"]))
+                    self._objects.append(nftforms.NftObject(kind, family, value["name"]))
                 if kind == "chain" and value["name"].startswith(_EXTENDED):
                     self._extended = value["name"]
                 match = _SEAL.match(value.get("name", "")) if kind == "chain" else None
@@ -576,7 +596,7 @@ class Firewall:
         found: Elements = {}
         for name in sets:
             chunks = self._dump(table, name)
-            if self._sets[name].has_boundaries:
+            if self._sets[name].stores_range_boundaries:
                 found.update(nftelements.parse_boundaries(name, chunks))
             else:
                 found.update(each for chunk in chunks for each in nftelements.parse(name, chunk))
@@ -594,7 +614,7 @@ class Firewall:
         return []
 
 
-def _sizes(elements: Iterable[Element]) -> Counter[str]:
+def _element_counts_by_set(elements: Iterable[Element]) -> Counter[str]:
     return Counter(element.set for element in elements)
 
 

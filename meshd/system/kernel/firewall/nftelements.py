@@ -8,8 +8,8 @@ import itertools
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
-from meshd.core.plan.elements import PREFIX, SETS, Element, SetSpec, Usage
-from meshd.core.plan.rulesets import Expiring
+from meshd.core.plan.elements import PREFIX, SETS, DynamicElementStats, Element, SetSpec
+from meshd.core.plan.rulesets import ExpiringElement
 from meshd.system.kernel.netlink import frames
 
 NFT_ELEMENTS_A_MESSAGE = 500
@@ -42,7 +42,7 @@ def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> b
     return frames.request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
 
 
-def begin(generation: int | None = None) -> bytes:
+def batch_begin_message(generation: int | None = None) -> bytes:
     """Pack the message that opens a batch.
 
     ``generation`` is a value of the kernel's counter of nftables transactions. If it is given and the counter
@@ -58,7 +58,7 @@ def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpe
 
 
 def put_expiring(
-    table: str, elements: Mapping[Element, Expiring], sets: Mapping[str, SetSpec]
+    table: str, elements: Mapping[Element, ExpiringElement], sets: Mapping[str, SetSpec]
 ) -> list[bytes]:
     """Pack the messages that add elements with a remaining lifetime to sets or maps that have a timeout."""
     left_ms = {of: round(each.left_s * 1000) for of, each in elements.items()}
@@ -73,22 +73,22 @@ def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, Set
 
 def flush(table: str, name: str, sets: Mapping[str, SetSpec] = SETS) -> bytes:
     """Pack the message that deletes all elements of an nftables set or map."""
-    return request(NFT_MSG_DELSETELEM, sets[name].family, _where(table, PREFIX + name))
+    return request(NFT_MSG_DELSETELEM, sets[name].family, _pack_table_and_set(table, PREFIX + name))
 
 
 def dump_request(family: str, table: str, name: str) -> bytes:
     """Pack the dump request for the set that the kernel knows as ``name``."""
-    return request(NFT_MSG_GETSETELEM, family, _where(table, name))
+    return request(NFT_MSG_GETSETELEM, family, _pack_table_and_set(table, name))
 
 
 def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
     """Yield (element, data) pairs from one buffer of a set's dump."""
     for element, fields in _parse(name, chunk):
-        yield element, _value(fields.get(NFTA_SET_ELEM_DATA, b""))
+        yield element, _nested_attribute_value(fields.get(NFTA_SET_ELEM_DATA, b""))
 
 
 def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Element, bytes]]:
-    """Yield (element, data) pairs from the whole dump of a set that ``has_boundaries``."""
+    """Yield (element, data) pairs from the whole dump of a set that ``stores_range_boundaries``."""
     boundaries = sorted(
         (
             of.key,
@@ -101,40 +101,49 @@ def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Eleme
     for (first, starts, data), after in itertools.zip_longest(boundaries, boundaries[1:]):
         if starts:
             end = int.from_bytes(after[0]) if after else 1 << 8 * len(first)
-            yield Element(name, first + (end - 1).to_bytes(len(first))), _value(data)
+            yield Element(name, first + (end - 1).to_bytes(len(first))), _nested_attribute_value(data)
 
 
-def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, Usage]]:
+def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, DynamicElementStats]]:
     """Yield each element in one buffer of a set's dump, with its counter and remaining lifetime."""
     for element, fields in _parse(name, chunk):
-        counter = _value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
-        packets = int.from_bytes(_value(counter, NFTA_COUNTER_PACKETS), "big")
-        yield element, Usage(packets, _left_s(fields))
+        counter = _nested_attribute_value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
+        packets = int.from_bytes(_nested_attribute_value(counter, NFTA_COUNTER_PACKETS), "big")
+        yield element, DynamicElementStats(packets, _remaining_lifetime_s(fields))
 
 
-def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, Expiring]]:
+def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, ExpiringElement]]:
     """Yield each element in one buffer of a map's dump, with its data and remaining lifetime."""
     for element, fields in _parse(name, chunk):
-        yield element, Expiring(_value(fields.get(NFTA_SET_ELEM_DATA, b"")), _left_s(fields))
+        yield (
+            element,
+            ExpiringElement(
+                _nested_attribute_value(fields.get(NFTA_SET_ELEM_DATA, b"")), _remaining_lifetime_s(fields)
+            ),
+        )
 
 
 def parse_lifetimes(chunk: bytes) -> Iterator[tuple[bytes, float]]:
     """Yield each key in one buffer of a set's dump, with its remaining lifetime. Made for large sets."""
     for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
-        for fields in map(frames.attributes, frames.array(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
-            yield fields[NFTA_SET_ELEM_KEY][frames.ATTRIBUTE.size :], _left_s(fields)
+        for fields in map(
+            frames.attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+        ):
+            yield fields[NFTA_SET_ELEM_KEY][frames.ATTRIBUTE.size :], _remaining_lifetime_s(fields)
 
 
-def _left_s(fields: Mapping[int, bytes]) -> float:
+def _remaining_lifetime_s(fields: Mapping[int, bytes]) -> float:
     return int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
 
 
 def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
     for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
-        for fields in map(frames.attributes, frames.array(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))):
-            key = _value(fields.get(NFTA_SET_ELEM_KEY, b""))
+        for fields in map(
+            frames.attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+        ):
+            key = _nested_attribute_value(fields.get(NFTA_SET_ELEM_KEY, b""))
             if NFTA_SET_ELEM_KEY_END in fields:
-                key += _value(fields[NFTA_SET_ELEM_KEY_END])
+                key += _nested_attribute_value(fields[NFTA_SET_ELEM_KEY_END])
             yield Element(name, key), fields
 
 
@@ -153,21 +162,23 @@ def _messages(
         count = min(NFT_ELEMENTS_A_MESSAGE, _LIST_BYTES // (len(keys[0].key) + _ELEMENT_BYTES))
         for start in range(0, len(keys), count):
             packed = b"".join(
-                _boundaries(of.key, elements[of])
-                if spec.has_boundaries
-                else _element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
+                _pack_interval_boundaries(of.key, elements[of])
+                if spec.stores_range_boundaries
+                else _pack_element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
                 for of in keys[start : start + count]
             )
-            body = _where(table, PREFIX + name) + frames.nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
+            body = _pack_table_and_set(table, PREFIX + name) + frames.nested(
+                NFTA_SET_ELEM_LIST_ELEMENTS, packed
+            )
             messages.append(request(kind, spec.family, body, flags))
     return messages
 
 
-def _where(table: str, name: str) -> bytes:
+def _pack_table_and_set(table: str, name: str) -> bytes:
     return frames.string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.string(NFTA_SET_ELEM_LIST_SET, name)
 
 
-def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes:
+def _pack_element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes:
     first = len(key) // 2 if interval else len(key)
     packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, key[:first]))
     if interval:
@@ -179,9 +190,9 @@ def _element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes
     return frames.nested(NFTA_LIST_ELEM, packed)
 
 
-def _boundaries(key: bytes, data: bytes) -> bytes:
+def _pack_interval_boundaries(key: bytes, data: bytes) -> bytes:
     size = len(key) // 2
-    start = _element(key[:size], data, interval=False)
+    start = _pack_element(key[:size], data, interval=False)
     end = int.from_bytes(key[size:]) + 1
     if end >> 8 * size:  # the range includes the highest key
         return start
@@ -190,5 +201,5 @@ def _boundaries(key: bytes, data: bytes) -> bytes:
     return start + frames.nested(NFTA_LIST_ELEM, packed + flags)
 
 
-def _value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:
+def _nested_attribute_value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:
     return frames.attributes(nested).get(kind, b"")

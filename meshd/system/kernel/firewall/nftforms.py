@@ -12,7 +12,7 @@ KINDS = ("chain", "set", "map")
 _DECLARATION = re.compile(r"^\t?(table|chain|set|map) (\w+) ", re.MULTILINE)
 
 
-class Object(NamedTuple):
+class NftObject(NamedTuple):
     """A chain, set or map in one of the tables."""
 
     kind: str
@@ -20,28 +20,28 @@ class Object(NamedTuple):
     name: str
 
 
-def declared(script: str) -> Iterator[Object]:
+def declared_objects(script: str) -> Iterator[NftObject]:
     """Yield the objects that an nft script declares within its tables."""
     family = ""
     for kind, word in _DECLARATION.findall(script):
         if kind == "table":
             family = word
         else:
-            yield Object(kind, family, word)
+            yield NftObject(kind, family, word)
 
 
-def with_sets(scripts: Iterable[str], existing: Sequence[Object]) -> str:
+def script_matching_sets(scripts: Iterable[str], existing: Sequence[NftObject]) -> str:
     """Return the script that declares exactly the existing sets and maps, or "" if none does."""
 
-    def sets(objects: Iterable[Object]) -> set[Object]:
+    def sets(objects: Iterable[NftObject]) -> set[NftObject]:
         return {each for each in objects if each.kind != "chain"}
 
-    return next((script for script in scripts if sets(declared(script)) == sets(existing)), "")
+    return next((script for script in scripts if sets(declared_objects(script)) == sets(existing)), "")
 
 
-def clearing(table: str, existing: Sequence[Object], script: str, emptied: Container[str]) -> str:
+def cleanup_commands(table: str, existing: Sequence[NftObject], script: str, emptied: Container[str]) -> str:
     """Return the commands to run before ``script``. The sets named in ``emptied`` lose their elements."""
-    staying = {*declared(script)}
+    staying = {*declared_objects(script)}
     families = {each.family for each in staying}
     commands = [
         f"{'flush' if family in families else 'delete'} table {family} {table}\n"

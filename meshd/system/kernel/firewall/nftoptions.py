@@ -29,12 +29,12 @@ class NftOptions:
 
     def explain(self, error: KernelError, script: str) -> bool:
         """Test the options that a refused script uses. Return whether that found another missing one."""
-        return _is_unsupported(error) and self._test(kerneloptions.used_by(script))
+        return _is_unsupported(error) and self._test(kerneloptions.options_used_by_script(script))
 
     def test_used(self, script: str) -> None:
         """Test the options that a script uses, as far as nft can run."""
         with suppress(KernelError):
-            self._test(kerneloptions.used_by(script))
+            self._test(kerneloptions.options_used_by_script(script))
 
     def all_missing(self) -> list[Option]:
         """Test all options, and return the missing ones."""
@@ -47,24 +47,24 @@ class NftOptions:
         before = self.missing
         if any(option.module for option in before) and (modules := loaded_modules()) != self._modules:
             with suppress(KernelError):
-                self.missing = [each for each in before if not self._has([each])]
+                self.missing = [each for each in before if not self._kernel_supports([each])]
                 self._modules = modules
         return self.missing != before
 
     def _test(self, options: Iterable[Option]) -> bool:
         unknown = [each for each in options if each not in self._present and each not in self.missing]
         found = []
-        if unknown and not self._has(unknown):
-            found = [each for each in unknown if not self._has([each])]
+        if unknown and not self._kernel_supports(unknown):
+            found = [each for each in unknown if not self._kernel_supports([each])]
         for option in found:
             log.info("the kernel lacks an option", option=option.text, needed_for=option.needed_for)
         self._present |= {*unknown} - {*found}
         self.missing = [*self.missing, *found]
         return bool(found)
 
-    def _has(self, options: Sequence[Option]) -> bool:
+    def _kernel_supports(self, options: Sequence[Option]) -> bool:
         try:
-            nfttool.run(self._own_events, ["-c", "-f", "-"], kerneloptions.trial(options))
+            nfttool.run(self._own_events, ["-c", "-f", "-"], kerneloptions.option_probe_script(options))
         except KernelError as error:
             if not _is_unsupported(error):
                 raise

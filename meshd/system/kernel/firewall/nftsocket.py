@@ -12,7 +12,7 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
 from meshd.config import NETLINK_BATCH_BYTES
-from meshd.core.plan.elements import portable
+from meshd.core.plan.elements import rewrite_for_older_nft
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import nftelements, nfttool
@@ -45,7 +45,7 @@ class NftSocket:
         if self._netlink is not None:
             self._netlink.close()
 
-    def epoch(self) -> int:
+    def foreign_change_epoch(self) -> int:
         """Return a number that stays the same until another program may have changed the ruleset.
 
         It also changes when the kernel gains an option, so that tables without that option are replaced.
@@ -58,7 +58,7 @@ class NftSocket:
 
     def foreign_generation(self) -> int | None:
         """Like ``generation``, but the transactions of this connection leave the number unchanged."""
-        epoch = self.epoch()
+        epoch = self.foreign_change_epoch()
         return None if self._expected is None else epoch
 
     def generation(self) -> int | None:
@@ -87,18 +87,22 @@ class NftSocket:
         self._expected = None
         whole = whole or sum(map(len, messages)) <= NETLINK_BATCH_BYTES
         if known is not None and whole:
-            refused = link.atomically(messages, nftelements.begin(known), nftelements.END, whole=True)
+            refused = link.send_transaction(
+                messages, nftelements.batch_begin_message(known), nftelements.END, whole=True
+            )
             if not refused:
                 self._expected = _next_generation(known)
             if not any(error.errno == errno.ERESTART for error in refused):
                 return refused
-        return link.atomically(messages, nftelements.begin(), nftelements.END, whole=whole)
+        return link.send_transaction(
+            messages, nftelements.batch_begin_message(), nftelements.END, whole=whole
+        )
 
     def run(self, script: str) -> None:
         """Run an nft(8) script that changes the ruleset, as one transaction. Raises KernelError."""
         known = self._expected
         self._expected = None
-        nfttool.run(self._own_events, ["-f", "-"], portable(script))
+        nfttool.run(self._own_events, ["-f", "-"], rewrite_for_older_nft(script))
         if known is not None:
             self._expected = _next_generation(known)
 
@@ -108,7 +112,7 @@ class NftSocket:
             # For `list table`, nft 1.0.6 reads all set elements even if it prints none. With many tracked
             # connections that takes seconds.
             with contextlib.suppress(KernelError, ValueError):
-                items = nfttool.listed(
+                items = nfttool.parse_json_listing(
                     nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "ruleset", family])
                 )
                 return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
@@ -146,7 +150,7 @@ class NftSocket:
         Return [] if the kernel answers with an errno that is in ``absent``.
         """
         link = self.link()
-        return [] if link is None else netlink.dump_unless(link, request, absent)
+        return [] if link is None else netlink.dump_or_empty(link, request, absent)
 
     def link(self) -> netlink.Netlink | None:
         """Return the nfnetlink socket, opening it on first use, or None if the kernel has no nfnetlink."""

@@ -91,7 +91,7 @@ def run(
                 "the firewall", errno=errno.ETIMEDOUT, words=f"nft took over {NFT_TIMEOUT_S:.0f} s"
             ) from None
     if process.returncode in (-signal.SIGSEGV, -signal.SIGABRT):
-        raise _crashed(program, about, words)
+        raise _crash_error(program, about, words)
     if process.returncode:
         first = (words.strip() or f"nft exited with status {process.returncode}").splitlines()[0]
         code = errno.EPERM if "not permitted" in words else errno.EINVAL
@@ -104,7 +104,7 @@ def run(
     return output
 
 
-def _crashed(program: str, about: str, stderr: str) -> KernelError:
+def _crash_error(program: str, about: str, stderr: str) -> KernelError:
     """Return the error for a crash of nft, with the tables that have caused it if those are known."""
     suspects = unportable_sets() if _is_older(program, _READS_ALL_SETS) else ()
     if not (tables := sorted({f"table {each.family} {each.table}" for each in suspects})):
@@ -130,7 +130,7 @@ def _is_older(program: str, version: str) -> bool:
 
 
 def unportable_sets() -> list[SetName]:
-    """Return the sets of all tables that crash an older nft (elements.portable). Raises KernelError."""
+    """Return the sets of all tables that crash an older nft (plan/elements.py). Raises KernelError."""
     with netlink.connect("reading the nftables sets", netlink.NETLINK_NETFILTER) as link:
         chunks = link.dump(nftelements.request(NFT_MSG_GETSET))
     sets = frames.parse(chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWSET, nftelements.NFGENMSG)
@@ -154,7 +154,7 @@ def _describes_constant(user_data: bytes) -> bool:
     return False
 
 
-def deletion(table: str, families: Iterable[str]) -> str:
+def delete_table_script(table: str, families: Iterable[str]) -> str:
     """Return an nft script that deletes ``table`` in each of ``families``.
 
     The script first creates each table, so that the deletion also succeeds if the table was missing.
@@ -162,7 +162,7 @@ def deletion(table: str, families: Iterable[str]) -> str:
     return "".join(f"table {family} {table}\ndelete table {family} {table}\n" for family in families)
 
 
-def listed(output: str) -> list[dict[str, Any]]:
+def parse_json_listing(output: str) -> list[dict[str, Any]]:
     """Parse the output of nft -j.
 
     Raises ValueError if the output is not JSON. nft 1.0.6 prints such output for a table with the flag

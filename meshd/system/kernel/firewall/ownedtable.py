@@ -19,7 +19,7 @@ _DELETING = trio.CapacityLimiter(1)
 
 
 @functools.cache
-def library() -> ctypes.CDLL:
+def load_libnftables() -> ctypes.CDLL:
     """Load libnftables. Raises OSError."""
     nft = ctypes.CDLL(LIBRARY)
     nft.nft_ctx_new.restype = ctypes.c_void_p
@@ -32,7 +32,7 @@ def load(script: str) -> socket.socket:
 
     Returns the netlink socket that owns the script's ``owner`` tables. Closing it deletes them.
     """
-    nft = library()
+    nft = load_libnftables()
     # The library does not reveal its socket, but a new socket always gets the lowest free descriptor.
     descriptor = os.open("/", os.O_PATH)
     os.close(descriptor)

@@ -139,12 +139,12 @@ class PacketWatch:
         self._families: dict[str, list[str]] = {}  # the nftables families of each trace's tables
         self._listener: Callable[[bool], None] | None = None
 
-    def report_to(self, listener: Callable[[bool], None] | None) -> None:
+    def set_tracing_listener(self, listener: Callable[[bool], None] | None) -> None:
         """Tell ``listener`` whether any trace is running, now and whenever one begins or ends."""
         self._listener = listener
-        self._report()
+        self._notify_tracing_listener()
 
-    def _report(self) -> None:
+    def _notify_tracing_listener(self) -> None:
         if self._listener is not None:
             self._listener(bool(self._watches))
 
@@ -158,14 +158,17 @@ class PacketWatch:
         with failures.as_kernel_error("watching packets"):
             events = netlink.open_socket(netlink.NETLINK_NETFILTER, RECEIVE_BYTES)
         self._watches[name] = events
-        self._report()
+        self._notify_tracing_listener()
         try:
             events.setblocking(False)
             self._delete_leftovers()
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
             tables = self._chains(devices)
             self._families[name] = [*tables]
-            self._socket.run(nfttool.deletion(self._table + name, tables) + self._text(name, flows, tables))
+            self._socket.run(
+                nfttool.delete_table_script(self._table + name, tables)
+                + self._trace_ruleset_text(name, flows, tables)
+            )
         except (OSError, KernelError):
             self.end(name)
             raise
@@ -178,13 +181,15 @@ class PacketWatch:
         events = self._watches.pop(name, None)
         if events is None:
             return {}
-        self._report()
+        self._notify_tracing_listener()
         try:
-            trails, complete = _group_by_flow(_read(events), self._table + name)
+            trails, complete = _group_by_flow(_read_trace_events(events), self._table + name)
         finally:
             events.close()
             with contextlib.suppress(KernelError):
-                self._socket.run(nfttool.deletion(self._table + name, self._families.pop(name, ())))
+                self._socket.run(
+                    nfttool.delete_table_script(self._table + name, self._families.pop(name, ()))
+                )
         return {flow: self._summarise(trail, complete=complete) for flow, trail in trails.items()}
 
     def _summarise(self, trail: "_FlowEvents", *, complete: bool) -> FlowTrace:
@@ -217,7 +222,7 @@ class PacketWatch:
         """Delete trace tables that a killed daemon left behind."""
         for table, family in self._socket.tables():
             if table.startswith(self._table) and table.removeprefix(self._table) not in self._watches:
-                self._socket.run(nfttool.deletion(table, [family]))
+                self._socket.run(nfttool.delete_table_script(table, [family]))
 
     def _chains(self, devices: Sequence[str]) -> _Chains:
         """Choose the base chains of a trace.
@@ -228,7 +233,7 @@ class PacketWatch:
         """
         tables: _Chains = {"inet": _STAGES | _INPUT_CHAIN, "bridge": _BRIDGE_STAGES}
         try:
-            others = foreign.listing(self._own_events, "chain", "chains")
+            others = foreign.list_nft_objects(self._own_events, "chain", "chains")
         except KernelError:
             return tables
         if any(chain["family"] == "arp" for chain in others):
@@ -239,7 +244,7 @@ class PacketWatch:
             tables["netdev"] = {_INGRESS: (f"{_INGRESS} devices = {{ {listed} }}", _FIRST)}
         return tables
 
-    def _text(self, name: str, flows: Mapping[str, Sequence[str]], tables: _Chains) -> str:
+    def _trace_ruleset_text(self, name: str, flows: Mapping[str, Sequence[str]], tables: _Chains) -> str:
         parts: list[str] = []
         for family, chains in tables.items():
             jumps = [
@@ -283,7 +288,7 @@ class _Event(NamedTuple):
         return int.from_bytes(self.attrs.get(attribute, b""))
 
 
-def _read(events: socket.socket) -> Iterator[_Event | None]:
+def _read_trace_events(events: socket.socket) -> Iterator[_Event | None]:
     """Yield the trace events that have arrived so far. Raises KernelError.
 
     Where the kernel has lost events, yield None in their place.
@@ -299,12 +304,12 @@ def _read(events: socket.socket) -> Iterator[_Event | None]:
             yield None
         else:
             found = frames.parse([chunk], nftelements.SUBSYSTEM << 8 | NFT_MSG_TRACE, nftelements.NFGENMSG)
-            yield from (_event(family, said) for (family, _), said in found)
+            yield from (_parse_trace_event(family, said) for (family, _), said in found)
 
 
-def _event(family: int, said: Mapping[int, bytes]) -> _Event:
+def _parse_trace_event(family: int, said: Mapping[int, bytes]) -> _Event:
     policy = said.get(NFTA_TRACE_POLICY, b"\xff" * 4)
-    verdict = frames.within(said, NFTA_TRACE_VERDICT).get(NFTA_VERDICT_CODE, policy)
+    verdict = frames.nested_attributes(said, NFTA_TRACE_VERDICT).get(NFTA_VERDICT_CODE, policy)
     table = frames.text(said.get(NFTA_TRACE_TABLE))
     chain = frames.text(said.get(NFTA_TRACE_CHAIN))
     handle, packet = (int.from_bytes(said.get(each, b"")) for each in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID))
@@ -388,7 +393,7 @@ def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[st
     return found, complete
 
 
-def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
+def match_vxlan_probes(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) -> list[str]:
     """Return nft matches for VXLAN packets that carry probes from ``source`` to ``target`` (packed IPs).
 
     They match pings, TCP packets with SYN or RST, and datagrams to or from ``udp_port``. The last match in
@@ -412,7 +417,7 @@ def in_tunnel(source: bytes, target: bytes, vxlan_port: int, udp_port: int = 0) 
     ]
 
 
-def bare(
+def match_plain_probes(
     source: bytes, target: bytes, port: int = 0, *, answer: bool = False, udp: bool = False
 ) -> list[str]:
     """Return nft matches for a container's probes, or for their answers, without encapsulation.
@@ -430,7 +435,7 @@ def bare(
     return [f"{ends} {icmp} type {'echo-reply' if answer else 'echo-request'}"]
 
 
-def resolution(address: bytes) -> list[str]:
+def match_neighbour_discovery(address: bytes) -> list[str]:
     """Return nft matches for the ARP or neighbour discovery requests from an address, and their answers."""
     at = text_ip(address)
     if len(address) == 4:
@@ -441,44 +446,47 @@ def resolution(address: bytes) -> list[str]:
     ]
 
 
-def resolution_with(peer: str) -> list[str]:
+def match_peer_neighbour_discovery(peer: str) -> list[str]:
     """Return nft matches for the ARP packets or neighbour advertisements that are exchanged with a peer."""
     if ":" in peer:
         return [f"ip6 {end} {peer} icmpv6 type nd-neighbor-advert" for end in ("saddr", "daddr")]
     return [f"arp {end} ip {peer}" for end in ("saddr", "daddr")]
 
 
-def between_hosts(peer: str, port: int, *, sent: bool) -> str:
+def match_udp_between_hosts(peer: str, port: int, *, sent: bool) -> str:
     """Return an nft match for UDP packets between this host and ``peer``, to the destination ``port``.
 
     It matches outgoing packets if ``sent`` is true, and incoming packets otherwise.
     """
-    return f"{_peer(peer, sent=sent)} udp dport {port}"
+    return f"{_match_peer_address(peer, sent=sent)} udp dport {port}"
 
 
-def from_port(peer: str, port: int) -> str:
+def match_udp_from_port(peer: str, port: int) -> str:
     """Return an nft match for the UDP packets that this host sends to ``peer`` from its own ``port``."""
-    return f"{_peer(peer, sent=True)} udp sport {port}"
+    return f"{_match_peer_address(peer, sent=True)} udp sport {port}"
 
 
-def connections(peer: str, port: int, *, sent: bool) -> str:
+def match_syns_to(peer: str, port: int, *, sent: bool) -> str:
     """Return an nft match for TCP connection attempts to ``port`` on the host ``peer``.
 
     It matches this host's SYNs if ``sent`` is true, and the peer's replies (SYN or RST) otherwise.
     """
-    return f"{_peer(peer, sent=sent)} tcp {'dport' if sent else 'sport'} {port} tcp flags & (syn | rst) != 0"
+    return (
+        f"{_match_peer_address(peer, sent=sent)} tcp {'dport' if sent else 'sport'} "
+        f"{port} tcp flags & (syn | rst) != 0"
+    )
 
 
-def connections_from(peer: str, port: int) -> str:
+def match_syns_from(peer: str, port: int) -> str:
     """Return an nft match for the SYNs that the host ``peer`` sends to this host's TCP ``port``."""
-    return f"{_peer(peer, sent=False)} tcp dport {port} tcp flags & syn != 0"
+    return f"{_match_peer_address(peer, sent=False)} tcp dport {port} tcp flags & syn != 0"
 
 
-def acknowledgements(client: str, server: str, port: int) -> str:
+def match_client_acks(client: str, server: str, port: int) -> str:
     """Return an nft match for the packets that a TCP client sends once the server has accepted it."""
-    ends = f"{_peer(client, sent=False)} {_peer(server, sent=True)}"
+    ends = f"{_match_peer_address(client, sent=False)} {_match_peer_address(server, sent=True)}"
     return f"{ends} tcp dport {port} tcp flags & (syn | rst | ack) == ack"
 
 
-def _peer(peer: str, *, sent: bool) -> str:
+def _match_peer_address(peer: str, *, sent: bool) -> str:
     return f"{'ip6' if ':' in peer else 'ip'} {'daddr' if sent else 'saddr'} {peer}"

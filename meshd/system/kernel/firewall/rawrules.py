@@ -58,7 +58,7 @@ class Expression(NamedTuple):
         return frames.attributes(self.fields.get(field, b"")).get(nftelements.NFTA_DATA_VALUE, b"")
 
 
-class Member(NamedTuple):
+class SetElement(NamedTuple):
     """An element of a set or map."""
 
     key: bytes
@@ -77,7 +77,7 @@ class Table(Protocol):
     def rules(self, chain: str) -> Sequence[Rule]:
         """Return a chain's rules, or none if it does not exist."""
 
-    def members(self, name: str) -> Sequence[Member]:
+    def members(self, name: str) -> Sequence[SetElement]:
         """Return a set's elements."""
 
 
@@ -95,19 +95,19 @@ class NftTable:
         return [
             [
                 Expression("xt_comment", {"info": _comment(attrs.get(NFTA_RULE_USERDATA, b""))}),
-                *map(_expression, frames.array(attrs.get(NFTA_RULE_EXPRESSIONS, b""))),
+                *map(_expression, frames.attribute_values(attrs.get(NFTA_RULE_EXPRESSIONS, b""))),
             ]
             for attrs in _dump(self._link, NFT_MSG_GETRULE, self._family, where)
         ]
 
-    def members(self, name: str) -> Sequence[Member]:
+    def members(self, name: str) -> Sequence[SetElement]:
         """Return a set's elements."""
         where = frames.string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self._name)
         where += frames.string(nftelements.NFTA_SET_ELEM_LIST_SET, name)
         return [
-            _member(frames.attributes(each))
+            _parse_set_element(frames.attributes(each))
             for attrs in _dump(self._link, nftelements.NFT_MSG_GETSETELEM, self._family, where)
-            for each in frames.array(attrs.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+            for each in frames.attribute_values(attrs.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
         ]
 
 
@@ -118,7 +118,7 @@ class LegacyTable:
         self._family = legacy.FAMILIES[family == "ip6"]
         self._chains: dict[str, list[tuple[legacy.Rule, bytes]]] = {}
         self._chain_at: dict[int, str] = {}
-        for its_family, (_, _, chain, _), rule, packed in legacy.listed(name):
+        for its_family, (_, _, chain, _), rule, packed in legacy.read_rules(name):
             if its_family is self._family:
                 if chain not in self._chains:
                     self._chain_at[rule.next - len(packed)] = chain
@@ -126,19 +126,19 @@ class LegacyTable:
 
     def rules(self, chain: str) -> Sequence[Rule]:
         """Return a chain's rules, or none if it does not exist."""
-        return [[*self._parts(*each)] for each in self._chains.get(chain, ())]
+        return [[*self._rule_expressions(*each)] for each in self._chains.get(chain, ())]
 
-    def members(self, name: str) -> Sequence[Member]:
+    def members(self, name: str) -> Sequence[SetElement]:
         """Return nothing, because these tables have no sets."""
         return ()
 
-    def _parts(self, rule: legacy.Rule, packed: bytes) -> Iterator[Expression | Verdict]:
+    def _rule_expressions(self, rule: legacy.Rule, packed: bytes) -> Iterator[Expression | Verdict]:
         family = self._family
         protocol_at = family.addresses + 4 * legacy.INTERFACE_BYTES
         fields = {"addresses": packed[: family.addresses], "interfaces": rule.into + rule.out}
         fields |= {"protocol": packed[protocol_at:][:2], "inverted": packed[family.flags + 1 :][:1]}
         yield Expression("xt_entry", fields)
-        for name, info in legacy.matches(packed, family.size, len(packed)):
+        for name, info in legacy.parse_extensions(packed, family.size, len(packed)):
             if name:
                 yield Expression(f"xt_{name}", {"info": info})
             elif rule.verdict < 0:
@@ -154,7 +154,7 @@ def dnat_chains(link: netlink.Netlink, family: str) -> Iterator[tuple[Table, str
             if frames.text(attrs.get(NFTA_CHAIN_TYPE)) != "nat":
                 continue
             table = frames.text(attrs[NFTA_CHAIN_TABLE])
-            hook = frames.within(attrs, NFTA_CHAIN_HOOK)
+            hook = frames.nested_attributes(attrs, NFTA_CHAIN_HOOK)
             if int.from_bytes(hook[NFTA_HOOK_HOOKNUM]) == NF_INET_PRE_ROUTING and not names.is_our_table(
                 table
             ):
@@ -163,7 +163,7 @@ def dnat_chains(link: netlink.Netlink, family: str) -> Iterator[tuple[Table, str
 
 
 def _dump(link: netlink.Netlink, get: int, family: str, body: bytes = b"") -> Iterator[dict[int, bytes]]:
-    chunks = netlink.dump_unless(link, nftelements.request(get, family, body), (errno.ENOENT,))
+    chunks = netlink.dump_or_empty(link, nftelements.request(get, family, body), (errno.ENOENT,))
     new = nftelements.SUBSYSTEM << 8 | get - 1  # each NEW message has the number before its GET
     return (attrs for _, attrs in frames.parse(chunks, new, nftelements.NFGENMSG))
 
@@ -171,24 +171,24 @@ def _dump(link: netlink.Netlink, get: int, family: str, body: bytes = b"") -> It
 def _expression(packed: bytes) -> Expression | Verdict:
     name, attrs = extensions.parse_expression(packed)
     fields = {key: attrs[at] for at, key in enumerate(FIELDS.get(name, "").split(), 1) if at in attrs}
-    if name == "immediate" and isinstance(data := _data(fields["data"]), Verdict):
+    if name == "immediate" and isinstance(data := _parse_value_or_verdict(fields["data"]), Verdict):
         return data
     return Expression(f"xt_{frames.text(fields['name'])}" if "info" in fields else name, fields)
 
 
-def _member(attrs: dict[int, bytes]) -> Member:
-    return Member(
-        frames.within(attrs, nftelements.NFTA_SET_ELEM_KEY).get(nftelements.NFTA_DATA_VALUE, b""),
-        _data(attrs.get(nftelements.NFTA_SET_ELEM_DATA, b"")),
+def _parse_set_element(attrs: dict[int, bytes]) -> SetElement:
+    return SetElement(
+        frames.nested_attributes(attrs, nftelements.NFTA_SET_ELEM_KEY).get(nftelements.NFTA_DATA_VALUE, b""),
+        _parse_value_or_verdict(attrs.get(nftelements.NFTA_SET_ELEM_DATA, b"")),
         bool(int.from_bytes(attrs.get(NFTA_SET_ELEM_FLAGS, b"")) & NFT_SET_ELEM_INTERVAL_END),
         nftelements.NFTA_SET_ELEM_EXPIRATION in attrs or nftelements.NFTA_SET_ELEM_KEY_END in attrs,
         frames.text(_comment(attrs.get(NFTA_SET_ELEM_USERDATA, b""))),
     )
 
 
-def _data(packed: bytes) -> bytes | Verdict:
+def _parse_value_or_verdict(packed: bytes) -> bytes | Verdict:
     attrs = frames.attributes(packed)
-    if verdict := frames.within(attrs, NFTA_DATA_VERDICT):
+    if verdict := frames.nested_attributes(attrs, NFTA_DATA_VERDICT):
         code = int.from_bytes(verdict[NFTA_VERDICT_CODE], signed=True)
         return Verdict(code, frames.text(verdict.get(NFTA_VERDICT_CHAIN)))
     return attrs.get(nftelements.NFTA_DATA_VALUE, b"")

@@ -7,7 +7,7 @@ from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import NFT, Named
 from meshd.core.plan.elements import Element, Elements
 from meshd.core.plan.objects import Finding
-from meshd.core.plan.rulesets import Changes, Expiring, Reduced, Ruleset
+from meshd.core.plan.rulesets import Changes, ExpiringElement, ReducedTables, Ruleset
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall.nft import Firewall
 
@@ -19,9 +19,9 @@ class RulesetTables:
         self._ruleset = ruleset
         self._chains = ruleset.chains
         self._sets = ruleset.sets
-        self._firewall = core.sibling(ruleset.name, ruleset.sets)
+        self._firewall = core.for_feature_tables(ruleset.name, ruleset.sets)
         self._firewall.initial_elements = ruleset.initial_elements
-        self._reduced: Reduced | None = None  # the tables' form, or None for the full one
+        self._reduced: ReducedTables | None = None  # the tables' form, or None for the full one
         self._text = ruleset.text(self._firewall.table)
         if ruleset.reduced:
             self._firewall.forms = [
@@ -64,13 +64,13 @@ class RulesetTables:
         if self._inherited:
             for element in changes:
                 self._inherited.pop(element, None)
-        self._choose_form()
+        self._choose_smallest_ruleset()
         written = self._written
         self._written = False
         if written and not self._must_compare and existed and self._is_needed():
             self._firewall.change(puts, deletes)
         else:
-            self._converge()
+            self._sync_tables()
         self._written = True
 
     def repair(self, *, deletions: bool) -> list[Named]:
@@ -82,7 +82,7 @@ class RulesetTables:
         if self._must_compare or not (self._written and self._firewall.is_untouched()):
             written = self._written
             self._written = False
-            differences = self._converge()
+            differences = self._sync_tables()
             repaired = differences if written else []
             self._written = True
         if deletions and self._inherited:
@@ -105,25 +105,30 @@ class RulesetTables:
         refused = f"; {error.what}" if error else ""
         if not self._wanted:
             return [], [Finding(*self._display_name, WHY_STALE + refused)] if text else []
-        if self._ruleset.given_up:
+        if self._ruleset.is_skipped_as_unsupported:
             return [], []  # an alarm names the missing kernel option
         if text != self._text:
             why = "differs from the desired ruleset" if text else WHY_ABSENT
             return [Finding(*self._display_name, why + refused)], []
         missing = [
-            Finding(*self._name(element, data), ("differs" if element in have else WHY_ABSENT) + refused)
+            Finding(
+                *self._element_display_name(element, data),
+                ("differs" if element in have else WHY_ABSENT) + refused,
+            )
             for element, data in self._wanted.items()
             if have.get(element) != data
         ]
         stale = sorted(have.keys() - self._wanted.keys())
-        return missing, [Finding(*self._name(element, have[element]), WHY_STALE) for element in stale]
+        return missing, [
+            Finding(*self._element_display_name(element, have[element]), WHY_STALE) for element in stale
+        ]
 
     def held(self) -> Elements:
         """Read the elements that fit the declared sets, whichever version wrote them. Raises KernelError."""
         found = self._firewall.read_elements().items()
         return {each: data for each, data in found if elements.fits(self._sets[each.set], each.key, data)}
 
-    def counters(self, name: str) -> dict[Element, elements.Usage]:
+    def counters(self, name: str) -> dict[Element, elements.DynamicElementStats]:
         """Return the elements of the dynamic nftables set ``name``, with their counters.
 
         Raises KernelError.
@@ -134,11 +139,11 @@ class RulesetTables:
         """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
-    def expiring(self, name: str) -> dict[Element, Expiring]:
+    def expiring(self, name: str) -> dict[Element, ExpiringElement]:
         """Return the elements of the dynamic nftables map ``name``. Raises KernelError."""
         return self._firewall.expiring(name)
 
-    def relearn(self, old: Mapping[Element, Expiring], new: Mapping[Element, Expiring]) -> bool:
+    def relearn(self, old: Mapping[Element, ExpiringElement], new: Mapping[Element, ExpiringElement]) -> bool:
         """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
         return self._firewall.relearn(old, new)
 
@@ -147,7 +152,7 @@ class RulesetTables:
         families = (self._reduced or self._ruleset).chains
         return NFT, " and ".join(f"table {each} {self._firewall.table}" for each in families)
 
-    def _choose_form(self) -> None:
+    def _choose_smallest_ruleset(self) -> None:
         """Choose the smallest form of the tables that takes the wanted and the inherited elements."""
         ruleset = self._ruleset
         firewall = self._firewall
@@ -171,11 +176,11 @@ class RulesetTables:
     def _is_needed(self) -> bool:
         return bool(self._wanted or self._inherited)
 
-    def _converge(self) -> list[Named]:
+    def _sync_tables(self) -> list[Named]:
         """Bring the nftables tables to the desired state in one transaction, and return what had differed."""
         if self._inherited is None:
             self._inherited = {each: data for each, data in self.held().items() if each not in self._wanted}
-            self._choose_form()
+            self._choose_smallest_ruleset()
         wanted = self._inherited | self._wanted
         self._must_compare = False
         text, have = self._firewall.current(self._text)
@@ -186,8 +191,8 @@ class RulesetTables:
         deletes = {element: data for element, data in have.items() if element not in wanted}
         self._firewall.extend()
         self._firewall.change(puts, deletes)
-        return [self._name(element, data) for element, data in (puts | deletes).items()]
+        return [self._element_display_name(element, data) for element, data in (puts | deletes).items()]
 
-    def _name(self, element: Element, data: bytes) -> Named:
+    def _element_display_name(self, element: Element, data: bytes) -> Named:
         where = f"{self._sets[element.set].family} {self._firewall.table} {elements.PREFIX}{element.set}"
         return NFT, f"element {where} {{ {elements.text(element, data, self._sets)} }}"

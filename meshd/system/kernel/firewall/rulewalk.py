@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from meshd.system.kernel.firewall import rawrules
-from meshd.system.kernel.firewall.rawrules import Expression, Member, Rule, Table, Verdict
+from meshd.system.kernel.firewall.rawrules import Expression, Rule, SetElement, Table, Verdict
 from meshd.system.kernel.netlink import frames
 
 NFT_META_MARK, NFT_META_NFPROTO, NFT_META_L4PROTO = 3, 15, 16
@@ -42,7 +42,7 @@ class Packet(NamedTuple):
     port: int = 0
 
 
-class Ending(NamedTuple):
+class RuleOutcome(NamedTuple):
     """A rule that translates or refuses the packet."""
 
     protocol: int  # with ``port``, the packets that get here; 0 for all
@@ -53,7 +53,7 @@ class Ending(NamedTuple):
     trail: tuple[str, ...]  # the chains and the rules' comments on the way
 
 
-class _State(NamedTuple):
+class _PacketState(NamedTuple):
     """What is known about the packet on one way through the rules."""
 
     known: frozenset[tuple[str, int]]  # the values of named bytes
@@ -64,7 +64,7 @@ class _State(NamedTuple):
         found = [dict(self.known).get(each) if isinstance(each, str) else each for each in cells]
         return None if None in found else bytes(each or 0 for each in found)
 
-    def equating(self, cells: Sequence[Byte], value: bytes) -> "_State | None":
+    def assume_equal(self, cells: Sequence[Byte], value: bytes) -> "_PacketState | None":
         """Return the state in which some bytes have a value, or None if they cannot."""
         known = dict(self.known)
         for cell, byte in zip(cells, value, strict=True):
@@ -73,59 +73,63 @@ class _State(NamedTuple):
         return self._replace(known=frozenset(known.items()))
 
 
-class _Step(NamedTuple):
+class _EvaluationBranch(NamedTuple):
     """A way through the expressions of one rule."""
 
-    state: _State
+    state: _PacketState
     trail: tuple[str, ...]
     registers: Mapping[int, Byte] = {}  # by the byte's offset
     verdict: Verdict | None = None
 
     def load(self, register: int, size: int) -> list[Byte]:
         """Return the bytes that start at a register."""
-        return [self.registers.get(_offset(register) + at) for at in range(size)]
+        return [self.registers.get(_register_offset(register) + at) for at in range(size)]
 
-    def store(self, register: int, cells: Sequence[Byte]) -> "_Step":
+    def store(self, register: int, cells: Sequence[Byte]) -> "_EvaluationBranch":
         """Write bytes to registers, and fill the last one with zeros."""
-        padded = enumerate([*cells, *bytes(-len(cells) % 4)], _offset(register))
+        padded = enumerate([*cells, *bytes(-len(cells) % 4)], _register_offset(register))
         return self._replace(registers={**self.registers, **dict(padded)})
 
-    def ended(self, code: int = rawrules.CONTINUE) -> "_Step":
+    def ended(self, code: int = rawrules.CONTINUE) -> "_EvaluationBranch":
         """End the rule, by default because it does not match."""
         return self._replace(verdict=Verdict(code))
 
-    def given(self, holds: bool | None) -> list["_Step"]:
+    def given(self, holds: bool | None) -> list["_EvaluationBranch"]:
         """Return the ways after a condition. None means that it may or may not hold."""
         return [self] * (holds is not False) + [self.ended()] * (holds is not True)
 
-    def if_equal(self, cells: Sequence[Byte], value: bytes) -> list["_Step"]:
+    def branches_if_equal(self, cells: Sequence[Byte], value: bytes) -> list["_EvaluationBranch"]:
         """Return the ways after the condition that some bytes have a value."""
-        if (state := self.state.equating(cells, value)) is None:
+        if (state := self.state.assume_equal(cells, value)) is None:
             return [self.ended()]
         return [self._replace(state=state)] + [self.ended()] * (self.state.read(cells) is None)
 
 
-def endings(table: Table, chain: str, packet: Packet) -> list[Ending]:
+def packet_outcomes(table: Table, chain: str, packet: Packet) -> list[RuleOutcome]:
     """Return all translations and refusals that a packet can meet from ``chain`` on. Raises KernelError."""
     known = zip((*PROTOCOL, *PORT), struct.pack(">BH", packet.protocol, packet.port), strict=True)
-    walk = _Walk(table, packet)
-    walk.chain(chain, _State(frozenset(known if packet.protocol else ())), ())
+    walk = _RuleWalker(table, packet)
+    walk.chain(chain, _PacketState(frozenset(known if packet.protocol else ())), ())
     return walk.found
 
 
-class _Walk:
+class _RuleWalker:
     def __init__(self, table: Table, packet: Packet) -> None:
         self._rules = functools.cache(table.rules)
         self._members = functools.cache(table.members)
         self._packet = packet
-        self.found: list[Ending] = []
+        self.found: list[RuleOutcome] = []
 
-    def chain(self, name: str, start: _State, trail: tuple[str, ...]) -> set[_State]:
+    def chain(self, name: str, start: _PacketState, trail: tuple[str, ...]) -> set[_PacketState]:
         """Follow a chain, and return the states in which the packet can return from it."""
         states = {start}
-        returned = set[_State]()
+        returned = set[_PacketState]()
         for rule in self._rules(name):
-            steps = [each for state in states for each in self._rule(rule, _Step(state, (*trail, name)))]
+            steps = [
+                each
+                for state in states
+                for each in self._evaluate_rule(rule, _EvaluationBranch(state, (*trail, name)))
+            ]
             states = set()
             for step in steps:
                 match step.verdict or Verdict(rawrules.CONTINUE):
@@ -138,51 +142,55 @@ class _Walk:
                     case rawrules.RETURN, _:
                         returned.add(step.state)
                     case rawrules.DROP, _:
-                        self._end(step, b"")
+                        self._record_outcome(step, b"")
             # A state that another one includes would only repeat its results, for fewer ports.
             states = {
                 a for a in states if not any(b.known < a.known and a.marked == b.marked for b in states)
             }
         return states | returned
 
-    def _rule(self, rule: Rule, step: _Step) -> Iterator[_Step]:
+    def _evaluate_rule(self, rule: Rule, step: _EvaluationBranch) -> Iterator[_EvaluationBranch]:
         if step.verdict or not rule:
             yield step
         elif isinstance(first := rule[0], Verdict):
             yield step._replace(verdict=first)
         else:
-            for each in (self._extension if first.name.startswith("xt_") else self._expression)(first, step):
-                yield from self._rule(rule[1:], each)
+            for each in (
+                self._evaluate_extension if first.name.startswith("xt_") else self._evaluate_expression
+            )(first, step):
+                yield from self._evaluate_rule(rule[1:], each)
 
-    def _end(self, step: _Step, address: bytes | None, new_port: bytes | None = b"") -> list[_Step]:
+    def _record_outcome(
+        self, step: _EvaluationBranch, address: bytes | None, new_port: bytes | None = b""
+    ) -> list[_EvaluationBranch]:
         protocol, port = (int.from_bytes(step.state.read(each) or b"") for each in (PROTOCOL, PORT))
         target = (None, 0) if new_port is None else (address, int.from_bytes(new_port))
-        self.found.append(Ending(protocol, port, *target, step.state.marked, step.trail))
+        self.found.append(RuleOutcome(protocol, port, *target, step.state.marked, step.trail))
         return []
 
-    def _expression(self, part: Expression, step: _Step) -> list[_Step]:
+    def _evaluate_expression(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
         number = part.number
         match part.name:
             case "cmp":
                 cells = step.load(number("sreg"), len(value := part.value("data")))
                 if (compare := COMPARISONS[number("op")]) is operator.eq:
-                    return step.if_equal(cells, value)
+                    return step.branches_if_equal(cells, value)
                 return step.given(None if (own := step.state.read(cells)) is None else compare(own, value))
             case "lookup":
-                return _lookup(part, step, self._members(frames.text(part.fields["set"])))
+                return _evaluate_set_lookup(part, step, self._members(frames.text(part.fields["set"])))
             case "nat" if number("type") == NFT_NAT_DNAT:
-                return self._nat(part, step)
+                return self._evaluate_nat(part, step)
             case "reject":
                 step = step.ended(rawrules.DROP)
             case _ if "dreg" in part.fields:
-                step = step.store(number("dreg"), self._loaded(part, step))
+                step = step.store(number("dreg"), self._loaded_register_bytes(part, step))
             case "meta" if number("key") == NFT_META_MARK:
                 step = step._replace(state=step.state._replace(marked=True))
             case name if name not in PASSIVE:  # it may write to any register
                 return step._replace(registers={}).given(None)
         return [step]
 
-    def _nat(self, part: Expression, step: _Step) -> list[_Step]:
+    def _evaluate_nat(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
         def single(field: str, size: int, default: bytes) -> bytes | None:
             ends = (part.number(each) for each in (field, f"last_{field}") if each in part.fields)
             values = {step.state.read(step.load(register, size)) for register in ends} or {default}
@@ -191,9 +199,9 @@ class _Walk:
         address = self._packet.destination
         if part.number("family") not in (frames.family(address), NFPROTO_INET):
             return [step]
-        return self._end(step, single("address", len(address), address), single("port", 2, b""))
+        return self._record_outcome(step, single("address", len(address), address), single("port", 2, b""))
 
-    def _loaded(self, part: Expression, step: _Step) -> Sequence[Byte]:
+    def _loaded_register_bytes(self, part: Expression, step: _EvaluationBranch) -> Sequence[Byte]:
         """Return the bytes that an expression writes to its register."""
         packet = self._packet
         number = part.number
@@ -208,7 +216,7 @@ class _Walk:
             }
             found = keys.get(number("key"), found)
         elif part.name == "payload":
-            found = [*self._header(number("base"))[number("offset") :], *found][:size]
+            found = [*self._packet_header_bytes(number("base"))[number("offset") :], *found][:size]
         elif part.name == "fib" and number("result") == NFT_FIB_RESULT_ADDRTYPE:
             local = packet.to_host and number("flags") & NFTA_FIB_F_DADDR  # the source is never local
             found = (RTN_LOCAL if local else RTN_UNICAST).to_bytes(4, sys.byteorder)
@@ -216,18 +224,18 @@ class _Walk:
             found = [a & b ^ c for a, b, c in zip(value, part.value("mask"), part.value("xor"), strict=False)]
         return found
 
-    def _header(self, base: int) -> Sequence[Byte]:
+    def _packet_header_bytes(self, base: int) -> Sequence[Byte]:
         if base != NFT_PAYLOAD_NETWORK_HEADER:
             return (None, None, *PORT) if base == NFT_PAYLOAD_TRANSPORT_HEADER else ()
         before, after = (9, 2) if len(self._packet.source) == 4 else (6, 1)
         return (*[None] * before, *PROTOCOL, *[None] * after, *self._packet.source, *self._packet.destination)
 
-    def _extension(self, part: Expression, step: _Step) -> list[_Step]:
+    def _evaluate_extension(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
         info = part.fields.get("info", b"")
         holds = None
         match part.name:
             case "xt_entry":
-                return self._entry(part, step)
+                return self._evaluate_legacy_entry(part, step)
             case "xt_comment":
                 step = step._replace(trail=(*step.trail, frames.text(info)))
                 holds = True
@@ -240,7 +248,9 @@ class _Walk:
                 size = len(self._packet.destination)
                 layout = ">8x4s4s2s2s" if len(info) < NF_NAT_RANGE_BYTES else ">4x16s16s2s2s"
                 first, last, port, last_port = struct.unpack_from(layout, info)
-                return self._end(step, first[:size] if (first, port) == (last, last_port) else None, port)
+                return self._record_outcome(
+                    step, first[:size] if (first, port) == (last, last_port) else None, port
+                )
             case "xt_addrtype" if info == struct.pack("=HHI", 0, 1 << RTN_LOCAL, 0):  # --dst-type LOCAL
                 holds = self._packet.to_host
             case "xt_addrtype" if info == struct.pack("=HHI", 1 << RTN_LOCAL, 0, 0):  # --src-type LOCAL
@@ -249,10 +259,10 @@ class _Walk:
                 ports_at, inverted_at = PORT_MATCHES[name]
                 first, last = struct.unpack_from("=HH", info, ports_at)
                 if first == last and not info[inverted_at]:
-                    return step.if_equal(PORT, first.to_bytes(2))
+                    return step.branches_if_equal(PORT, first.to_bytes(2))
         return step.given(holds)
 
-    def _entry(self, part: Expression, step: _Step) -> list[_Step]:
+    def _evaluate_legacy_entry(self, part: Expression, step: _EvaluationBranch) -> list[_EvaluationBranch]:
         """Evaluate the addresses and the protocol of an iptables-legacy rule."""
         packet = self._packet
         inverted = part.number("inverted")
@@ -267,10 +277,12 @@ class _Walk:
         if part.fields["interfaces"] or inverted & IPT_INV_PROTO:
             return step.given(None)
         protocol = frames.number(part.fields["protocol"])
-        return step.if_equal(PROTOCOL, bytes([protocol])) if protocol else [step]
+        return step.branches_if_equal(PROTOCOL, bytes([protocol])) if protocol else [step]
 
 
-def _lookup(part: Expression, step: _Step, members: Sequence[Member]) -> list[_Step]:
+def _evaluate_set_lookup(
+    part: Expression, step: _EvaluationBranch, members: Sequence[SetElement]
+) -> list[_EvaluationBranch]:
     """Return the ways after a lookup in a set or map."""
     cells = step.load(part.number("sreg"), max((len(each.key) for each in members), default=0))
     key = step.state.read(cells)
@@ -282,7 +294,7 @@ def _lookup(part: Expression, step: _Step, members: Sequence[Member]) -> list[_S
         below = sorted((e for e in members if e.key <= key), key=lambda e: (e.key, not e.ends_interval))
         hits = [(each, step.state) for each in below[-1:] if not each.ends_interval]
     else:
-        hits = [(each, state) for each in members if (state := step.state.equating(cells, each.key))]
+        hits = [(each, state) for each in members if (state := step.state.assume_equal(cells, each.key))]
     if part.number("flags"):  # the lookup is inverted
         return step.given(None if hits and key is None else not hits)
     found = [step.ended()] if key is None or not hits else []
@@ -298,6 +310,6 @@ def _lookup(part: Expression, step: _Step, members: Sequence[Member]) -> list[_S
     return found
 
 
-def _offset(register: int) -> int:
+def _register_offset(register: int) -> int:
     """Return a register's first byte. The registers of 16 bytes overlap those of 4."""
     return 16 * register if register < NFT_REG32_00 else 16 + 4 * (register - NFT_REG32_00)

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Sequence, Set
 
 from meshd.core.plan import names
-from meshd.core.plan.barrier import Hook, Slot, match_mark
+from meshd.core.plan.barrier import FilterAttachPoint, Hook, match_mark
 from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.core.plan.marks import SECOND_PASS
@@ -30,7 +30,7 @@ _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redire
 _IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS)
 
 
-def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
+def sync_redirect_filters(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
     """Give the ``wanted`` networks the filters, and delete those of the rest of ``ours``. Raises KernelError.
 
     A network without devices is skipped.
@@ -41,22 +41,26 @@ def ensure(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> 
         name = names.vxlan(network)
         if not (device := link.index_of(name)):
             continue
-        ingress = Slot(name, "ingress", 1)
-        egress = Slot(name, "egress", 1)
+        ingress = FilterAttachPoint(name, "ingress", 1)
+        egress = FilterAttachPoint(name, "egress", 1)
         if network not in wanted:
             deleted += [
-                tcfilters.deletion(slot, device, SECOND_PASS_PREFERENCE) for slot in (egress, ingress)
+                tcfilters.delete_filter_request(slot, device, SECOND_PASS_PREFERENCE)
+                for slot in (egress, ingress)
             ]
         elif bridge := link.index_of(names.bridge(network)):
-            _check("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]), CLSACT)
-            added += [_filter(ingress, device, "egress", bridge), _filter(egress, device, "ingress", device)]
+            _raise_tc_error("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]), CLSACT)
+            added += [
+                _redirect_filter_request(ingress, device, "egress", bridge),
+                _redirect_filter_request(egress, device, "ingress", device),
+            ]
     link.transact(deleted)  # most devices never had the filters
     answers = link.transact(added)
     no_classifier = any(each and "classifier" in each.words for each in answers)
-    _check("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
+    _raise_tc_error("the tc filter for a narrow path", answers, CLS_BPF if no_classifier else MIRRED)
 
 
-def missing(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]:
+def missing_filters(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]:
     """List the filters that the VXLAN devices of the ``wanted`` networks lack. Raises KernelError."""
     devices = {name: index for name in map(names.vxlan, wanted) if (index := link.index_of(name))}
     present = tcfilters.read(link, devices, SECOND_PASS_PREFERENCE)
@@ -64,19 +68,21 @@ def missing(link: Netlink, wanted: Iterable[NetworkId]) -> list[Finding]:
         Finding("tc", f"filter dev {name} {hook} pref {SECOND_PASS_PREFERENCE} (narrow path)", WHY_ABSENT)
         for name in sorted(devices)
         for hook in _REDIRECT
-        if Slot(name, hook, 1) not in present
+        if FilterAttachPoint(name, hook, 1) not in present
     ]
 
 
-def _check(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
-    if isinstance(error := tcfilters.explained(failures.first_error(answers), option), MissingOptionError):
+def _raise_tc_error(what: str, answers: Sequence[KernelError | None], option: Option) -> None:
+    if isinstance(
+        error := tcfilters.explain_missing_option(failures.first_error(answers), option), MissingOptionError
+    ):
         raise error
     failures.check(what, answers)
 
 
-def _filter(slot: Slot, device: int, hook: Hook, target: int) -> bytes:
+def _redirect_filter_request(slot: FilterAttachPoint, device: int, hook: Hook, target: int) -> bytes:
     """Pack a request for the filter that redirects marked frames to a hook of the device ``target``."""
     parameters = frames.attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
     action = frames.string(TCA_ACT_KIND, "mirred") + frames.nested(TCA_ACT_OPTIONS, parameters)
     actions = frames.nested(TCA_BPF_ACT, frames.nested(1, action))
-    return tcfilters.addition(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)
+    return tcfilters.add_filter_request(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)

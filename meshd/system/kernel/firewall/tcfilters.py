@@ -8,7 +8,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
-from meshd.core.plan.barrier import INSTRUCTION, PASS, Hook, Slot
+from meshd.core.plan.barrier import INSTRUCTION, PASS, FilterAttachPoint, Hook
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MissingOptionError, Option
 from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE, BARRIER_PREFERENCE
 from meshd.errors import KernelError
@@ -28,7 +28,7 @@ _GONE = (errno.ENOENT, errno.ENODEV)
 _UNKNOWN_KIND = (errno.ENOENT, errno.EOPNOTSUPP)
 
 
-def deleted_from(kind: int, message: bytes) -> int:
+def deleted_filter_ifindex(kind: int, message: bytes) -> int:
     """Return the ifindex of the device from which an event says that a filter was deleted, or 0.
 
     ``message`` has no netlink header. Deleting the qdisc counts too, because it takes the filters along.
@@ -48,7 +48,7 @@ def qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
 
 def read(
     link: Netlink, devices: Mapping[str, int], preference: int = BARRIER_PREFERENCE
-) -> dict[Slot, bytes]:
+) -> dict[FilterAttachPoint, bytes]:
     """Return the programs of meshd's filters on ``devices``, which maps names to ifindexes.
 
     Raises KernelError.
@@ -57,40 +57,44 @@ def read(
     filters = {}
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
-            which = TCMSG.pack(0, index, 0, parent, _info(preference))
+            which = TCMSG.pack(0, index, 0, parent, _pack_preference_and_protocol(preference))
             asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
             for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
-                program = frames.within(found, TCA_OPTIONS).get(TCA_BPF_OPS)
+                program = frames.nested_attributes(found, TCA_OPTIONS).get(TCA_BPF_OPS)
                 if program and frames.text(found.get(TCA_KIND)) == "bpf":
-                    filters[Slot(name, hook, head[2])] = program
+                    filters[FilterAttachPoint(name, hook, head[2])] = program
     return filters
 
 
-def put(link: Netlink, filters: Mapping[Slot, bytes], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+def put(
+    link: Netlink, filters: Mapping[FilterAttachPoint, bytes], index: Mapping[str, int]
+) -> dict[FilterAttachPoint, KernelError]:
     """Add or atomically replace filters, and return the kernel's refusals. Raises KernelError."""
     devices = [*{slot.device for slot in filters}]
     # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
     errors = dict(zip(devices, link.transact([clsact(index[name]) for name in devices]), strict=True))
-    outcome = {slot: explained(errors[slot.device], CLSACT) for slot in filters}
+    outcome = {slot: explain_missing_option(errors[slot.device], CLSACT) for slot in filters}
     ready = [slot for slot, error in outcome.items() if error is None]
-    answers = link.transact([addition(slot, index[slot.device], filters[slot]) for slot in ready])
-    outcome.update(zip(ready, (explained(each, CLS_BPF) for each in answers), strict=True))
+    answers = link.transact([add_filter_request(slot, index[slot.device], filters[slot]) for slot in ready])
+    outcome.update(zip(ready, (explain_missing_option(each, CLS_BPF) for each in answers), strict=True))
     return {slot: error for slot, error in outcome.items() if error is not None}
 
 
-def explained(error: KernelError | None, option: Option) -> KernelError | None:
+def explain_missing_option(error: KernelError | None, option: Option) -> KernelError | None:
     """Name the missing option if the kernel does not know the kind of a new qdisc, filter or action."""
     return MissingOptionError([option]) if error and error.errno in _UNKNOWN_KIND else error
 
 
-def delete(link: Netlink, slots: list[Slot], index: Mapping[str, int]) -> dict[Slot, KernelError]:
+def delete(
+    link: Netlink, slots: list[FilterAttachPoint], index: Mapping[str, int]
+) -> dict[FilterAttachPoint, KernelError]:
     """Delete filters, and return the kernel's refusals. Raises KernelError.
 
     The qdisc stays, because other programs may use it too, and it costs nothing without filters.
     """
     # Linux 6.1 refuses to delete a filter whose program is too large for the event that reports it.
-    link.transact([addition(slot, index[slot.device], PASS) for slot in slots])
-    asked = [deletion(slot, index[slot.device]) for slot in slots]
+    link.transact([add_filter_request(slot, index[slot.device], PASS) for slot in slots])
+    asked = [delete_filter_request(slot, index[slot.device]) for slot in slots]
     answers = zip(slots, link.transact(asked), strict=True)
     return {slot: error for slot, error in answers if error is not None and error.errno not in _GONE}
 
@@ -109,26 +113,30 @@ def _qdisc(index: int) -> bytes:
     return TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
 
 
-def _info(preference: int) -> int:
+def _pack_preference_and_protocol(preference: int) -> int:
     return preference << 16 | socket.htons(ETH_P_ALL)
 
 
-def _head(slot: Slot, index: int, preference: int) -> bytes:
-    head = TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _info(preference))
+def _pack_filter_header(slot: FilterAttachPoint, index: int, preference: int) -> bytes:
+    head = TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _pack_preference_and_protocol(preference))
     return head + frames.string(TCA_KIND, "bpf")
 
 
-def deletion(slot: Slot, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
+def delete_filter_request(slot: FilterAttachPoint, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
     """Pack a request that deletes a filter."""
-    return frames.request(RTM_DELTFILTER, frames.ACK, _head(slot, index, preference))
+    return frames.request(RTM_DELTFILTER, frames.ACK, _pack_filter_header(slot, index, preference))
 
 
-def addition(
-    slot: Slot, index: int, program: bytes, preference: int = BARRIER_PREFERENCE, actions: bytes = b""
+def add_filter_request(
+    slot: FilterAttachPoint,
+    index: int,
+    program: bytes,
+    preference: int = BARRIER_PREFERENCE,
+    actions: bytes = b"",
 ) -> bytes:
     """Pack a request that adds or replaces a filter. Without ``actions``, the program returns the verdict."""
     options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
     options += frames.attribute(TCA_BPF_OPS, program)
     options += (actions or frames.u32(TCA_BPF_FLAGS, ACT_DIRECT)) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
-    body = _head(slot, index, preference) + frames.nested(TCA_OPTIONS, options)
+    body = _pack_filter_header(slot, index, preference) + frames.nested(TCA_OPTIONS, options)
     return frames.request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)

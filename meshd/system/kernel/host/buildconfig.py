@@ -11,16 +11,20 @@ from meshd.core.plan.kerneloptions import OPTIONS, Option
 _GZIP = 16 + zlib.MAX_WBITS
 
 
-def lacking(config: str) -> list[Option]:
+def options_absent_from_config(config: str) -> list[Option]:
     """Return the options that a kernel's .config has neither built in nor as a module."""
     enabled = {*re.findall(r"(?m)^CONFIG_(\w+)=[ym]$", config)}
     return [option for option in OPTIONS if option.name not in enabled]
 
 
-def missing() -> list[Option]:
+def missing_kernel_options() -> list[Option]:
     """Return the missing options that have no test of their own, or [] if the configuration is unknown."""
     config = _read().decode(errors="replace")
-    return [each for each in lacking(config) if not (each.nft or each.link_kind)] if config else []
+    return (
+        [each for each in options_absent_from_config(config) if not (each.nft or each.link_kind)]
+        if config
+        else []
+    )
 
 
 def _read() -> bytes:

@@ -7,7 +7,7 @@ linux/ipv6.h).
 import socket
 import struct
 
-from meshd.core.plan.host.forwarding import Device, Forwarding
+from meshd.core.plan.host.forwarding import Device, ForwardingSettings
 from meshd.core.plan.names import is_lan_bridge
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
@@ -24,13 +24,13 @@ _NETCONF = struct.Struct("=B3x")  # struct netconfmsg, padded to 4
 _INT = struct.Struct("=i")
 
 
-def read_forwarding(link: netlink.Netlink) -> Forwarding:
+def read_forwarding(link: netlink.Netlink) -> ForwardingSettings:
     """Read the global forwarding settings, and each host interface's IPv6 settings. Raises KernelError."""
-    v4, v6 = (_all(link, family) for family in (socket.AF_INET, socket.AF_INET6))
+    v4, v6 = (_is_global_forwarding_on(link, family) for family in (socket.AF_INET, socket.AF_INET6))
     names = {
         seen.ifindex: seen.name
         for seen in linkdump.read(link)
-        if (not linkdump.is_marked(seen) or is_lan_bridge(seen.alias)) and seen.name != "lo"
+        if (not linkdump.has_meshd_alias(seen) or is_lan_bridge(seen.alias)) and seen.name != "lo"
     }
     defaults = [route for route in hostroutes.read(link, socket.AF_INET6, table=0) if not route.prefix]
     routed = {index for each in defaults if each.protocol == hostroutes.RTPROT_RA for index in each.devices}
@@ -41,10 +41,10 @@ def read_forwarding(link: netlink.Netlink) -> Forwarding:
         for index, (forwarding, accept_ra) in device_settings(link).items()
         if index in names
     ]
-    return Forwarding(v4, v6, tuple(sorted(devices, key=lambda device: device.name)))
+    return ForwardingSettings(v4, v6, tuple(sorted(devices, key=lambda device: device.name)))
 
 
-def _all(link: netlink.Netlink, family: int) -> bool:
+def _is_global_forwarding_on(link: netlink.Netlink, family: int) -> bool:
     """Return ``conf.all.forwarding``, or False if the kernel lacks the address family."""
     body = _NETCONF.pack(family) + frames.s32(NETCONFA_IFINDEX, NETCONFA_IFINDEX_ALL)
     (answer,) = link.get([frames.request(RTM_GETNETCONF, 0, body)])
@@ -60,7 +60,7 @@ def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
     chunks = link.dump(frames.request(linkdump.RTM_GETLINK, 0, body))
     for (_, _, index, _, _), attrs in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
-        conf = frames.within(attrs, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
+        conf = frames.nested_attributes(attrs, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
         if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):
             values = struct.unpack_from(f"={DEVCONF_ACCEPT_RA + 1}i", conf)
             found[index] = (values[DEVCONF_FORWARDING], values[DEVCONF_ACCEPT_RA])

@@ -11,7 +11,9 @@ PROC, CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
 def frozen_cgroup(inodes: Iterable[int]) -> str:
     """Return the frozen cgroup of the processes that have these sockets, or "" if any of them can run."""
     wanted = {f"socket:[{inode}]" for inode in inodes}
-    groups = [_frozen(each) for each in PROC.glob("[0-9]*") if wanted.intersection(_open_files(each))]
+    groups = [
+        _process_frozen_cgroup(each) for each in PROC.glob("[0-9]*") if wanted.intersection(_open_files(each))
+    ]
     return groups[0] if groups and all(groups) else ""
 
 
@@ -26,7 +28,7 @@ def _open_files(process: Path) -> list[str]:
     return found
 
 
-def _frozen(process: Path) -> str:
+def _process_frozen_cgroup(process: Path) -> str:
     """Return the path of a process's cgroup if that is frozen, in cgroup v1 or v2. Otherwise return ""."""
     with suppress(OSError):
         for line in (process / "cgroup").read_text().splitlines():

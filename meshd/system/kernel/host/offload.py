@@ -51,12 +51,12 @@ def read(any_socket: int, names: Iterable[str]) -> list[Device]:
     found = []
     for name in names:
         with contextlib.suppress(OSError):
-            active = tuple(_active(any_socket, name))
+            active = tuple(_active_features(any_socket, name))
             found.append(Device(name, _driver(any_socket, name), active))
     return found
 
 
-def stack(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
+def with_lower_devices(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -> list[str]:
     """Return the names of the devices with the ifindexes ``tops``, and of all devices below them.
 
     The devices below a bond or bridge are its ports, and the device below a VLAN is its parent. Ports that
@@ -87,7 +87,7 @@ def _driver(any_socket: int, name: str) -> str:
     return frames.text(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES])
 
 
-def _active(any_socket: int, name: str) -> Iterator[str]:
+def _active_features(any_socket: int, name: str) -> Iterator[str]:
     info = _ethtool(any_socket, name, struct.pack("=IIQI", ETHTOOL_GSSET_INFO, 0, 1 << ETH_SS_FEATURES, 0))
     (count,) = struct.unpack_from("=I", info, 16)
     head = struct.pack("=III", ETHTOOL_GSTRINGS, ETH_SS_FEATURES, count)

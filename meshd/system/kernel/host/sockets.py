@@ -61,7 +61,7 @@ def _from_diag(protocol: int, family: int) -> list[Listener]:
     request = _REQUEST.pack(family, protocol, 0, 1 << _STATES[protocol])
     with closing(netlink.Netlink(NETLINK_SOCK_DIAG)) as link:
         chunks = link.dump(frames.request(SOCK_DIAG_BY_FAMILY, 0, request))
-    return [_read(protocol, message) for message in frames.messages(chunks, SOCK_DIAG_BY_FAMILY)]
+    return [_parse_listener(protocol, message) for message in frames.messages(chunks, SOCK_DIAG_BY_FAMILY)]
 
 
 def from_proc(protocol: int, family: int) -> Iterator[Listener]:
@@ -81,18 +81,20 @@ def from_proc(protocol: int, family: int) -> Iterator[Listener]:
                 struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)
             )
             waiting = int(queues.split(":")[1], 16)
-            yield Listener(protocol, *_bound_to(address), int(port, 16), int(uid), int(inode), waiting)
+            yield Listener(
+                protocol, *_families_and_address(address), int(port, 16), int(uid), int(inode), waiting
+            )
 
 
-def _read(protocol: int, message: bytes) -> Listener:
+def _parse_listener(protocol: int, message: bytes) -> Listener:
     port, _, address, _ = _ANSWER.unpack_from(message)
     waiting, uid, inode = struct.unpack_from("=I4xII", message, _QUEUE_AT)
     v6_only = any(frames.attributes(message, _ANSWER_BYTES).get(INET_DIAG_SKV6ONLY, b""))
-    bound = _bound_to(address[:4] if message[0] == socket.AF_INET else address, v6_only=v6_only)
+    bound = _families_and_address(address[:4] if message[0] == socket.AF_INET else address, v6_only=v6_only)
     return Listener(protocol, *bound, port, uid, inode, waiting)
 
 
-def _bound_to(address: bytes, *, v6_only: bool = False) -> tuple[tuple[int, ...], bytes | None]:
+def _families_and_address(address: bytes, *, v6_only: bool = False) -> tuple[tuple[int, ...], bytes | None]:
     """Return the ``families`` and the ``address`` of a Listener with this local address."""
     address = address.removeprefix(_MAPPED)
     if len(address) == 4:

@@ -22,7 +22,7 @@ def read(name: str) -> int | None:
         return None
 
 
-def changed(prefix: str, defaults: Mapping[str, int]) -> dict[str, int]:
+def non_default_values(prefix: str, defaults: Mapping[str, int]) -> dict[str, int]:
     """Return the sysctls that differ from their defaults. The keys of both mappings lack ``prefix``."""
     found = ((name, read(prefix + name)) for name in defaults)
     return {name: value for name, value in found if value is not None and value != defaults[name]}

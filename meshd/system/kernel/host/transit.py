@@ -7,7 +7,7 @@ from pathlib import Path
 from meshd.core.plan import names
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.host.forwarding import needs_advertisements
-from meshd.core.plan.host.transit import FOR_MESHD, Guard
+from meshd.core.plan.host.transit import FOR_MESHD, ForwardingGuardTable
 from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.system.kernel import failures, interfaces
@@ -20,13 +20,13 @@ DEVICE_SWITCH = {4: "forwarding", 6: "force_forwarding"}
 """By IP version: the setting that makes a single device forward. IPv6 has one since Linux 6.17."""
 
 
-class Transit:
+class ForwardingSysctls:
     """Sets the forwarding switches of one namespace, and keeps the table that limits their effect."""
 
     def __init__(self, link: Netlink, firewall: Firewall) -> None:
         self._link = link
         self._firewall = firewall
-        self._guard = Guard()
+        self._guard = ForwardingGuardTable()
         self._tables = RulesetTables(self._guard, firewall)
         self._internal: Set[str] = frozenset()
         self.limited: Set[int] = frozenset()  # the IP versions that the table limits
@@ -34,29 +34,33 @@ class Transit:
 
     def enable(self, version: int) -> None:
         """Turn on forwarding of one IP version if it is off. Raises KernelError."""
-        if _read(version, "all", "forwarding") != 0:
+        if _read_sysctl(version, "all", "forwarding") != 0:
             return
-        routers = _routers(version, _devices())
-        self._limit({*self._versions(), version})  # first, so that the host never forwards without the table
+        routers = _forwarding_devices(version, _foreign_device_names())
+        self._restrict_forwarding(
+            {*self._ip_versions_to_limit(), version}
+        )  # first, so that the host never forwards without the table
         try:
             with failures.as_kernel_error(f"turning on IPv{version} forwarding"):
                 self._switch_on(version, routers)
         finally:
-            self._limit(self._versions())
+            self._restrict_forwarding(self._ip_versions_to_limit())
 
     def _switch_on(self, version: int, routers: Iterable[str]) -> None:
         if version == 6:
             for device in filter(needs_advertisements, forwarding.read_forwarding(self._link).devices):
-                _write(6, device.name, "accept_ra", 2)  # otherwise the kernel would delete the default route
-        if _read(version, "all", "forwarding") == 0:  # Docker may have started meanwhile
-            _write(version, "all", "forwarding", FOR_MESHD)
+                _write_sysctl(
+                    6, device.name, "accept_ra", 2
+                )  # otherwise the kernel would delete the default route
+        if _read_sysctl(version, "all", "forwarding") == 0:  # Docker may have started meanwhile
+            _write_sysctl(version, "all", "forwarding", FOR_MESHD)
             for name in routers:
-                _write(version, name, DEVICE_SWITCH[version], 1)
+                _write_sysctl(version, name, DEVICE_SWITCH[version], 1)
 
     def is_outdated(self) -> bool:
         """Return whether another program has taken over a forwarding switch. This does not block."""
         with suppress(KernelError):
-            return self._versions() != self.limited
+            return self._ip_versions_to_limit() != self.limited
         return False
 
     def repair(self, internal: Set[str] | None = None) -> list[Named]:
@@ -65,7 +69,7 @@ class Transit:
         ``internal``, if given, names Docker's bridges that containers must not reach. Raises KernelError.
         """
         self._internal = self._internal if internal is None else internal
-        self._limit(self._versions())
+        self._restrict_forwarding(self._ip_versions_to_limit())
         return self._tables.repair(deletions=True)
 
     def findings(self) -> tuple[list[Finding], list[Finding]]:
@@ -74,43 +78,45 @@ class Transit:
 
     def remove(self) -> None:
         """Turn off the forwarding that meshd has turned on, and delete the table. Raises KernelError."""
-        self._switch_off(self._versions())
+        self._switch_off(self._ip_versions_to_limit())
         self._internal = frozenset()
-        self._limit(frozenset())
+        self._restrict_forwarding(frozenset())
 
     def disable(self, version: int) -> None:
         """Turn off forwarding of one IP version, if meshd has turned it on. Raises KernelError."""
-        self._switch_off(self._versions() & {version})
-        if _read(version, "all", "forwarding") == 0:
-            self._limit(self._versions() - {version})
+        self._switch_off(self._ip_versions_to_limit() & {version})
+        if _read_sysctl(version, "all", "forwarding") == 0:
+            self._restrict_forwarding(self._ip_versions_to_limit() - {version})
 
     def _switch_off(self, versions: Set[int]) -> None:
         guards = [name for name, _ in self._firewall.socket.tables() if name.endswith(f"_{self._guard.name}")]
         shared = sum(map(names.is_our_table, guards)) > 1  # another cluster on this host forwards too
         with failures.as_kernel_error("turning off forwarding"):
             for version in () if shared else versions:
-                routers = _routers(version, _devices())
-                redirects = _read(version, "all", "accept_redirects")
-                _write(version, "all", "forwarding", 0)
-                _write(version, "all", "accept_redirects", redirects or 0)  # IPv4's switch also sets this
+                routers = _forwarding_devices(version, _foreign_device_names())
+                redirects = _read_sysctl(version, "all", "accept_redirects")
+                _write_sysctl(version, "all", "forwarding", 0)
+                _write_sysctl(
+                    version, "all", "accept_redirects", redirects or 0
+                )  # IPv4's switch also sets this
                 for name in routers:
-                    _write(version, name, DEVICE_SWITCH[version], 1)
+                    _write_sysctl(version, name, DEVICE_SWITCH[version], 1)
 
-    def _versions(self) -> frozenset[int]:
+    def _ip_versions_to_limit(self) -> frozenset[int]:
         """Return the IP versions that the table has to limit.
 
         If another program turns meshd's forwarding off, the table stays, so that it is safe to turn on again.
         """
-        values = {version: _read(version, "all", "forwarding") for version in (4, 6)}
+        values = {version: _read_sysctl(version, "all", "forwarding") for version in (4, 6)}
         return frozenset(
             version
             for version, value in values.items()
             if value == FOR_MESHD or (value == 0 and version in self.limited)
         )
 
-    def _limit(self, versions: Set[int]) -> None:
-        devices = _devices() if versions or self._internal else []
-        routers = {version: _routers(version, devices) for version in versions}
+    def _restrict_forwarding(self, versions: Set[int]) -> None:
+        devices = _foreign_device_names() if versions or self._internal else []
+        routers = {version: _forwarding_devices(version, devices) for version in versions}
         if self.relay_device and 6 in routers:
             routers[6].append(self.relay_device)
         self._guard.limit(routers, devices, self._internal)
@@ -118,29 +124,29 @@ class Transit:
         self.limited = versions
 
 
-def _devices() -> list[str]:
+def _foreign_device_names() -> list[str]:
     return [name for name in interfaces.names().values() if not names.is_ours(name)]
 
 
-def _routers(version: int, devices: Iterable[str]) -> list[str]:
+def _forwarding_devices(version: int, devices: Iterable[str]) -> list[str]:
     """Return the devices that the operator has set to forward."""
-    return [name for name in devices if _read(version, name, DEVICE_SWITCH[version]) == 1]
+    return [name for name in devices if _read_sysctl(version, name, DEVICE_SWITCH[version]) == 1]
 
 
-def _path(version: int, device: str, setting: str) -> Path:
+def _sysctl_path(version: int, device: str, setting: str) -> Path:
     return Path(f"/proc/sys/net/ipv{version}/conf", device, setting)
 
 
-def _read(version: int, device: str, setting: str) -> int | None:
+def _read_sysctl(version: int, device: str, setting: str) -> int | None:
     """Return a setting, or None if the kernel lacks it or the device is gone. Raises KernelError."""
     with (
         failures.as_kernel_error("reading the forwarding settings"),
         suppress(FileNotFoundError, NotADirectoryError),
     ):
-        return int(_path(version, device, setting).read_text())
+        return int(_sysctl_path(version, device, setting).read_text())
     return None
 
 
-def _write(version: int, device: str, setting: str, value: int) -> None:
+def _write_sysctl(version: int, device: str, setting: str, value: int) -> None:
     with suppress(FileNotFoundError):  # the device is gone
-        _path(version, device, setting).write_text(str(value))
+        _sysctl_path(version, device, setting).write_text(str(value))

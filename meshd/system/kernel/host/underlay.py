@@ -79,7 +79,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
         return source_towards(link, destination, numbers[nic] if nic else 0)
 
     here = _with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
-    told = _candidates(held, devices, ours, here)
+    told = _candidate_addresses(held, devices, ours, here)
     moving = {each.ip for each in held if each.protocol == LAN_ADDRESS_PROTOCOL}
     ip = ownaddress.choose(wanted, [each for each in told if each.ip not in moving], source)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
@@ -93,7 +93,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
         out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
-    nics = offload.stack(devices.values(), leave_by)
+    nics = offload.with_lower_devices(devices.values(), leave_by)
     return Underlay(
         str(ipaddress.ip_address(ip)), holder.name, mtu, prefixes, tuple(nics), holder.running, tuple(told)
     )
@@ -126,7 +126,7 @@ def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
     return found
 
 
-def _candidates(
+def _candidate_addresses(
     held: Iterable[addresses.AddressInfo], devices: Mapping[int, LinkInfo], ours: set[int], here: set[int]
 ) -> list[LocalAddress]:
     """Convert the host's addresses into the candidates from which ownaddress.choose picks one."""

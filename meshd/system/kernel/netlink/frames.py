@@ -66,12 +66,12 @@ def attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[i
     return found
 
 
-def within(found: Mapping[int, bytes], kind: int) -> dict[int, bytes]:
+def nested_attributes(found: Mapping[int, bytes], kind: int) -> dict[int, bytes]:
     """Return the attributes that are nested in the attribute ``kind``, or {} if that attribute is missing."""
     return attributes(found[kind]) if kind in found else {}
 
 
-def array(data: bytes) -> Iterator[bytes]:
+def attribute_values(data: bytes) -> Iterator[bytes]:
     """Yield the value of every attribute in ``data``, even if several attributes have the same type."""
     start = 0
     while start + 4 <= len(data) and (size := ATTRIBUTE.unpack_from(data, start)[0]) >= 4:

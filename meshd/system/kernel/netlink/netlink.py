@@ -165,7 +165,7 @@ class Netlink:
         errors = self._send_and_read(data, [size] * count, batch * size).errors
         return [errors.get(index) for index in range(count)] if errors else [None] * count
 
-    def atomically(
+    def send_transaction(
         self, messages: Sequence[bytes], begin: bytes, end: bytes, *, whole: bool = False
     ) -> list[KernelError]:
         """Send nf_tables requests as one transaction between ``begin`` and ``end``, and return any errors.
@@ -177,7 +177,7 @@ class Netlink:
         for _, batch in [(0, messages)] if whole else _batches(messages):
             first = self._allocate_sequence(len(batch) + 2)
             data = bytearray(b"".join([begin, *batch, end]))
-            _number_all(data, [*map(len, [begin, *batch, end])], first)
+            _assign_sequence_numbers(data, [*map(len, [begin, *batch, end])], first)
             data[len(data) - len(end) - len(batch[-1]) + 6] |= frames.ACK
             answers = _Answers(first, first + len(batch))
             try:
@@ -235,7 +235,7 @@ class Netlink:
                     whole = False
                 # A buffer with another sequence number is left over from an earlier, aborted exchange.
                 elif _SEQUENCE.unpack_from(chunk, _SEQUENCE_AT)[0] == number:
-                    piece = dump_piece(chunk)
+                    piece = parse_dump_buffer(chunk)
                     whole &= not piece.interrupted
                     if piece.messages:
                         take(piece.messages)
@@ -267,7 +267,7 @@ class Netlink:
         If ``cut`` is not 0, ``data`` is sent as datagrams of ``cut`` bytes each.
         """
         first = self._allocate_sequence(len(sizes))
-        _number_all(data, sizes, first)
+        _assign_sequence_numbers(data, sizes, first)
         data[len(data) - sizes[-1] + 6] |= frames.ACK
         answers = _Answers(first, first + len(sizes) - 1)
         try:
@@ -332,7 +332,7 @@ def connect(what: str, protocol: int = NETLINK_ROUTE) -> Iterator[Netlink]:
         yield link
 
 
-def dump_unless(link: Netlink, message: bytes, absent: Container[int]) -> list[bytes]:
+def dump_or_empty(link: Netlink, message: bytes, absent: Container[int]) -> list[bytes]:
     """Like Netlink.dump, but return [] if the dump fails with an errno in ``absent``.
 
     ``absent`` lists the errnos that mean that the kernel has no such objects.
@@ -353,7 +353,7 @@ def first_of_dump(message: bytes) -> bytes:
     try:
         with closing(Netlink()) as link:
             link.begin_dump(message)
-            return dump_piece(next(mmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
+            return parse_dump_buffer(next(mmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
     except OSError as error:
         raise _socket_error(error) from None
 
@@ -366,7 +366,7 @@ class DumpPiece(NamedTuple):
     last: bool
 
 
-def dump_piece(chunk: bytes) -> DumpPiece:
+def parse_dump_buffer(chunk: bytes) -> DumpPiece:
     """Check a dump's buffer for an interruption and for the end marker. Raises KernelError on an error."""
     interrupted = False
     for kind, flags, start, end in frames.split(chunk[: frames.uniform_length(chunk) or len(chunk)]):
@@ -378,7 +378,7 @@ def dump_piece(chunk: bytes) -> DumpPiece:
     return DumpPiece(chunk, interrupted, last=False)
 
 
-def _number_all(data: bytearray, sizes: Sequence[int], first: int) -> None:
+def _assign_sequence_numbers(data: bytearray, sizes: Sequence[int], first: int) -> None:
     """Write consecutive sequence numbers into concatenated requests.
 
     If all requests have the same length, as in a bulk write of FDB entries, the numbers are written by slice

@@ -80,12 +80,12 @@ class OwnEvents:
         """
         self._children.append(process_id)
 
-    def is_port(self, port_id: int) -> bool:
+    def is_own_port_id(self, port_id: int) -> bool:
         """Return whether a netlink port id belongs to us or to one of our nft processes."""
         return port_id in self._ports or port_id in self._children
 
     @contextlib.contextmanager
-    def filling(self, ifindex: int) -> Iterator[None]:
+    def suppress_fdb_events(self, ifindex: int) -> Iterator[None]:
         """Filter out a device's events for new FDB entries during a bulk write.
 
         Reading the events takes longer than writing the entries. The next reconciliation finds any changes
@@ -146,7 +146,7 @@ class OwnEvents:
         notes = [*self._rows.pop(index, {}).values()]
         self._matched_count += sum(map(len, notes))
 
-    def expect_run(
+    def expect_fdb_batch(
         self, sort: str, put: bool, index: int, addresses: Sequence[bytes], leads: Sequence[Lead]
     ) -> None:
         """Expect the events for many FDB entries on the ifindex ``index`` that point to different hosts.
@@ -160,7 +160,7 @@ class OwnEvents:
             for lead, some in by_lead.items():
                 self.run(sort, put, index, some, lead)
 
-    def take_entry(self, note: RowNote) -> bool:
+    def consume_entry_event(self, note: RowNote) -> bool:
         """Return whether an FDB, neighbour or address event was expected, and if so stop expecting it."""
         sort, put, index, address, lead = note
         noted = self._rows.get(index, {}).get((sort, put, lead))
@@ -190,7 +190,7 @@ class OwnEvents:
         """Return whether we are changing the kernel right now, so that a burst of events is likely."""
         return self.is_applying or (bool(self._devices) and time.monotonic() <= self._until)
 
-    def take_device(self, name: str, state: Link | None) -> bool:
+    def consume_device_event(self, name: str, state: Link | None) -> bool:
         """Return whether we caused a device event. ``state`` is the device's new state, or None if deleted.
 
         Once the device has reached the state that we requested, further events count as other programs'

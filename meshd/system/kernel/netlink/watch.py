@@ -107,9 +107,9 @@ class Watch:
         self._events_lost = False  # whether events were lost, so that the list of devices may be stale
         self._epoll = select.epoll()
         try:
-            self._join(netlink.NETLINK_ROUTE, _GROUPS, receive_bytes, None if own else port_id)
+            self._subscribe_to_groups(netlink.NETLINK_ROUTE, _GROUPS, receive_bytes, None if own else port_id)
             try:
-                self._join(netlink.NETLINK_NETFILTER, (NFNLGRP_NFTABLES,), receive_bytes, None)
+                self._subscribe_to_groups(netlink.NETLINK_NETFILTER, (NFNLGRP_NFTABLES,), receive_bytes, None)
             except OSError as error:
                 if error.errno != errno.EPROTONOSUPPORT:
                     raise
@@ -122,7 +122,9 @@ class Watch:
             raise
         own_events.has_listener = True
 
-    def _join(self, protocol: int, groups: tuple[int, ...], receive_bytes: int, port_id: int | None) -> None:
+    def _subscribe_to_groups(
+        self, protocol: int, groups: tuple[int, ...], receive_bytes: int, port_id: int | None
+    ) -> None:
         sock = netlink.open_socket(protocol, receive_bytes)
         self._sockets.append(sock)
         sock.setblocking(False)
@@ -177,7 +179,9 @@ class Watch:
     def _read(self) -> None:
         """Queue the pending events, reading at most EVENTS_PER_READ datagrams from each socket."""
         self._has_backlog = False
-        for sock, parse in zip(self._sockets, (self._rtnetlink, self._nftables), strict=False):
+        for sock, parse in zip(
+            self._sockets, (self._parse_rtnetlink_event, self._nftables_event), strict=False
+        ):
             for _ in range(EVENTS_PER_READ):
                 try:
                     size = sock.recv_into(self._buffer)
@@ -190,7 +194,7 @@ class Watch:
                     self._events_lost = True
                     self._queue.append(Overrun())
                     continue
-                if parse == self._nftables and not self._own and self._is_from_us(self._buffer):
+                if parse == self._nftables_event and not self._own and self._is_from_us(self._buffer):
                     # Skip the events of our own nftables transaction without parsing them. The kernel sends
                     # an event for each set element, and a container may publish thousands of ports.
                     continue
@@ -203,51 +207,57 @@ class Watch:
                 self._has_backlog = True
 
     def _is_from_us(self, chunk: bytes | bytearray, start: int = 0) -> bool:
-        return self._own_events.is_port(frames.HEADER.unpack_from(chunk, start)[4])
+        return self._own_events.is_own_port_id(frames.HEADER.unpack_from(chunk, start)[4])
 
-    def _rtnetlink(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+    def _parse_rtnetlink_event(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind in (neighbours.RTM_NEWNEIGH, neighbours.RTM_DELNEIGH):
             return self._entry_event(chunk if end - start == len(chunk) else chunk[start:end])
         mine = self._is_from_us(chunk, start)
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
-            return self._link(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
+            return self._link_event(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
         if kind in (hostroutes.RTM_NEWROUTE, hostroutes.RTM_DELROUTE):
-            return self._route(kind == hostroutes.RTM_DELROUTE, mine, chunk, start, end)
+            return self._route_event(kind == hostroutes.RTM_DELROUTE, mine, chunk, start, end)
         if kind in (rules.RTM_NEWRULE, rules.RTM_DELRULE):
             family, priority = rules.parse_event(chunk, start, end)
             matters = priority <= RULE_PRIORITY or family == socket.AF_INET6  # that may bypass WireGuard
             return KernelEvent("route", gone=kind == rules.RTM_DELRULE, mine=mine) if matters else None
         if kind in (tcfilters.RTM_DELQDISC, tcfilters.RTM_DELTFILTER):
-            index = tcfilters.deleted_from(kind, chunk[start + frames.HEADER_BYTES : end])
-            return KernelEvent("firewall", index, name, True, mine) if (name := self._name(index)) else None
+            index = tcfilters.deleted_filter_ifindex(kind, chunk[start + frames.HEADER_BYTES : end])
+            return (
+                KernelEvent("firewall", index, name, True, mine)
+                if (name := self._device_name(index))
+                else None
+            )
         if kind in (addresses.RTM_NEWADDR, addresses.RTM_DELADDR):
             address = addresses.parse_one(chunk[start + frames.HEADER_BYTES : end])
             put = kind == addresses.RTM_NEWADDR
             note = ("addr", put, address.ifindex, address.ip, address.prefix)
-            name = self._name(address.ifindex)
+            name = self._device_name(address.ifindex)
             mine = (
-                self._own_events.take_entry(note) or mine or (not put and self._own_events.is_deleting(name))
+                self._own_events.consume_entry_event(note)
+                or mine
+                or (not put and self._own_events.is_deleting(name))
             )
             return KernelEvent("address", address.ifindex, name, not put, mine)
-        return self._sysctl(chunk, start, end) if kind == RTM_NEWNETCONF else None
+        return self._sysctl_event(chunk, start, end) if kind == RTM_NEWNETCONF else None
 
-    def _sysctl(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+    def _sysctl_event(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         """Report an rp_filter that is no longer loose. meshd's other sysctls cause no event."""
         attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
         index = frames.number(attrs.pop(NETCONFA_IFINDEX, None))
-        is_set_by_us = index in self._ours and self._name(index).startswith((names.BRIDGE, names.SHIM))
+        is_set_by_us = index in self._ours and self._device_name(index).startswith((names.BRIDGE, names.SHIM))
         changed = attrs.keys() == {NETCONFA_RP_FILTER}  # the event for a new device lists all settings
         changed = changed and frames.number(attrs[NETCONFA_RP_FILTER]) != _LOOSE
-        return KernelEvent("sysctl", index, self._name(index)) if is_set_by_us and changed else None
+        return KernelEvent("sysctl", index, self._device_name(index)) if is_set_by_us and changed else None
 
-    def _route(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+    def _route_event(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         protocol, index = hostroutes.parse_event(chunk, start, end)
         if protocol == hostroutes.RTPROT_KERNEL:  # a subnet route, or a route for a narrow path
             by_process = bool(frames.HEADER.unpack_from(chunk, start)[4])
             matters = gone and by_process and index in self._ours
         else:
             matters = protocol == ROUTE_PROTOCOL and bool(index)
-        name = self._name(index)
+        name = self._device_name(index)
         mine = mine or (gone and self._own_events.is_deleting(name))
         return KernelEvent("route", index, name, gone, mine) if matters else None
 
@@ -273,26 +283,32 @@ class Watch:
         # Ignore entries that the kernel learned or added itself. There are two exceptions, both for neighbour
         # entries. A change that a process made (``port_id`` is set) is reported. So is a deletion, because
         # its event does not show whether the entry was ours.
-        if self._is_the_kernels(row) or not (lasting or (not fdb and (port_id or not put))):
+        if self._is_kernel_added_entry(row) or not (lasting or (not fdb and (port_id or not put))):
             return None
         if fdb:
             where = "master" if row.master else "self"
             target = (row.nhid or row.dst) if put else None
-            noted = self._own_events.take_entry((where, put, row.ifindex, row.mac, target))
+            noted = self._own_events.consume_entry_event((where, put, row.ifindex, row.mac, target))
         else:
-            noted = self._own_events.take_entry(("neigh", put, row.ifindex, row.dst or b"", None))
-        name = self._name(row.ifindex)
-        mine = noted or self._own_events.is_port(port_id) or (not put and self._own_events.is_deleting(name))
+            noted = self._own_events.consume_entry_event(("neigh", put, row.ifindex, row.dst or b"", None))
+        name = self._device_name(row.ifindex)
+        mine = (
+            noted
+            or self._own_events.is_own_port_id(port_id)
+            or (not put and self._own_events.is_deleting(name))
+        )
         key = neighbours.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
         told = (
-            EntryEvent(self._entry_value(row), bridge=self._name(row.master))
+            EntryEvent(self._entry_value(row), bridge=self._device_name(row.master))
             if put
             else EntryEvent(gone=True)
         )
         index = row.ifindex if row.ifindex in self._ours else row.master
-        return KernelEvent("fdb" if fdb else "neighbour", index, self._name(index), not put, mine, key, told)
+        return KernelEvent(
+            "fdb" if fdb else "neighbour", index, self._device_name(index), not put, mine, key, told
+        )
 
-    def _is_the_kernels(self, row: neighbours.Row) -> bool:
+    def _is_kernel_added_entry(self, row: neighbours.NeighbourOrFdbEntry) -> bool:
         """Return whether the kernel added an entry itself, for a multicast MAC or a device's own MAC."""
         if row.mac[:1] and row.mac[0] & 1 and not row.dst:
             return True
@@ -302,14 +318,14 @@ class Watch:
         seen = self._devices.get(row.ifindex)
         return bool(own) and (seen is None or row.mac == seen.mac)
 
-    def _entry_value(self, row: neighbours.Row) -> FdbTarget | bytes | None:
+    def _entry_value(self, row: neighbours.NeighbourOrFdbEntry) -> FdbTarget | bytes | None:
         if row.family != neighbours.AF_BRIDGE:
             return neighbours.neigh_mac(row)
         return (
             neighbours.fdb_target(row, self._devices[row.ifindex].kind) if row.ifindex in self._ours else None
         )
 
-    def _link(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+    def _link_event(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         """Update our cached copy of a device.
 
         Return an event only if a property that we manage has changed.
@@ -336,23 +352,25 @@ class Watch:
             if toggled and seen.name.startswith(names.VETH) and seen.ifindex in self._ours:
                 # This is a separate event, so that it also arrives if meshd itself has set the port up.
                 self._queue.append(KernelEvent("carrier", seen.ifindex, seen.name))
-            if before is not None and self._visible(before) == self._visible(seen):
+            if before is not None and self._watched_link_fields(before) == self._watched_link_fields(seen):
                 return None
-        if before is not None and _lost_its_name(before.name, seen.name):
+        if before is not None and _has_foreign_rename(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
         if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
             return None  # a veth's container end, about to be moved; only the host end matters
         state = None if gone else self._link_of(seen)
-        noted = self._own_events.take_device(seen.name, state)
+        noted = self._own_events.consume_device_event(seen.name, state)
         return KernelEvent("link", seen.ifindex, seen.name, gone, noted or mine)
 
-    def _visible(self, seen: linkdump.LinkInfo) -> object:
+    def _watched_link_fields(self, seen: linkdump.LinkInfo) -> object:
         return seen.name, seen.up, seen.mtu, seen.mac, seen.master, self._link_of(seen)
 
     def _link_of(self, seen: linkdump.LinkInfo) -> Link | None:
-        return linkdump.to_link(seen, self._name(seen.master) or None, self._name(seen.peer) or None)
+        return linkdump.to_link(
+            seen, self._device_name(seen.master) or None, self._device_name(seen.peer) or None
+        )
 
-    def _nftables(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
+    def _nftables_event(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
         attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
@@ -364,7 +382,7 @@ class Watch:
             return KernelEvent("other firewall", mine=self._is_from_us(chunk, start))
         return None
 
-    def _name(self, index: int) -> str:
+    def _device_name(self, index: int) -> str:
         seen = self._devices.get(index)
         return seen.name if seen else ""
 
@@ -374,7 +392,7 @@ def _read_devices(link: netlink.Netlink) -> list[linkdump.LinkInfo]:
         return linkdump.read(link)
 
 
-def _lost_its_name(before: str, now: str) -> bool:
+def _has_foreign_rename(before: str, now: str) -> bool:
     """Return whether one of our devices was renamed to a name that does not follow meshd's naming scheme.
 
     The container ends of veth pairs do not count, because they are renamed when they move into a container.

@@ -100,7 +100,9 @@ def local(link: netlink.Netlink) -> set[bytes]:
     return {seen.ip for seen in read(link)}
 
 
-def unmarked(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Addr]:
+def added_by_other_programs(
+    link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]
+) -> list[Addr]:
     """Return those IPv4 ``addrs`` that another program has already added. Raises KernelError.
 
     The caller must delete such an address before adding it as ours. Before Linux 6.4, replacing an IPv4

@@ -11,7 +11,7 @@ from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, NeighKey
 from meshd.system.kernel.rtnetlink import neighbours
 
 
-class Run(NamedTuple):
+class RequestBatch(NamedTuple):
     """A buffer of netlink requests that write many similar FDB or neighbour entries."""
 
     data: bytearray  # the concatenated messages
@@ -21,7 +21,7 @@ class Run(NamedTuple):
 
 def put_fdb(
     keys: Sequence[FdbKey], targets: Sequence[FdbTarget], index: Mapping[str, int], *, replace: bool = False
-) -> Run | None:
+) -> RequestBatch | None:
     """Like rows.put_fdb, but pack into one buffer. Return None if the entries are not similar enough.
 
     ``index`` maps device names to ifindexes.
@@ -39,10 +39,12 @@ def put_fdb(
             return None
         columns.append((neighbours.FDB_DST_AT, b"".join(leads)))
     (first,) = neighbours.put_fdb([(keys[0], targets[0])], index, replace=replace)
-    return Run(_repeat_with_fields(first, len(keys), columns), macs, leads)
+    return RequestBatch(_repeat_with_fields(first, len(keys), columns), macs, leads)
 
 
-def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]) -> Run | None:
+def put_neigh(
+    keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]
+) -> RequestBatch | None:
     """Like rows.put_neigh, but pack into one buffer. Return None if the entries are not similar enough."""
     ips = [key.ip for key in keys]
     if not len({key.dev for key in keys}) == 1 == len(set(map(len, ips))):
@@ -52,7 +54,7 @@ def put_neigh(keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[st
         (neighbours.NEIGH_IP_AT, b"".join(ips)),
         (neighbours.NEIGH_IP_AT + len(ips[0]) + neighbours.ATTRIBUTE_BYTES, b"".join(macs)),
     ]
-    return Run(_repeat_with_fields(first, len(keys), columns), macs)
+    return RequestBatch(_repeat_with_fields(first, len(keys), columns), macs)
 
 
 def _repeat_with_fields(first: bytes, count: int, columns: Sequence[tuple[int, bytes]]) -> bytearray:

@@ -16,7 +16,7 @@ _AGES_BYTES = 16  # struct nda_cacheinfo: the time since the entry was last used
 _AGES = frames.ATTRIBUTE.pack(frames.ATTRIBUTE.size + _AGES_BYTES, 3)  # NDA_CACHEINFO
 _LENGTH = struct.Struct("=I")
 
-Found = tuple[FdbKey, FdbTarget | None, neighbours.Row]
+Found = tuple[FdbKey, FdbTarget | None, neighbours.NeighbourOrFdbEntry]
 """An FDB entry from a dump, as (key, target, all parsed fields). The target is None if it is not ours.
 
 To save time, entries that differ only in their MAC share one object of parsed fields. So take the MAC from
@@ -26,7 +26,7 @@ the key.
 
 def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
     """Yield the FDB entries on ``devices``, which maps each ifindex to the device's name and kind."""
-    sorts: dict[bytes, tuple[str, Where, FdbTarget, neighbours.Row]] = {}
+    sorts: dict[bytes, tuple[str, Where, FdbTarget, neighbours.NeighbourOrFdbEntry]] = {}
     known, length_at = sorts.get, _LENGTH.unpack_from
     for chunk in chunks:
         start, size = 0, len(chunk)

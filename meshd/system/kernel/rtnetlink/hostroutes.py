@@ -36,7 +36,7 @@ def header(
     return RTMSG.pack(family, bits, source_bits, 0, table, protocol, scope, kind, flags)
 
 
-def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
+def unicast_header(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
     """Pack the header of a unicast route to ``ip``.
 
     The route is in the main routing table, unless the caller appends an RTA_TABLE attribute.
@@ -48,7 +48,7 @@ def unicast(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> bytes:
 
 
 def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
-    body = unicast(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
+    body = unicast_header(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
     body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
@@ -112,7 +112,7 @@ def read(
 ) -> list[RouteInfo]:
     """Read an address family's routes. A ``table`` or ``protocol`` of 0 selects all. Raises KernelError."""
     absent = {errno.ENOENT}  # the kernel creates a routing table only when its first route is added
-    return parse(netlink.dump_unless(link, dump_request(family, table, protocol), absent), table)
+    return parse(netlink.dump_or_empty(link, dump_request(family, table, protocol), absent), table)
 
 
 def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]:
@@ -124,7 +124,7 @@ def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]
             ip = attrs.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
             via, source = attrs.get(RTA_GATEWAY, b""), attrs.get(RTA_PREFSRC, b"")
             metric = frames.number(attrs.get(RTA_PRIORITY))
-            metrics, devices = frames.within(attrs, RTA_METRICS), tuple(_devices(attrs))
+            metrics, devices = frames.nested_attributes(attrs, RTA_METRICS), tuple(_devices(attrs))
             locked = bool(frames.number(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
             mtu = frames.number(metrics.get(RTAX_MTU))
             found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu))

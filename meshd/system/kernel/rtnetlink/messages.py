@@ -10,7 +10,7 @@ from meshd.system.kernel.rtnetlink import addresses, bulk, hostroutes, neighbour
 
 Index = Mapping[str, int]
 """Maps device names to ifindexes."""
-RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.Run | None]
+RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.RequestBatch | None]
 
 
 class Messages(NamedTuple):
@@ -31,11 +31,11 @@ def _fdb_events(some: Sequence[ops.PutFdb], index: Index) -> Iterator[RowNote]:
     return ((op.key.where, True, index[op.key.dev], op.key.mac, op.value.nhid or op.value.dst) for op in some)
 
 
-def _fdb_gone(some: Sequence[ops.DelFdb], index: Index) -> Iterator[RowNote]:
+def _fdb_delete_events(some: Sequence[ops.DelFdb], index: Index) -> Iterator[RowNote]:
     return ((op.key.where, False, index[op.key.dev], op.key.mac, None) for op in some)
 
 
-def _neigh_gone(some: Sequence[ops.DelNeigh], index: Index) -> Iterator[RowNote]:
+def _neigh_delete_events(some: Sequence[ops.DelNeigh], index: Index) -> Iterator[RowNote]:
     return (("neigh", False, index[op.key.dev], op.key.ip, None) for op in some)
 
 
@@ -48,9 +48,9 @@ MESSAGES: dict[type, Messages] = {
     ops.MoveFdb: Messages(
         partial(neighbours.put_fdb, replace=True), partial(bulk.put_fdb, replace=True), _fdb_events
     ),
-    ops.DelFdb: Messages(neighbours.del_fdb, events=_fdb_gone),
+    ops.DelFdb: Messages(neighbours.del_fdb, events=_fdb_delete_events),
     ops.PutNeigh: Messages(neighbours.put_neigh, bulk.put_neigh),
-    ops.DelNeigh: Messages(neighbours.del_neigh, events=_neigh_gone),
+    ops.DelNeigh: Messages(neighbours.del_neigh, events=_neigh_delete_events),
     ops.PutAddr: Messages(addresses.put, events=_addr_events),
     ops.DelAddr: Messages(addresses.delete, events=_addr_events),
     ops.PutRoute: Messages(hostroutes.put),

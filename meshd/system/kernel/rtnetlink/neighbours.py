@@ -65,11 +65,13 @@ _ON_PORT, _LOCAL = FdbTarget(), FdbTarget(local=True)
 _TARGETS_KEPT = 4096
 
 
-def _head(kind: int, flags: int, length: int, family: int, ifindex: int, state: int, ntf: int) -> bytes:
+def _pack_header(
+    kind: int, flags: int, length: int, family: int, ifindex: int, state: int, ntf: int
+) -> bytes:
     return _ROW.pack(length, kind, flags, 0, 0, family, ifindex, state, ntf, 0)
 
 
-def _target(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]:
+def _fdb_target_fields(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]:
     """Return the state, flags and trailing attributes of an FDB entry."""
     if key.where == "master":
         if target.local:
@@ -102,10 +104,10 @@ def put_fdb(
             variant = (dev, where, target.nhid, target.dst, target.local, bool(to))
             parts = made.get(variant)
             if parts is None:
-                state, flags, tail = _target(key, target)
+                state, flags, tail = _fdb_target_fields(key, target)
                 length = _ROW_BYTES + 12 + len(tail)
                 how = _APPEND if to else _PUT if replace or where == "master" else _CREATE
-                head = _head(RTM_NEWNEIGH, how, length, AF_BRIDGE, index[dev], state, flags)
+                head = _pack_header(RTM_NEWNEIGH, how, length, AF_BRIDGE, index[dev], state, flags)
                 parts = made[variant] = (head + _LLADDR, _PAD2 + tail)
             before, after = parts
         add(before + key.mac + after)
@@ -119,14 +121,16 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
     for key in keys:
         if key.to:
             length = _ROW_BYTES + 12 + 4 + len(key.to)
-            one = _head(RTM_DELNEIGH, frames.REQUEST, length, AF_BRIDGE, index[key.dev], 0, NTF_SELF)
+            one = _pack_header(RTM_DELNEIGH, frames.REQUEST, length, AF_BRIDGE, index[key.dev], 0, NTF_SELF)
             tail = (_DST4 if len(key.to) == 4 else _DST6) + key.to
             messages.append(one + _LLADDR + key.mac + _PAD2 + tail)
             continue
         head = made.get((key.dev, key.where))
         if head is None:
             flags = NTF_MASTER if key.where == "master" else NTF_SELF
-            head = _head(RTM_DELNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, index[key.dev], 0, flags)
+            head = _pack_header(
+                RTM_DELNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, index[key.dev], 0, flags
+            )
             head = made[key.dev, key.where] = head + _LLADDR
         messages.append(head + key.mac + _PAD2)
     return messages
@@ -134,7 +138,9 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
 
 def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
     """Pack a lookup of each MAC in a device's own FDB, not in its bridge's. Needs Linux 5.0."""
-    head = _head(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
+    head = (
+        _pack_header(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
+    )
     return [head + mac + _PAD2 for mac in macs]
 
 
@@ -147,7 +153,9 @@ def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) 
         head = made.get((key.dev, size))
         if head is None:
             family, length = frames.family(key.ip), _ROW_BYTES + 4 + size + 12
-            head = _head(RTM_NEWNEIGH, _PUT, length, family, index[key.dev], NUD_PERMANENT, NTF_EXT_LEARNED)
+            head = _pack_header(
+                RTM_NEWNEIGH, _PUT, length, family, index[key.dev], NUD_PERMANENT, NTF_EXT_LEARNED
+            )
             head = made[key.dev, size] = head + (_DST4 if size == 4 else _DST6)
         messages.append(head + key.ip + _LLADDR + mac + _PAD2)
     return messages
@@ -160,7 +168,9 @@ def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]
 
 def neigh_request(kind: int, ifindex: int, ip: bytes, how: int = 0, ntf: int = 0) -> bytes:
     """Pack a request about the neighbour ``ip`` of a device. ``how`` holds NLM_F_* flags, ``ntf`` NTF_*."""
-    head = _head(kind, frames.REQUEST | how, _ROW_BYTES + 4 + len(ip), frames.family(ip), ifindex, 0, ntf)
+    head = _pack_header(
+        kind, frames.REQUEST | how, _ROW_BYTES + 4 + len(ip), frames.family(ip), ifindex, 0, ntf
+    )
     return head + (_DST4 if len(ip) == 4 else _DST6) + ip
 
 
@@ -172,7 +182,7 @@ def dump_request(family: int, ifindex: int = 0) -> bytes:
     return frames.request(RTM_GETNEIGH, 0, NDMSG.pack(family, ifindex, 0, 0, 0))
 
 
-class Row(NamedTuple):
+class NeighbourOrFdbEntry(NamedTuple):
     """An FDB or neighbour entry as the kernel reports it, in a dump or an event."""
 
     kind: int
@@ -187,7 +197,7 @@ class Row(NamedTuple):
     master: int
 
 
-def fdb_target(row: Row, kind: str) -> FdbTarget | None:
+def fdb_target(row: NeighbourOrFdbEntry, kind: str) -> FdbTarget | None:
     """Return where an FDB entry sends frames, or None if its flags show that meshd did not write it.
 
     ``kind`` is the kind of the entry's device, such as "vxlan" or "veth".
@@ -209,18 +219,18 @@ def _cached_target(nhid: int | None, dst: bytes | None) -> FdbTarget:
     return FdbTarget(nhid=nhid, dst=dst)
 
 
-def fdb_key(row: Row, device: str) -> FdbKey:
+def fdb_key(row: NeighbourOrFdbEntry, device: str) -> FdbKey:
     """Return the key of an FDB entry. ``device`` is the name of its device."""
     for_all = not row.master and row.mac == BROADCAST
     return FdbKey(device, row.mac, "master" if row.master else "self", row.dst or b"" if for_all else b"")
 
 
-def neigh_mac(row: Row) -> bytes | None:
+def neigh_mac(row: NeighbourOrFdbEntry) -> bytes | None:
     """Return a neighbour entry's MAC, or None if the entry's flags show that meshd did not write it."""
     return row.mac if row.flags & NTF_EXT_LEARNED and row.state & NUD_PERMANENT else None
 
 
-def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
+def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[NeighbourOrFdbEntry]:
     """Yield the FDB and neighbour entries in a buffer. If ``only`` is given, other ifindexes are skipped.
 
     FDB entries with a VLAN id are skipped too. They are duplicates: a kernel with
@@ -254,5 +264,5 @@ def parse(chunk: bytes, only: Container[int] | None = None) -> Iterator[Row]:
                     vlan = any(chunk[at + 4 : at + length])
                 at += (length + 3) & ~3
             if not vlan:
-                yield Row(kind, family, ifindex, state, flags, mac, dst, nhid, master)
+                yield NeighbourOrFdbEntry(kind, family, ifindex, state, flags, mac, dst, nhid, master)
         offset = (end + 3) & ~3

@@ -50,7 +50,7 @@ def delete(numbers: Iterable[int], _: object = None) -> list[bytes]:
 
 def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
     """Return the ids of this cluster's nexthops. Raises KernelError."""
-    chunks = netlink.dump_unless(link, frames.request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED)
+    chunks = netlink.dump_or_empty(link, frames.request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED)
     ids = (
         frames.number(attrs[NHA_ID])
         for (_, _, protocol, _, _), attrs in frames.parse(chunks, RTM_NEWNEXTHOP, NHMSG)

@@ -52,7 +52,7 @@ def _dump_fdb() -> Iterator[bytes]:
     with closing(netlink.Netlink()) as link:
         link.begin_dump(neighbours.dump_request(neighbours.AF_BRIDGE))
         for chunk in mmsg.Receiver(link.fileno()).queued():
-            piece = netlink.dump_piece(chunk)
+            piece = netlink.parse_dump_buffer(chunk)
             if piece.interrupted:
                 raise KernelError(READING, words="interrupted by changes")
             yield piece.messages

@@ -108,7 +108,7 @@ class Routing:
 
     def _dump(self, version: int, table: int, protocol: int, kind: int = 0) -> Iterator[frames.Parsed]:
         request = hostroutes.dump_request(_FAMILIES[version], table, protocol, kind)
-        chunks = netlink.dump_unless(self._link, request, _NO_TABLE)
+        chunks = netlink.dump_or_empty(self._link, request, _NO_TABLE)
         for head, attrs in frames.parse(chunks, hostroutes.RTM_NEWROUTE, RTMSG):
             # A kernel without IPv6 answers with the routes of all other families.
             if head[0] == _FAMILIES[version] and table in (0, _table(head, attrs)):
@@ -133,7 +133,7 @@ def _hops(attrs: Mapping[int, bytes]) -> Iterator[tuple[int, bytes]]:
 
 def _parse_route(head: tuple[int, ...], attrs: Mapping[int, bytes], hops: tuple[Hop, ...]) -> TableRoute:
     family, bits, source_bits, tos, _, protocol, _, kind, _ = head
-    metrics = frames.within(attrs, hostroutes.RTA_METRICS)
+    metrics = frames.nested_attributes(attrs, hostroutes.RTA_METRICS)
     mtu = frames.number(metrics.get(hostroutes.RTAX_MTU))
     locked = frames.number(metrics.get(hostroutes.RTAX_LOCK)) & 1 << hostroutes.RTAX_MTU
     return TableRoute(

@@ -21,7 +21,9 @@ def missing(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, in
 
     The main table may be huge. So it is dumped only if a route lookup finds another route first.
     """
-    lookups = dict(_lookup(a, index[a.dev]) for a in addrs if a.dev in index and a.prefix < 8 * len(a.ip))
+    lookups = dict(
+        _subnet_route_lookup(a, index[a.dev]) for a in addrs if a.dev in index and a.prefix < 8 * len(a.ip)
+    )
 
     def absent(routes: Iterable[Route], found: Iterable[hostroutes.RouteInfo]) -> list[Route]:
         there = {(each.ip, each.prefix, each.devices) for each in found}
@@ -36,12 +38,14 @@ def missing(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, in
 
 def restore(link: netlink.Netlink, routes: Iterable[Route]) -> list[Route]:
     """Add routes as the kernel does, behind any other route to the same subnet. Return those it accepts."""
-    requests = {route: _addition(route, index) for route in routes if (index := link.index_of(route.dev))}
+    requests = {
+        route: _add_route_request(route, index) for route in routes if (index := link.index_of(route.dev))
+    }
     answers = link.transact([*requests.values()])
     return [route for route, error in zip(requests, answers, strict=True) if error is None]
 
 
-def _lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
+def _subnet_route_lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
     """Return an address's subnet route, and a request for the route to an ordinary address in that subnet."""
     subnet = ipaddress.ip_network((addr.ip, addr.prefix), strict=False)
     flags = hostroutes.RTM_F_FIB_MATCH | (hostroutes.RTM_F_LOOKUP_TABLE if subnet.version == 4 else 0)
@@ -49,8 +53,8 @@ def _lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
     return route, hostroutes.get_request(subnet[-2].packed, more=frames.u32(RTA_OIF, index), flags=flags)
 
 
-def _addition(route: Route, index: int) -> bytes:
-    body = hostroutes.unicast(route.ip, route.prefix, RTPROT_KERNEL, on_link=True)
+def _add_route_request(route: Route, index: int) -> bytes:
+    body = hostroutes.unicast_header(route.ip, route.prefix, RTPROT_KERNEL, on_link=True)
     body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index)
     if len(route.ip) == 4:
         body += frames.attribute(hostroutes.RTA_PREFSRC, route.source)

@@ -89,4 +89,4 @@ class TunnelRoutes:
 
 
 def _mtu(route: Attributes) -> int:
-    return frames.number(frames.within(route, RTA_METRICS).get(RTAX_MTU))
+    return frames.number(frames.nested_attributes(route, RTA_METRICS).get(RTAX_MTU))

@@ -72,10 +72,10 @@ class Barrier:
         found = {part for part, entry in barrier_entries(want).items() if entry in routes}
         sink = linkdump.get(self._netlink, want.sink)
         if sink is None or not (
-            _is_sink(sink) and sink.mtu == SINK_MTU and sink.flags & linkdump.IFF_LOWER_UP
+            _is_discard_veth(sink) and sink.mtu == SINK_MTU and sink.flags & linkdump.IFF_LOWER_UP
         ):
             found.discard(SINK)
-        ours, wanted = self._rules(want.prefix)
+        ours, wanted = self._actual_and_desired_rules(want.prefix)
         return found | {RULE} if ours == {wanted} else found
 
     def put(self, want: Tunnel, parts: Collection[str]) -> None:
@@ -90,25 +90,25 @@ class Barrier:
             if part in parts:
                 self._put_route(want, part, want.name)
         if RULE in parts:
-            ours, wanted = self._rules(want.prefix)
-            _check(self._routing.add({wanted} - ours, {}))
-            _check(self._routing.delete(ours - {wanted}, {}))
+            ours, wanted = self._actual_and_desired_rules(want.prefix)
+            _raise_if_refused(self._routing.add({wanted} - ours, {}))
+            _raise_if_refused(self._routing.delete(ours - {wanted}, {}))
         if SINK in parts:
-            self._put_sink(want)
+            self._recreate_discard_veth(want)
         if LOCAL_ROUTE in parts or SINK in parts:
             # A VXLAN device may have cached another table's route while ours was missing.
-            _check(self._routing.invalidate_caches(barrier_rule(want.prefix)))
+            _raise_if_refused(self._routing.invalidate_caches(barrier_rule(want.prefix)))
 
     def remove(self, sink: str, prefix: bytes) -> None:
         """Delete the tunnel's routing rule, ``unreachable`` route and packet-discarding veth pair."""
-        self._delete_sink(sink)
+        self._delete_discard_veth(sink)
         try:
-            ours, _ = self._rules(prefix)
+            ours, _ = self._actual_and_desired_rules(prefix)
         except KernelError as error:
             if error.errno == errno.EAFNOSUPPORT:  # booted with ipv6.disable=1: nothing was ever added
                 return
             raise
-        _check(self._routing.delete([*ours, unreachable_route(prefix)], {}))
+        _raise_if_refused(self._routing.delete([*ours, unreachable_route(prefix)], {}))
 
     def detour(self, want: Tunnel) -> str:
         """Ask the kernel how it routes VXLAN packets to each peer.
@@ -118,7 +118,9 @@ class Barrier:
         """
         ours = (linkdump.get(self._netlink, name) for name in (want.name, want.sink))
         safe = {device.ifindex for device in ours if device is not None}
-        for answer in self._netlink.get([_lookup(want, peer.address) for peer in want.peers.values()]):
+        for answer in self._netlink.get(
+            [_peer_route_lookup(want, peer.address) for peer in want.peers.values()]
+        ):
             if isinstance(answer, KernelError):
                 return f"a routing rule or route rejects the tunnel's packets ({answer.words})"
             route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size)
@@ -129,10 +131,10 @@ class Barrier:
                 return f"routing table {table} sends the tunnel's packets to {name}"
         return ""
 
-    def _put_sink(self, want: Tunnel) -> None:
+    def _recreate_discard_veth(self, want: Tunnel) -> None:
         """Recreate the sink (the veth pair that discards packets), and add its route."""
         for name in (want.sink, want.sink_peer):
-            self._delete_sink(name)
+            self._delete_discard_veth(name)
             if linkdump.get(self._netlink, name) is not None:
                 raise failures.name_taken(name)
         peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.name_attribute(want.sink_peer)
@@ -151,14 +153,14 @@ class Barrier:
         devices = self._routing.devices([device] if device else [])
         if device and device not in devices:
             raise failures.no_device(device)
-        _check(self._routing.add([barrier_entries(want)[part]], devices))
+        _raise_if_refused(self._routing.add([barrier_entries(want)[part]], devices))
 
-    def _delete_sink(self, name: str) -> None:
+    def _delete_discard_veth(self, name: str) -> None:
         seen = linkdump.get(self._netlink, name)
-        if seen is not None and _is_sink(seen):
+        if seen is not None and _is_discard_veth(seen):
             send(self._netlink, [linkwrite.delete(index=seen.ifindex)], ignore=errno.ENODEV)
 
-    def _rules(self, prefix: bytes) -> tuple[set[RoutingRule], RoutingRule]:
+    def _actual_and_desired_rules(self, prefix: bytes) -> tuple[set[RoutingRule], RoutingRule]:
         """Return the kernel's copies of our rule ``to PREFIX lookup local``, and the desired one.
 
         If no other routing rule has priority 0, the desired priority is 0. That does not affect rules that
@@ -178,15 +180,15 @@ class Barrier:
         return ours, dataclasses.replace(usual, priority=priority)
 
 
-def _check(refused: Refused) -> None:
+def _raise_if_refused(refused: Refused) -> None:
     failures.check("its device or routes", refused.values())
 
 
-def _is_sink(seen: linkdump.LinkInfo) -> bool:
-    return seen.kind == "veth" and linkdump.is_marked(seen)
+def _is_discard_veth(seen: linkdump.LinkInfo) -> bool:
+    return seen.kind == "veth" and linkdump.has_meshd_alias(seen)
 
 
-def _lookup(want: Tunnel, peer: bytes) -> bytes:
+def _peer_route_lookup(want: Tunnel, peer: bytes) -> bytes:
     """Pack the route lookup that a VXLAN device makes for a packet to a peer."""
     udp = frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
     udp += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))

@@ -116,13 +116,15 @@ def set_device(family: int, name: str, secret: bytes, port: int) -> bytes:
 
 def put_peers(family: int, name: str, peers: Mapping[bytes, Peer]) -> list[bytes]:
     """Pack requests that add or change peers, keyed by public key."""
-    return _in_messages(family, name, (_peer(key, peer) for key, peer in peers.items()))
+    return _batch_peer_requests(family, name, (_pack_peer(key, peer) for key, peer in peers.items()))
 
 
 def remove_peers(family: int, name: str, keys: Iterable[bytes]) -> list[bytes]:
     """Pack requests that remove peers. The kernel ignores peers that do not exist."""
     flag = frames.u32(WGPEER_A_FLAGS, WGPEER_F_REMOVE_ME)
-    return _in_messages(family, name, (frames.attribute(WGPEER_A_PUBLIC_KEY, key) + flag for key in keys))
+    return _batch_peer_requests(
+        family, name, (frames.attribute(WGPEER_A_PUBLIC_KEY, key) + flag for key in keys)
+    )
 
 
 def dump_request(family: int, name: str) -> bytes:
@@ -142,7 +144,7 @@ def parse(
             attrs = frames.attributes(chunk, start + _BODY_AT, end)
             key = attrs.get(WGDEVICE_A_PUBLIC_KEY, key)
             port = frames.number(attrs.get(WGDEVICE_A_LISTEN_PORT)) or port
-            for peer in map(frames.attributes, frames.array(attrs.get(WGDEVICE_A_PEERS, b""))):
+            for peer in map(frames.attributes, frames.attribute_values(attrs.get(WGDEVICE_A_PEERS, b""))):
                 # If a peer's allowed IPs do not fit into one message, the next message repeats the peer's
                 # public key with the remaining IPs.
                 begun = peers.get(peer[WGPEER_A_PUBLIC_KEY], {})
@@ -156,13 +158,13 @@ def _request(family: int, name: str, more: bytes, command: int = WG_CMD_SET_DEVI
     return frames.request(family, 0, body)
 
 
-def _in_messages(family: int, name: str, peers: Iterable[bytes]) -> list[bytes]:
+def _batch_peer_requests(family: int, name: str, peers: Iterable[bytes]) -> list[bytes]:
     packed = [frames.nested(1, peer) for peer in peers]
     groups = (packed[start : start + PEERS_TOGETHER] for start in range(0, len(packed), PEERS_TOGETHER))
     return [_request(family, name, frames.nested(WGDEVICE_A_PEERS, b"".join(group))) for group in groups]
 
 
-def _peer(key: bytes, peer: Peer) -> bytes:
+def _pack_peer(key: bytes, peer: Peer) -> bytes:
     allowed = (
         frames.attribute(WGALLOWEDIP_A_FAMILY, _U16.pack(socket.AF_INET6))
         + frames.attribute(WGALLOWEDIP_A_IPADDR, ip)
@@ -185,7 +187,7 @@ def _sockaddr(ip: bytes, port: int) -> bytes:
 
 def _parse_peer(peer: Mapping[int, bytes], now: float) -> PeerState:
     where = peer.get(WGPEER_A_ENDPOINT, b"")
-    entries = map(frames.attributes, frames.array(peer.get(WGPEER_A_ALLOWEDIPS, b"")))
+    entries = map(frames.attributes, frames.attribute_values(peer.get(WGPEER_A_ALLOWEDIPS, b"")))
     allowed = [
         (one.get(WGALLOWEDIP_A_IPADDR, b""), int.from_bytes(one.get(WGALLOWEDIP_A_CIDR_MASK, b"")))
         for one in entries

@@ -17,8 +17,8 @@ from meshd.core.plan.tunnel import (
     SITE,
     WITHOUT_DEVICE,
     Device,
-    Steps,
     Tunnel,
+    TunnelChanges,
     TunnelState,
 )
 from meshd.errors import KernelError
@@ -77,7 +77,7 @@ class Wireguard:
         held = {each.ip for each in addresses.read(self._netlink, socket.AF_INET6) if each.ifindex == index}
         if want.address in held:
             routes |= {ADDRESS}
-        key, port, peers = self._wireguard(seen).read(want.name)
+        key, port, peers = self._client_for_device(seen).read(want.name)
         relayed = frozenset(ip for ip in held if ip.startswith(SITE) and ip != want.address)
         device = Device(seen.alias, seen.mtu, key, port, seen.up, seen.master)
         return TunnelState(device, routes, peers, relayed)
@@ -93,7 +93,7 @@ class Wireguard:
         """
         return self._barrier.detour(want)
 
-    def apply(self, want: Tunnel, steps: Steps) -> None:
+    def apply(self, want: Tunnel, steps: TunnelChanges) -> None:
         """Change the WireGuard device, its routes and its peers as ``steps`` says. Raises KernelError.
 
         After an error, call the method ``bar``, which keeps the tunnel's packets from leaving unencrypted.
@@ -107,7 +107,7 @@ class Wireguard:
                 self._delete(linkdump.get(self._netlink, want.name))
             raise _with_advice(error) from None
 
-    def _apply(self, want: Tunnel, steps: Steps) -> None:
+    def _apply(self, want: Tunnel, steps: TunnelChanges) -> None:
         if steps.device:
             self._configure_device(want)
         index = self._netlink.index_of(want.name)
@@ -121,7 +121,7 @@ class Wireguard:
                 requests = pack([Addr(want.name, ip, PREFIX_BITS) for ip in sorted(ips)], {want.name: index})
                 send(self._netlink, requests, errno.EADDRNOTAVAIL)
         if steps.removed or steps.peers:
-            wireguard = self._wireguard(linkdump.get(self._netlink, want.name))
+            wireguard = self._client_for_device(linkdump.get(self._netlink, want.name))
             wireguard.remove_peers(want.name, steps.removed)
             wireguard.put_peers(want.name, steps.peers)
 
@@ -176,10 +176,10 @@ class Wireguard:
             # An MTU below 1,280 has removed IPv6, so the kernel would refuse the whole next request.
             send(self._netlink, [linkwrite.change(named + settings, up=False)])
         send(self._netlink, [*new, linkwrite.change(named + settings + linkwrite.NO_LINK_LOCAL)])
-        self._wireguard(seen).set_device(want.name, self._secret, device.port)
+        self._client_for_device(seen).set_device(want.name, self._secret, device.port)
         send(self._netlink, [linkwrite.change(named, up=device.up)])
 
-    def _wireguard(self, seen: linkdump.LinkInfo | None) -> KernelWireguard | UserspaceWireguard:
+    def _client_for_device(self, seen: linkdump.LinkInfo | None) -> KernelWireguard | UserspaceWireguard:
         """Return the client for the kernel's WireGuard or for wireguard-go, whichever provides the device.
 
         If the device is missing, return the kernel's client.
@@ -193,7 +193,7 @@ def _with_advice(error: KernelError) -> KernelError:
 
 
 def _is_ours(seen: linkdump.LinkInfo) -> bool:
-    return seen.kind == "wireguard" and linkdump.is_marked(seen)
+    return seen.kind == "wireguard" and linkdump.has_meshd_alias(seen)
 
 
 GET_WIREGUARD = (

@@ -22,12 +22,12 @@ ANSWER_S = 10.0
 _READ_BYTES = 1 << 16
 
 
-def path(name: str) -> Path:
+def control_socket_path(name: str) -> Path:
     """Return the path of a device's control socket."""
     return SOCKETS / f"{name}.sock"
 
 
-def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
+def send_control_request(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
     """Send one request, and return the answer as (key, value) pairs.
 
     Raises KernelError, also if no wireguard-go process serves the device.
@@ -36,7 +36,7 @@ def ask(name: str, lines: Iterable[str]) -> list[tuple[str, str]]:
     try:
         with socket.socket(socket.AF_UNIX) as sock:
             sock.settimeout(ANSWER_S)
-            sock.connect(str(path(name)))
+            sock.connect(str(control_socket_path(name)))
             sock.sendall(("\n".join(lines) + "\n\n").encode())
             answer = b""
             while not answer.endswith(b"\n\n"):
@@ -58,22 +58,26 @@ class UserspaceWireguard:
 
     def read(self, name: str) -> tuple[bytes, int, dict[bytes, PeerState]]:
         """Return a WireGuard device's public key, UDP port and peers."""
-        return parse(ask(name, ["get=1"]))
+        return parse(send_control_request(name, ["get=1"]))
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
         """Set a device's private key and UDP port."""
-        ask(name, ["set=1", f"private_key={secret.hex()}", f"listen_port={port}"])
+        send_control_request(name, ["set=1", f"private_key={secret.hex()}", f"listen_port={port}"])
 
     def put_peers(self, name: str, peers: Mapping[bytes, Peer]) -> None:
         """Add or change peers, by public key."""
-        ask(name, ["set=1", *(line for key, peer in peers.items() for line in _peer(key, peer))])
+        send_control_request(
+            name, ["set=1", *(line for key, peer in peers.items() for line in _peer_config_lines(key, peer))]
+        )
 
     def remove_peers(self, name: str, keys: Iterable[bytes]) -> None:
         """Remove peers, ignoring any that do not exist."""
-        ask(name, ["set=1", *(line for key in keys for line in (f"public_key={key.hex()}", "remove=true"))])
+        send_control_request(
+            name, ["set=1", *(line for key in keys for line in (f"public_key={key.hex()}", "remove=true"))]
+        )
 
 
-def _peer(key: bytes, peer: Peer) -> list[str]:
+def _peer_config_lines(key: bytes, peer: Peer) -> list[str]:
     endpoint = [f"endpoint={Address.unpack(peer.endpoint, peer.port)}"] if peer.endpoint else []
     return [
         f"public_key={key.hex()}",
@@ -88,13 +92,13 @@ def parse(
     lines: Iterable[tuple[str, str]], now: Callable[[], float] = time.time
 ) -> tuple[bytes, int, dict[bytes, PeerState]]:
     """Parse the answer to "get=1" into the device's public key, port and peers. ``now`` returns Unix time."""
-    device, *others = _by_peer(lines)
+    device, *others = _split_by_peer(lines)
     peers = {bytes.fromhex(attrs["public_key"]): _parse_peer(attrs, now()) for attrs in others}
     secret = bytes.fromhex(device.get("private_key", ""))
     return public_key(secret) if secret else b"", int(device.get("listen_port", 0)), peers
 
 
-def _by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
+def _split_by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]:
     """Split an answer into the device's settings, followed by each peer's."""
     attrs: dict[str, str] = {}
     for key, value in lines:

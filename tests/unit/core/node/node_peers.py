@@ -3,13 +3,13 @@
 import functools
 from random import Random
 
-from meshd.core.node import Node, Trust
-from meshd.core.node.authority import Authority
+from meshd.core.node import Node, TrustCredentials
+from meshd.core.node.authority import MembershipAuthority
 from meshd.core.node.ringkeys import RingKeys
 from meshd.core.state.store import Store
 from meshd.core.wire import hostkeys
-from meshd.core.wire.codec import decode_messages, encode_message, join
-from meshd.core.wire.header import Type
+from meshd.core.wire.codec import decode_messages, encode_message, join_messages
+from meshd.core.wire.header import PayloadType
 from meshd.core.wire.key_exchange import requester_of
 from meshd.core.wire.seal import Sealer
 from meshd.messages import Ack, News, Ping, View
@@ -60,7 +60,7 @@ class Keys(RingKeys):
 
     def __init__(self, me, trust, ring, entropy):
         super().__init__(me, trust, ring, entropy, 0.0)
-        self.authority = Authority(me, trust, Store(b"secret"))
+        self.authority = MembershipAuthority(me, trust, Store(b"secret"))
 
     def rotate(self, now, wall_ms):
         return self.make(self.authority, now, wall_ms)
@@ -80,7 +80,9 @@ class Peer:
         self.knows, self.last = BOOT, {}
         self.sealer = Sealer(host(n), facts(n).session, RING, entropy, lambda: BOOT, lambda _: self.knows)
         self.sealer.set_session(host(0), facts(0).session)
-        self.keys = Keys(host(n), Trust(host(n) * 2, CLUSTER, lambda: [OPERATORS_KEY]), RING, entropy)
+        self.keys = Keys(
+            host(n), TrustCredentials(host(n) * 2, CLUSTER, lambda: [OPERATORS_KEY]), RING, entropy
+        )
         self.keys.remember_public_key(host(0), facts(0).key)
 
 
@@ -94,7 +96,7 @@ class Among:
         rng = Random(0)
         self.node = Node(
             me=host(0), facts=facts(0), incarnation=BOOT, store=self.store, keyring=ring, entropy=rng.randbytes,
-            trust=Trust(host(0) * 2, CLUSTER, lambda: [operator()]), rng=rng, now=self.now, wall_offset_s=0.0,
+            trust=TrustCredentials(host(0) * 2, CLUSTER, lambda: [operator()]), rng=rng, now=self.now, wall_offset_s=0.0,
         )  # fmt: skip
         self.at_start = self.node.take_events()
         self.node.tick(self.now)
@@ -105,9 +107,9 @@ class Among:
         """Drain (to whom, message); of datagrams without messages, (to whom, type)."""
         sent = []
         for datagram, to in self.node.take_datagrams():
-            n, kind = to.port - 7000, Type(datagram[1])
+            n, kind = to.port - 7000, PayloadType(datagram[1])
             self.peer(n).last[kind] = datagram
-            sent += [(n, each) for each in (self.read(n, datagram) if kind == Type.DATA else [kind])]
+            sent += [(n, each) for each in (self.read(n, datagram) if kind == PayloadType.DATA else [kind])]
         return sent
 
     def read(self, n, datagram):
@@ -127,7 +129,7 @@ class Among:
         return self.sent()
 
     def sealed(self, n, *messages):
-        return self.peer(n).sealer.seal(host(0), join([*map(encode_message, messages)]))
+        return self.peer(n).sealer.seal(host(0), join_messages([*map(encode_message, messages)]))
 
     def hear(self, n, *messages):
         return self.receive(n, self.sealed(n, *messages))

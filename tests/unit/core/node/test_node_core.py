@@ -6,7 +6,15 @@ from random import Random
 import pytest
 
 from meshd.alarms import Alarm
-from meshd.core.node import Changed, FetchWanted, Node, PathChanged, StreamProbeWanted, SyncWanted, Trust
+from meshd.core.node import (
+    Changed,
+    FetchWanted,
+    Node,
+    PathMtuChanged,
+    StreamProbeWanted,
+    SyncWanted,
+    TrustCredentials,
+)
 from meshd.core.node.anti_entropy import SYNCS_AT_ONCE
 from meshd.core.node.fetches import FETCH_AGAIN_S
 from meshd.core.node.sync import SyncSession
@@ -14,7 +22,7 @@ from meshd.core.node.sync_status import ALONE_S
 from meshd.core.spread.rings import RINGS
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.store import Store
-from meshd.core.wire.codec import decode_item, encode_item, encode_message, join
+from meshd.core.wire.codec import decode_item, encode_item, encode_message, join_messages
 from meshd.core.wire.items import body_fields
 from meshd.core.wire.keys import Keyring, RingKey
 from meshd.core.wire.pack import pack
@@ -65,7 +73,7 @@ class Net:
         facts = MemberFacts(name=name, address=address.packed, port=7947, session=self.random.randbytes(16))
         self.nodes[name] = Node(
             me=name.encode() * 16, facts=facts, incarnation=incarnation or 1000 + int(self.now * 1000), store=store,
-            keyring=RING, entropy=self.random.randbytes, rng=self.random, now=self.now, trust=Trust(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
+            keyring=RING, entropy=self.random.randbytes, rng=self.random, now=self.now, trust=TrustCredentials(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
             seeds=[self.address(seed) for seed in seeds],
         )  # fmt: skip
         self.events[name] = []
@@ -565,7 +573,7 @@ def test_path_mtu_is_measured_per_direction_up_to_the_smaller_underlay_mtu(net):
     net.kill("b")
     net.run(8.0)
     assert b"b" * 16 not in net.nodes["a"].paths
-    assert net.events["a"].count(PathChanged(b"b" * 16)) >= 2, "found, and gone"
+    assert net.events["a"].count(PathMtuChanged(b"b" * 16)) >= 2, "found, and gone"
 
 
 @pytest.mark.parametrize("buckets", [(0,), (0,) * 1000, tuple(range(128))])
@@ -577,7 +585,9 @@ def test_udp_repair_request_for_all_records_is_refused(net, buckets):
         a.store.merge(Item(Kind.HOST, Random(number).randbytes(16), Version(0, 1, bytes(16)), facts))
     count = 1 if len(buckets) != 128 else 128
     a.receive(
-        b.sealer.seal(a.me, join([encode_message(Stamps(count, buckets, ()))])), net.address("b"), net.now
+        b.sealer.seal(a.me, join_messages([encode_message(Stamps(count, buckets, ()))])),
+        net.address("b"),
+        net.now,
     )
     assert a.counters["refused bucket count"] == 1
     assert not a.take_datagrams()
@@ -585,7 +595,7 @@ def test_udp_repair_request_for_all_records_is_refused(net, buckets):
 
 def test_oversized_datagram_is_refused_unless_it_is_an_mtu_probe(net):
     a, b = net.nodes["a"], net.nodes["b"]
-    plaintext = join([encode_message(Nack(n)) for n in range(1000)])
+    plaintext = join_messages([encode_message(Nack(n)) for n in range(1000)])
     datagram = a.sealer.seal(b.me, plaintext, probe=True)
     assert len(datagram) > 1232
     b.receive(datagram, net.address("a"), net.now)

@@ -6,19 +6,19 @@ from node_peers import BOOT, V6, Among, address, facts, host, member, record, un
 from meshd.config import INCARNATION_MAX
 from meshd.core.node import (
     Changed,
+    FeatureMessageReceived,
     FetchWanted,
-    Path,
-    PathChanged,
-    Received,
-    Renewed,
+    MeasuredPath,
+    PathMtuChanged,
+    SessionRenewed,
     StreamProbeWanted,
     SyncWanted,
 )
 from meshd.core.state.store import Change
 from meshd.core.swim.events import MemberDegraded, MemberSuspect, Paused, WildClaim
-from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join
+from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join_messages
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import Type
+from meshd.core.wire.header import PayloadType
 from meshd.messages import (
     Ack,
     Announce,
@@ -55,13 +55,13 @@ def announced(*items):
 @pytest.mark.parametrize(
     ("message", "event"),
     [
-        (BlockAsk(1, ID, 8, False, 0), Received),
-        (SubnetAsk(1, ID, ("10.0.0.0/24",)), Received),
-        (BlockAnswer(1, ()), Received),
-        (Hold((ID,)), Received),
-        (Held((ID,)), Received),
-        (RowsAsk(ID, 1), Received),
-        (RowsTold(ID, 1), Received),
+        (BlockAsk(1, ID, 8, False, 0), FeatureMessageReceived),
+        (SubnetAsk(1, ID, ("10.0.0.0/24",)), FeatureMessageReceived),
+        (BlockAnswer(1, ()), FeatureMessageReceived),
+        (Hold((ID,)), FeatureMessageReceived),
+        (Held((ID,)), FeatureMessageReceived),
+        (RowsAsk(ID, 1), FeatureMessageReceived),
+        (RowsTold(ID, 1), FeatureMessageReceived),
     ],
 )
 def test_feature_message_is_counted_and_emitted_with_its_sender(message, event):
@@ -93,7 +93,7 @@ def test_undecodable_datagram_is_counted_without_affecting_its_batch():
 @pytest.mark.parametrize(("size", "answers"), [(1232, [(1, MtuAck(8))]), (1233, [])])
 def test_datagram_with_several_messages_is_limited_to_1232_bytes(size, answers):
     here = Among(1)
-    plaintext = join([encode_message(Nack(1)), encode_message(MtuProbe(8, bytes(size - 50)))])
+    plaintext = join_messages([encode_message(Nack(1)), encode_message(MtuProbe(8, bytes(size - 50)))])
     for _ in range(2):
         datagram = here.peer(1).sealer.seal(host(0), plaintext, probe=True)
         assert (len(datagram), here.receive(1, datagram)) == (size, answers)
@@ -216,8 +216,8 @@ def test_claim_above_the_maximum_incarnation_is_reported_and_dropped():
 # --- greetings and addresses --------------------------------------------------------------------------------
 def test_unknown_sender_must_handshake_and_is_then_answered_at_its_source_address():
     here, ping = Among(), Ping(7, bytes(16), View(0, 0))
-    assert here.hear(5, ping) == [(5, Type.WHO)]
-    assert here.receive(5, here.peer(5).sealer.hello(here.now)) == [(5, Type.HELLO_ACK)]
+    assert here.hear(5, ping) == [(5, PayloadType.WHO)]
+    assert here.receive(5, here.peer(5).sealer.hello(here.now)) == [(5, PayloadType.HELLO_ACK)]
     assert here.node.address_of(host(5)) is None
     assert here.hear(5, ping) == [(5, Ack(7, here.store.digest, View(0, 0)))]
 
@@ -235,7 +235,7 @@ def test_peer_that_lacks_our_session_gets_hellos_until_it_answers():
     with pytest.raises(WireError) as caught:
         here.peer(1).sealer.open(unread, address(0), here.now)
     here.now += 0.25
-    assert here.receive(1, caught.value.answer) == [(1, Type.HELLO)]
+    assert here.receive(1, caught.value.answer) == [(1, PayloadType.HELLO)]
     here.greeted(1)
     assert here.run(3) == []
 
@@ -245,7 +245,7 @@ def test_hello_reply_carries_the_incarnations_of_both_hosts(n, known):
     here = Among(disk=[member(1, incarnation=700), member(0, incarnation=5000)])
     peer = here.peer(n)
     here.receive(n, peer.sealer.hello(here.now))
-    greeted = peer.sealer.open(peer.last[Type.HELLO_ACK], address(0), here.now)
+    greeted = peer.sealer.open(peer.last[PayloadType.HELLO_ACK], address(0), here.now)
     assert (greeted.incarnation, greeted.my_incarnation_there) == (5001, known)
 
 
@@ -274,7 +274,7 @@ def test_unsendable_message_is_counted_and_a_missing_session_triggers_a_hello():
     here.now += 0.5
     for n in (1, 2, 1, 2):
         here.node.send(host(n), Nack(1), now=here.now)
-    assert (here.sent(), here.node.counters) == ([(1, Type.HELLO)], {"no session": 2, "no address": 2})
+    assert (here.sent(), here.node.counters) == ([(1, PayloadType.HELLO)], {"no session": 2, "no address": 2})
 
 
 def test_only_pings_to_a_failed_member_are_preceded_by_a_hello():
@@ -283,14 +283,14 @@ def test_only_pings_to_a_failed_member_are_preceded_by_a_hello():
     here.now += 0.25
     assert here.hear(2, PingReq(7, host(0))) == [(2, IndirectAck(7))]
     assert [(n, type(each)) for n, each in here.hear(2, PingReq(7, host(1)))] == [(1, Ping)]
-    assert here.hear(1, PingReq(7, host(2)))[0] == (2, Type.HELLO)
+    assert here.hear(1, PingReq(7, host(2)))[0] == (2, PayloadType.HELLO)
 
 
 def test_moved_host_sends_hellos_to_a_seed_at_its_old_address_only():
     here = Among()
     here.node.use_seeds([address(0), address(9)])
     here.node.move(address(9), here.now)
-    assert here.run(1.0) == [(0, Type.HELLO)]
+    assert here.run(1.0) == [(0, PayloadType.HELLO)]
 
 
 def test_host_contacts_its_seeds_within_a_second_after_its_last_peer_leaves():
@@ -299,7 +299,7 @@ def test_host_contacts_its_seeds_within_a_second_after_its_last_peer_leaves():
     here.node.use_seeds([address(9)])
     assert here.run(3) == []
     here.news(1, member(1, Rank.LEFT))
-    assert here.run(1.0) == [(9, Type.HELLO)]
+    assert here.run(1.0) == [(9, PayloadType.HELLO)]
 
 
 # --- peers that answer by stream alone ----------------------------------------------------------------------
@@ -330,7 +330,7 @@ def by_stream_alone(here, seconds, *silent):
                 here.node.stream_pong(event.peer, event.nonce, here.now)
             elif isinstance(event, MemberDegraded):
                 told.append("degraded" if event.degraded else "well")
-            elif isinstance(event, Renewed):
+            elif isinstance(event, SessionRenewed):
                 told.append("renewed")
     return " ".join(told)
 
@@ -358,7 +358,7 @@ def test_session_renewal_drops_mtu_probes_and_repeats_handshake_and_sync():
     here.events()
     here.node.renew("a test", here.now)
     assert here.node.take_probes() == []
-    assert here.sent() == [(1, Type.HELLO), (1, News((here.store.get(Kind.MEMBER, host(0)),)))]
+    assert here.sent() == [(1, PayloadType.HELLO), (1, News((here.store.get(Kind.MEMBER, host(0)),)))]
     here.greeted(1)
     assert here.events(SyncWanted) == [SyncWanted(host(1), address(1))]
 
@@ -385,8 +385,11 @@ def test_path_mtu_is_probed_up_to_the_peers_underlay_and_again_on_request():
     node = here.node
     node.set_underlay_mtu(1500, here.now)
     assert probed(here, 0.35) == [(1, 1372), (2, 1472)]
-    assert here.events() == [PathChanged(host(1)), PathChanged(host(2))]
-    assert node.paths == {host(1): Path(host(1), 1400, 1400), host(2): Path(host(2), 1500, 1500)}
+    assert here.events() == [PathMtuChanged(host(1)), PathMtuChanged(host(2))]
+    assert node.paths == {
+        host(1): MeasuredPath(host(1), 1400, 1400),
+        host(2): MeasuredPath(host(2), 1500, 1500),
+    }
     node.measure_path(host(2), here.now)
     assert [(node.measuring(host(n)), node.known_path_mtu(host(n))) for n in (1, 2)] == [
         (False, 1400),
@@ -416,4 +419,4 @@ def test_simultaneous_mtu_probes_and_path_removals_are_all_handled():
     assert probed(here, 0) == [(1, 1372), (2, 1272)]
     here.events()
     here.news(1, member(1, Rank.LEFT), member(2, Rank.LEFT))
-    assert here.events(PathChanged) == [PathChanged(host(1)), PathChanged(host(2))]
+    assert here.events(PathMtuChanged) == [PathMtuChanged(host(1)), PathMtuChanged(host(2))]

@@ -46,11 +46,11 @@ def test_hello_is_retried_with_backoff_until_answered():
     made, greeted = greetings()
     known = members(OWN="alive")
     run(made, known, 1.0)
-    made.greet(NEW, 1.0)
+    made.start_handshake(NEW, 1.0)
     run(made, known, 9.0)
     times = [now for now, address in greeted if address == NEW]
     assert times == pytest.approx([1.0, 1.2, 1.6, 2.4])
-    made.greet(NEW, 9.5)
+    made.start_handshake(NEW, 9.5)
     made.answered(NEW)
     run(made, known, 12.0)
     assert greeted[-1] == (9.5, NEW)
@@ -91,9 +91,9 @@ def test_membership_change_advances_the_next_hello_round_and_never_delays_it():
 def test_hellos_are_limited_to_five_per_second_per_address():
     made, greeted = greetings()
     for now in (0.0, 0.19, 0.2):
-        made.greet(NEW, now)
+        made.start_handshake(NEW, now)
     made.tick({}, 0.4)
-    made.greet(NEW, 0.59)
+    made.start_handshake(NEW, 0.59)
     assert [now for now, _ in greeted] == [0.0, 0.2, 0.4]
 
 
@@ -118,8 +118,8 @@ def test_first_hello_round_includes_the_seed_despite_thousands_of_members():
 def test_each_address_has_its_own_hello_retry_timer():
     made, greeted = greetings()
     made.tick({}, 0.0)
-    made.greet(NEW, 0.0)
-    made.greet(SEED, 0.1)
+    made.start_handshake(NEW, 0.0)
+    made.start_handshake(SEED, 0.1)
     run(made, {}, 0.9)
     assert [(round(now, 3), to) for now, to in greeted[2:]] == [
         (0.2, NEW),

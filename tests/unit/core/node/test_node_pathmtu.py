@@ -15,7 +15,7 @@ from meshd.core.node.pathmtu import (
     NARROW_AGAIN_S,
     SPOT_CHECK_S,
     WIDE_AGAIN_S,
-    Path,
+    MeasuredPath,
     PathMtu,
 )
 from meshd.model import Address
@@ -130,7 +130,7 @@ def test_low_mtu_path_is_periodically_retested_for_fragment_support():
     wire.carries[PEER] = 1400
     for wire.fragments, seconds in ((False, 2 * SEARCH_S), (True, 3 * SPOT_CHECK_S), (False, WIDE_AGAIN_S)):
         wire.run(seconds)
-        assert wire.paths.paths[PEER] == Path(PEER, 1400, 1500, wire.fragments)
+        assert wire.paths.paths[PEER] == MeasuredPath(PEER, 1400, 1500, wire.fragments)
 
 
 @pytest.mark.parametrize("fragments", [True, False])
@@ -298,7 +298,7 @@ def test_requested_path_is_measured_first_and_reports_an_interim_mtu():
     assert not wire.paths.measuring(PEER)
     wire.carries[PEER], wire.sent = 1400, []
     wire.paths.measure(wire.now)
-    wire.paths.measure_first(PEER, wire.now)
+    wire.paths.measure_immediately(PEER, wire.now)
     assert wire.paths.carries(PEER) == 1500
     wire.run(2.0)
     assert wire.sent[0][1] == PEER
@@ -326,7 +326,7 @@ def test_full_mtu_paths_are_reprobed_every_ten_minutes_despite_redundant_updates
     wire.paths.set_peer_underlay(PEER, 1500, 1.0)
     wire.paths.set_peer_underlay(OTHER, 0, 1.0)
     wire.paths.set_peer_underlay(b"no peer", 1400, 1.0)
-    wire.paths.measure_first(b"no peer", 1.0)
+    wire.paths.measure_immediately(b"no peer", 1.0)
     wire.paths.remove(b"no peer")
     wire.run(900)
     turns = [(0.1, PEER), (0.2, OTHER), (300.2, PEER), (600.2, OTHER), (900.2, PEER)]
@@ -359,7 +359,7 @@ def test_known_path_mtu_applies_until_full_size_probes_time_out():
     wire = Wire(PEER)
     wire.run(1.0)
     wire.silent.add(PEER)
-    wire.paths.measure_first(PEER, wire.now)
+    wire.paths.measure_immediately(PEER, wire.now)
     for carries in (1500, 0):
         wire.run(0.7)
         assert wire.paths.carries(PEER) == carries
@@ -371,7 +371,7 @@ def test_changed_low_path_mtu_is_measured_exactly_again(then):
     for wire.carries[PEER] in (1234, then):
         wire.paths.measure(wire.now)
         wire.run(15)
-    assert (wire.paths.paths, wire.changed) == ({PEER: Path(PEER, then, 1500)}, [PEER] * 2)
+    assert (wire.paths.paths, wire.changed) == ({PEER: MeasuredPath(PEER, then, 1500)}, [PEER] * 2)
 
 
 @pytest.mark.parametrize("turn_s", [1.0, 8.0])

@@ -7,12 +7,12 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from node_peers import Keys
 
 from meshd.config import INCARNATION_MAX
-from meshd.core.node.ringkeys import KEEP_S, USE_AFTER_S, Trust, check
+from meshd.core.node.ringkeys import KEEP_S, USE_AFTER_S, TrustCredentials, key_fingerprint
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.hostkeys import expulsion_text, public_key
 from meshd.core.wire.key_exchange import (
-    Answer,
     KeyRequest,
+    KeyRequestStatus,
     VersionedKey,
     open_answer,
     open_request,
@@ -30,7 +30,7 @@ NAMES = "abc"
 def host(name, *keys, operator=OPERATOR):
     """A host that knows the public keys of all others."""
     public = operator.public_key().public_bytes_raw()
-    trust = Trust(name.encode() * 32, CLUSTER, lambda: [public])
+    trust = TrustCredentials(name.encode() * 32, CLUSTER, lambda: [public])
     made = Keys(name.encode() * 16, trust, Keyring(keys or (FIRST,)), Random(name).randbytes)
     for other in NAMES:
         made.remember_public_key(other.encode() * 16, public_key(other.encode() * 32))
@@ -81,7 +81,7 @@ def test_peer_drops_the_old_key_on_receiving_the_post_expulsion_key():
         expel(each, "c")
     record = a.rotate(10.0, 1000)
     assert b.note_key_record(record.version, record.body, 10.0)
-    assert ask(b, a, 10.0) is Answer.IN_USE
+    assert ask(b, a, 10.0) is KeyRequestStatus.IN_USE
     assert b.ring(10.0).keys == a.ring(10.0).keys == (a.key,)
 
 
@@ -91,7 +91,7 @@ def test_new_key_wins_even_if_its_creators_clock_is_behind():
     ask(b, a)
     record = b.rotate(10.0, 1000)
     assert a.note_key_record(record.version, record.body, 10.0)
-    assert ask(a, b, 10.0, name="b") is Answer.GIVEN
+    assert ask(a, b, 10.0, name="b") is KeyRequestStatus.GIVEN
     assert a.key == b.key
 
 
@@ -140,13 +140,16 @@ def test_stored_ring_key_is_matched_to_its_record_after_a_restart():
     behind = host("b")
     assert behind.ring(0.0).keys == (FIRST,)
     assert behind.note_key_record(record.version, record.body, 0.0) is True
-    assert behind.due_to_ask(0.0) is False
-    assert behind.due_to_ask(behind.deadline()) is True
+    assert behind.is_key_request_due(0.0) is False
+    assert behind.is_key_request_due(behind.deadline()) is True
 
 
 def test_join_token_is_exchanged_for_the_ring_key_unless_expired():
     a, joining = host("a"), host("d", RingKey(9, b"i" * 32))
-    for why_not, answer in ((Answer.EXPIRED, Answer.EXPIRED), (None, Answer.IN_USE)):
+    for why_not, answer in (
+        (KeyRequestStatus.EXPIRED, KeyRequestStatus.EXPIRED),
+        (None, KeyRequestStatus.IN_USE),
+    ):
         datagram = joining.ask_to_join(joining.key, public_key(b"d" * 32), 0.0)
         question = open_request(b"i" * 32, datagram)
         assert said(joining.answered(a.answer(b"i" * 32, question, why_not, 0.0), 0.0)) is answer
@@ -155,7 +158,9 @@ def test_join_token_is_exchanged_for_the_ring_key_unless_expired():
 
 def test_join_refusal_contains_no_key():
     question = KeyRequest(bytes(16), Version(0, 0, b""), b"")
-    answer, given = open_answer(b"i" * 32, host("a").answer(b"i" * 32, question, Answer.USED_UP, 0.0))
+    answer, given = open_answer(
+        b"i" * 32, host("a").answer(b"i" * 32, question, KeyRequestStatus.USED_UP, 0.0)
+    )
     assert (answer, given.key.secret) == (2, bytes(32))
 
 
@@ -168,12 +173,12 @@ def test_join_token_does_not_downgrade_a_member_to_an_older_key():
 
 
 def test_ring_key_hash_depends_on_the_secret_without_exposing_it():
-    assert check(FIRST) != check(RingKey(1, b"l" * 32))
-    assert check(FIRST) not in FIRST.secret
+    assert key_fingerprint(FIRST) != key_fingerprint(RingKey(1, b"l" * 32))
+    assert key_fingerprint(FIRST) not in FIRST.secret
 
 
 def test_ring_key_record_is_stable_across_releases_and_expulsion_order():
-    assert check(FIRST).hex() == "25d3df2ec35f352c"
+    assert key_fingerprint(FIRST).hex() == "25d3df2ec35f352c"
     for order in ("bcd", "dcb"):
         a = host("a")
         for name in order:
@@ -181,7 +186,12 @@ def test_ring_key_record_is_stable_across_releases_and_expulsion_order():
         made = a.rotate(0.0, 1000)
         without = bytes.fromhex("1a48757a8ee024b0")
         assert made.body == RingKeyFacts(
-            a.key.id, check(a.key), without, b"c" * 16, expelled("c", 2).signature, a.authority.stamp
+            a.key.id,
+            key_fingerprint(a.key),
+            without,
+            b"c" * 16,
+            expelled("c", 2).signature,
+            a.authority.stamp,
         )
         assert made.key == (Kind.RING_KEY, bytes(16))
 
@@ -198,7 +208,7 @@ def test_new_key_version_exceeds_all_known_versions_and_restarts_after_an_expuls
 def test_new_key_id_differs_from_all_ids_in_the_keyring():
     drawn = iter([b"\0\1", b"\0\2", b"\0\3", b"n" * 32])
     ring = Keyring((FIRST, RingKey(2, b"l" * 32)))
-    a = Keys(b"a" * 16, Trust(b"a" * 32, CLUSTER, list), ring, lambda _: next(drawn))
+    a = Keys(b"a" * 16, TrustCredentials(b"a" * 32, CLUSTER, list), ring, lambda _: next(drawn))
     assert a.ring(1e9) == ring, "keys from disk stay until there is a newer one"
     a.rotate(1e9, 1000)
     assert a.key == RingKey(3, b"n" * 32)
@@ -232,7 +242,7 @@ def test_post_expulsion_key_from_disk_is_accepted_only_under_the_same_operator()
     restarted = host("a", a.key)
     restarted.note_key_record(record.version, record.body, 0.0)
     b, c = host("b"), host("c", operator=Ed25519PrivateKey.from_private_bytes(b"x" * 32))
-    assert (ask(b, restarted), b.key) == (Answer.IN_USE, a.key)
+    assert (ask(b, restarted), b.key) == (KeyRequestStatus.IN_USE, a.key)
     assert (ask(c, restarted), c.key) == (None, FIRST)
 
 
@@ -242,9 +252,9 @@ def test_key_requests_repeat_until_the_recorded_key_arrives():
     record = c.rotate(0.0, 2000)
     b.note_key_record(record.version, record.body, 0.0)
     ask(b, a)
-    assert [b.due_to_ask(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
+    assert [b.is_key_request_due(now) for now in (0.24, 0.25, 0.49, 0.5)] == [False, True, False, True]
     ask(b, c, 0.5, name="c")
-    assert not b.due_to_ask(100.0)
+    assert not b.is_key_request_due(100.0)
 
 
 def test_duplicate_key_reply_is_ignored():
@@ -253,7 +263,7 @@ def test_duplicate_key_reply_is_ignored():
     answers = [a.asked(b.ask(b"a" * 16, 0.0), 0.0) for _ in range(2)]
     with pytest.raises(WireError, match="failed authentication"):
         b.answered(answers[0][:-1], 0.0)
-    assert [said(b.answered(answer, 0.0)) for answer in answers] == [Answer.GIVEN, None]
+    assert [said(b.answered(answer, 0.0)) for answer in answers] == [KeyRequestStatus.GIVEN, None]
 
 
 def test_key_is_requested_only_from_other_hosts_with_a_known_public_key():
@@ -273,14 +283,14 @@ def test_only_the_last_256_key_requests_stay_pending():
     )
     with pytest.raises(WireError, match="does not match any pending request"):
         joining.answered(first, 0.0)
-    assert said(joining.answered(second, 0.0)) is Answer.IN_USE
+    assert said(joining.answered(second, 0.0)) is KeyRequestStatus.IN_USE
 
 
 def test_received_key_is_used_immediately_if_its_sender_already_uses_it():
     a, b = host("a"), host("b")
     a.rotate(0.0, 1000)
     assert a.ring(100.0).keys == (a.key,)
-    assert ask(b, a, 100.0) is Answer.IN_USE
+    assert ask(b, a, 100.0) is KeyRequestStatus.IN_USE
     assert b.ring(100.0).primary == a.key
 
 

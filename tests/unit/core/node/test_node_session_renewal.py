@@ -2,8 +2,8 @@
 
 import pytest
 
-from meshd.core.node import Renewed
-from meshd.core.wire.header import SOURCE, TAG_SIZE, Type, source_tags
+from meshd.core.node import SessionRenewed
+from meshd.core.wire.header import SOURCE, TAG_SIZE, PayloadType, source_tags
 from meshd.model import Kind
 from tests.sim.world import cluster
 
@@ -13,7 +13,7 @@ def test_no_datagram_of_the_old_session_is_sent_after_renewal(seed):
     node = world.hosts[1].node
     session = node.sealer.session
     node.set_underlay_mtu(1500, world.now)
-    node.hello_schedule.greet(world.hosts[2].address, world.now + 60)
+    node.hello_schedule.start_handshake(world.hosts[2].address, world.now + 60)
     node.tick(world.now + 100)  # pings and probes are sealed, and have not left
     assert node._sender.datagrams
     node.renew("a test", world.now + 100)
@@ -21,9 +21,9 @@ def test_no_datagram_of_the_old_session_is_sent_after_renewal(seed):
     assert {datagram[SOURCE][:TAG_SIZE] for datagram in left} == {source_tags(node.sealer.session)[:TAG_SIZE]}
     assert node.sealer.session != session
     kinds = [datagram[1] for datagram in left]
-    assert kinds[:3] == [Type.HELLO] * 3, "greetings go first, so that what follows can be read"
-    assert Type.DATA in kinds
-    assert [event.why for event in node.take_events() if isinstance(event, Renewed)] == ["a test"]
+    assert kinds[:3] == [PayloadType.HELLO] * 3, "greetings go first, so that what follows can be read"
+    assert PayloadType.DATA in kinds
+    assert [event.why for event in node.take_events() if isinstance(event, SessionRenewed)] == ["a test"]
 
 
 @pytest.mark.long

@@ -5,9 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.core.node import SyncWanted
-from meshd.core.node.sync import SyncSession, pages, wants
+from meshd.core.node.sync import SyncSession, paginate_records, record_request_messages
 from meshd.core.state.store import Store
-from meshd.core.wire.codec import decode_messages, encode_message, join
+from meshd.core.wire.codec import decode_messages, encode_message, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.pack import pack
 from meshd.messages import Buckets, Done, News, Stamp, Stamps, StreamPing, SyncOpen, Want
@@ -41,7 +41,7 @@ def run(a, b):
     while queue:
         to, back, message = queue.pop(0)
         carried += 1
-        for received in decode_messages(join([encode_message(message)])):
+        for received in decode_messages(join_messages([encode_message(message)])):
             queue += [(back, to, reply) for reply in to.receive(received)]
     assert opener.finished
     assert answerer.finished
@@ -119,7 +119,7 @@ def test_only_one_sync_per_peer_runs_at_a_time():
 def test_large_sync_reply_is_split_into_equal_pages():
     facts = HostFacts("h" * 60, bytes(4), 4789, 1500, routes=("10.0.0.0/24",) * 60)
     items = [Item(Kind.HOST, n.to_bytes(16, "big"), Version(0, 0, PEER), facts) for n in range(500)]
-    cut = [page.items for page in pages(items)]
+    cut = [page.items for page in paginate_records(items)]
     assert [item for page in cut for item in page] == items
     *full, last = map(len, cut)
     assert len(full) > 2
@@ -195,9 +195,9 @@ def test_sync_responder_replies_only_at_the_end_of_each_phase():
 )
 def test_sync_page_holds_up_to_256_records_or_32_kib_and_is_never_empty(sizes, counts):
     items = [Item(9, PEER, Version(0, 0, b""), Opaque(pack(bytes(size - 47)))) for size in sizes]
-    assert [len(page.items) for page in pages(items)] == counts
+    assert [len(page.items) for page in paginate_records(items)] == counts
 
 
 def test_records_are_requested_in_batches_of_512():
     keys = tuple(item(number, 1).key for number in range(600))
-    assert list(wants(keys)) == [Want(keys[:512]), Want(keys[512:])]
+    assert list(record_request_messages(keys)) == [Want(keys[:512]), Want(keys[512:])]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.core.node import Renewed
+from meshd.core.node import SessionRenewed
 from meshd.messages import Ack, IndirectAck, MtuAck, Nack, News, View
 from tests.sim.world import cluster
 
@@ -25,4 +25,4 @@ def test_two_tcp_only_peers_trigger_session_renewal_unless_another_answers_over_
     node._note_tcp_only(first, world.now)
     node._dispatch(third, between, world.now)
     node._note_tcp_only(second, world.now)
-    assert any(isinstance(event, Renewed) for event in node.take_events()) == renewed
+    assert any(isinstance(event, SessionRenewed) for event in node.take_events()) == renewed

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from meshd.core.plan import names
 from meshd.core.plan.desired import (
     View,
-    desired,
-    desired_parts,
-    member_elements,
+    desired_kernel_state,
+    desired_state_by_network,
+    member_vtep_elements,
     network_mtu,
     networks_with_egress,
 )
@@ -19,12 +19,12 @@ from meshd.core.plan.elements import element
 from meshd.core.plan.firewall import link_local
 from meshd.core.plan.objects import (
     Addr,
+    BridgePortFlags,
     FdbKey,
     FdbTarget,
     Kernel,
     Link,
     NeighKey,
-    Port,
     Route,
     Vxlan,
     container_device,
@@ -54,7 +54,7 @@ DUAL = replace(OVERLAY, subnets=(*OVERLAY.subnets, Subnet("fd00::/64", "")))
 
 
 def test_two_host_overlay_has_exactly_the_expected_kernel_state():
-    kernel = desired_parts(blue_on_two_hosts().view())[BLUE].kernel
+    kernel = desired_state_by_network(blue_on_two_hosts().view())[BLUE].kernel
     assert kernel.elements  # which ones: test_plan_firewall.py
     kernel.elements = {}
 
@@ -71,7 +71,7 @@ def test_two_host_overlay_has_exactly_the_expected_kernel_state():
                 1450,
                 mac=names.vtep_mac(BLUE, A),
                 master=bridge,
-                port=Port(
+                port=BridgePortFlags(
                     learning=False,
                     flood=False,
                     mcast_flood=False,
@@ -87,7 +87,7 @@ def test_two_host_overlay_has_exactly_the_expected_kernel_state():
                 f"{alias}:{id_of('web').hex()[:8]}",
                 1450,
                 master=bridge,
-                port=Port(
+                port=BridgePortFlags(
                     learning=False, flood=False, mcast_flood=True, bcast_flood=True, neigh_suppress=False
                 ),
             ),
@@ -108,7 +108,7 @@ def test_dual_stack_endpoint_has_a_neighbour_entry_per_family():
         OVERLAY, subnets=(*OVERLAY.subnets, Subnet("fd00::/64", "fd00::1"))
     )
     world.endpoint("db", BLUE, B, "10.1.0.66", V6)
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     mac = names.endpoint_mac(id_of("db"))
     assert kernel.neigh == {
         NeighKey("mo11111111", ip4("10.1.0.66")): mac,
@@ -125,7 +125,7 @@ def test_dual_stack_endpoint_has_a_neighbour_entry_per_family():
 def test_ipv6_underlay_uses_ipv6_vteps():
     vteps = {A: bytes.fromhex("20010db8" + "00" * 11 + "01"), B: bytes.fromhex("20010db8" + "00" * 11 + "02")}
     world = blue_on_two_hosts(hosts={host: facts(vtep) for host, vtep in vteps.items()})
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     assert kernel.links["mv11111111"].vxlan.local == vteps[A]
     assert vteps[B] in {target.dst for target in kernel.fdb.values()}
 
@@ -133,7 +133,7 @@ def test_ipv6_underlay_uses_ipv6_vteps():
 def test_empty_bridge_network_has_only_a_bridge_and_gateway_address():
     world = World(hosts={})
     world.networks[LAN] = BRIDGE
-    kernel = desired_parts(world.view())[LAN].kernel
+    kernel = desired_state_by_network(world.view())[LAN].kernel
     assert list(kernel.links) == ["mo33333333"]
     assert kernel.links["mo33333333"].mac == names.gateway_mac(LAN)
     assert kernel.addrs.keys() == {Addr("mo33333333", ip4("172.20.0.1"), 24)}
@@ -144,7 +144,7 @@ def test_bridge_network_endpoint_gets_a_port_and_a_local_fdb_entry():
     world = World()
     world.networks[LAN] = BRIDGE
     id_ = world.endpoint("job", LAN, A, "172.20.0.2")
-    kernel = desired_parts(world.view())[LAN].kernel
+    kernel = desired_state_by_network(world.view())[LAN].kernel
     veth = names.veth(id_)
     assert kernel.links[veth].master == "mo33333333"
     assert kernel.fdb == {FdbKey(veth, names.endpoint_mac(id_), "master"): FdbTarget(local=True)}
@@ -157,14 +157,16 @@ def test_lan_network_needs_only_the_devices_of_local_endpoints(driver):
     world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     world.endpoint("job", RED, A, "10.9.0.2")
     world.endpoint("away", RED, B, "10.9.0.3")
-    (link,) = desired(world.view()).links.values()
+    (link,) = desired_kernel_state(world.view()).links.values()
     ((id_, attachment),) = world.view().attachments.items()
     assert link == container_device(
         attachment.host_if, driver, names.container_device_alias(world.view().cluster, RED, id_)
     )
     assert names.alias_network(link.alias, world.view().cluster) == RED
     assert names.alias_endpoint(link.alias, world.view().cluster) == id_
-    assert desired(world.view()) == Kernel(links={link.name: link}), "no bridge, no address, no row, no fence"
+    assert desired_kernel_state(world.view()) == Kernel(links={link.name: link}), (
+        "no bridge, no address, no row, no fence"
+    )
 
 
 @pytest.mark.parametrize("driver", ["none", "host"])
@@ -172,43 +174,43 @@ def test_none_and_host_drivers_need_no_kernel_objects(driver):
     world = World()
     world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     world.endpoint("job", RED, A, "10.9.0.2")
-    assert desired(world.view()) == Kernel()
+    assert desired_kernel_state(world.view()) == Kernel()
 
 
 def test_isolate_ports_blocks_both_bridged_and_routed_endpoint_traffic():
     world = World()
     world.networks[LAN] = msgspec.structs.replace(BRIDGE, options={"isolate-ports": "yes"})
     pair = [world.endpoint(name, LAN, A, f"172.20.0.{n}") for n, name in enumerate(("one", "two"), 2)]
-    found = desired(world.view())
-    assert [found.links[names.veth(id_)].port for id_ in pair] == [Port(isolated=True)] * 2
+    found = desired_kernel_state(world.view())
+    assert [found.links[names.veth(id_)].port for id_ in pair] == [BridgePortFlags(isolated=True)] * 2
     bridge = names.bridge(LAN).encode()
     assert element("apart", bridge, bridge) in found.elements
     assert element("same", bridge, bridge) not in found.elements
     world.networks[LAN] = BRIDGE
-    found = desired(world.view())
-    assert [found.links[names.veth(id_)].port for id_ in pair] == [Port()] * 2
+    found = desired_kernel_state(world.view())
+    assert [found.links[names.veth(id_)].port for id_ in pair] == [BridgePortFlags()] * 2
     assert not [of for of in found.elements if of.set == "apart"]
 
 
 def test_an_overlay_without_a_local_endpoint_is_not_programmed():
     world = blue_on_two_hosts()
     world.release("web")
-    assert desired(world.view()) == Kernel()
+    assert desired_kernel_state(world.view()) == Kernel()
 
 
 def test_remote_entries_depend_on_records_not_on_host_liveness():
     # The view has no place where a verdict could enter; a failed host's records are what they were.
     assert not {name for name in View.__struct_fields__ if "alive" in name or "member" in name}
     world = blue_on_two_hosts()
-    assert NeighKey("mo11111111", ip4("10.1.0.66")) in desired(world.view()).neigh
+    assert NeighKey("mo11111111", ip4("10.1.0.66")) in desired_kernel_state(world.view()).neigh
     world.release("db")  # released: that is a record
-    assert desired(world.view()).neigh == {}
+    assert desired_kernel_state(world.view()).neigh == {}
 
 
 def test_internal_network_bridge_has_only_the_dns_address_and_reply_route():
     world = blue_on_two_hosts()
     world.networks[BLUE] = msgspec.structs.replace(OVERLAY, internal=True)
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     server = ip4("169.254.53.53")
     assert [*kernel.addrs] == [Addr("mo11111111", server, 32)]
     assert [*kernel.routes] == [Route("mo11111111", ip4("10.1.0.0"), server, 20, table=7953)]
@@ -219,7 +221,7 @@ def test_internal_network_bridge_has_only_the_dns_address_and_reply_route():
 def test_endpoint_moved_to_this_host_has_no_remote_entries():
     world = blue_on_two_hosts()
     world.endpoint("db", BLUE, A, "10.1.0.66")
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     assert kernel.neigh == {}
     assert {key.where for key in kernel.fdb} == {"master"}
     assert all(target.local for target in kernel.fdb.values())
@@ -258,7 +260,7 @@ def with_a_local_mac(world):
 def test_unreachable_or_conflicting_endpoint_is_reported_and_not_programmed(spoil, left_out, word):
     world = blue_on_two_hosts()
     spoil(world)
-    part = desired_parts(world.view())[BLUE]
+    part = desired_state_by_network(world.view())[BLUE]
     (finding,) = part.omitted.values()
     assert id_of(left_out).hex() in finding.what
     assert word in finding.why
@@ -273,7 +275,7 @@ def test_unreachable_or_conflicting_endpoint_is_reported_and_not_programmed(spoi
 def test_endpoint_of_a_peer_with_this_hosts_vtep_is_silently_skipped():
     world = blue_on_two_hosts()
     world.hosts[B] = facts(HOSTS[A].vtep)
-    part = desired_parts(world.view())[BLUE]
+    part = desired_state_by_network(world.view())[BLUE]
     assert part.omitted == {}
     assert part.kernel.neigh == {}
 
@@ -281,12 +283,12 @@ def test_endpoint_of_a_peer_with_this_hosts_vtep_is_silently_skipped():
 def test_network_with_missing_records_is_marked_unknown():
     world = blue_on_two_hosts()
     del world.networks[BLUE]
-    assert desired_parts(world.view())[BLUE].unknown
+    assert desired_state_by_network(world.view())[BLUE].unknown
     world.networks[BLUE] = OVERLAY
     del world.hosts[A]
-    assert desired_parts(world.view())[BLUE].unknown
+    assert desired_state_by_network(world.view())[BLUE].unknown
     world.release("web")
-    assert not desired_parts(world.view())[BLUE].unknown
+    assert not desired_state_by_network(world.view())[BLUE].unknown
 
 
 @pytest.mark.parametrize(
@@ -301,13 +303,13 @@ def test_device_mtu_is_the_network_mtu_or_derives_from_the_underlay(network, vte
     world = blue_on_two_hosts()
     world.networks[BLUE] = network
     world.hosts[A] = facts(vtep)
-    assert {link.mtu for link in desired_parts(world.view())[BLUE].kernel.links.values()} == {mtu}
+    assert {link.mtu for link in desired_state_by_network(world.view())[BLUE].kernel.links.values()} == {mtu}
 
 
 def test_endpoint_from_before_a_reboot_has_no_veth_but_keeps_its_network():
     world = blue_on_two_hosts()
     world.attachments.clear()
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     assert {link.kind for link in kernel.links.values()} == {"bridge", "vxlan"}
     assert len(kernel.neigh) == 1
 
@@ -316,11 +318,15 @@ def test_desired_state_combines_all_networks_and_the_firewall():
     world = blue_on_two_hosts()
     world.networks[LAN] = BRIDGE
     view = world.view()
-    whole, blue, lan = desired(view), desired_parts(view)[BLUE].kernel, desired_parts(view)[LAN].kernel
+    whole, blue, lan = (
+        desired_kernel_state(view),
+        desired_state_by_network(view)[BLUE].kernel,
+        desired_state_by_network(view)[LAN].kernel,
+    )
     assert whole.links == blue.links | lan.links
     assert whole.addrs == blue.addrs | lan.addrs
     assert whole.fdb == blue.fdb | lan.fdb
-    assert whole.elements == blue.elements | lan.elements | member_elements(view)
+    assert whole.elements == blue.elements | lan.elements | member_vtep_elements(view)
     assert whole.firewall.startswith("table inet meshd {")
     assert all(link.alias.startswith(f"meshd:{MARK}:") for link in whole.links.values())
 
@@ -329,7 +335,7 @@ def test_broadcast_network_has_one_flood_entry_per_host_with_endpoints():
     world = blue_on_two_hosts()
     world.endpoint("db2", BLUE, B, "10.1.0.67")
     world.networks[BLUE] = msgspec.structs.replace(OVERLAY, broadcast=True)
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     device = names.vxlan(BLUE)
     copies = {key: target for key, target in kernel.fdb.items() if key.mac == bytes(6)}
     assert copies == {FdbKey(device, bytes(6), "self", ip4("192.0.2.2")): FdbTarget(dst=ip4("192.0.2.2"))}
@@ -346,11 +352,11 @@ def test_address_conflict_winner_is_independent_of_arrival_order():
         ("z", C, ["10.1.0.9"]),
     ):
         world.endpoint(name, BLUE, host, *ips)
-    expected = desired_parts(world.view())[BLUE]
+    expected = desired_state_by_network(world.view())[BLUE]
     assert {id_of(name) for name in ("x", "y", "z")} - expected.disputed
     for order in permutations(sorted(world.endpoints)):
         world.endpoints = {id_: world.endpoints[id_] for id_ in order}
-        part = desired_parts(world.view())[BLUE]
+        part = desired_state_by_network(world.view())[BLUE]
         assert (part.kernel, part.omitted, part.disputed) == (
             expected.kernel,
             expected.omitted,
@@ -360,10 +366,10 @@ def test_address_conflict_winner_is_independent_of_arrival_order():
 
 def test_virtual_ips_are_allowed_on_every_port_and_disable_arp_suppression():
     world = blue_on_two_hosts()
-    plain = desired_parts(world.view())[BLUE].kernel
+    plain = desired_state_by_network(world.view())[BLUE].kernel
     options = {"vip": "10.1.0.240,fd00::f0"}
     world.networks[BLUE] = msgspec.structs.replace(world.networks[BLUE], options=options, broadcast=True)
-    kernel = desired_parts(world.view())[BLUE].kernel
+    kernel = desired_state_by_network(world.view())[BLUE].kernel
     port = ("mh" + id_of("web").hex()[:8]).encode()
     more = {
         element("ips4", port, names.endpoint_mac(id_of("web")) + b"\x08\x00", ip4("10.1.0.240")),
@@ -395,7 +401,7 @@ def test_dual_stack_network_has_egress_in_both_families():
 def test_lan_bridge_is_a_single_device_with_no_fixed_mtu():
     view = replace(World().view(), bridges={LAN: Bridge("br0", b"\2abcde")})
     link = Link("br0", "bridge", f"meshd:c1c2c3c4:{'33' * 16}:lan", 0, mac=b"\2abcde")
-    assert desired_parts(view)[LAN].kernel == Kernel(links={"br0": link})
+    assert desired_state_by_network(view)[LAN].kernel == Kernel(links={"br0": link})
 
 
 @pytest.mark.parametrize(
@@ -420,7 +426,7 @@ def with_the_host(network, *ips):
 
 
 def test_host_access_on_an_overlay_uses_a_dedicated_veth_pair():
-    kernel = desired(with_the_host(DUAL, "10.1.0.3", OWN_V6).view())
+    kernel = desired_kernel_state(with_the_host(DUAL, "10.1.0.3", OWN_V6).view())
     own, bridge, port = "mox11111111", "mo11111111", names.veth(id_of("own"))
     assert kernel.links[own] == Link(
         own, "veth", names.alias(MARK, BLUE), 1450, OWN_MAC, peer=port, narrow=True
@@ -442,7 +448,7 @@ def test_host_access_on_an_overlay_uses_a_dedicated_veth_pair():
 
 def test_host_access_on_macvlan_adds_a_route_to_each_local_endpoint():
     world = with_the_host(replace(DUAL, driver="macvlan", options={"mode": "vepa"}), "10.1.0.3")
-    part, shim, source = desired_parts(world.view())[BLUE], "ms11111111", ip4("10.1.0.3")
+    part, shim, source = desired_state_by_network(world.view())[BLUE], "ms11111111", ip4("10.1.0.3")
     link = Link(
         shim, "macvlan", names.alias(MARK, BLUE), 1450, OWN_MAC, narrow=True, parent="eth1", mode="vepa"
     )
@@ -456,7 +462,7 @@ def test_unknown_network_gets_firewall_elements_only_for_local_containers():
     world.networks.clear()
     world.endpoint("far", RED, B, "10.2.0.2")
     world.endpoint("job", BLUE, A, "10.1.0.5")
-    parts = desired_parts(world.view())
+    parts = desired_state_by_network(world.view())
     assert {of for of in parts[BLUE].kernel.elements if of.set == "ports"} == {
         element("ports", names.veth(id_of(name)).encode()) for name in ("web", "job")
     }
@@ -466,7 +472,11 @@ def test_unknown_network_gets_firewall_elements_only_for_local_containers():
 def test_network_without_a_default_route_keeps_gateway_and_dns_addresses():
     world = blue_on_two_hosts()
     world.networks[BLUE] = replace(DUAL, options={"default-route": "no"})
-    kernel, v4, v6 = desired(world.view()), ip4("169.254.53.53"), bytes.fromhex("fd53" + "00" * 13 + "53")
+    kernel, v4, v6 = (
+        desired_kernel_state(world.view()),
+        ip4("169.254.53.53"),
+        bytes.fromhex("fd53" + "00" * 13 + "53"),
+    )
     assert {addr.ip: addr.prefix for addr in kernel.addrs} == {
         ip4("10.1.0.1"): 20,
         v4: 32,
@@ -483,12 +493,12 @@ def test_macvlan_network_does_not_displace_bridges_or_the_firewall():
     world = World()
     world.networks[RED] = replace(OVERLAY, driver="macvlan")
     job = world.endpoint("job", RED, A, "10.1.0.2")
-    whole = desired(
+    whole = desired_kernel_state(
         replace(world.view(), bridges={LAN: Bridge("br0", OWN_MAC), BLUE: Bridge("br1", OWN_MAC)})
     )
     assert whole.links.keys() == {names.veth(job), "br0", "br1"}
     world.networks[LAN] = BRIDGE
-    assert desired(world.view()).firewall
+    assert desired_kernel_state(world.view()).firewall
 
 
 @pytest.mark.parametrize(
@@ -500,17 +510,17 @@ def test_macvlan_network_does_not_displace_bridges_or_the_firewall():
 )
 def test_host_access_device_gets_ipv6_addresses_and_routes(driver, route):
     network = replace(DUAL, driver=driver, subnets=(*DUAL.subnets, Subnet("fd01::/64", "")))
-    kernel = desired(with_the_host(network, "10.1.0.3", OWN_V6).view())
+    kernel = desired_kernel_state(with_the_host(network, "10.1.0.3", OWN_V6).view())
     assert [each for each in kernel.routes if len(each.ip) == 16] == [route]
     assert Addr(route.dev, OWN_V6, route.prefix or 128) in kernel.addrs
 
 
 def test_firewall_combines_network_and_endpoint_allow_options():
     world, web = blue_on_two_hosts(), id_of("web")
-    before = desired(world.view()).elements.keys()
+    before = desired_kernel_state(world.view()).elements.keys()
     world.networks[BLUE] = replace(OVERLAY, options={"allow": "router-advertisements"})
     world.attachments[web] = replace(world.attachments[web], allow=("dhcp-server", "forwarding"))
-    assert {of.set for of in desired(world.view()).elements.keys() - before} == {
+    assert {of.set for of in desired_kernel_state(world.view()).elements.keys() - before} == {
         "advertising",
         "dhcp",
         "forwarding",
@@ -518,7 +528,7 @@ def test_firewall_combines_network_and_endpoint_allow_options():
 
 
 def test_vxlan_devices_and_firewall_use_the_configured_ports():
-    kernel = desired(replace(blue_on_two_hosts().view(), vxlan_port=8472, gossip_port=7000))
+    kernel = desired_kernel_state(replace(blue_on_two_hosts().view(), vxlan_port=8472, gossip_port=7000))
     assert kernel.links["mv11111111"].vxlan.port == 8472
     assert "udp dport 8472 goto m_vxlan" in kernel.firewall
     assert "tcp dport { 7000, 7947 }" in kernel.firewall
@@ -527,7 +537,7 @@ def test_vxlan_devices_and_firewall_use_the_configured_ports():
 def test_long_failed_host_stays_in_the_firewall_member_set():
     world = blue_on_two_hosts()
     world.aged = {B}
-    assert element("members4", ip4("192.0.2.2")) in desired(world.view()).elements
+    assert element("members4", ip4("192.0.2.2")) in desired_kernel_state(world.view()).elements
 
 
 def test_bridge_network_and_network_without_a_default_route_have_egress():
@@ -541,7 +551,7 @@ def test_bridge_network_and_network_without_a_default_route_have_egress():
 def test_option_set_to_its_default_leaves_the_desired_state_unchanged(options):
     plain, said = blue_on_two_hosts(), blue_on_two_hosts()
     plain.networks[BLUE], said.networks[BLUE] = BRIDGE, replace(BRIDGE, options=options)
-    assert desired(said.view()) == desired(plain.view())
+    assert desired_kernel_state(said.view()) == desired_kernel_state(plain.view())
 
 
 @pytest.mark.parametrize(
@@ -550,6 +560,6 @@ def test_option_set_to_its_default_leaves_the_desired_state_unchanged(options):
 def test_vxlan_ports_are_locked_and_only_overlays_have_neighbour_entries(network):
     world = blue_on_two_hosts()
     world.networks[BLUE] = network
-    kernel = desired(world.view())
+    kernel = desired_kernel_state(world.view())
     assert all(link.port.locked and not link.port.learning for link in kernel.links.values() if link.vxlan)
     assert bool(kernel.neigh) == (network is not BRIDGE)

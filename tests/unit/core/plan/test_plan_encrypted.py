@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan import tunnel
-from meshd.core.plan.desired import desired, desired_parts
+from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import BROADCAST, FdbKey
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, blue_on_two_hosts, facts, ip4
@@ -24,25 +24,25 @@ def world(**more):
 def test_encrypted_network_uses_wireguard_addresses_as_vteps(vtep):
     made = world()
     made.hosts[B] = facts(vtep)
-    kernel = desired_parts(made.view())[BLUE].kernel
+    kernel = desired_state_by_network(made.view())[BLUE].kernel
     assert kernel.links["mv11111111"].vxlan.local == HERE
     assert {target.dst for target in kernel.fdb.values()} == {None, THERE}
 
 
 def test_encrypted_network_floods_broadcasts_through_wireguard():
-    kernel = desired_parts(world(broadcast=True).view())[BLUE].kernel
+    kernel = desired_state_by_network(world(broadcast=True).view())[BLUE].kernel
     assert kernel.fdb[FdbKey("mv11111111", BROADCAST, "self", THERE)].dst == THERE
     assert ip4("192.0.2.2") not in {target.dst for target in kernel.fdb.values()}
 
 
 def test_encrypted_vni_is_in_the_firewalls_wireguard_only_set():
     number = (5001).to_bytes(3, "big")
-    assert element("encrypted", number) in desired(world().view()).elements
-    assert element("encrypted", number) not in desired(blue_on_two_hosts().view()).elements
+    assert element("encrypted", number) in desired_kernel_state(world().view()).elements
+    assert element("encrypted", number) not in desired_kernel_state(blue_on_two_hosts().view()).elements
 
 
 def test_internal_encrypted_network_gets_both_firewall_restrictions():
-    assert {of.set for of in desired(world(internal=True).view()).elements} >= {
+    assert {of.set for of in desired_kernel_state(world(internal=True).view()).elements} >= {
         "internal",
         "vnis",
         "encrypted",
@@ -52,12 +52,14 @@ def test_internal_encrypted_network_gets_both_firewall_restrictions():
 def test_no_neighbour_entry_points_to_a_long_failed_host_or_a_clone():
     aged, clone = world(), world()
     aged.aged, clone.hosts[B] = {B}, clone.hosts[A]
-    assert desired(aged.view()).neigh == desired(clone.view()).neigh == {}
+    assert desired_kernel_state(aged.view()).neigh == desired_kernel_state(clone.view()).neigh == {}
 
 
 def test_encrypted_subnets_are_routed_in_the_local_table_unless_internal():
     def pinned(made):
-        return {(r.dev, r.ip) for r in desired(made.view()).routes if r.table == tunnel.LOCAL_TABLE}
+        return {
+            (r.dev, r.ip) for r in desired_kernel_state(made.view()).routes if r.table == tunnel.LOCAL_TABLE
+        }
 
     assert pinned(world()) == {
         ("mo11111111", ip_network(s.cidr).network_address.packed) for s in OVERLAY.subnets

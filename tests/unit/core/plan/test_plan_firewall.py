@@ -9,7 +9,7 @@ import pytest
 from meshd.core.plan import elements, firewall, names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.model import Network, Subnet
 from tests.plan_world import BLUE, BRIDGE, HOSTS, LAN, A, B, blue_on_two_hosts, facts, id_of, ip4
 
@@ -42,11 +42,11 @@ def in_a_namespace(*commands, stdin):
 
 def test_firewall_rules_depend_only_on_the_gossip_and_vxlan_ports():
     world = blue_on_two_hosts()
-    few = desired(world.view()).firewall
+    few = desired_kernel_state(world.view()).firewall
     for n in range(3, 60):
         world.endpoint(f"e{n}", BLUE, A, f"10.1.0.{n}")
     world.networks[LAN] = BRIDGE
-    assert desired(world.view()).firewall == few == table()
+    assert desired_kernel_state(world.view()).firewall == few == table()
     assert "udp dport { 4789, 7000 } iifname @m_bridges drop" in table(gossip=7000)
     assert "tcp dport 7000 iifname @m_bridges drop" in table(gossip=7000)
 
@@ -65,14 +65,14 @@ def test_host_without_networks_has_no_firewall_tables():
     world = blue_on_two_hosts()
     world.networks.clear()
     world.release("web")
-    kernel = desired(world.view())
+    kernel = desired_kernel_state(world.view())
     assert (kernel.firewall, kernel.elements) == ("", {})
 
 
 def test_networks_members_and_endpoints_become_nftables_set_elements():
     host_if = names.veth(id_of("web"))
     mac = names.endpoint_mac(id_of("web")).hex(":")
-    assert said(desired(blue_on_two_hosts().view()).elements) == {
+    assert said(desired_kernel_state(blue_on_two_hosts().view()).elements) == {
         "bridges": ['"mo11111111"'],
         "ways": ['"mo11111111"'],
         "same": ['"mo11111111" . "mo11111111"'],
@@ -89,7 +89,7 @@ def test_an_endpoint_with_v6_may_use_its_own_link_local_address():
     world = blue_on_two_hosts()
     v6 = bytes.fromhex("fd000001000000000000000000000002")
     world.endpoint("web", BLUE, A, "10.1.0.2", v6, mac=bytes.fromhex("02aabbccddee"))
-    found = said(desired(world.view()).elements)
+    found = said(desired_kernel_state(world.view()).elements)
     port = f'"{names.veth(id_of("web"))}"'
     ips = ["0xfd000001000000000000000000000002", "0xfe8000000000000000aabbfffeccddee"]
     assert found["ips6"] == [f"{port} . 0x02aabbccddee86dd . {ip}" for ip in ips]
@@ -109,7 +109,7 @@ def test_device_name_is_extracted_from_a_set_element(name):
 
 def test_ipv6_member_is_in_a_separate_nftables_set():
     world = blue_on_two_hosts(hosts={**HOSTS, B: facts(bytes.fromhex("20010db8000000000000000000000002"))})
-    found = said(desired(world.view()).elements)
+    found = said(desired_kernel_state(world.view()).elements)
     assert (found["members6"], found["members4"]) == (["2001:db8::2"], ["192.0.2.1", "192.0.2.3"])
 
 
@@ -125,13 +125,13 @@ PUBLISHED = {
 
 @pytest.mark.parametrize("text", PUBLISHED)
 def test_published_port_becomes_a_dnat_map_element(text):
-    found = said(desired(published(text).view()).elements)
+    found = said(desired_kernel_state(published(text).view()).elements)
     assert {name: listed for name, listed in found.items() if name[:3] in ("pub", "eve")} == PUBLISHED[text]
 
 
 def test_published_port_maps_to_the_endpoint_address_of_the_same_family():
     world = published("8080:80/tcp", ips=("10.1.0.2", bytes.fromhex("fd000001000000000000000000000002")))
-    found = said(desired(world.view()).elements)
+    found = said(desired_kernel_state(world.view()).elements)
     assert found["everywhere6"] == ["tcp . 8080 : fd00:1::2 . 80"]
     assert found["everywhere4"] == ["tcp . 8080 : 10.1.0.2 . 80"]
 
@@ -139,21 +139,21 @@ def test_published_port_maps_to_the_endpoint_address_of_the_same_family():
 def test_published_port_with_an_unknown_protocol_is_ignored():
     """A daemon that was rolled back did not start."""
     assert (
-        desired(published("9:9/quic", "8080:80/tcp").view()).elements
-        == desired(published("8080:80/tcp").view()).elements
+        desired_kernel_state(published("9:9/quic", "8080:80/tcp").view()).elements
+        == desired_kernel_state(published("8080:80/tcp").view()).elements
     )
 
 
 def test_bridge_has_route_localnet_only_while_a_port_is_published():
-    assert desired(published("8080:80/tcp").view()).links["mo11111111"].localnet
-    assert not desired(published().view()).links["mo11111111"].localnet
+    assert desired_kernel_state(published("8080:80/tcp").view()).links["mo11111111"].localnet
+    assert not desired_kernel_state(published().view()).links["mo11111111"].localnet
 
 
 def test_remote_endpoints_published_port_adds_no_local_dnat():
     world = blue_on_two_hosts()
     id_ = world.endpoint("db", BLUE, B, "10.1.0.66")
     world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=("8080:80/tcp",))
-    assert "everywhere4" not in said(desired(world.view()).elements)
+    assert "everywhere4" not in said(desired_kernel_state(world.view()).elements)
 
 
 ROUTED_V6 = bytes.fromhex("20010db8007700000000000000000002")
@@ -162,9 +162,9 @@ ROUTED_V6 = bytes.fromhex("20010db8007700000000000000000002")
 def test_routed_address_skips_masquerading_and_opens_its_published_ports():
     listed = ("8080:80/tcp", "0.0.0.0:53:53/udp", "[2001:db8::1]:9000:90/udp")
     world = published(*listed, ips=("10.1.0.2", ROUTED_V6))
-    before = desired(world.view()).elements
+    before = desired_kernel_state(world.view()).elements
     world.networks[BLUE] = msgspec.structs.replace(world.networks[BLUE], options={"routed": "ipv6"})
-    after = desired(world.view()).elements
+    after = desired_kernel_state(world.view()).elements
     assert said({of: after[of] for of in after.keys() - before.keys()}) == {
         "routed6": ["2001:db8:77::2"],
         "open6": ["2001:db8:77::2 . tcp . 80"],
@@ -177,10 +177,10 @@ def test_new_endpoint_adds_a_constant_number_of_set_elements(there):
     world = blue_on_two_hosts()
     for n in range(there):
         world.endpoint(f"e{n}", BLUE, A, ip4(f"10.1.{1 + n // 250}.{n % 250}"))
-    before = desired(world.view())
+    before = desired_kernel_state(world.view())
     id_ = world.endpoint("new", BLUE, A, "10.1.0.3")
     world.endpoints[id_] = msgspec.structs.replace(world.endpoints[id_], published=("8080:80/tcp",))
-    after = desired(world.view())
+    after = desired_kernel_state(world.view())
     sort = (PutElement, DelElement, SetFirewall)
     added = [op for op in diff(after, before, deletions=True) if isinstance(op, sort)]
     assert sorted(op.key.set for op in added) == [
@@ -200,7 +200,7 @@ def everything():
     world = published("8080:80/tcp", "[2001:db8::1]:9000:90/udp", ips=("10.1.0.2", bytes(15) + b"\x02"))
     world.networks[LAN] = BRIDGE
     world.networks[BLUE] = msgspec.structs.replace(world.networks[BLUE], options={"routed": "ipv4,ipv6"})
-    return desired(world.view()).elements
+    return desired_kernel_state(world.view()).elements
 
 
 @pytest.mark.namespaces
@@ -265,7 +265,7 @@ def test_only_concatenated_set_keys_are_padded():
 
 def test_port_published_for_one_family_is_open_only_in_that_family():
     world = published("0.0.0.0:53:53/udp", "[::]:64-65:54-55/udp", ips=("10.1.0.2", ROUTED_V6))
-    assert said(firewall.routed_elements(world.endpoints[id_of("web")], {4, 16})) == {
+    assert said(firewall.no_masquerade_elements(world.endpoints[id_of("web")], {4, 16})) == {
         "routed4": ["10.1.0.2"],
         "routed6": ["2001:db8:77::2"],
         "open4": ["10.1.0.2 . udp . 53"],
@@ -274,15 +274,24 @@ def test_port_published_for_one_family_is_open_only_in_that_family():
 
 
 def test_unknown_network_is_firewalled_regardless_of_device_order():
-    links = [*desired(blue_on_two_hosts().view()).links.values()]
+    links = [*desired_kernel_state(blue_on_two_hosts().view()).links.values()]
     for order in (links, links[::-1]):
-        assert said(firewall.closed_elements(order)).keys() == {"bridges", "ways", "same", "internal", "vnis"}
+        assert said(firewall.unknown_network_isolation_elements(order)).keys() == {
+            "bridges",
+            "ways",
+            "same",
+            "internal",
+            "vnis",
+        }
 
 
 def test_a_port_may_use_the_virtual_addresses_of_both_families():
     web = published(ips=("10.1.0.2", ROUTED_V6)).endpoints[id_of("web")]
     vips = ip4("10.1.0.9"), b"\xfd" * 16
-    more = firewall.port_elements("mh1", web, vips).keys() - firewall.port_elements("mh1", web).keys()
+    more = (
+        firewall.allowed_source_elements("mh1", web, vips).keys()
+        - firewall.allowed_source_elements("mh1", web).keys()
+    )
     assert {(of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall.vip_elements(vips)]} == {
         (name + family, vip)
         for name in ("ips", "targets", "vips")
@@ -291,8 +300,8 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
 
 
 def test_set_elements_are_written_in_sorted_order():
-    assert elements.commands(
-        firewall.member_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
+    assert elements.add_element_commands(
+        firewall.member_vtep_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
     ) == ("add element inet t m_members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t m_members6 { :: }\n")
 
 

@@ -8,13 +8,13 @@ import sys
 import pytest
 
 from meshd.core.plan import reserved_numbers
-from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, Claim, Space, priority
+from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, ResourceClaim, ResourceKind, priority
 from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
 
 def units(owner, space, value):
     """Split a mask into its bits, so that each needs an excuse."""
-    values = [1 << n for n in range(32) if value >> n & 1] if space is Space.MARK_BITS else [value]
+    values = [1 << n for n in range(32) if value >> n & 1] if space is ResourceKind.MARK_BITS else [value]
     return {(owner, space, each) for each in values}
 
 
@@ -23,9 +23,9 @@ def overlaps(own, others=()):
     for first, second in (*itertools.combinations(own, 2), *itertools.product(own, others)):
         if first.space is second.space and first.overlaps(second.value):
             shared = second.value
-            if first.space is Space.MARK_BITS:
+            if first.space is ResourceKind.MARK_BITS:
                 shared &= first.value
-            elif first.space is Space.ADDRESS:
+            elif first.space is ResourceKind.ADDRESS:
                 shared = max(first.value, shared, key=lambda each: ipaddress.ip_network(each).prefixlen)
             found |= units(second.owner, first.space, shared)
     return found
@@ -39,17 +39,17 @@ def test_kernel_resources_overlap_with_other_software_only_as_documented():
 @pytest.mark.parametrize(
     ("space", "value", "owners"),
     [
-        (Space.MARK_BITS, 0x2000, {"podman", "CNI portmap", "Cilium"}),
-        (Space.ROUTING_TABLE, range(50_000, 60_000), {"wg-quick"}),
-        (Space.RULE_PRIORITY, 5270, {"Tailscale"}),
-        (Space.LABEL, reserved_numbers.FEED_LABEL, {"meshd"}),
-        (Space.DEVICE, "veth????????", {"Docker"}),
-        (Space.ADDRESS, "100.100.100.100", {"Tailscale"}),
-        (Space.ZONE, 52, set()),
+        (ResourceKind.MARK_BITS, 0x2000, {"podman", "CNI portmap", "Cilium"}),
+        (ResourceKind.ROUTING_TABLE, range(50_000, 60_000), {"wg-quick"}),
+        (ResourceKind.RULE_PRIORITY, 5270, {"Tailscale"}),
+        (ResourceKind.LABEL, reserved_numbers.FEED_LABEL, {"meshd"}),
+        (ResourceKind.DEVICE, "veth????????", {"Docker"}),
+        (ResourceKind.ADDRESS, "100.100.100.100", {"Tailscale"}),
+        (ResourceKind.ZONE, 52, set()),
     ],
 )
 def test_new_overlapping_kernel_resource_is_detected(space, value, owners):
-    found = overlaps([Claim("meshd", space, value, "")], (*ON_HOST, *NEIGHBOURS))
+    found = overlaps([ResourceClaim("meshd", space, value, "")], (*ON_HOST, *NEIGHBOURS))
     assert {owner for owner, *_ in found} == owners
 
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.core.plan import lanroutes
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.ops import DelRoute, PutRoute
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import Route
 from meshd.model import Network, Subnet
 from tests.plan_world import BLUE, A, B, C, World, id_of
@@ -57,14 +57,16 @@ BOTH = {route("10.1.0.3", "192.0.2.2"), route("fd01::3", "2001:db8::2")}
     ],
 )
 def test_a_remote_endpoint_is_routed_to_its_hosts_on_link_address(mode, next_hops, routes):
-    assert desired(cluster(mode, next_hops).view()).routes.keys() == routes
+    assert desired_kernel_state(cluster(mode, next_hops).view()).routes.keys() == routes
 
 
 def test_an_address_that_is_claimed_twice_has_at_most_one_route():
     world = cluster()
     add(world, "rival", C, ("192.0.2.3/24",), "10.1.0.3")
     add(world, "rival of web", C, ("192.0.2.3/24",), "10.1.0.2")
-    assert [each.ip for each in desired(world.view()).routes if len(each.ip) == 4] == [packed("10.1.0.3")]
+    assert [each.ip for each in desired_kernel_state(world.view()).routes if len(each.ip) == 4] == [
+        packed("10.1.0.3")
+    ]
 
 
 @pytest.mark.parametrize("released", ["db", "web"])
@@ -82,6 +84,6 @@ def test_lan_routes_require_both_a_local_and_a_remote_endpoint(released):
 
 
 def test_routing_advice_names_the_route_to_add_or_the_missing_address():
-    v4, v6 = lanroutes.advice("eth1", HERE[:1], map(packed, ("10.1.0.2", "fd01::2")))
+    v4, v6 = lanroutes.lan_routing_advice("eth1", HERE[:1], map(packed, ("10.1.0.2", "fd01::2")))
     assert v4.endswith("ip route add 10.1.0.2 via 192.0.2.1")
     assert "give eth1 an IPv6 address" in v6

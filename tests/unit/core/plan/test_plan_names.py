@@ -74,7 +74,7 @@ def test_device_alias_round_trips_the_cluster_and_network_ids():
 
 def test_nftables_table_name_encodes_a_custom_vxlan_port():
     assert (names.table(VXLAN_PORT), names.table(8472)) == ("meshd", "meshd-8472")
-    assert [names.vxlan_port(names.table(port)) for port in (VXLAN_PORT, 8472)] == [VXLAN_PORT, 8472]
+    assert [names.vxlan_port_of_table(names.table(port)) for port in (VXLAN_PORT, 8472)] == [VXLAN_PORT, 8472]
 
 
 def test_only_this_clusters_container_device_alias_yields_an_endpoint_id():

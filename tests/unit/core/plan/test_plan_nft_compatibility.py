@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import meshd
-from meshd.core.plan.elements import FIELDS, SetSpec, declarations, portable
+from meshd.core.plan.elements import FIELDS, SetSpec, rewrite_for_older_nft, set_declarations
 from meshd.features.policy.nftables.chains import CHAINS
 
 ROOT = Path(meshd.__file__).parents[1]
@@ -18,14 +18,14 @@ HARMFUL = re.compile(rf"\bv?map\s*\{{|\btype ({TYPES})(\s*[;:}}\n]|[\w .]+ : \w+
 @pytest.mark.parametrize("field", FIELDS)
 def test_single_field_nftables_set_is_declared_with_typeof(field):
     for sides in ([(field,)], [(field,), ("mark", "mark")], [("mark", "mark"), (field,)]):
-        (text,) = declarations("inet", {"s": SetSpec("inet", *sides)})
-        expressions = re.split(" [.:] ", re.search("typeof (.*)", portable(text))[1])
+        (text,) = set_declarations("inet", {"s": SetSpec("inet", *sides)})
+        expressions = re.split(" [.:] ", re.search("typeof (.*)", rewrite_for_older_nft(text))[1])
         assert not [each for each in expressions if each.isidentifier() and each in FIELDS]
 
 
 def test_inline_set_declarations_are_rewritten_for_older_nft():
     assert HARMFUL.search(CHAINS["bridge"])
-    assert not HARMFUL.search(portable(CHAINS["bridge"]))
+    assert not HARMFUL.search(rewrite_for_older_nft(CHAINS["bridge"]))
 
 
 def test_no_source_file_uses_set_syntax_that_crashes_older_nft():

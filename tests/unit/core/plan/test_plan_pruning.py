@@ -6,8 +6,8 @@ import pytest
 
 from meshd.core.plan.elements import SETS, SetSpec
 from meshd.core.plan.firewall import render
-from meshd.core.plan.host.transit import Guard
-from meshd.core.plan.pruning import Pruner, filled
+from meshd.core.plan.host.transit import ForwardingGuardTable
+from meshd.core.plan.pruning import Pruner, nonempty_set_condition
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.dns.redirect import Redirect
 
@@ -15,7 +15,7 @@ SOME = SetSpec("inet", ("ifname",), optional=True)
 EXAMPLE = {"some": SOME, "seen": SOME._replace(learned=True)}
 SCRIPTS = {
     "main": (render(gossip_port=7947, vxlan_port=4789), SETS),
-    **{each.name: (each.text("t"), each.sets) for each in (Redirect(), Guard())},
+    **{each.name: (each.text("t"), each.sets) for each in (Redirect(), ForwardingGuardTable())},
 }
 
 
@@ -56,7 +56,9 @@ def test_no_rule_is_pruned_when_all_features_are_in_use(name):
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_no_rule_has_a_side_effect_before_an_optional_set_lookup(name):
     script, sets = SCRIPTS[name]
-    optional = "|".join(filled(each) for each, spec in sets.items() if spec.optional and not spec.learned)
+    optional = "|".join(
+        nonempty_set_condition(each) for each, spec in sets.items() if spec.optional and not spec.learned
+    )
     for before in re.findall(rf"^([^#\n]*)(?:{optional})\b", script, re.MULTILINE):
         before_statement = re.sub(r"\bset \w+ map $", "", before)
         assert not re.search(r"\b(set|add|update|delete|log|counter|limit|notrack)\b", before_statement)

@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 
 from meshd.config import ARRAY_MAX, PUBLISHED_PORTS_MAX
 from meshd.core.plan import names
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.publish import (
     PUBLISHED_RANGE_MAX,
+    LocalPublishedPorts,
     Publication,
-    Published,
     display_ports,
     merge_adjacent,
     parse_all,
@@ -136,7 +136,7 @@ filed = st.tuples(
 
 @given(st.lists(filed, max_size=20), st.sampled_from(SAID[:-1]))
 def test_port_conflict_index_matches_a_full_scan(steps, wanted):
-    published, plain = Published(), {}
+    published, plain = LocalPublishedPorts(), {}
     for id_, texts in steps:
         published.put(id_, texts)
         plain[id_] = texts
@@ -163,11 +163,11 @@ def test_hairpin_mode_is_enabled_only_with_published_ports():
     world, web = blue_on_two_hosts(), id_of("web")
     for published, back in (((), False), (("80:8080/tcp",), True)):
         world.endpoints[web] = msgspec.structs.replace(world.endpoints[web], published=published)
-        assert desired(world.view()).links[names.veth(web)].port.hairpin == back
+        assert desired_kernel_state(world.view()).links[names.veth(web)].port.hairpin == back
 
 
 def test_port_range_lookup_matches_only_its_ports_and_protocol():
-    published = Published()
+    published = LocalPublishedPorts()
     published.put(b"e", ["30-33:80-83"])
     assert [
         (protocol, port) for protocol in (6, 17) for port in range(70) if [*published.at(protocol, port)]
@@ -194,7 +194,7 @@ def test_adjacent_ports_are_merged_per_address_and_protocol():
     "other", ["0.0.0.0:3:2", "0.0.0.0:2:3", "0.0.0.0:2:2/udp", "[::]:2:2", "192.0.2.1:2:2"]
 )
 def test_port_with_different_offset_address_or_protocol_does_not_extend_a_range(other):
-    assert not Publication.parse(other).follows(Publication.parse("0.0.0.0:1:1"))
+    assert not Publication.parse(other).continues_range(Publication.parse("0.0.0.0:1:1"))
 
 
 def test_up_to_1024_port_mappings_are_stored_unmerged():
@@ -203,7 +203,7 @@ def test_up_to_1024_port_mappings_are_stored_unmerged():
 
 
 def test_range_lookup_finds_every_published_port_until_its_endpoint_is_removed():
-    published, wide = Published(), Publication.parse("1-100:1-100")
+    published, wide = LocalPublishedPorts(), Publication.parse("1-100:1-100")
     published.put(b"e", ["80:1", "81:2"])
     assert [str(one) for _, one in published.clashing(wide)] == ["80:1/tcp", "81:2/tcp"]
     assert [*map(str, published.at(6, 81))] == ["81:2/tcp"]

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan import desired, firewall, lanroutes, tunnel
 from meshd.core.plan.topology import Topology
-from meshd.core.plan.tunnel import ROUTES, PeerState, Steps, TunnelState
+from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelChanges, TunnelState
 from meshd.model import HostFacts, text_ip
 from tests.plan_world import BLUE, MARK, A, B, C, blue_on_two_hosts, ip4
 
@@ -20,7 +20,7 @@ BEHIND_NAT = Topology(True, frozenset({B}), seen_at={B: PUBLIC})
 
 
 def wanted(topology):
-    return tunnel.wanted(A, b"a", 17947, MARK, HOSTS, (), topology)
+    return tunnel.desired_tunnel(A, b"a", 17947, MARK, HOSTS, (), topology)
 
 
 def kernel(want, **b):
@@ -55,7 +55,7 @@ def test_a_relay_accepts_from_each_peer_only_that_peers_address_in_its_prefix():
 @pytest.mark.parametrize("topology", [DIRECT, RELAYED, BEHIND_NAT])
 def test_restarted_daemon_leaves_a_correct_wireguard_device_unchanged(topology):
     want = wanted(topology)
-    assert tunnel.steps(want, kernel(want), None, deletions=True) == Steps()
+    assert tunnel.steps(want, kernel(want), None, deletions=True) == TunnelChanges()
 
 
 def test_wireguard_keeps_the_learned_endpoint_of_a_peer_behind_nat():
@@ -76,7 +76,7 @@ def test_nat_host_applies_a_peers_new_address_unless_wireguard_already_has_it():
 def test_peers_new_address_is_applied_even_if_gossip_preceded_its_record():
     heard = wanted(BEHIND_NAT)
     hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}
-    recorded = tunnel.wanted(A, b"a", 17947, MARK, hosts, (), Topology(True))
+    recorded = tunnel.desired_tunnel(A, b"a", 17947, MARK, hosts, (), Topology(True))
     assert written(recorded, kernel(wanted(DIRECT)), told=heard) == {b"b": PUBLIC}
 
 
@@ -108,19 +108,19 @@ def test_tunnel_address_for_a_former_relay_is_deleted():
 
 def test_peer_behind_nat_gets_no_plain_vxlan_entry_or_firewall_access():
     world = blue_on_two_hosts(hosts=HOSTS)
-    (member,) = firewall.member_elements([HOSTS[B].vtep])
+    (member,) = firewall.member_vtep_elements([HOSTS[B].vtep])
     direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
-    assert member in desired.desired(direct).elements
-    assert HOSTS[B].vtep in {target.dst for target in desired.desired(direct).fdb.values()}
-    assert member not in desired.desired(hidden).elements
-    assert {target.dst for target in desired.desired(hidden).fdb.values()} == {None}
-    assert not desired.desired_parts(hidden)[BLUE].omitted, "status would promise to repair them"
+    assert member in desired.desired_kernel_state(direct).elements
+    assert HOSTS[B].vtep in {target.dst for target in desired.desired_kernel_state(direct).fdb.values()}
+    assert member not in desired.desired_kernel_state(hidden).elements
+    assert {target.dst for target in desired.desired_kernel_state(hidden).fdb.values()} == {None}
+    assert not desired.desired_state_by_network(hidden)[BLUE].omitted, "status would promise to repair them"
 
 
 def test_peer_with_the_same_private_address_is_reachable_on_an_encrypted_network():
     world = blue_on_two_hosts(hosts={**HOSTS, B: replace(HOSTS[B], vtep=HOSTS[A].vtep)})
     world.networks[BLUE] = replace(world.networks[BLUE], options={"encrypted": "yes"})
-    fdb = desired.desired(replace(world.view(), topology=RELAYED)).fdb
+    fdb = desired.desired_kernel_state(replace(world.view(), topology=RELAYED)).fdb
     assert tunnel.address(MARK, B) in {target.dst for target in fdb.values()}
 
 

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan import names, tunnel
-from meshd.core.plan.tunnel import ROUTES, PeerState, Steps, TunnelState
+from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelChanges, TunnelState
 from meshd.model import HostFacts
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
@@ -21,7 +21,7 @@ MORE = {**HOSTS, THIRD: facts("c", 3)}
 
 
 def wanted(hosts=HOSTS, called=()):
-    return tunnel.wanted(ME, b"a" * 32, 17947, MARK, hosts, called)
+    return tunnel.desired_tunnel(ME, b"a" * 32, 17947, MARK, hosts, called)
 
 
 def as_wanted(want, silent_s=5.0, **peer):
@@ -72,7 +72,7 @@ def test_wireguard_mtu_follows_the_underlay_with_a_minimum_of_1280(underlay, mtu
 def test_correct_tunnel_needs_no_changes_and_a_missing_tunnel_is_fully_created():
     want = wanted()
     assert not steps(want, as_wanted(want))
-    assert steps(want, TunnelState()) == Steps(device=True, routes=ROUTES, peers=want.peers)
+    assert steps(want, TunnelState()) == TunnelChanges(device=True, routes=ROUTES, peers=want.peers)
 
 
 def test_roamed_wireguard_endpoint_is_kept_until_the_peer_falls_silent():
@@ -102,8 +102,8 @@ def test_departed_host_is_removed_from_wireguard_immediately():
 
 def test_tunnel_findings_use_iproute2_syntax():
     want = wanted()
-    assert list(tunnel.findings(want, as_wanted(want))) == []
-    told = [f"{one.object} {one.what}" for one in tunnel.findings(want, TunnelState())]
+    assert list(tunnel.diff_findings(want, as_wanted(want))) == []
+    told = [f"{one.object} {one.what}" for one in tunnel.diff_findings(want, TunnelState())]
     assert told == [
         "link dev mwaaaaaaaa",
         "addr fd6d:6573:6864:bad:cafe:aaaa:aaaa:aaaa/128 dev mwaaaaaaaa",
@@ -114,9 +114,9 @@ def test_tunnel_findings_use_iproute2_syntax():
         "rule to fd6d:6573:6864:bad:cafe::/80 lookup local",
         "peer fd6d:6573:6864:bad:cafe:bbbb:bbbb:bbbb dev mwaaaaaaaa",
     ]
-    assert next(tunnel.findings(want, TunnelState())).why == "not in the kernel"
+    assert next(tunnel.diff_findings(want, TunnelState())).why == "not in the kernel"
     down = msgspec.structs.replace(as_wanted(want), device=msgspec.structs.replace(want.device, up=False))
-    assert [one.why for one in tunnel.findings(want, down)] == ["is configured differently"]
+    assert [one.why for one in tunnel.diff_findings(want, down)] == ["is configured differently"]
 
 
 def test_wireguard_device_alias_identifies_the_cluster():
@@ -155,7 +155,10 @@ def test_only_a_desired_peer_is_reported_after_three_silent_minutes(silent_s, ke
 def test_all_silent_misconfigured_and_removed_wireguard_peers_are_listed():
     want = wanted(MORE, called={PEER, THIRD})
     assert tunnel.unanswered(want, as_wanted(want, 999)) == {b"b" * 32, b"c" * 32}
-    assert [one.object for one in tunnel.findings(want, as_wanted(want, keepalive=0))] == ["peer", "peer"]
+    assert [one.object for one in tunnel.diff_findings(want, as_wanted(want, keepalive=0))] == [
+        "peer",
+        "peer",
+    ]
     assert steps(wanted({ME: HOSTS[ME]}), as_wanted(want), want).removed == (b"b" * 32, b"c" * 32)
 
 

@@ -32,7 +32,7 @@ def test_one_repair_leaves_both_stores_with_the_newest_records(left, right, coun
     differing = [
         n for message in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, message)
     ]
-    for stamps in repair.stamp_messages(b, differing, count, 20):
+    for stamps in repair.record_version_messages(b, differing, count, 20):
         send, want = repair.compare(a, stamps)
         back = repair.requested_records(b, Want(keys=tuple(want)))
         for found in send:
@@ -57,7 +57,7 @@ def test_repair_transfers_only_the_differing_record(left, right):
     count = max(a.digests.count, b.digests.count)
     differing = [n for m in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, m)]
     assert len(differing) == 1
-    (stamps,) = repair.stamp_messages(b, differing, count, 1000)
+    (stamps,) = repair.record_version_messages(b, differing, count, 1000)
     send, want = repair.compare(a, stamps)
     assert (send, want) == ([], [item(7, 9).key])
 
@@ -66,7 +66,7 @@ def test_tombstone_is_sent_to_a_host_that_never_had_the_record():
     knows, new = filled({1: 1}), filled({1: 1})
     ended = Item(Kind.NETWORK, b"n" * 16, Version(0, 1, b"w"), Removed("blue"), dead=True)
     knows.merge(ended)
-    (stamps,) = repair.stamp_messages(new, [0], 1, 20)
+    (stamps,) = repair.record_version_messages(new, [0], 1, 20)
     assert repair.compare(knows, stamps) == ([ended], [])
 
 
@@ -122,7 +122,7 @@ def test_equal_stores_match_across_several_digest_messages():
 )
 def test_version_list_message_holds_whole_buckets_within_its_limits(sizes, pages):
     store = filled({16 * bucket + n: 1 for bucket, size in enumerate(sizes) for n in range(size)})
-    messages = repair.stamp_messages(store, range(len(sizes)), 16, 3)
+    messages = repair.record_version_messages(store, range(len(sizes)), 16, 3)
     assert [(each.buckets, len(each.stamps)) for each in messages] == pages
 
 
@@ -142,14 +142,14 @@ def test_repair_ignores_duplicate_buckets_invalid_buckets_and_unknown_keys():
 def test_repair_detects_versions_that_differ_only_in_counter_or_writer(version):
     old, new = filled({1: 1}), filled({})
     new.merge(later := Item(Kind.MEMBER, item(1, 1).id, version, item(1, 1).body))
-    assert repair.compare(old, *repair.stamp_messages(new, [0], 1, 20)) == ([], [later.key])
-    assert repair.compare(new, *repair.stamp_messages(old, [0], 1, 20)) == ([later], [])
+    assert repair.compare(old, *repair.record_version_messages(new, [0], 1, 20)) == ([], [later.key])
+    assert repair.compare(new, *repair.record_version_messages(old, [0], 1, 20)) == ([later], [])
     assert old.merge(later)
 
 
 def test_repair_transfers_a_tombstone_that_shares_its_id_with_another_record_kind():
     knows, new = filled({1: 1}), filled({1: 1})
     knows.merge(ended := Item(Kind.NETWORK, item(1, 1).id, Version(0, 1, b"w"), Removed("blue"), dead=True))
-    assert repair.compare(knows, *repair.stamp_messages(new, [0], 1, 20)) == ([ended], [])
-    assert repair.compare(new, *repair.stamp_messages(knows, [0], 1, 20)) == ([], [ended.key])
+    assert repair.compare(knows, *repair.record_version_messages(new, [0], 1, 20)) == ([ended], [])
+    assert repair.compare(new, *repair.record_version_messages(knows, [0], 1, 20)) == ([], [ended.key])
     assert repair.requested_records(knows, Want((ended.key,))) == [ended]

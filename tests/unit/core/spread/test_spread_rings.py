@@ -4,13 +4,13 @@ from random import Random
 
 import pytest
 
-from meshd.core.spread.rings import RANDOM_NEIGHBOURS, RINGS, Rings
+from meshd.core.spread.rings import RANDOM_NEIGHBOURS, RINGS, GossipRings
 
 HOSTS = [Random(n).randbytes(16) for n in range(64)]
 
 
 def rings_of(me, hosts):
-    rings = Rings(me)
+    rings = GossipRings(me)
     for host in hosts:
         rings.add(host)
     return rings

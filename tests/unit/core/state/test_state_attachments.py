@@ -56,7 +56,9 @@ def test_attachment_index_matches_a_full_scan_after_random_changes(steps):
         else:
             assert not found.in_same_namespace(one)
     for owner in OWNERS[1:]:
-        assert sorted(found.of_owner(owner)) == sorted(i for i, a in plain.items() if a.owner == owner)
+        assert sorted(found.by_runtime_owner(owner)) == sorted(
+            i for i, a in plain.items() if a.owner == owner
+        )
     for parent in ("", "eth0", "eth1"):
         there = [id_ for id_, a in plain.items() if a.parent == parent and a.host_if == a.peer_if]
         assert sorted(found.on_parent(parent)) == sorted(there)

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.state.checkresults import Result, keep_only, result, with_results
+from meshd.core.state.checkresults import Result, keep_results_for, result, with_results
 from meshd.model import Endpoint
 
 BLANK = Endpoint(b"n" * 16, b"h" * 16, "web1", 0, (), bytes(6), "eth0")
@@ -18,8 +18,8 @@ def test_health_results_round_trip_per_family_and_older_releases_see_the_first(r
     assert (result(endpoint, "web", 4), result(endpoint, "web", 6)) == results
     assert ("web" in endpoint.passing) == (results[0] is Result.PASSING)
     assert ("web" in endpoint.failing) == (results[0] is Result.FAILING)
-    assert keep_only({"db"}, endpoint) == keep_only({"db"}, before) != BLANK
-    assert keep_only((), endpoint) == BLANK
+    assert keep_results_for({"db"}, endpoint) == keep_results_for({"db"}, before) != BLANK
+    assert keep_results_for((), endpoint) == BLANK
 
 
 @pytest.mark.parametrize(("field", "expected"), [("passing", Result.PASSING), ("failing", Result.FAILING)])

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.core.state.pathcheck import mismatches
+from meshd.core.state.pathcheck import find_mtu_mismatches
 from meshd.model import HostFacts, Network, Subnet
 
 A, B, C = (letter * 16 for letter in (b"a", b"b", b"c"))
@@ -31,7 +31,9 @@ def check(
     hosts = {id_: HostFacts(NAMES[id_], vtep, 4789, mtu) for id_, mtu in zip((A, B, C), mtus, strict=True)}
     measured = {id_: mtu for id_, mtu in zip((B, C), paths, strict=True) if mtu}
     by_id = {n.name.encode() * 4: n for n in networks}
-    return mismatches(A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole, indirect=far)
+    return find_mtu_mismatches(
+        A, alive, hosts, by_id, measured, NAMES.__getitem__, drop_fragments=whole, indirect=far
+    )
 
 
 def test_sufficient_or_unknown_path_mtu_is_not_reported():
@@ -132,7 +134,7 @@ def test_mtu_check_ignores_hosts_that_are_not_alive():
 def test_mtu_mismatch_report_truncates_a_long_host_list():
     ids = [bytes([n]) * 16 for n in range(20)]
     hosts = {id_: HostFacts(f"h{n:02}", bytes(4), 1, 9000 if n else 1500) for n, id_ in enumerate(ids)}
-    (found,) = mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
+    (found,) = find_mtu_mismatches(ids[0], ids, hosts, {}, {}, lambda id_: hosts[id_].name)
     assert found.text.endswith("h05 9000 and 14 more hosts also differ; set the same MTU on all hosts")
 
 
@@ -140,7 +142,9 @@ def test_unknown_underlay_mtu_is_not_compared():
     assert check(mtus=(0, 1500, 9000)) == []
     for known in (A, B):
         assert (
-            mismatches(A, (A, B), {known: HostFacts("h", bytes(4), 1, 1500)}, {b"n": BLUE}, {}, NAMES.get)
+            find_mtu_mismatches(
+                A, (A, B), {known: HostFacts("h", bytes(4), 1, 1500)}, {b"n": BLUE}, {}, NAMES.get
+            )
             == []
         )
 

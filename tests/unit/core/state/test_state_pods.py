@@ -31,19 +31,23 @@ def test_non_pod_endpoint_has_no_kubernetes_namespace(name):
     ],
 )
 def test_short_pod_name_resolves_only_in_the_clients_namespace(name, namespace, expected):
-    assert pods.candidates(name, namespace) == expected
+    assert pods.candidate_endpoint_names(name, namespace) == expected
 
 
 @given(PODS, NAMESPACES)
 def test_pod_name_of_any_length_resolves_in_full_and_truncated_form(pod, namespace):
     name = pods.full_name(pod, namespace)
     assert len(name) <= pods.NAME_MAX_CHARS
-    assert pods.candidates(f"{pod}.{namespace}.pod", "") == pods.candidates(name, "") == (name,)
+    assert (
+        pods.candidate_endpoint_names(f"{pod}.{namespace}.pod", "")
+        == pods.candidate_endpoint_names(name, "")
+        == (name,)
+    )
 
 
 def test_long_pod_names_stay_distinct_after_truncation():
     names = {pods.full_name("p" * 80 + pod, "n" * 60 + space) for pod in "ab" for space in "ab"}
     assert len(names) == 4
     neighbour = pods.full_name("client", "n" * 60 + "a")
-    found = pods.candidates("p" * 80 + "b", pods.namespace_of(neighbour))
+    found = pods.candidate_endpoint_names("p" * 80 + "b", pods.namespace_of(neighbour))
     assert found[0] == pods.full_name("p" * 80 + "b", "n" * 60 + "a")

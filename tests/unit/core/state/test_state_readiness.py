@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.core.state import checkresults, readiness
 from meshd.core.state.checkresults import Result
-from meshd.core.state.readiness import Flows, Reach, Silence
+from meshd.core.state.readiness import Flows, ProbeSilenceLevel, RemoteReachability
 from meshd.model import Endpoint, Network, Service
 
 NET, A, B, C = (letter * 16 for letter in (b"n", b"a", b"b", b"c"))
@@ -30,7 +30,7 @@ def endpoint(number, host=A, results=(PASSING, PASSING), **fields):
 
 def decide(*endpoints, service=WEB, network=PLAIN, **reach):
     pairs = [(each.name.encode(), each) for each in endpoints]
-    return readiness.backends(service, network, pairs, Reach(**reach))
+    return readiness.evaluate_backends(service, network, pairs, RemoteReachability(**reach))
 
 
 def used(backends, version=4):
@@ -58,7 +58,7 @@ def test_unready_backends_are_used_as_fallback_in_order_of_likely_health():
 
 
 def test_responding_backend_is_preferred_when_all_backend_hosts_have_failed():
-    found = decide(endpoint(1, B), endpoint(2, C), failed={B, C}, silent={b"e1": Silence.BRIEF})
+    found = decide(endpoint(1, B), endpoint(2, C), failed={B, C}, silent={b"e1": ProbeSilenceLevel.BRIEF})
     assert used(found) == ["e2"]
 
 
@@ -73,7 +73,7 @@ def test_each_ip_version_uses_the_backends_that_pass_its_health_check():
     )
     assert (used(found, 4), used(found, 6)) == (["e1", "e2"], ["e1", "e3"])
     assert (found[1].state, found[1].reason) == ("ready", "over IPv6, it fails the service's health check")
-    assert [found[1].flows_at(ip) for ip in ips(2)] == [Flows.KEEP, Flows.MOVE]
+    assert [found[1].existing_flow_action(ip) for ip in ips(2)] == [Flows.KEEP, Flows.MOVE]
 
 
 def test_fallback_backend_serves_only_the_ip_version_without_a_ready_backend():
@@ -95,13 +95,18 @@ def test_backend_healthy_only_in_an_unused_ip_version_is_not_ready():
         ({}, {"failed": {B}}, Flows.KEEP, Flows.KEEP),
         ({"draining": True}, {"failed": {B}}, Flows.MOVE, Flows.KEEP),
         ({}, {"stopped": {B}}, Flows.KEEP, Flows.KEEP),
-        ({}, {"stopped": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
-        ({}, {"stopped": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
-        ({}, {"failed": {B}, "silent": {b"e1": Silence.BRIEF}}, Flows.MOVE, Flows.KEEP),
-        ({}, {"failed": {B}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": ProbeSilenceLevel.BRIEF}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"stopped": {B}, "silent": {b"e1": ProbeSilenceLevel.LASTING}}, Flows.RESET, Flows.KEEP),
+        ({}, {"failed": {B}, "silent": {b"e1": ProbeSilenceLevel.BRIEF}}, Flows.MOVE, Flows.KEEP),
+        ({}, {"failed": {B}, "silent": {b"e1": ProbeSilenceLevel.LASTING}}, Flows.RESET, Flows.KEEP),
         ({}, {"broken": {(B, False)}}, Flows.MOVE, Flows.KEEP),
-        ({}, {"broken": {(B, False)}, "silent": {b"e1": Silence.LASTING}}, Flows.RESET, Flows.KEEP),
-        ({}, {"silent": {b"e1": Silence.LASTING}}, Flows.KEEP, Flows.KEEP),  # its host has just returned
+        ({}, {"broken": {(B, False)}, "silent": {b"e1": ProbeSilenceLevel.LASTING}}, Flows.RESET, Flows.KEEP),
+        (
+            {},
+            {"silent": {b"e1": ProbeSilenceLevel.LASTING}},
+            Flows.KEEP,
+            Flows.KEEP,
+        ),  # its host has just returned
         ({"link": "down"}, {}, Flows.RESET, Flows.MOVE),
         ({"link": "gone"}, {}, Flows.RESET, Flows.RESET),
         ({"link": "gone", "draining": True}, {}, Flows.RESET, Flows.RESET),
@@ -109,14 +114,14 @@ def test_backend_healthy_only_in_an_unused_ip_version_is_not_ready():
 )
 def test_open_connections_are_reset_only_if_the_backend_is_gone(fields, reach, beside_a_ready_one, alone):
     backend = endpoint(1, B, **fields)
-    assert decide(backend, endpoint(2), **reach)[0].flows_at(backend.ips[0]) == beside_a_ready_one
-    assert decide(backend, **reach)[0].flows_at(backend.ips[0]) == alone
+    assert decide(backend, endpoint(2), **reach)[0].existing_flow_action(backend.ips[0]) == beside_a_ready_one
+    assert decide(backend, **reach)[0].existing_flow_action(backend.ips[0]) == alone
 
 
 def test_dns_prefers_reachable_replicas_and_omits_those_without_an_interface():
     left = [endpoint(1), endpoint(2, C), endpoint(3, link="down"), endpoint(4, B), endpoint(5, link="gone")]
-    reach = Reach(failed={B}, broken={(C, False)})
+    reach = RemoteReachability(failed={B}, broken={(C, False)})
     for _ in range(4):
-        assert readiness.replicas(left, {NET: PLAIN}, reach) == left[:1]
+        assert readiness.select_dns_replicas(left, {NET: PLAIN}, reach) == left[:1]
         del left[0]
-    assert readiness.replicas(left, {NET: PLAIN}, reach) == []
+    assert readiness.select_dns_replicas(left, {NET: PLAIN}, reach) == []

@@ -51,8 +51,8 @@ class Driven:
 
     def drain(self):
         self.sends += self.swim.take_sends()
-        self.flood += self.swim.take_flood()
-        self.items += self.swim.take_items()
+        self.flood += self.swim.take_broadcast_messages()
+        self.items += self.swim.take_member_records()
         self.events += self.swim.take_events()
 
     def receive(self, n, message):

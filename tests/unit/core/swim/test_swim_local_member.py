@@ -6,7 +6,7 @@ from swim_net import DIGEST, EPOCH, Driven, claim, facts, host_id
 
 from meshd.config import INCARNATION_MAX
 from meshd.core.swim.events import Cloned, SelfAccused, WildClaim
-from meshd.core.swim.local_member import CLONE_REFUTE_S, LEAP, NEWCOMER_S, ClaimResult, OwnClaim
+from meshd.core.swim.local_member import CLONE_REFUTE_S, LEAP, NEWCOMER_S, ClaimResult, OwnMemberRecord
 from meshd.messages import Ack, Ping, Suspect, View
 from meshd.model import Address, Rank
 
@@ -261,9 +261,9 @@ def test_leaving_host_announces_its_leave_and_then_sends_nothing():
     assert not (host.events)
 
 
-@pytest.mark.parametrize("judge", [OwnClaim.accused_at, OwnClaim.known_at])
+@pytest.mark.parametrize("judge", [OwnMemberRecord.evaluate_accusation, OwnMemberRecord.evaluate_alive_claim])
 def test_departed_host_does_not_refute_claims_about_itself(judge):
-    own = OwnClaim(host_id(ME), facts(ME), EPOCH)
+    own = OwnMemberRecord(host_id(ME), facts(ME), EPOCH)
     own.leave()
     assert (judge(own, EPOCH + 1, 100.0), own.item) == (ClaimResult.STALE, claim(ME, EPOCH, Rank.LEFT))
 
@@ -278,7 +278,7 @@ def test_member_list_reflects_every_change_to_the_local_member():
         (lambda: swim.leave(100.0), EPOCH + 9),
     ):
         change()
-        (item,), listed = swim.take_items(), swim.members[host_id(ME)]
+        (item,), listed = swim.take_member_records(), swim.members[host_id(ME)]
         assert (listed.incarnation, listed.version, listed.facts) == (incarnation, item.version, item.body)
     assert swim.health.score == 0
 

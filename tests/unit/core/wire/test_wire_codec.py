@@ -17,7 +17,7 @@ from meshd.core.wire.codec import (
     encode_news,
     encode_probe,
     is_probe,
-    join,
+    join_messages,
 )
 from meshd.core.wire.errors import REASONS, WireError
 from meshd.core.wire.pack import MESSAGE_DEPTH
@@ -98,7 +98,7 @@ def test_every_message_type_round_trips_through_the_codec(shape):
     @settings(max_examples=settings.default.max_examples // 3)  # most types have two or three plain fields
     @given(MESSAGES_OF[shape])
     def check(message):
-        assert decode_messages(join([encode_message(message)])) == [message]
+        assert decode_messages(join_messages([encode_message(message)])) == [message]
 
     check()
 
@@ -117,7 +117,7 @@ def test_mtu_probe_has_exactly_the_requested_size(nonce, size):
 @given(st.lists(MESSAGES, max_size=20))
 def test_joined_messages_decode_in_their_original_order(messages):
     parts = [encode_message(message) for message in messages]
-    joined = join(parts)
+    joined = join_messages(parts)
     assert decode_messages(joined) == messages
     assert len(joined) == (1 if len(parts) < 16 else 3) + sum(map(len, parts))
 
@@ -134,7 +134,7 @@ def test_host_local_record_decodes_from_disk_but_not_from_the_wire(item):
     with pytest.raises(WireError) as caught:
         decode_item(encode_item(item))
     assert caught.value.reason == "local-kind"
-    assert reason_of(join([encode_news([encode_item(item)])])) == "local-kind"
+    assert reason_of(join_messages([encode_news([encode_item(item)])])) == "local-kind"
 
 
 @given(st.lists(GOSSIPED_ITEMS, max_size=20))
@@ -143,7 +143,7 @@ def test_update_built_from_pre_encoded_records_has_identical_bytes(items):
 
 
 def test_messages_and_records_have_the_documented_layout():
-    assert msgpack.unpackb(join([encode_message(Ping(7, A, View(5, 1)))])) == [[1, 7, A, [5, 1]]]
+    assert msgpack.unpackb(join_messages([encode_message(Ping(7, A, View(5, 1)))])) == [[1, 7, A, [5, 1]]]
     assert msgpack.unpackb(encode_message(BlockAnswer(5, (), "no space"))) == [14, 5, [], "no space"]
     assert raw_item(ENDPOINT) == [
         4, A, 1, 2, B, False, A, 9,
@@ -163,9 +163,9 @@ def test_fast_ping_and_ack_encoding_matches_msgpack(shape, tag, number):
 
 def test_encoding_more_messages_or_records_than_the_limit_fails():
     done = encode_message(Done())
-    assert decode_messages(join([done] * ARRAY_MAX)) == [Done()] * ARRAY_MAX
+    assert decode_messages(join_messages([done] * ARRAY_MAX)) == [Done()] * ARRAY_MAX
     with pytest.raises(ValueError):
-        join([done] * (ARRAY_MAX + 1))
+        join_messages([done] * (ARRAY_MAX + 1))
     with pytest.raises(ValueError):
         encode_news([encode_item(MEMBER)] * (MAX_ITEMS_PER_MESSAGE + 1))
 
@@ -191,8 +191,8 @@ def test_record_of_unknown_kind_is_re_encoded_unchanged():
     (news,) = decode_messages(data)
     assert news.items[1] == MEMBER
     assert (news.items[0].kind, news.items[0].version) == (31, MEMBER.version)
-    assert join([encode_message(news)]) == data
-    assert join([encode_news([encode_item(item) for item in news.items])]) == data
+    assert join_messages([encode_message(news)]) == data
+    assert join_messages([encode_news([encode_item(item) for item in news.items])]) == data
 
 
 @pytest.mark.parametrize("kind", [0, 256, -1, 2**40])
@@ -230,7 +230,7 @@ def test_suspicion_with_unknown_member_fields_is_re_encoded_unchanged():
     data = wire([6, A, 5, B, [*raw_item(MEMBER)[-1], "new", {"a": [1]}]])
     (claim,) = decode_messages(data)
     assert claim.facts.rest == ("new", {"a": (1,)})
-    assert join([encode_message(claim)]) == data
+    assert join_messages([encode_message(claim)]) == data
 
 
 def test_fields_with_defaults_may_be_missing():
@@ -475,7 +475,7 @@ def test_decoding_a_corrupted_record_raises_only_wire_errors(item, data):
 
 @given(st.lists(MESSAGES, min_size=1, max_size=3))
 def test_truncated_message_is_refused_at_every_length(messages):
-    data = join([encode_message(message) for message in messages])
+    data = join_messages([encode_message(message) for message in messages])
     for size in range(len(data)):
         assert reason_of(data[:size]) == "not-msgpack"
 
@@ -486,9 +486,9 @@ def test_input_above_the_maximum_payload_size_is_refused():
 
 def test_largest_announcement_and_block_reply_round_trip():
     stamps = tuple(Stamp(4, A, Version(2**63 - 1, 2**63 - 1, B)) for _ in range(1024))
-    assert decode_messages(join([encode_message(Announce(stamps))])) == [Announce(stamps)]
+    assert decode_messages(join_messages([encode_message(Announce(stamps))])) == [Announce(stamps)]
     grant = Item(Kind.GRANT, A, Version(0, 0, b""), Grant(A, 0, 64, B, A, A, (A, B)))
-    assert decode_messages(join([encode_message(BlockAnswer(1, (grant,) * 16))])) == [
+    assert decode_messages(join_messages([encode_message(BlockAnswer(1, (grant,) * 16))])) == [
         BlockAnswer(1, (grant,) * 16)
     ]
 
@@ -501,7 +501,7 @@ def test_attachment_with_a_long_request_round_trips():
 
 def test_minimum_and_maximum_incarnations_round_trip():
     messages = [Suspect(A, 2**63 - 1, B, FACTS), Ack(0, A, View(0, 0))]
-    assert decode_messages(join([encode_message(message) for message in messages])) == messages
+    assert decode_messages(join_messages([encode_message(message) for message in messages])) == messages
 
 
 def test_record_too_large_to_forward_is_refused_on_receipt():
@@ -514,7 +514,7 @@ def test_record_too_large_to_forward_is_refused_on_receipt():
         except BadRequest:
             break
         labels = {f"{key}x": value for key, value in labels.items()}
-    blob = join([encode_message(Done()), encode_message(News((MEMBER, item)))])
+    blob = join_messages([encode_message(Done()), encode_message(News((MEMBER, item)))])
     assert len(blob) < STREAM_BLOB_MAX_BYTES
     with pytest.raises(WireError, match="too large"):
         decode_messages(blob)
@@ -522,7 +522,9 @@ def test_record_too_large_to_forward_is_refused_on_receipt():
 
 @pytest.mark.parametrize("count", [15, 16, 256])
 def test_update_with_up_to_256_records_round_trips(count):
-    assert decode_messages(join([encode_news([encode_item(MEMBER)] * count)])) == [News((MEMBER,) * count)]
+    assert decode_messages(join_messages([encode_news([encode_item(MEMBER)] * count)])) == [
+        News((MEMBER,) * count)
+    ]
 
 
 def test_mtu_probe_below_the_minimum_padded_size_is_refused():

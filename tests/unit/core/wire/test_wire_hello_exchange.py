@@ -3,10 +3,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from wire_material import KEY, OLD_KEY, SOURCE, Host, acquainted
 
 from meshd.core.wire.errors import UnknownSession, WireError
-from meshd.core.wire.header import Type
-from meshd.core.wire.hello import open_greeting, unpack_ack, unpack_hello, unpack_who
+from meshd.core.wire.header import PayloadType
+from meshd.core.wire.hello import open_greeting, unpack_ack, unpack_hello, unpack_unknown_session_reply
 from meshd.core.wire.keys import Keyring, hello_key
-from meshd.core.wire.opened import Data, Greeted, Greeting, Who
+from meshd.core.wire.opened import DecryptedPayload, HandshakeCompleted, HandshakeRequest, UnknownSessionReply
 from meshd.core.wire.sessions import CANDIDATE_SESSIONS
 
 PING = bytes(41)  # a Ping is this long
@@ -20,7 +20,7 @@ def refused(host: Host, datagram: bytes, now: float = 0.0) -> WireError:
     return error
 
 
-def greet(asker: Host, answerer: Host, now: float = 0.0) -> tuple[Greeting, Greeted]:
+def greet(asker: Host, answerer: Host, now: float = 0.0) -> tuple[HandshakeRequest, HandshakeCompleted]:
     greeting = answerer.open(asker.sealer.hello(now), now)
     return greeting, asker.open(greeting.reply, now)
 
@@ -31,17 +31,17 @@ def test_handshake_completes_with_hello_reply_and_first_datagram():
     b.known[a.id] = 4
     hello = a.sealer.hello(0.0)
     greeting = b.open(hello)
-    assert greeting == Greeting(a.id, a.session, 5, greeting.reply)
+    assert greeting == HandshakeRequest(a.id, a.session, 5, greeting.reply)
     assert len(greeting.reply) <= len(hello)
     assert b.sealer.session_of(a.id) is None  # it could be a recording
     with pytest.raises(UnknownSession):
         b.sealer.seal(a.id, PING)
-    assert a.open(greeting.reply) == Greeted(b.id, b.session, 9, 4)
+    assert a.open(greeting.reply) == HandshakeCompleted(b.id, b.session, 9, 4)
     assert a.sealer.session_of(b.id) == b.session
-    assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=True)
+    assert b.open(a.sealer.seal(b.id, PING)) == DecryptedPayload(a.id, PING, first=True)
     assert b.sealer.session_of(a.id) == a.session
-    assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=False)
-    assert a.open(b.sealer.seal(a.id, PING)) == Data(b.id, PING)
+    assert b.open(a.sealer.seal(b.id, PING)) == DecryptedPayload(a.id, PING, first=False)
+    assert a.open(b.sealer.seal(a.id, PING)) == DecryptedPayload(b.id, PING)
 
 
 def test_restarted_sender_has_a_session_again_after_one_round_trip():
@@ -54,12 +54,12 @@ def test_restarted_sender_has_a_session_again_after_one_round_trip():
     error = refused(b, a.sealer.seal(b.id, PING))
     assert error.reason == "unknown-session"
     assert error.answer is not None
-    assert error.answer[1] == Type.WHO
+    assert error.answer[1] == PayloadType.WHO
     assert error.answer[4:8] == a.sealer.tag != old_tag  # so a's socket filter lets it in
-    assert a.open(error.answer) == Who(SOURCE)
+    assert a.open(error.answer) == UnknownSessionReply(SOURCE)
     greet(a, b)
-    assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=True)
-    assert a.open(b.sealer.seal(a.id, PING)) == Data(b.id, PING)
+    assert b.open(a.sealer.seal(b.id, PING)) == DecryptedPayload(a.id, PING, first=True)
+    assert a.open(b.sealer.seal(a.id, PING)) == DecryptedPayload(b.id, PING)
 
 
 def test_hello_reply_tells_a_host_its_previously_known_incarnation():
@@ -76,7 +76,7 @@ def test_hello_with_a_stale_incarnation_is_answered_but_opens_no_session():
     assert refused(b, a.sealer.seal(b.id, PING)).reason == "unknown-session"
     a.incarnation = 5000
     greet(a, b)
-    assert b.open(a.sealer.seal(b.id, PING)) == Data(a.id, PING, first=True)
+    assert b.open(a.sealer.seal(b.id, PING)) == DecryptedPayload(a.id, PING, first=True)
 
 
 def test_hello_under_a_secondary_key_is_answered_under_that_key():
@@ -89,7 +89,7 @@ def test_hello_under_a_secondary_key_is_answered_under_that_key():
     stranger.sealer.set_session(b.id, b.session)
     answer = refused(b, stranger.sealer.seal(b.id, PING)).answer
     assert answer is not None
-    assert stranger.open(answer) == Who(SOURCE)
+    assert stranger.open(answer) == UnknownSessionReply(SOURCE)
 
 
 def test_each_hello_challenge_accepts_only_one_reply():
@@ -107,7 +107,7 @@ def test_hello_reply_is_accepted_once_and_within_five_seconds():
     reply = b.open(a.sealer.hello(100.0), 100.0).reply
     assert refused(a, reply, 105.1).reason == "not-asked"
     reply = b.open(a.sealer.hello(200.0), 200.0).reply
-    assert isinstance(a.open(reply, 205.0), Greeted)
+    assert isinstance(a.open(reply, 205.0), HandshakeCompleted)
     assert refused(a, reply, 205.0).reason == "not-asked"
 
 
@@ -127,7 +127,7 @@ def test_hello_reply_with_a_wrong_challenge_is_refused():
     from meshd.core.wire.hello import HelloAck, pack_ack
 
     ack = pack_ack(HelloAck(b.id, b.session, bytes(16), 0, 1000))
-    forged = seal(Type.HELLO_ACK, key, a.sealer.tag, ack, a.id + a.session)
+    forged = seal(PayloadType.HELLO_ACK, key, a.sealer.tag, ack, a.id + a.session)
     assert refused(a, forged).reason == "not-asked"
     assert a.sealer.session_of(b.id) is None
 
@@ -229,9 +229,9 @@ def test_handshake_request_citing_a_datagram_we_never_sent_is_refused():
     assert refused(c, answer).reason == "not-for-me"
     c.sealer.seal(b.id, PING)
     greeter = b.sealer._hello_exchange
-    forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (1).to_bytes(8, "big"))
+    forged = greeter._seal(PayloadType.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (1).to_bytes(8, "big"))
     assert refused(c, forged).reason == "not-asked"  # c has sealed nothing with counter 1
-    forged = greeter._seal(Type.WHO, KEY, c.sealer.tag, bytes(12))
+    forged = greeter._seal(PayloadType.WHO, KEY, c.sealer.tag, bytes(12))
     assert refused(c, forged).reason == "not-asked"
 
 
@@ -242,7 +242,7 @@ def test_replayed_handshake_request_is_refused():
     second = refused(b, a.sealer.seal(b.id, PING)).answer
     assert first is not None
     assert second is not None
-    assert a.open(second) == a.open(first) == Who(SOURCE)
+    assert a.open(second) == a.open(first) == UnknownSessionReply(SOURCE)
     assert refused(a, first).reason == refused(a, second).reason == "replayed"
 
 
@@ -269,7 +269,7 @@ def test_handshake_datagram_with_any_flipped_bit_is_refused_without_side_effects
     host.sealer._hello_exchange._open_challenges.update(
         dict.fromkeys(host.sealer._hello_exchange._open_challenges, 1e6)
     )
-    assert isinstance(host.open(datagram, 1e6), Greeting | Greeted | Who)
+    assert isinstance(host.open(datagram, 1e6), HandshakeRequest | HandshakeCompleted | UnknownSessionReply)
 
 
 @pytest.mark.parametrize("which", GREETINGS)
@@ -279,12 +279,12 @@ def test_truncated_handshake_datagram_is_refused_at_every_length(which):
         assert refused(host, datagram[:size], float(size)).reason == ("short" if size < 40 else "bad-tag")
 
 
-@pytest.mark.parametrize("kind", [Type.HELLO, Type.HELLO_ACK, Type.WHO])
+@pytest.mark.parametrize("kind", [PayloadType.HELLO, PayloadType.HELLO_ACK, PayloadType.WHO])
 @pytest.mark.parametrize("size", [0, 1, 11])
 def test_authenticated_handshake_datagram_with_a_short_body_is_refused(kind, size):
     a, b = Host("a"), Host("b")
-    destination = bytes(4) if kind == Type.HELLO else a.sealer.tag
-    binding = a.id + a.session if kind == Type.HELLO_ACK else b""
+    destination = bytes(4) if kind == PayloadType.HELLO else a.sealer.tag
+    binding = a.id + a.session if kind == PayloadType.HELLO_ACK else b""
     datagram = b.sealer._hello_exchange._seal(kind, KEY, destination, bytes(size), binding)
     assert refused(a, datagram).reason == "malformed"
 
@@ -294,7 +294,7 @@ def test_unknown_trailing_bytes_in_a_hello_are_ignored():
 
     a, b = Host("a"), Host("b")
     body = pack_hello(Hello(b.id, b.session, 7, bytes(16))) + b"something new"
-    greeting = a.open(b.sealer._hello_exchange._seal(Type.HELLO, KEY, bytes(4), body))
+    greeting = a.open(b.sealer._hello_exchange._seal(PayloadType.HELLO, KEY, bytes(4), body))
     assert (greeting.host, greeting.incarnation) == (b.id, 7)
 
 
@@ -302,7 +302,7 @@ def test_datagram_with_an_unknown_or_tcp_only_type_is_refused():
     a = Host("a")
     hello = a.sealer.hello(0.0)
     for kind in range(256):
-        if kind not in (Type.DATA, Type.HELLO, Type.HELLO_ACK, Type.WHO):
+        if kind not in (PayloadType.DATA, PayloadType.HELLO, PayloadType.HELLO_ACK, PayloadType.WHO):
             assert refused(Host("b"), hello[:1] + bytes([kind]) + hello[2:]).reason == "type"
 
 
@@ -341,9 +341,9 @@ def test_hello_flood_is_rate_limited_without_blocking_replies_or_data():
     assert refused(b, a.sealer.hello(0.0)).reason == "rate-limited"
     assert b.open(a.open(asked).reply).host == a.id
     unread = b.sealer.seal(a.id, PING)
-    assert b.open(refused(Host("a"), unread).answer) == Who(SOURCE)
-    assert b.open(c.sealer.seal(b.id, PING)) == Data(c.id, PING)
-    assert isinstance(b.open(a.sealer.hello(0.0), 1.0), Greeting)
+    assert b.open(refused(Host("a"), unread).answer) == UnknownSessionReply(SOURCE)
+    assert b.open(c.sealer.seal(b.id, PING)) == DecryptedPayload(c.id, PING)
+    assert isinstance(b.open(a.sealer.hello(0.0), 1.0), HandshakeRequest)
 
 
 def test_oldest_half_open_sessions_and_challenges_are_evicted_at_the_limit():
@@ -383,7 +383,9 @@ def test_handshake_datagrams_have_the_documented_layout_and_unique_nonces():
     assert who[12:24] != ack[12:24]
 
 
-@pytest.mark.parametrize(("unpack", "size"), [(unpack_hello, 64), (unpack_ack, 64), (unpack_who, 12)])
+@pytest.mark.parametrize(
+    ("unpack", "size"), [(unpack_hello, 64), (unpack_ack, 64), (unpack_unknown_session_reply, 12)]
+)
 def test_handshake_body_may_be_longer_but_not_shorter_than_its_layout(unpack, size):
     assert unpack(bytes(size) + b"new") == unpack(bytes(size))
     with pytest.raises(WireError, match="wrong size"):

@@ -5,10 +5,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from wire_material import KEY
 
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import Type
+from meshd.core.wire.header import PayloadType
 from meshd.core.wire.key_exchange import (
-    Answer,
     KeyRequest,
+    KeyRequestStatus,
     VersionedKey,
     open_answer,
     requester_of,
@@ -29,12 +29,13 @@ def sealed(prefix, clear, body):
 
 
 @pytest.mark.parametrize(
-    ("kind", "key_id", "prefix"), [(Type.KEY_ASK, 0, "51070000"), (Type.JOIN_ASK, 5, "51080005")]
+    ("kind", "key_id", "prefix"),
+    [(PayloadType.KEY_ASK, 0, "51070000"), (PayloadType.JOIN_ASK, 5, "51080005")],
 )
 def test_key_request_has_the_documented_layout_and_the_size_of_its_reply(kind, key_id, prefix):
     datagram = seal_request(kind, key_id, SHARED, ASKER, KeyRequest(TEXT, VERSION, b"p" * 32), NONCE)
     assert datagram == sealed(prefix, ASKER, TEXT + PACKED_VERSION + b"p" * 32 + bytes(67))
-    assert len(datagram) == len(seal_answer(SHARED, TEXT, Answer.GIVEN, GIVEN, NONCE))
+    assert len(datagram) == len(seal_answer(SHARED, TEXT, KeyRequestStatus.GIVEN, GIVEN, NONCE))
     assert requester_of(datagram) == ASKER
     with pytest.raises(WireError, match="shorter"):
         requester_of(datagram[:-1])
@@ -43,7 +44,7 @@ def test_key_request_has_the_documented_layout_and_the_size_of_its_reply(kind, k
 @pytest.mark.parametrize(("number", "name"), list(enumerate(["GIVEN", "IN_USE", "USED_UP", "EXPIRED"])))
 def test_key_reply_has_the_documented_layout_and_allows_trailing_bytes(number, name):
     body = bytes([number]) + PACKED_GIVEN
-    assert seal_answer(SHARED, TEXT, Answer[name], GIVEN, NONCE) == sealed("51090000", TEXT, body)
+    assert seal_answer(SHARED, TEXT, KeyRequestStatus[name], GIVEN, NONCE) == sealed("51090000", TEXT, body)
     assert open_answer(SHARED, sealed("51090000", TEXT, body + b"new")) == (number, GIVEN)
 
 

@@ -10,7 +10,7 @@ from meshd.config import DATAGRAM_MAX_BYTES, PLAINTEXT_MAX_BYTES
 from meshd.core.wire import header, sessions
 from meshd.core.wire.errors import REASONS, SessionExhausted, UnknownSession, WireError
 from meshd.core.wire.keys import Keyring, data_key
-from meshd.core.wire.opened import Data
+from meshd.core.wire.opened import DecryptedPayload
 from meshd.core.wire.replay import REPLAY_WINDOW
 from meshd.core.wire.seal import KEYS_CACHED, MTU_PROBE_MAX_BYTES, SESSION_PACKETS_MAX
 from meshd.core.wire.sessions import RETIRED_SESSIONS
@@ -48,7 +48,7 @@ def test_encrypted_datagram_decrypts_to_its_plaintext(plaintexts):
         datagram = a.sealer.seal(b.id, plaintext)
         assert len(datagram) == len(plaintext) + 40
         assert plaintext not in datagram[24:] or len(plaintext) < 4  # the counter before is zeros
-        assert b.open(datagram) == Data(a.id, plaintext)
+        assert b.open(datagram) == DecryptedPayload(a.id, plaintext)
 
 
 def test_encrypted_datagram_has_the_documented_layout(pair):
@@ -99,8 +99,8 @@ def test_renewed_session_uses_a_new_key_and_still_refuses_replays(pair):
     assert new[8:16] != old[0][8:16]
     assert reason(a, old[1]) == "not-for-me"
     b.sealer.set_session(a.id, a.session)
-    assert b.open(new) == Data(a.id, HELLO)
-    assert a.open(b.sealer.seal(a.id, HELLO)) == Data(b.id, HELLO), "it knows its peers still"
+    assert b.open(new) == DecryptedPayload(a.id, HELLO)
+    assert a.open(b.sealer.seal(a.id, HELLO)) == DecryptedPayload(b.id, HELLO), "it knows its peers still"
     b.sealer._counter = 0  # as if it was put back: what a has read stays read
     assert reason(a, b.sealer.seal(a.id, HELLO)) == "replayed"
 
@@ -108,7 +108,7 @@ def test_renewed_session_uses_a_new_key_and_still_refuses_replays(pair):
 def test_session_refuses_to_encrypt_once_its_counter_is_exhausted(pair):
     a, b = pair
     a.sealer._counter = SESSION_PACKETS_MAX - 1
-    assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
+    assert b.open(a.sealer.seal(b.id, HELLO)) == DecryptedPayload(a.id, HELLO)
     with pytest.raises(SessionExhausted):
         a.sealer.seal(b.id, HELLO)
 
@@ -130,7 +130,7 @@ def test_datagram_with_any_flipped_bit_is_refused_without_side_effects(pair):
         damaged[bit // 8] ^= 1 << bit % 8
         reasons.add(reason(b, bytes(damaged)))
     assert {"version", "not-for-me", "unknown-key", "unknown-session", "bad-tag"} <= reasons
-    assert b.open(datagram) == Data(a.id, HELLO)
+    assert b.open(datagram) == DecryptedPayload(a.id, HELLO)
 
 
 def test_truncated_or_extended_datagram_is_refused(pair):
@@ -139,7 +139,7 @@ def test_truncated_or_extended_datagram_is_refused(pair):
     for size in range(len(datagram)):
         assert reason(b, datagram[:size]) == ("short" if size < 40 else "bad-tag")
     assert reason(b, datagram + b"\0") == "bad-tag"
-    assert b.open(datagram) == Data(a.id, HELLO)
+    assert b.open(datagram) == DecryptedPayload(a.id, HELLO)
 
 
 @given(st.binary(max_size=120), st.sampled_from([b"", b"\x51", *(bytes((0x51, kind)) for kind in range(8))]))
@@ -159,7 +159,7 @@ def test_a_forged_tag_does_not_move_the_replay_window(pair):
     forged = bytearray(datagrams[0])
     forged[16:24] = (2**40).to_bytes(8, "big")
     assert reason(b, bytes(forged)) == "bad-tag"
-    assert [b.open(datagram) for datagram in datagrams] == [Data(a.id, HELLO)] * 3
+    assert [b.open(datagram) for datagram in datagrams] == [DecryptedPayload(a.id, HELLO)] * 3
 
 
 def test_datagram_is_attributed_to_the_host_that_owns_its_session(pair):
@@ -235,14 +235,14 @@ def test_forgotten_session_can_neither_send_nor_receive(pair):
         b.sealer.seal(a.id, HELLO)
     a.restart()
     acquainted(a, b)
-    assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
+    assert b.open(a.sealer.seal(b.id, HELLO)) == DecryptedPayload(a.id, HELLO)
     b.sealer._sessions.forget(Host("never heard of").id)
 
 
 def test_established_session_cannot_be_claimed_by_another_host(pair):
     a, b = pair
     assert not b.sealer.set_session(Host("thief").id, a.session)
-    assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
+    assert b.open(a.sealer.seal(b.id, HELLO)) == DecryptedPayload(a.id, HELLO)
 
 
 def test_host_never_creates_a_session_with_itself():
@@ -284,7 +284,7 @@ def test_datagram_older_than_the_replay_window_is_refused(pair):
     datagrams = [a.sealer.seal(b.id, HELLO) for _ in range(REPLAY_WINDOW + 1)]
     b.open(datagrams[-1])
     assert reason(b, datagrams[0]) == "replayed"
-    assert b.open(datagrams[1]) == Data(a.id, HELLO)
+    assert b.open(datagrams[1]) == DecryptedPayload(a.id, HELLO)
 
 
 # --- the ring -----------------------------------------------------------------------------------------------
@@ -293,8 +293,8 @@ def test_any_ring_key_decrypts_but_only_the_primary_key_encrypts():
     acquainted(a, b)
     from_a, from_b = a.sealer.seal(b.id, HELLO), b.sealer.seal(a.id, HELLO)
     assert (from_a[2:4], from_b[2:4]) == (b"\x00\x42", b"\x12\x34")
-    assert b.open(from_a) == Data(a.id, HELLO)
-    assert a.open(from_b) == Data(b.id, HELLO)
+    assert b.open(from_a) == DecryptedPayload(a.id, HELLO)
+    assert a.open(from_b) == DecryptedPayload(b.id, HELLO)
 
 
 def test_datagram_with_an_unknown_key_is_refused_without_a_reply(pair):
@@ -320,10 +320,10 @@ def test_key_rotation_loses_no_datagram_and_a_removed_key_is_refused(pair):
         (Keyring((OLD_KEY, KEY)), Keyring((OLD_KEY, KEY))),
     ):
         a.sealer.keyring, b.sealer.keyring = ring_a, ring_b
-        assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
-        assert a.open(b.sealer.seal(a.id, HELLO)) == Data(b.id, HELLO)
+        assert b.open(a.sealer.seal(b.id, HELLO)) == DecryptedPayload(a.id, HELLO)
+        assert a.open(b.sealer.seal(a.id, HELLO)) == DecryptedPayload(b.id, HELLO)
     a.sealer.keyring = Keyring((KEY, OLD_KEY))
-    assert b.open(a.sealer.seal(b.id, HELLO)) == Data(a.id, HELLO)
+    assert b.open(a.sealer.seal(b.id, HELLO)) == DecryptedPayload(a.id, HELLO)
     b.sealer.keyring = Keyring((OLD_KEY,))
     assert reason(b, a.sealer.seal(b.id, HELLO)) == "unknown-key"
 
@@ -364,7 +364,7 @@ def test_only_mtu_probes_may_exceed_the_datagram_size_limit(pair):
     most = MTU_PROBE_MAX_BYTES - 40
     probe = a.sealer.seal(b.id, bytes(most), probe=True)
     assert len(probe) == MTU_PROBE_MAX_BYTES
-    assert b.open(probe) == Data(a.id, bytes(most))
+    assert b.open(probe) == DecryptedPayload(a.id, bytes(most))
     with pytest.raises(ValueError, match="65496 bytes do not fit a datagram"):
         a.sealer.seal(b.id, bytes(most + 1), probe=True)
     with pytest.raises(ValueError, match="do not fit a datagram"):

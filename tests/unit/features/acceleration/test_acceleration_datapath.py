@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.plan.desired import desired_parts
+from meshd.core.plan.desired import desired_state_by_network
 from meshd.errors import KernelError
 from meshd.features.acceleration import datapath, filters, ipsec, underlay
-from meshd.system.agent.reconcile.bypass import Written
+from meshd.system.agent.reconcile.bypass import WrittenKernelState
 from tests.plan_world import A, blue_on_two_hosts
 
 
@@ -50,16 +50,18 @@ def rig(monkeypatch):
     world.hosts[A] = replace(world.hosts[A], nic="eth0")
     monkeypatch.setattr(datapath, "Netlink", lambda: host)
     monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
-    monkeypatch.setattr(underlay, "obstacle", lambda _: "")
+    monkeypatch.setattr(underlay, "why_nic_unsupported", lambda _: "")
     monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=False, foreign=False))
     monkeypatch.setattr(underlay, "source_ports", lambda *_: (40000, 40009))
-    monkeypatch.setattr(filters, "queues", lambda _: {})
+    monkeypatch.setattr(filters, "qdiscs_by_device", lambda _: {})
     for name in ("attach", "detach"):
         monkeypatch.setattr(filters, name, lambda *_: None)
     path = datapath.Datapath(host, 4789)
 
     def compare():
-        path.after_comparison(Written(world.view(), desired_parts(world.view()), list, set()))
+        path.after_comparison(
+            WrittenKernelState(world.view(), desired_state_by_network(world.view()), list, set())
+        )
 
     compare()
     assert host.encapsulates()
@@ -74,7 +76,7 @@ def test_an_error_stops_the_programs_and_the_recovery_respects_a_new_ipsec_polic
     host.full, host.has_ipsec = False, True
     compare()
     assert (len(host.entries), host.leaked) == (2, False)
-    assert path.report == datapath.Report(kernel_tunnel=datapath.IPSEC)
+    assert path.report == datapath.DatapathStatus(kernel_tunnel=datapath.IPSEC)
 
 
 def test_a_deleted_filter_is_missing_unless_its_device_is_gone_too(rig, monkeypatch):
@@ -88,11 +90,11 @@ def test_a_deleted_filter_is_missing_unless_its_device_is_gone_too(rig, monkeypa
 
 def test_a_hold_outlasts_a_comparison_that_has_not_seen_the_policy(rig):
     host, path, compare = rig
-    path.hold_tunnel()
+    path.suspend_encapsulation()
     assert not host.encapsulates()
     compare()
     assert not host.encapsulates()
-    path.release_tunnel()
+    path.resume_encapsulation()
     assert host.encapsulates()
 
 

@@ -9,7 +9,7 @@ from meshd.core.plan import clamp, names
 from meshd.core.plan.changes.desired_state import DesiredState
 from meshd.core.plan.objects import Kernel
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.acceleration.plan import EXCLUDING, Entry, Plan, exclusion
+from meshd.features.acceleration.plan import EXCLUDING, AcceleratedEndpoint, Plan, exclusion_for_element
 from meshd.features.policy.nftables import chains
 from meshd.features.services.balancing import rules
 from meshd.model import HOST_NETNS
@@ -38,8 +38,10 @@ class Planned:
 
 def test_local_and_remote_endpoints_of_an_overlay_are_accelerated():
     assert Planned(blue_on_two_hosts()).accelerated() == {
-        WEB: Entry(5001, (ip4("10.1.0.2"),), names.endpoint_mac(WEB), names.veth(WEB)),
-        DB: Entry(5001, (ip4("10.1.0.66"),), names.endpoint_mac(DB), names.vxlan(BLUE), ip4("192.0.2.2")),
+        WEB: AcceleratedEndpoint(5001, (ip4("10.1.0.2"),), names.endpoint_mac(WEB), names.veth(WEB)),
+        DB: AcceleratedEndpoint(
+            5001, (ip4("10.1.0.66"),), names.endpoint_mac(DB), names.vxlan(BLUE), ip4("192.0.2.2")
+        ),
     }
 
 
@@ -75,7 +77,10 @@ def test_the_hosts_own_endpoint_stays_on_the_bridge():
     ],
 )
 def test_an_endpoint_stays_on_the_bridge_while_a_features_rules_name_it(ruleset, name, key, left):
-    planned, excluded = Planned(blue_on_two_hosts()), exclusion(ruleset.name, ruleset.key(name, key))
+    planned, excluded = (
+        Planned(blue_on_two_hosts()),
+        exclusion_for_element(ruleset.name, ruleset.key(name, key)),
+    )
     planned.plan.exclude(*excluded)
     assert planned.accelerated().keys() == {left}
     assert planned.plan.local_reasons() == {EXCLUDING[ruleset.name, name] if left == DB else "": 1}
@@ -85,7 +90,7 @@ def test_an_endpoint_stays_on_the_bridge_while_a_features_rules_name_it(ruleset,
 
 def test_a_local_backend_is_accelerated_as_a_nat_target_unless_it_is_isolated():
     planned = Planned(blue_on_two_hosts())
-    backend = exclusion("services", rules.services(A).key("watched", names.endpoint_mac(WEB)))
+    backend = exclusion_for_element("services", rules.services(A).key("watched", names.endpoint_mac(WEB)))
     planned.plan.exclude(*backend)
     assert planned.accelerated()[WEB].nat_target
     assert planned.plan.local_reasons() == {"": 1}

@@ -6,7 +6,7 @@ import trio
 
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.networks.networks import by_id
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Subnet, Version
 from tests.support.world import World
@@ -51,7 +51,7 @@ def use(host, *indices):
 
 def recipient(host, letter=b"e", network=NET):
     item = by_id(host, network)
-    return Recipient(host.features.addresses.ctx, item, Layout.of(item), letter * 16)
+    return AddressRecipient(host.features.addresses.ctx, item, Layout.of(item), letter * 16)
 
 
 def asked(host):

@@ -5,9 +5,15 @@ from ipaddress import ip_network
 import pytest
 import trio
 
-from meshd.core.state.addresses.singles import BEYOND, Allocation, grant_index_of, pseudo_network_id, split
+from meshd.core.state.addresses.singles import (
+    BEYOND,
+    Allocation,
+    create_pair_split_grant,
+    grant_index_of,
+    pseudo_network_id,
+)
 from meshd.errors import BadRequest, InUse, Unavailable
-from meshd.features.addresses.per_family import allocate, allocate_within, endpoints_with_address
+from meshd.features.addresses.per_family import allocate, allocate_in_range, endpoints_with_address
 from meshd.features.addresses.split import reserve_single
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import by_id
@@ -24,7 +30,7 @@ NO_INDEX = BEYOND | grant_index_of(*packed(FAR))
 
 def split_up(host, *indices):
     for index in indices:
-        host.take(split(host.grants, NET, index, host.me))
+        host.take(create_pair_split_grant(host.grants, NET, index, host.me))
 
 
 @pytest.mark.parametrize(
@@ -123,7 +129,7 @@ async def test_eight_split_indices_are_tried_besides_those_known_to_be_in_use():
 async def test_an_address_of_a_range_comes_from_own_space_with_what_shares_its_index():
     one, two = blue(2, V4, V6)
     give(two, 16, 2)
-    found = await allocate_within(recipient(one), ip_network("fd00:1::10/126"))
+    found = await allocate_in_range(recipient(one), ip_network("fd00:1::10/126"))
     assert found == Allocation(18, packed("10.1.0.18", "fd00:1::12"))
 
 
@@ -135,7 +141,7 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
     two.usage.start_cooldown(SINGLES, places[2], two.clock.now())
     one.disk.full = True
     with pytest.raises(Unavailable, match=f"no free address in {within}: .* the disk is full"):
-        await allocate_within(recipient(two), within)
+        await allocate_in_range(recipient(two), within)
     assert [place for _, place in two.asked] == places[3:]
 
 
@@ -155,7 +161,7 @@ async def test_a_single_address_that_another_attach_takes_meanwhile_is_passed_ov
     one.world.heal()
     after(one.writer, "commit", lambda: two.usage.reserve(SINGLES, grant_index_of(*packed(taken)), b"a" * 16))
     to = recipient(two)
-    found = await (allocate_within(to, ip_network(within)) if within else allocate(to))
+    found = await (allocate_in_range(to, ip_network(within)) if within else allocate(to))
     assert found.ips[:1] == packed(given)
 
 

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 from structlog.testing import capture_logs
 
-from meshd.core.node import Received
+from meshd.core.node import FeatureMessageReceived
 from meshd.core.node.sync_status import ROLLED_BACK
 from meshd.core.state.addresses.grants import grant_id, grant_item
 from meshd.core.state.networks.request import NetworkRequest
@@ -33,7 +33,7 @@ def ask(cookie=7, **more):
 
 async def made(world, successors_down=()):
     network = await create_network(world.hosts[0], NetworkRequest("blue", subnets=("10.1.0.0/24",)))
-    successors = world.hosts[0].grants.last_root(network.id)[1].successors
+    successors = world.hosts[0].grants.latest_subnet_grant(network.id)[1].successors
     return network, [world.named(successor) for successor in successors]
 
 
@@ -106,12 +106,12 @@ async def test_host_confirms_only_uncontested_grants_that_are_on_its_disk(cluste
     cluster.disk.commit = watched
     key = grant_id(MINE)
     told(cluster, GENESIS, MINE)
-    cluster.on_event(Received(PEER, Hold((key, b"?" * 16))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((key, b"?" * 16))))
     await answered(cluster)
     assert said == [(PEER, [Held((key,))])]
     assert written[0] == 0, "on disk before it was said"
     told(cluster, TWICE)
-    cluster.on_event(Received(PEER, Hold((key,))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((key,))))
     await answered(cluster)
     assert len(said) == 1
 
@@ -137,7 +137,7 @@ async def test_confirmation_carries_newly_appointed_successors(cluster, said, au
     """Else space could be used that a successor, whom its holder has not heard of, does not know to be given away."""
     named = Grant(NET, 0, 1, OTHER, OTHER, grant_id(GENESIS), (b"h" * 16,))
     told(cluster, GENESIS, MINE, named)
-    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == [(PEER, [News((grant_item(named),)), Held((grant_id(MINE),))])]
 
@@ -160,10 +160,10 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     )
     nursery.start_soon(ask, 0.4)
     await trio.sleep(0.1)
-    cluster.on_event(Received(PEER, Held((b"?" * 16,))))  # the answer to another question
+    cluster.on_event(FeatureMessageReceived(PEER, Held((b"?" * 16,))))  # the answer to another question
     await trio.sleep(0.1)
     assert said == [question]
-    cluster.on_event(Received(PEER, Held((grant_id(MINE),))))
+    cluster.on_event(FeatureMessageReceived(PEER, Held((grant_id(MINE),))))
     await trio.sleep(0.1)
     assert said == [question, (PEER, [News((grant_item(GENESIS),)), Hold((grant_id(GENESIS),))])]
     await trio.sleep(0.2)
@@ -171,7 +171,7 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     nursery.start_soon(ask, 0.4)
     nursery.start_soon(ask, 0.4)
     await trio.sleep(0.1)
-    cluster.on_event(Received(PEER, Held((grant_id(MINE), grant_id(GENESIS)))))
+    cluster.on_event(FeatureMessageReceived(PEER, Held((grant_id(MINE), grant_id(GENESIS)))))
     await trio.sleep(0.1)
     assert silent == [[PEER], [], []]
 
@@ -185,10 +185,10 @@ async def test_a_grant_that_comes_while_the_disk_writes_is_not_vouched_for(clust
         told(cluster, GENESIS, MINE)
 
     cluster.disk.commit = slow
-    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []
-    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == [(PEER, [Held((grant_id(MINE),))])]
 
@@ -200,7 +200,7 @@ async def test_disk_error_prevents_a_confirmation_and_is_not_logged(cluster, sai
     told(cluster, GENESIS, MINE)
     cluster.disk.commit = refuse
     with capture_logs() as logged:
-        cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
+        cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
         await trio.testing.wait_all_tasks_blocked()
     assert said == []
     assert logged == []
@@ -223,7 +223,7 @@ async def test_host_with_lost_state_neither_grants_nor_assigns_addresses():
 async def test_host_with_doubtful_state_confirms_no_grant(cluster, said, autojump_clock):
     told(cluster, GENESIS, MINE)
     cluster.on_event(ROLLED_BACK("lost"))
-    cluster.on_event(Received(PEER, Hold((grant_id(MINE),))))
+    cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
     assert said == []
 

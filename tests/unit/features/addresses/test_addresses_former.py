@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from meshd.config import COOLDOWN_S
 from meshd.core.state.store import Change
 from meshd.features.addresses import former
-from meshd.features.endpoints.detach import detach, release_other_boots
+from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.request import Requester
 from meshd.features.networks import networks
 from meshd.model import ContainerRef, Kind, text_ip
@@ -43,7 +43,7 @@ async def test_containers_get_their_addresses_and_macs_back_after_a_power_cut(dr
     await made(host, driver=driver)
     before = {name: (await start(host, name)).endpoint for name in "abc"}
     host.boot_id = "next"
-    await release_other_boots(host, host.features.addresses.former_addresses)
+    await release_from_earlier_boots(host, host.features.addresses.former_addresses)
     for name in "cab":
         after = (await start(host, name)).endpoint
         assert (after.ips, after.mac) == (before[name].ips, before[name].mac)

@@ -7,14 +7,14 @@ from itertools import cycle
 import pytest
 import trio
 
-from meshd.core.node import Received
+from meshd.core.node import FeatureMessageReceived
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Unavailable
 from meshd.features.addresses import space
-from meshd.features.addresses.obtain import reserve, reserve_within, unreachable_owners
+from meshd.features.addresses.obtain import reserve, reserve_in_range, unreachable_owners
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
@@ -72,7 +72,7 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
     async def answers():
         await trio.sleep(0.01)
         (request,) = cluster.features.networks.grant_requests._open
-        cluster.on_event(Received(PEER, BlockAnswer(request, (grant,))))
+        cluster.on_event(FeatureMessageReceived(PEER, BlockAnswer(request, (grant,))))
 
     grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:
@@ -88,7 +88,7 @@ async def test_nothing_is_fetched_ahead_for_a_network_that_was_removed_meanwhile
     one, two = World(2).hosts
     network = await networks.create_network(one, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     await remove_network(one, "blue")
-    await space.fetch(two, two.features.networks.grant_requests, network.id)
+    await space.request_block(two, two.features.networks.grant_requests, network.id)
     assert two.asked == []
 
 
@@ -101,10 +101,10 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     for index in mine:
         owner.usage.start_cooldown(network.id, index, owner.clock.now())
     with pytest.raises(Unavailable):
-        await space.transfer(
+        await space.grant_addresses(
             owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0])
         )
-    (given,) = await space.transfer(
+    (given,) = await space.grant_addresses(
         owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=True, start=mine[0])
     )
     assert (given.body.start, given.body.owner) == (mine[0], asker.me)
@@ -119,7 +119,7 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
     async def ask(asker):
         with contextlib.suppress(Unavailable):
             got.append(
-                await space.transfer(
+                await space.grant_addresses(
                     owner.features.addresses.ctx,
                     asker.me,
                     BlockAsk(1, network.id, 1, exact=True, start=index),
@@ -214,7 +214,7 @@ async def test_of_a_range_own_addresses_come_first_then_random_ones_that_are_fre
     use(one, 18)
     within = ip_network("10.1.0.16/29")
     drawing(two, 0, 1, 2, 8 + 5)
-    assert [await reserve_within(recipient(two, letter), within) for letter in (b"a", b"b")] == [16, 21]
+    assert [await reserve_in_range(recipient(two, letter), within) for letter in (b"a", b"b")] == [16, 21]
     assert [index for _, index in two.asked] == [18, 21]
 
 
@@ -222,7 +222,7 @@ async def test_sixteen_addresses_of_a_range_are_asked_for_and_the_last_refusal_i
     one, two = blue(2)
     one.alarms.suspend_allocation("state lost")
     with pytest.raises(Unavailable, match=r"no free address in 10.1.0.16/29: .* state lost"):
-        await reserve_within(recipient(two), ip_network("10.1.0.16/29"))
+        await reserve_in_range(recipient(two), ip_network("10.1.0.16/29"))
     assert len(two.asked) == 16
 
 
@@ -231,24 +231,24 @@ async def test_a_range_that_is_used_up_or_outside_the_networks_own_gives_nothing
     (one,) = blue(1, ip_range=("10.1.0.0/25",))
     use(one, 16, 17)
     with pytest.raises(Unavailable, match=f"no free address in {within}") as caught:
-        await reserve_within(recipient(one), ip_network(within))
+        await reserve_in_range(recipient(one), ip_network(within))
     assert caught.value.hint == "use a larger --ip-range"
 
 
 async def test_a_range_without_indices_is_refused():
     (one,) = blue(1, V4, V6)
     with pytest.raises(BadRequest, match="no address in fd00:1::1:0/126 is allocated automatically"):
-        await reserve_within(recipient(one), ip_network("fd00:1::1:0/126"))
+        await reserve_in_range(recipient(one), ip_network("fd00:1::1:0/126"))
 
 
 async def test_an_owner_that_is_not_known_as_a_member_yet_is_asked_for_an_address_of_a_range():
     one, two = blue(2)
     del two.members[one.me]
-    assert await reserve_within(recipient(two), ip_network("10.1.0.16/32")) == 16
+    assert await reserve_in_range(recipient(two), ip_network("10.1.0.16/32")) == 16
 
 
 async def test_an_address_of_a_range_that_another_attach_takes_meanwhile_is_passed_over():
     one, two = blue(2)
     drawing(two, 0, 1)
     after(one.writer, "commit", lambda: use(two, 16))
-    assert await reserve_within(recipient(two), ip_network("10.1.0.16/29")) == 17
+    assert await reserve_in_range(recipient(two), ip_network("10.1.0.16/29")) == 17

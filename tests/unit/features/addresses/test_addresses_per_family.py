@@ -15,11 +15,16 @@ from meshd.core.state.addresses.usage import Usage
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.features.addresses import obtain, space
-from meshd.features.addresses.obtain import Recipient
-from meshd.features.addresses.per_family import allocate_within
+from meshd.features.addresses.obtain import AddressRecipient
+from meshd.features.addresses.per_family import allocate_in_range
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts.leave import ForgetRequest, forget, take_over, transfer
+from meshd.features.hosts.leave import (
+    ForgetRequest,
+    forget,
+    take_over_inherited_blocks,
+    transfer_address_blocks,
+)
 from meshd.features.networks import networks
 from meshd.model import Endpoint, Item, Kind, Rank, Version, text_ip
 from tests.support.cluster import BOOT
@@ -172,7 +177,7 @@ async def test_without_who_made_the_network_the_error_names_it_and_nothing_is_ke
 async def test_what_a_leaving_creator_had_of_single_addresses_is_its_successors():
     world = World(3, GrantRequests=Asks)
     network = await blue(world.hosts[0])
-    said = await transfer(world.hosts[0], world.hosts[0].features.networks.grant_requests)
+    said = await transfer_address_blocks(world.hosts[0], world.hosts[0].features.networks.grant_requests)
     assert all("addresses" not in each.block for each in said.handed_on), "only what people know is told"
     go(world, world.hosts[0], Rank.LEFT)
     assert ips(await run(world.hosts[1], "10.1.0.10", "fd00:1::10")) == ["10.1.0.10", "fd00:1::10"]
@@ -185,7 +190,7 @@ async def test_the_successor_of_a_forgotten_creator_hands_on_single_addresses():
     go(world, world.hosts[0], Rank.FAILED)
     await forget(world.hosts[1], ForgetRequest("host1", fenced=True))
     for host in world.hosts[1:]:
-        await take_over(host)
+        await take_over_inherited_blocks(host)
     for number, host in enumerate(world.hosts[1:], 16):
         found = await run(host, f"10.1.0.{number + 20}", f"fd00:1::{number}")
         assert ips(found) == [f"10.1.0.{number + 20}", f"fd00:1::{number}"]
@@ -202,11 +207,11 @@ class Asks(InstantAsks):
                 raise Unavailable(
                     f"host {host.name} refuses to transfer addresses: the network is not known here"
                 )
-            real, space.split.split_for = space.split.split_for, _nothing
+            real, space.split.split_pair_for_peer = space.split.split_pair_for_peer, _nothing
             try:
                 return await super().block(owner, network, size, exact_start, near=near, proof=proof)
             finally:
-                space.split.split_for = real
+                space.split.split_pair_for_peer = real
         return await super().block(owner, network, size, exact_start, near=near, proof=proof)
 
 
@@ -275,7 +280,7 @@ class Trial:
         if wanted and index is None:
             raise BadRequest("they do not go together")
         id_ = host.entropy(16)
-        await obtain.reserve(obtain.Recipient(host.features.addresses.ctx, item, layout, id_), index)
+        await obtain.reserve(obtain.AddressRecipient(host.features.addresses.ctx, item, layout, id_), index)
         body = Endpoint(
             item.id,
             host.me,
@@ -341,7 +346,7 @@ class Trial:
         for _ in range(2):
             for other in side:
                 if not other.earlier:
-                    await take_over(other)
+                    await take_over_inherited_blocks(other)
 
 
 @pytest.mark.slow
@@ -403,12 +408,16 @@ async def test_a_part_of_a_subnet_without_whole_indices_gives_its_addresses_one_
     network = await blue(host)
     layout, within, got = Layout.of(network), ip_network("fd00:1::1:0/126"), []
     for number in range(4):
-        to = Recipient(host.features.addresses.ctx, network, layout, bytes([number]) * 16)
-        got += (await allocate_within(to, within)).ips
+        to = AddressRecipient(host.features.addresses.ctx, network, layout, bytes([number]) * 16)
+        got += (await allocate_in_range(to, within)).ips
     assert sorted(got) == [ip.packed for ip in within]
     with pytest.raises(Unavailable, match=f"no free address in {within}"):
-        await allocate_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
+        await allocate_in_range(
+            AddressRecipient(host.features.addresses.ctx, network, layout, b"e" * 16), within
+        )
     host.usage.unreserve(bytes(16))
     assert (
-        await allocate_within(Recipient(host.features.addresses.ctx, network, layout, b"e" * 16), within)
+        await allocate_in_range(
+            AddressRecipient(host.features.addresses.ctx, network, layout, b"e" * 16), within
+        )
     ).ips == (got[0],)

@@ -7,7 +7,7 @@ from trio.testing import wait_all_tasks_blocked
 from meshd.core.state.addresses.singles import grant_index_of, pseudo_network_id
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
-from meshd.features.addresses.space import fetch, fetch_ahead, prefetch_blocks, transfer
+from meshd.features.addresses.space import grant_addresses, prefetch_blocks, prefetch_if_low, request_block
 from meshd.features.networks.networks import by_id, create_network, ensure_default_bridge
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.update import NetworkUpdate
@@ -41,11 +41,11 @@ async def test_more_is_fetched_once_any_subnet_runs_low_and_never_for_a_bridge()
     _, two = blue(2, V4, SECOND)
     give(two, 8, 2)
     give(two, 264, 2)
-    assert fetched(fetch_ahead, two, two.features.networks.grant_requests, by_id(two, NET)) == []
+    assert fetched(prefetch_if_low, two, two.features.networks.grant_requests, by_id(two, NET)) == []
     use(two, 264, 265)
-    assert fetched(fetch_ahead, two, two.features.networks.grant_requests, by_id(two, NET)) == [NET]
+    assert fetched(prefetch_if_low, two, two.features.networks.grant_requests, by_id(two, NET)) == [NET]
     assert (
-        fetched(fetch_ahead, two, two.features.networks.grant_requests, await ensure_default_bridge(two))
+        fetched(prefetch_if_low, two, two.features.networks.grant_requests, await ensure_default_bridge(two))
         == []
     )
 
@@ -86,7 +86,7 @@ async def test_owners_that_are_alive_are_asked_most_free_first_until_one_gives()
         give(host, start, start)
     one.world.down.add(two.me)
     one.disk.full = True
-    await fetch(five, five.features.networks.grant_requests, NET)
+    await request_block(five, five.features.networks.grant_requests, NET)
     assert (asked(five), owned(five)) == (["host1", "host3"], [(56, 8)])
 
 
@@ -97,9 +97,9 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
     use(two, *range(24, 31))
     one.disk.full = True
     await at_once(
-        fetch(two, two.features.networks.grant_requests, NET),
-        fetch(two, two.features.networks.grant_requests, NET),
-        fetch(two, two.features.networks.grant_requests, b"?" * 16),
+        request_block(two, two.features.networks.grant_requests, NET),
+        request_block(two, two.features.networks.grant_requests, NET),
+        request_block(two, two.features.networks.grant_requests, b"?" * 16),
     )
     assert asked(two) == ["host1"]
 
@@ -107,7 +107,7 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
 async def test_a_fetch_waits_for_an_attach_that_asks_and_needs_nothing_after_it():
     _, two = blue(2)
     async with trio.open_nursery() as nursery, two.locks.block_request_lock(NET):
-        nursery.start_soon(fetch, two, two.features.networks.grant_requests, NET)
+        nursery.start_soon(request_block, two, two.features.networks.grant_requests, NET)
         await wait_all_tasks_blocked()
         give(two, 8, 8)
     assert asked(two) == []
@@ -119,7 +119,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
     one.world.cut_off.add(two.me)
     network = await update_network(one, "blue", NetworkUpdate(("10.2.0.0/24",)))
     one.world.heal()
-    await fetch(two, two.features.networks.grant_requests, NET)
+    await request_block(two, two.features.networks.grant_requests, NET)
     assert owned(two) == [(8, 1), (network.body.subnets[1].start + 224, 16)]
 
 
@@ -129,7 +129,7 @@ async def test_space_of_a_subnet_that_was_added_is_fetched_too():
 )
 async def test_what_is_asked_for_is_handed_on_and_written_down(size, exact, start, given):
     one, two = blue(2)
-    grants = await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, size, exact, start))
+    grants = await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, NET, size, exact, start))
     assert (one.disk.batches, owned(two)) == ([grants], [given])
 
 
@@ -146,7 +146,7 @@ async def test_what_is_unknown_or_in_use_is_not_handed_on(network, size, exact, 
     one, two = blue(2, V4, SECOND)
     use(one, 9)
     with pytest.raises(Unavailable, match=why):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact, start))
+        await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact, start))
     assert one.disk.batches == []
 
 
@@ -154,7 +154,7 @@ async def test_nothing_of_a_removed_network_is_handed_on():
     one, two = blue(2)
     await remove_network(one, "blue")
     with pytest.raises(Unavailable, match="was removed"):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_it():
@@ -164,15 +164,15 @@ async def test_a_single_address_that_is_in_use_goes_only_to_the_host_that_uses_i
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     ask = BlockAsk(1, pseudo_network_id(NET), 1, exact=True, start=grant_index_of(*ips))
     with pytest.raises(Unavailable, match="it is not the owner"):
-        await transfer(three.features.addresses.ctx, two.me, ask)
+        await grant_addresses(three.features.addresses.ctx, two.me, ask)
     assert three.disk.batches == [], "only the creator writes the first grant"
     with pytest.raises(Unavailable, match="the address of network blue is in use"):
-        await transfer(one.features.addresses.ctx, three.me, ask)
+        await grant_addresses(one.features.addresses.ctx, three.me, ask)
     one.usage.reserve(ask.network, ask.start, b"r" * 16)
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one.features.addresses.ctx, two.me, ask)
+        await grant_addresses(one.features.addresses.ctx, two.me, ask)
     one.usage.unreserve(b"r" * 16)
-    first, grant = await transfer(one.features.addresses.ctx, two.me, ask)
+    first, grant = await grant_addresses(one.features.addresses.ctx, two.me, ask)
     assert one.disk.batches == [[first], [grant]]
     assert (grant.body.parent, grant.body.start, grant.body.owner) == (first.id, ask.start, two.me)
 
@@ -182,7 +182,7 @@ async def test_a_whole_index_that_is_in_use_goes_to_nobody():
     body = Endpoint(NET, two.me, "web", 9, packed("10.1.0.9"), bytes(6), "eth0")
     one.take(Item(Kind.ENDPOINT, b"e" * 16, Version(1, 0, two.me), body, origin=two.me, seq=1))
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
+        await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=True, start=9))
 
 
 @pytest.mark.parametrize(("size", "exact"), [(2, True), (1, False)])
@@ -190,7 +190,7 @@ async def test_single_addresses_are_handed_on_only_one_by_one_and_by_name(size, 
     one, two = blue(2)
     use(one, *range(2, 255))
     with pytest.raises(Unavailable, match="the network is not known here"):
-        await transfer(
+        await grant_addresses(
             one.features.addresses.ctx, two.me, BlockAsk(1, pseudo_network_id(NET), size, exact, 8)
         )
 
@@ -207,7 +207,7 @@ async def test_space_is_fetched_of_each_network_of_which_a_host_has_none():
 async def test_the_next_subnet_is_fetched_where_nobody_gives_any_of_the_first():
     one, two = blue(2, V4, SECOND)
     use(one, *range(256))
-    await fetch(two, two.features.networks.grant_requests, NET)
+    await request_block(two, two.features.networks.grant_requests, NET)
     assert owned(two) == [(480, 16)]
 
 
@@ -215,5 +215,7 @@ async def test_single_addresses_of_any_network_are_handed_on():
     one, two = blue(2)
     red = await create_network(one, NetworkRequest("red"))
     for singles in map(pseudo_network_id, (NET, red.id)):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, singles, 1, exact=True, start=9))
+        await grant_addresses(
+            one.features.addresses.ctx, two.me, BlockAsk(1, singles, 1, exact=True, start=9)
+        )
         assert one.grants.owner_of(singles, 9) == two.me

@@ -5,12 +5,12 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.addresses.singles import grant_index_of, pseudo_network_id, split_grant
+from meshd.core.state.addresses.singles import find_pair_split_grant, grant_index_of, pseudo_network_id
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import InUse, Unavailable
 from meshd.features.addresses.per_family import allocate
-from meshd.features.addresses.space import transfer
-from meshd.features.addresses.split import reserve_single, split_for, write_root
+from meshd.features.addresses.space import grant_addresses
+from meshd.features.addresses.split import reserve_single, split_pair_for_peer, write_root_grant
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.messages import BlockAsk
@@ -111,7 +111,7 @@ async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_
 async def test_an_index_whose_endpoint_has_both_addresses_is_split_only_for_that_endpoint():
     (one,) = blue(1, V4, V6)
     await allocate(recipient(one, b"w"), (FOUR,))
-    assert await split_for(one.features.addresses.ctx, NET, 9) is None
+    assert await split_pair_for_peer(one.features.addresses.ctx, NET, 9) is None
     with pytest.raises(InUse, match="and fd00:1::9 are in use") as caught:
         await reserve_single(recipient(one), SIX)
     assert (caught.value.holders, splits(one)) == ((b"w" * 16,), [])
@@ -125,21 +125,21 @@ async def test_a_host_that_has_not_heard_of_a_split_is_told_by_the_owner():
     await reserve_single(recipient(one), FOUR)
     await reserve_single(recipient(two), SIX)
     assert (splits(one), splits(two)) == ([9], [9])
-    assert split_grant(two.grants, NET, 9) == split_grant(one.grants, NET, 9)
+    assert find_pair_split_grant(two.grants, NET, 9) == find_pair_split_grant(one.grants, NET, 9)
 
 
 async def test_only_who_asks_for_just_that_index_has_it_split():
     one, two = blue(2, V4, V6)
     await half_used(one)
-    await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
+    await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 1, exact=False, start=9))
     with pytest.raises(Unavailable, match="in use"):
-        await transfer(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
+        await grant_addresses(one.features.addresses.ctx, two.me, BlockAsk(1, NET, 2, exact=True, start=9))
     assert splits(one) == []
 
 
 async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
     (one,) = blue(1, V4, V6)
-    await write_root(one, NET)
+    await write_root_grant(one, NET)
     commit, written, told = one.writer.commit, trio.Event(), []
 
     async def slowly(items):
@@ -147,7 +147,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
         await commit(items)
 
     async def answer():
-        told.append(await split_for(one.features.addresses.ctx, NET, 9))
+        told.append(await split_pair_for_peer(one.features.addresses.ctx, NET, 9))
 
     one.writer.commit = slowly
     nursery.start_soon(reserve_single, recipient(one), SIX)
@@ -163,7 +163,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
 async def test_index_split_by_another_host_is_reported_and_its_free_address_is_usable():
     one, two, _ = blue(3, V4, V6, successors=1)
     await reserve_single(recipient(two), FOUR)
-    assert [await split_for(one.features.addresses.ctx, NET, 9)] == two.disk.batches[-1]
+    assert [await split_pair_for_peer(one.features.addresses.ctx, NET, 9)] == two.disk.batches[-1]
     await reserve_single(recipient(one), SIX)
 
 
@@ -173,7 +173,7 @@ async def test_no_single_address_is_given_before_the_creator_is_known():
         await reserve_single(recipient(one), FAR)
     assert caught.value.hint == "retry once this host has synced with the other hosts"
     with pytest.raises(Unavailable, match="which host created the network"):
-        await write_root(one, NET)
+        await write_root_grant(one, NET)
 
 
 async def test_a_creator_that_is_away_is_named_and_not_asked():
@@ -194,5 +194,5 @@ async def test_an_index_is_not_split_while_any_of_its_holders_uses_both_addresse
     whole, half = holders if whole_first else reversed(holders)
     one.usage.reserve(SINGLES, grant_index_of(FOUR), half)
     with pytest.raises(InUse) as caught:
-        await split_for(one.features.addresses.ctx, NET, 9)
+        await split_pair_for_peer(one.features.addresses.ctx, NET, 9)
     assert (caught.value.holders, splits(one)) == ((whole,), [])

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.features.apply.lines import dotted, key, line_of, lines_of, quoted
+from meshd.features.apply.lines import format_key_path, index_line_numbers, key, line_of, quote_toml_string
 
 TEXT = """\
 # [a] comment = "with tokens"
@@ -44,15 +44,15 @@ y = ''"""
 )
 def test_a_value_is_found_on_its_line_and_a_missing_one_at_its_parent(place, line):
     assert tomllib.loads(TEXT)
-    assert line_of(lines_of(TEXT), place) == line
+    assert line_of(index_line_numbers(TEXT), place) == line
 
 
 def test_a_place_is_written_as_the_file_would_write_it():
-    assert dotted(("a", "b.c", 0, "x")) == 'a."b.c"[1].x'
+    assert format_key_path(("a", "b.c", 0, "x")) == 'a."b.c"[1].x'
 
 
 @given(st.text(), st.text())
 def test_any_key_and_string_survive_quoting(name, value):
-    text = f"\n{key(name)} = {quoted(value)}"
+    text = f"\n{key(name)} = {quote_toml_string(value)}"
     assert tomllib.loads(text) == {name: value}
-    assert line_of(lines_of(text), (name,)) == 2
+    assert line_of(index_line_numbers(text), (name,)) == 2

@@ -11,8 +11,8 @@ from structlog.testing import CapturingLogger
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelLink, PutLink
 from meshd.core.plan.host.bridges import Nic
-from meshd.core.plan.host.managers import Owner
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.host.managers import InterfaceManager
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.core.plan.objects import Link
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound
 from meshd.features.bridges import bridges, managers, ports
@@ -128,7 +128,7 @@ async def test_a_bridge_that_the_kernel_does_not_make_or_delete_has_the_record_t
 
 
 async def test_a_bridge_that_other_devices_are_on_stays(site):
-    site.kernel.uppers[9] = [Upper("vlan", "vlan7")]
+    site.kernel.uppers[9] = [StackedDevice("vlan", "vlan7")]
     with pytest.raises(Conflict, match="br0 is the parent of vlan vlan7"):
         await bridges.remove(site.cluster, "br0")
     assert site.cluster.bridges
@@ -190,8 +190,8 @@ async def test_bridges_and_ports_are_changed_one_at_a_time(site, autojump_clock,
     ("kind", "owner", "what", "whose"),
     [
         ("", None, "a NIC", ""),
-        ("vlan", Owner("ifupdown", "/f"), "a vlan device", "; ifupdown (/f) manages x0"),
-        ("bridge", Owner("NetworkManager", "u", watches=True), "a bridge", ""),
+        ("vlan", InterfaceManager("ifupdown", "/f"), "a vlan device", "; ifupdown (/f) manages x0"),
+        ("bridge", InterfaceManager("NetworkManager", "u", watches=True), "a bridge", ""),
     ],
 )
 async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager_is_named(

@@ -5,7 +5,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.core.plan.host.bridges import DeviceConfiguration, Move
+from meshd.core.plan.host.bridges import DeviceConfiguration, NicMoveRequest
 from meshd.core.plan.objects import Finding
 from meshd.features.bridges import bridges, ports
 from meshd.features.bridges import keeper as bridgekeep
@@ -37,7 +37,7 @@ async def test_a_port_that_is_right_is_left_alone(site, autojump_clock):
     await keeper.check_ports()
     assert (
         site.kernel.moves,
-        await bridgekeep.findings(site.cluster),
+        await bridgekeep.missing_port_findings(site.cluster),
     ) == ([], [])
 
 
@@ -67,7 +67,7 @@ async def test_a_card_that_another_bridge_has_is_left_there(site, autojump_clock
     await keeper.check_ports()
     assert site.kernel.moves == []
     assert "moved it to virbr0" in site.cluster.alarms["bridge-port eth0"]
-    (finding,) = await bridgekeep.findings(site.cluster)
+    (finding,) = await bridgekeep.missing_port_findings(site.cluster)
     assert (finding.object, finding.what) == ("port", "dev eth0 master br0")
     site.kernel.nics["eth0"] = eth0
     await keeper.check_ports()
@@ -174,13 +174,13 @@ async def test_a_second_port_is_put_back_without_a_write_and_that_is_an_event(si
     await site.add("eth1")
     await ports.confirm(site.cluster)
     site.change("eth1", master="")
-    assert await bridgekeep.findings(site.cluster) == [
+    assert await bridgekeep.missing_port_findings(site.cluster) == [
         Finding("port", "dev eth1 master br0", "eth1 is currently not a port of bridge br0")
     ]
     site.cluster.disk.full = True
     await trio.sleep(5)
     assert await waits_for(site.cluster.locks.lan_bridge_lock, keeper.check_ports)
-    assert site.kernel.moves[-1] == ("join", Move("eth1", "br0", ETH_MAC, 3, elapsed_s=5))
+    assert site.kernel.moves[-1] == ("join", NicMoveRequest("eth1", "br0", ETH_MAC, 3, elapsed_s=5))
     assert site.cluster.events.recent()[-1] == {
         "time": 1234.5,
         "kind": "bridge-port-repaired",
@@ -267,7 +267,7 @@ async def test_the_ports_of_all_bridges_are_looked_at_also_after_one_that_fails(
     await ports.confirm(site.cluster)
     for nic in ("eth0", "eth1"):
         site.change(nic, master="")
-    assert [each.what for each in await bridgekeep.findings(site.cluster)] == [
+    assert [each.what for each in await bridgekeep.missing_port_findings(site.cluster)] == [
         "dev eth0 master br0",
         "dev eth1 master br1",
     ]

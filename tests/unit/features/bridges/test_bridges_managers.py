@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.core.plan.host.bridges import Nic
-from meshd.core.plan.host.managers import Owner
+from meshd.core.plan.host.managers import InterfaceManager
 from meshd.features.bridges import managers
 
 
@@ -22,7 +22,7 @@ def test_the_netdev_file_that_networkd_prefers_is_named(put):
     for folder in ("usr/lib", "usr/local/lib", "run", "etc"):
         for name in ("2.netdev", "1.netdev", "3.netdev", "0.netdev.old"):
             put(f"{folder}/systemd/network/{name}", "[NetDev]\nName=br0\nKind=bridge\n")
-        assert managers.bridge_creator("br0") == Owner(
+        assert managers.bridge_creator("br0") == InterfaceManager(
             "systemd-networkd", f"/{folder}/systemd/network/1.netdev"
         )
 
@@ -31,7 +31,7 @@ def test_the_main_interfaces_file_counts_and_of_the_others_those_that_it_takes_i
     put("etc/network/interfaces", "iface eth0 inet dhcp\n")
     put("etc/network/interfaces.d/x", "iface eth1 inet dhcp\n")
     assert [managers.owner(Nic(name)) for name in ("eth0", "eth1")] == [
-        Owner("ifupdown", "/etc/network/interfaces", dhcp=True),
+        InterfaceManager("ifupdown", "/etc/network/interfaces", dhcp=True),
         None,
     ]
 

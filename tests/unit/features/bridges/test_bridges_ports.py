@@ -7,9 +7,9 @@ from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
 from meshd.core.plan import names
-from meshd.core.plan.host.bridges import DeviceConfiguration, Move, Nic
-from meshd.core.plan.host.managers import Owner
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.host.bridges import DeviceConfiguration, Nic, NicMoveRequest
+from meshd.core.plan.host.managers import InterfaceManager
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.core.wire.items import decode_item, encode_item
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.features.bridges import bridges, managers, ports
@@ -172,7 +172,7 @@ async def test_a_restart_goes_on_waiting_or_undoes(site, autojump_clock, nursery
     await trio.sleep(passed_s)
     site.world.nursery = nursery
     site.restarted()
-    await ports.recover(site.cluster)
+    await ports.recover_unconfirmed_port(site.cluster)
     assert site.ports == ([("eth0", True)] if passed_s < 60 else [])
     assert ("bridge-unconfirmed" in site.cluster.alarms) == (passed_s < 60)
     await trio.sleep(60)
@@ -203,7 +203,7 @@ async def test_a_restart_undoes_what_was_recorded_and_not_done(site, autojump_cl
         await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "")
     monkeypatch.setattr(ports, "save", saved)
-    await ports.recover(site.cluster)
+    await ports.recover_unconfirmed_port(site.cluster)
     assert (site.ports, site.reverted()) == ([], ["the daemon exited while the port was being added"])
     assert site.kernel.moves[-1][0] == "leave"
     assert site.kernel.moves[-1][1].restore
@@ -220,7 +220,7 @@ async def test_a_reboot_has_undone_what_was_unconfirmed_and_the_rest_joins_again
     site.kernel.on[5] = DeviceConfiguration(b"", 4)
     site.kernel.moves.clear()
     site.restarted(boot="another")
-    await ports.recover(site.cluster)
+    await ports.recover_unconfirmed_port(site.cluster)
     await PortKeeper(site.cluster).check_ports()
     if confirmed:
         ((what, move),) = site.kernel.moves
@@ -241,7 +241,7 @@ async def test_a_start_on_a_full_disk_goes_on_and_undoes_it_once_there_is_room(s
     site.restarted(boot)
     site.cluster.disk.full = True
     with trio.fail_after(1):
-        await ports.recover(site.cluster)
+        await ports.recover_unconfirmed_port(site.cluster)
     await trio.sleep(10)
     site.cluster.disk.full = False
     await trio.sleep(2)
@@ -270,7 +270,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
     site, autojump_clock, monkeypatch, program
 ):
     monkeypatch.setattr(
-        managers, "owner", lambda nic: Owner(program, "/etc/x") if nic.name == "eth0" else None
+        managers, "owner", lambda nic: InterfaceManager(program, "/etc/x") if nic.name == "eth0" else None
     )
     with pytest.raises(Conflict, match=f"{program}.* manages eth0 and would undo") as caught:
         await site.add()
@@ -279,7 +279,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
 
 
 async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autojump_clock, monkeypatch):
-    owner = Owner("systemd-networkd", "/etc/systemd/network/all.network")
+    owner = InterfaceManager("systemd-networkd", "/etc/systemd/network/all.network")
     monkeypatch.setattr(managers, "owner", lambda nic: owner if nic.name == "br0" else None)
     with pytest.raises(Conflict, match="manages br0 too") as caught:
         await site.add()
@@ -289,7 +289,7 @@ async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autoju
 
 async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
     monkeypatch.setattr(
-        managers, "owner", lambda nic: Owner("ifupdown", "/etc/network/interfaces", dhcp=True)
+        managers, "owner", lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces", dhcp=True)
     )
     site.kernel.on[2] = DeviceConfiguration(b"", 3, leased=("192.0.2.5",))
     added = await site.add()
@@ -301,7 +301,7 @@ async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
 async def test_a_card_that_network_manager_watches_is_refused_with_the_lines_that_keep_it_off(
     site, autojump_clock, monkeypatch
 ):
-    owner = Owner("NetworkManager", "uuid", watches=True)
+    owner = InterfaceManager("NetworkManager", "uuid", watches=True)
     monkeypatch.setattr(managers, "owner", lambda nic: owner)
     with pytest.raises(Conflict, match="watches eth0, and would reconfigure it once it leaves br0") as caught:
         await site.add()
@@ -329,7 +329,7 @@ async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_
         return {"eth0": ["yard"], "br0": ["barn", "shed"]}[parent]
 
     monkeypatch.setattr(lan, "networks_on_parent", users)
-    site.kernel.uppers = {index: [Upper("macvlan", "ms79c4b9f8")] for index in (2, 9)}
+    site.kernel.uppers = {index: [StackedDevice("macvlan", "ms79c4b9f8")] for index in (2, 9)}
     with pytest.raises(Conflict, match="it is the parent of endpoints of yard;"):
         await site.add()
     with pytest.raises(Conflict, match="bridge br0 is the parent of endpoints of barn, shed;"):
@@ -337,7 +337,7 @@ async def test_a_network_in_the_way_is_named_and_not_the_device_that_a_host_has_
 
 
 async def test_a_card_that_carries_a_macvlan_in_a_container_does_not_join(site, autojump_clock):
-    site.kernel.uppers[2] = [Upper("macvlan", "net1", elsewhere=True)]
+    site.kernel.uppers[2] = [StackedDevice("macvlan", "net1", elsewhere=True)]
     with pytest.raises(Conflict, match="is the parent of macvlan net1 in another network namespace"):
         await site.add()
 
@@ -403,9 +403,9 @@ async def test_record_and_moves_carry_what_card_bridge_and_other_ports_had(site,
     await trio.sleep(7.5)
     await ports.remove(site.cluster, "br0", "eth0")
     assert site.kernel.moves == [
-        ("join", Move("eth0", "br0", ETH_MAC, 2, b"first", b"bridge")),
-        ("join", Move("eth1", "br0", ETH_MAC, 3, b"second", b"bridge", b"first")),
-        ("leave", Move("eth0", "br0", OTHER_MAC, 2, b"first", b"bridge", b"second", elapsed_s=7)),
+        ("join", NicMoveRequest("eth0", "br0", ETH_MAC, 2, b"first", b"bridge")),
+        ("join", NicMoveRequest("eth1", "br0", ETH_MAC, 3, b"second", b"bridge", b"first")),
+        ("leave", NicMoveRequest("eth0", "br0", OTHER_MAC, 2, b"first", b"bridge", b"second", elapsed_s=7)),
     ]
     assert [*site.cluster.alarms] == ["bridge-unconfirmed"], "the other port still waits"
 
@@ -465,12 +465,12 @@ async def test_no_card_joins_a_bridge_whose_device_is_missing(site, autojump_clo
     ("owner", "adds", "removes"),
     [
         (
-            Owner("NetworkManager", "u"),
+            InterfaceManager("NetworkManager", "u"),
             "nmcli connection add",
             "remove eth0 from lan0 in the configuration of NetworkManager",
         ),
         (
-            Owner("NetworkManager", "u", watches=True),
+            InterfaceManager("NetworkManager", "u", watches=True),
             "add the port with: ip link set eth0 master lan0",
             "remove the port with: ip link set eth0 nomaster",
         ),
@@ -492,7 +492,9 @@ async def test_ports_of_the_hosts_own_bridge_are_left_to_whoever_manages_it(
 async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are_warned_of(
     site, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(managers, "owner", lambda nic: Owner("ifupdown", "/etc/network/interfaces"))
+    monkeypatch.setattr(
+        managers, "owner", lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces")
+    )
     site.kernel.on[2] = DeviceConfiguration(b"", 1, leased=("192.0.2.5",))
     _, lease, rules = (await site.add()).warnings
     assert lease.startswith("a DHCP client manages 192.0.2.5 on eth0: move the client to br0")
@@ -545,7 +547,7 @@ async def test_the_deadline_of_a_port_that_was_removed_undoes_nothing(site, auto
         await bridges.remove(site.cluster, "br0")
     else:
         await (site.add("eth1") if then == "another card" else site.add(within=90))
-    await ports.revert(site.cluster, found.id, found.bridge.ports[0], "too late")
+    await ports.roll_back_with_retry(site.cluster, found.id, found.bridge.ports[0], "too late")
     assert site.reverted() == []
 
 

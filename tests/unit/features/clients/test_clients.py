@@ -12,7 +12,7 @@ from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound
 from meshd.features.clients import firewall, helper, listing, removal
 from meshd.features.clients.add import ClientRequest, add
 from meshd.features.clients.keeper import DOWN, RESTORED
-from meshd.features.endpoints.detach import detach, release_other_boots
+from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
@@ -37,7 +37,7 @@ class Site:
 
     async def ask(self, _run_dir, clients, handshakes):
         if not self.helper_runs:
-            raise helper.NoHelper("is not running")
+            raise helper.HelperUnavailable("is not running")
         self.wanted = clients
         return {id_: await self._serve(bytes.fromhex(id_)) for id_ in clients}
 
@@ -46,8 +46,8 @@ class Site:
             if not self.ctx.table.endpoints_of(id_):
                 await self.ctx.keeper.attach(id_, Netns(next(self._cookies)))
         except MeshdError as error:
-            return helper.Served(error.what, error.hint)
-        return helper.Served()
+            return helper.ClientReport(error.what, error.hint)
+        return helper.ClientReport()
 
     async def add(self, name="laptop", network="blue", key=KEY, **more):
         return (await add(self.ctx, ClientRequest(network, name, key, **more)))[0]
@@ -62,7 +62,7 @@ class Site:
         """Release the first host's endpoints, as its daemon does after a reboot."""
         self.one.kernel.links.clear()
         self.one.boot_id = "another boot"
-        await release_other_boots(self.one, self.one.features.addresses.former_addresses)
+        await release_from_earlier_boots(self.one, self.one.features.addresses.former_addresses)
 
     @property
     def has_nothing(self):
@@ -73,7 +73,7 @@ class Site:
 async def site(monkeypatch):
     made = Site()
     made.ctx, made.remote = [await host.features.clients.part.get() for host in made.world.hosts]
-    monkeypatch.setattr(helper, "ask", made.ask)
+    monkeypatch.setattr(helper, "sync_clients", made.ask)
     monkeypatch.setattr(firewall, "_read", lambda _: (4, [], None))
     await create_network(made.one, NetworkRequest("blue"))
     return made

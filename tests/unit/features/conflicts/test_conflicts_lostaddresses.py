@@ -12,7 +12,7 @@ from meshd.model import Kind, text_ip
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
-LABEL = records.Source("api 80:80/tcp")
+LABEL = records.SettingsSource("api 80:80/tcp")
 
 
 async def create(host, source=records.OPERATOR):
@@ -92,5 +92,5 @@ async def test_a_removed_services_address_is_not_the_first_to_be_reused_after_a_
     await manage.remove(one.features.services.ctx, "api")
     one.usage.of(service.network).released.clear()
     (tombstone,) = one.store.all(Kind.SERVICE)
-    manage.index_address(one, Change(tombstone.key, tombstone, None))
+    manage.track_address_use(one, Change(tombstone.key, tombstone, None))
     assert (await create(one)).ips != service.ips

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.core.state import edits
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.store import Change
-from meshd.features.conflicts.replaced import REPLACED, Notices
+from meshd.features.conflicts.replaced import REPLACED, LostEditReporter
 from meshd.features.dns import records as dns
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
@@ -186,13 +186,13 @@ async def test_a_loss_is_reported_across_a_restart_until_it_is_dismissed(autojum
     assert await told(one) == [f"{expected} host2 (removed)"]
     (saved,) = one.store.all(Kind.REPLACED)
     one.alarms.clear(REPLACED, saved.id.hex())
-    restarted = Notices(one, one.features.conflicts.notices.kinds)
+    restarted = LostEditReporter(one, one.features.conflicts.notices.kinds)
     restarted.load(Change(saved.key, saved, None))
     await restarted.review()
     assert one.alarms.active()[-1].remedy == "meshctl status --dismiss"
     assert await restarted.dismiss() == 1
     assert (one.alarms.is_active(REPLACED, saved.id.hex()), [*one.store.all(Kind.REPLACED)]) == (False, [])
-    without_the_kind = Notices(one, {})
+    without_the_kind = LostEditReporter(one, {})
     without_the_kind.load(Change(saved.key, saved, None))
     await without_the_kind.review()
     assert not one.alarms.is_active(REPLACED, saved.id.hex())
@@ -221,4 +221,7 @@ async def test_an_earlier_version_that_copies_the_list_is_judged_by_it(autojump_
     await service(one, False)
     (mine,) = one.store.all(Kind.SERVICE)
     higher = Version(mine.version.incarnation, mine.version.counter + 1, b"o" * 16)
-    assert [edits.overrules(replace(on, version=higher), mine) for on in (base, mine)] == [True, False]
+    assert [edits.overwrites_concurrent_edit(replace(on, version=higher), mine) for on in (base, mine)] == [
+        True,
+        False,
+    ]

@@ -34,12 +34,12 @@ async def ends(host, source, target):
 
 def judge(evidence):
     """Return the verdict on one path from a container."""
-    found = path.examine(evidence)
+    found = path.check_container_path(evidence)
     return faults.verdict([*found, *path.outcome(evidence, found)])
 
 
 def judge_hosts(evidence, *, endpoint):
-    return faults.verdict(path.examine_hosts(evidence, endpoint=endpoint))
+    return faults.verdict(path.check_host_path(evidence, endpoint=endpoint))
 
 
 class Tcp:

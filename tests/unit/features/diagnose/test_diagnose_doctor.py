@@ -42,7 +42,7 @@ async def test_the_clock_that_is_most_off_is_named_whether_it_is_ahead_or_behind
         return clocks[host]
 
     monkeypatch.setattr(doctor.queries, "ask", ask)
-    found, _ = await doctor.ask_others(here)
+    found, _ = await doctor.check_clock_and_tcp(here)
     assert (found.state, found.detail) == (state, detail)
 
 
@@ -110,9 +110,9 @@ def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, line):
 def test_a_cluster_without_an_operators_key_is_warned():
     (here,) = World().hosts
     none = Finding("operator's key", "warn", "not set, so no host can be expelled", "meshctl key operator")
-    assert doctor.operator_key(here) == none
+    assert doctor.check_operator_key(here) == none
     here.operator = bytes(range(32))
-    assert doctor.operator_key(here) == Finding("operator's key", "ok", bytes(range(32)).hex())
+    assert doctor.check_operator_key(here) == Finding("operator's key", "ok", bytes(range(32)).hex())
 
 
 def test_what_the_kernel_has_wrong_is_counted():
@@ -130,18 +130,22 @@ def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp
     (here,) = World().hosts
     at = str(tmp_path / "state")
     here.settings = replace(here.settings, host=replace(here.settings.host, state_dir=at))
-    assert doctor.room(here) == Finding("room on disk", "ok", f"64 MiB free at {at}")
+    assert doctor.check_disk_space(here) == Finding("room on disk", "ok", f"64 MiB free at {at}")
     disk.free -= 1
-    assert doctor.room(here) == Finding("room on disk", "warn", f"63 MiB free at {at}", f"df {at}")
+    assert doctor.check_disk_space(here) == Finding(
+        "room on disk", "warn", f"63 MiB free at {at}", f"df {at}"
+    )
     monkeypatch.undo()
-    assert doctor.room(here) == Finding("room on disk", "fail", f"{at}: No such file or directory")
+    assert doctor.check_disk_space(here) == Finding(
+        "room on disk", "fail", f"{at}: No such file or directory"
+    )
 
 
 @pytest.mark.parametrize(("ms", "state"), [(999, "ok"), (1000, "warn")])
 def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
     (here,) = World().hosts
     here.lag.note(here.clock.now(), ms / 1000)
-    found = doctor.loop(here)
+    found = doctor.check_event_loop_lag(here)
     assert (found.check, found.state, bool(found.remedy)) == ("daemon", state, state == "warn")
     assert found.detail.startswith(f"event loop lag of at most {ms} ms in the last minute")
 
@@ -158,7 +162,7 @@ def test_a_daemon_that_was_a_second_late_is_a_warning(ms, state):
 async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_clock(hosts, silent, clock, tcp):
     here, *others = connected(hosts)
     here.peers.streams.silent = {host.me for host in others[:silent]}
-    assert await doctor.ask_others(here) == [Finding("clock", "ok", clock), Finding("TCP", *tcp)]
+    assert await doctor.check_clock_and_tcp(here) == [Finding("clock", "ok", clock), Finding("TCP", *tcp)]
 
 
 @pytest.mark.parametrize(
@@ -172,7 +176,7 @@ async def test_a_host_that_does_not_answer_is_a_fault_of_tcp_and_not_of_the_cloc
 async def test_the_time_that_a_query_takes_is_no_clock_offset(theirs, detail):
     here, there = connected(2)
     here.clock.wall_ms, there.clock.wall_ms = iter([10_000, 16_000]).__next__, lambda: theirs
-    assert (await doctor.ask_others(here))[0].detail == detail
+    assert (await doctor.check_clock_and_tcp(here))[0].detail == detail
 
 
 def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():
@@ -180,9 +184,11 @@ def test_an_alarm_is_listed_under_its_own_check_with_its_whole_remedy():
     here.alarms.report(
         AlarmKind("new", check="a new check", fatal=True)("broken", remedy="stop; rm 'a b'; start")
     )
-    assert [each for each in doctor.watched(here, here.features.hosts.mtu_watch) if each.state != "ok"] == [
-        Finding("a new check", "fail", "broken; run: stop; rm 'a b'; start", "stop; rm 'a b'; start")
-    ]
+    assert [
+        each
+        for each in doctor.status_warning_findings(here, here.features.hosts.mtu_watch)
+        if each.state != "ok"
+    ] == [Finding("a new check", "fail", "broken; run: stop; rm 'a b'; start", "stop; rm 'a b'; start")]
 
 
 async def test_each_check_has_a_line_and_the_worst_come_first():
@@ -195,7 +201,9 @@ async def test_each_check_has_a_line_and_the_worst_come_first():
         "networks", "bridges", "other firewalls", "other programs", "neighbour tables", "checksums", "settings", "Docker",
         "endpoints", "conntrack",
     )  # fmt: skip
-    assert [(each.state, each.check) for each in await doctor.examine(here.features.diagnose.examiner)] == [
+    assert [
+        (each.state, each.check) for each in await doctor.run_local_checks(here.features.diagnose.examiner)
+    ] == [
         ("fail", "state"),
         *(("warn", check) for check in ("operator's key", "health", "names", "health")),
         *(("ok", check) for check in fine),
@@ -208,9 +216,9 @@ async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
     here, two, three = connected(3)
     two.alarms.report(DISK("full"))
     here.peers.streams.silent = {three.me}
-    *lines, last = await doctor.examine_all(here, [two.me, three.me])
+    *lines, last = await doctor.run_checks_on_hosts(here, [two.me, three.me])
     assert lines == [
-        replace(each, host="host2") for each in await doctor.examine(two.features.diagnose.examiner)
+        replace(each, host="host2") for each in await doctor.run_local_checks(two.features.diagnose.examiner)
     ]
     assert replace(last, detail="") == Finding("daemon", "fail", "", "meshctl ping host3", "host3")
     assert last.detail.startswith("host host3 does not answer")
@@ -220,4 +228,4 @@ async def test_neither_records_nor_clock_are_compared_with_a_failed_host():
     here, there = connected(2)
     ranked(here, there, Rank.FAILED)
     assert doctor.agreement(here).detail == "no other live host to compare with"
-    assert (await doctor.ask_others(here))[0].detail == "no other host to compare with"
+    assert (await doctor.check_clock_and_tcp(here))[0].detail == "no other host to compare with"

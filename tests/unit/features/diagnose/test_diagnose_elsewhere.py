@@ -5,7 +5,7 @@ import pytest
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
 from meshd.features.diagnose.evidence import BEGIN, EXAMINE, LOOK
-from meshd.features.diagnose.facts import Device, Facts, Reply, Survey
+from meshd.features.diagnose.facts import Device, HostEvidence, Reply, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network
 from meshd.features.services import manage
@@ -63,7 +63,7 @@ async def test_a_dns_name_is_left_to_the_clients_host(site):
 
 
 async def test_a_failure_without_a_probe_lists_suspects_and_points_to_the_clients_host(site):
-    site.answers["host1", LOOK] = Facts(answer="silent")
+    site.answers["host1", LOOK] = HostEvidence(answer="silent")
     site.answers["host1", EXAMINE] = Survey({"port " + "aa" * 16: Device("mhaa", filters=True)})
     found = await traced(site, "web", 80)
     assert found.verdict.endswith("suspected: a tc filter on host1's mhaa")

@@ -9,12 +9,12 @@ import trio
 from msgspec.structs import replace
 
 from meshd.alarms import AlarmKind
-from meshd.core.plan.objects import ClosedChain, Finding
+from meshd.core.plan.objects import BlockingChainFinding, Finding
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.diagnose import evidence
-from meshd.features.diagnose.evidence import BEGIN, END, LOOK, Question
-from meshd.features.diagnose.facts import End, Facts, Interface, Seen
+from meshd.features.diagnose.evidence import BEGIN, END, LOOK, EvidenceRequest
+from meshd.features.diagnose.facts import End, HostEvidence, Interface, Seen
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import queries
@@ -33,11 +33,11 @@ ENDS = (End("web", "10.1.0.2"), End("db", "10.1.0.3"))
     "question",
     [
         None,
-        Question(ENDS, "", "a; flush ruleset"),
-        Question(ENDS, "blue"),
-        Question((ENDS[0], End("db", "no address")), ""),
-        Question((End("web", "10.1.0.2 accept"), ENDS[1]), ""),
-        Question((End("web", "10.1.0.2", host="me"), ENDS[1]), ""),
+        EvidenceRequest(ENDS, "", "a; flush ruleset"),
+        EvidenceRequest(ENDS, "blue"),
+        EvidenceRequest((ENDS[0], End("db", "no address")), ""),
+        EvidenceRequest((End("web", "10.1.0.2 accept"), ENDS[1]), ""),
+        EvidenceRequest((End("web", "10.1.0.2", host="me"), ENDS[1]), ""),
     ],
 )
 async def test_a_question_that_is_none_is_refused_and_reaches_no_firewall(question):
@@ -60,7 +60,7 @@ async def test_what_the_kernel_does_not_tell_is_left_out(driver, error):
         raise error("out of memory")
 
     host.kernel.far_end = refuses
-    found = await queries.ask(host, host.me, LOOK, Question((web, web), ""))
+    found = await queries.ask(host, host.me, LOOK, EvidenceRequest((web, web), ""))
     assert (found.versions.keys(), found.interfaces, len(looked_at)) == ({web.id}, {}, 1)
 
 
@@ -100,8 +100,8 @@ async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen(
     assert await queries.ask(one, two.me, BEGIN, asked) is True
     web, db = bytes((10, 1, 0, 2)), bytes((10, 1, 0, 3))
     flows = two.kernel.packets[WATCH]
-    assert flows["out"] + flows["out_counted"] == packetwatch.in_tunnel(web, db, 4790)
-    assert flows["back_bare"] == packetwatch.bare(db, web, answer=True)
+    assert flows["out"] + flows["out_counted"] == packetwatch.match_vxlan_probes(web, db, 4790)
+    assert flows["back_bare"] == packetwatch.match_plain_probes(db, web, answer=True)
     flows = [flow for flow in flows if not flow.endswith("_counted")] + ["out_container", "back_container"]
     seen = await queries.ask(one, two.me, END, asked)
     assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
@@ -112,7 +112,7 @@ async def test_a_watch_that_nobody_ends_goes_in_time_or_with_the_daemon(autojump
     (host,) = World().hosts
     host.kernel.packets = Packets()
     async with trio.open_nursery() as host.world.nursery:
-        await evidence.begin(host, Question(ENDS, "", WATCH))
+        await evidence.start_packet_trace(host, EvidenceRequest(ENDS, "", WATCH))
         await trio.sleep(after_s)
         assert len(host.kernel.packets) == watches
         host.world.nursery.cancel_scope.cancel()
@@ -125,7 +125,7 @@ async def test_a_kernel_that_cannot_watch_is_no_error():
 
     (host,) = World().hosts
     host.kernel.packets = SimpleNamespace(begin=refuses)
-    assert await queries.ask(host, host.me, BEGIN, Question((End("host1", ""),) * 2, "")) is False
+    assert await queries.ask(host, host.me, BEGIN, EvidenceRequest((End("host1", ""),) * 2, "")) is False
 
 
 async def test_packets_between_hosts_are_watched_at_their_receivers_port():
@@ -150,13 +150,13 @@ async def test_packets_between_hosts_are_watched_at_their_receivers_port():
     def between_hosts(asked):
         return {
             name: flow
-            for name, flow in evidence.flows(one, asked).items()
+            for name, flow in evidence.nft_matches_by_flow(one, asked).items()
             if name.startswith(("gossip", "sealed"))
         }
 
     assert between_hosts(asked) == gossip | sealed
     assert between_hosts(replace(asked, network="")) == gossip
-    assert evidence.flows(one, replace(asked, ends=(asked.ends[0], web))) == {}
+    assert evidence.nft_matches_by_flow(one, replace(asked, ends=(asked.ends[0], web))) == {}
     for host, facts in both.items():
         one.hosts = {host: facts}
         assert between_hosts(asked) == gossip
@@ -171,14 +171,14 @@ async def test_without_a_watch_a_host_tells_what_it_knows_and_sends_no_probe(aut
     for end, counter in ((web, 5), (db, 6)):
         item = two.store.get(Kind.ENDPOINT, bytes.fromhex(end.id))
         two.take(replace(item, version=item.version._replace(incarnation=2**50, counter=counter)))
-    assert await queries.ask(one, two.me, LOOK, replace(asked, watch="")) == Facts(
+    assert await queries.ask(one, two.me, LOOK, replace(asked, watch="")) == HostEvidence(
         {web.id: (2**50, 5), db.id: (2**50, 6)}, {db.id: Interface(True, "eth0", False, ("10.1.0.9",))}, carried=1400, checksums="wrong",
     )  # fmt: skip
     assert (two.measure.wanted, probes) == ([one.me], [])
     assert trio.current_time() < 1
     two.world.heal()
     await detach(one.features.endpoints.ctx, bytes.fromhex(web.id))
-    assert (await evidence.look(two, asked)).versions == {db.id: (2**50, 6)}
+    assert (await evidence.collect_host_facts(two, asked)).versions == {db.id: (2**50, 6)}
 
 
 @pytest.mark.parametrize(("takes_s", "carried"), [(6, 1400), (60, 0)])
@@ -197,21 +197,21 @@ async def test_only_a_containers_veth_that_is_not_found_is_gone(autojump_clock, 
     _, two, asked = await web_and_db()
     ((id_, attachment),) = two.attachments.items()
     two.attachments[id_] = replace(attachment, **plugged)
-    found = await evidence.look(two, asked)
+    found = await evidence.collect_host_facts(two, asked)
     assert (found.interfaces, found.answer) == ({id_.hex(): Interface(False)} if gone else {}, answer)
 
 
 async def test_a_host_connects_to_its_own_endpoints_address_and_to_no_other(autojump_clock, tcp):
     one, two, asked = await web_and_db()
     web, db = asked.ends
-    await evidence.look(one, asked)
-    await evidence.look(two, replace(asked, internal=True))
+    await evidence.collect_host_facts(one, asked)
+    await evidence.collect_host_facts(two, replace(asked, internal=True))
     for ip in ("", web.ip):
-        await evidence.look(two, replace(asked, ends=(web, replace(db, ip=ip))))
+        await evidence.collect_host_facts(two, replace(asked, ends=(web, replace(db, ip=ip))))
     assert tcp.tried == []
-    await evidence.look(two, replace(asked, port=80))
+    await evidence.collect_host_facts(two, replace(asked, port=80))
     two.endpoints.pop(bytes.fromhex(db.id))
-    await evidence.look(two, asked)
+    await evidence.collect_host_facts(two, asked)
     assert tcp.tried == [("10.1.0.3", 80)]
 
 
@@ -219,10 +219,10 @@ async def test_probes_go_only_from_an_endpoint_here_to_one_on_another_host(autoj
     one, _, asked = await web_and_db()
     web, db = asked.ends
     for pair in ((web, web), (web, End("out", "192.0.2.9"))):
-        assert (await evidence.look(one, replace(asked, ends=pair))).carried == 0
-    await evidence.look(one, replace(asked, ends=(replace(web, ip="10.1.0.9"), db)))
+        assert (await evidence.collect_host_facts(one, replace(asked, ends=pair))).carried == 0
+    await evidence.collect_host_facts(one, replace(asked, ends=(replace(web, ip="10.1.0.9"), db)))
     assert probes == []
-    await evidence.look(one, asked)
+    await evidence.collect_host_facts(one, asked)
     assert len(probes) == evidence.PROBES
 
 
@@ -240,8 +240,10 @@ async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojum
         ("addr", "10.2.0.1/20 dev mo00000000"),
     ]
     one.reconciler.found["missing"] = [Finding(*each, "gone") for each in others + needed]
-    one.reconciler.found["missing"].append(ClosedChain("nft", "accepts in FORWARD", "gone", family="ip6"))
-    facts, closed = await evidence.look(one, asked), "nft accepts in FORWARD: gone"
+    one.reconciler.found["missing"].append(
+        BlockingChainFinding("nft", "accepts in FORWARD", "gone", family="ip6")
+    )
+    facts, closed = await evidence.collect_host_facts(one, asked), "nft accepts in FORWARD: gone"
     assert facts.rows == (*(f"{kind} {what}: gone" for kind, what in needed), closed)
     assert facts.closed_chains == {closed: "ip6"}
 

@@ -6,7 +6,7 @@ import trio
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.diagnose import causes, firewalls, kubernetes
 from meshd.features.diagnose.facts import Device, Route, Rule, Seen
-from meshd.features.diagnose.faults import Place
+from meshd.features.diagnose.faults import FaultLocation
 from meshd.features.diagnose.legs import Traffic
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -33,7 +33,7 @@ async def nodes(count=1):
     await create_network(hosts[0], NetworkRequest("pods", options={"kubernetes": "yes"}))
     for host in hosts:
         host.bridge_netfilter = True
-        await hostaccess.keep_all(host.features.endpoints.ctx)
+        await hostaccess.reconcile_all_endpoints(host.features.endpoints.ctx)
     return hosts
 
 
@@ -102,7 +102,7 @@ async def test_a_host_without_an_address_is_named(plugins):
 )
 def test_no_remedy_changes_kube_proxys_rules(table, chain, advised):
     seen = Seen(dropped="'reject'", dropped_by=Rule("ip", table, chain, 7))
-    (fault,) = firewalls.dropped(Place("host1"), seen, "the packets", Traffic.udp(53))
+    (fault,) = firewalls.dropping_rule_faults(FaultLocation("host1"), seen, "the packets", Traffic.udp(53))
     assert (bool(fault.command), "that rule" in fault.remedy) == (advised, advised)
 
 
@@ -110,4 +110,13 @@ def test_no_remedy_changes_kube_proxys_rules(table, chain, advised):
 def test_the_route_through_a_nodes_own_endpoint_is_no_overlap(device, faults):
     subnet = "10.244.0.0/16"
     route = Route("10.244.0.5", "unicast", device, prefix=subnet, subnet=subnet, subnet_device=device)
-    assert len([*causes.past_bridge(Place("host1"), route, Device("mo00000001"), subnet, "pods")]) == faults
+    assert (
+        len(
+            [
+                *causes.route_bypasses_bridge(
+                    FaultLocation("host1"), route, Device("mo00000001"), subnet, "pods"
+                )
+            ]
+        )
+        == faults
+    )

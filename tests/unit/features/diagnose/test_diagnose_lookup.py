@@ -54,7 +54,7 @@ async def test_a_resolver_is_blamed_only_if_it_fails_other_queries_too(monkeypat
 
     relayed = Seen(frozenset({"sent", "leaves"}), headers={"leaves": ("192.0.2.1", "192.0.2.53", 53)})
     sees(monkeypatch, out_bare=Seen(frozenset({"arrives", "taken"})), relay_out=relayed)
-    monkeypatch.setattr(outage, "any_answers", any_answers)
+    monkeypatch.setattr(outage, "any_server_answers", any_answers)
     monkeypatch.setattr(server.Resolver, "upstream_for", lambda *_: ["192.0.2.53"])
     assert verdict in (await explained(await host_with_web(), "a.example", "silent")).verdict
 

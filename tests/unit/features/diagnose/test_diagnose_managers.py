@@ -24,7 +24,7 @@ def place(root, name):
 def test_dhcpcd_is_reported_if_it_would_configure_one_of_our_devices(tmp_path, pid_file, text, warnings):
     place(tmp_path, f"run/dhcpcd/{pid_file}").touch()
     place(tmp_path, managers.DHCPCD_FILE).write_text(text)
-    assert len([*managers.findings(tmp_path)]) == warnings
+    assert len([*managers.check_dhcp_clients(tmp_path)]) == warnings
 
 
 @pytest.mark.parametrize(
@@ -37,6 +37,8 @@ def test_dhcpcd_is_reported_if_it_would_configure_one_of_our_devices(tmp_path, p
 )
 def test_the_advice_for_a_running_connman_extends_its_list(tmp_path, text, advised):
     place(tmp_path, managers.CONNMAN_FILE).write_text(f"[General]\n{text}\n")
-    assert [*managers.findings(tmp_path)] == []
+    assert [*managers.check_dhcp_clients(tmp_path)] == []
     place(tmp_path, "run/systemd/units/invocation:connman.service").symlink_to("0123")
-    assert [advised in each.remedy for each in managers.findings(tmp_path)] == [True] * bool(advised)
+    assert [advised in each.remedy for each in managers.check_dhcp_clients(tmp_path)] == [True] * bool(
+        advised
+    )

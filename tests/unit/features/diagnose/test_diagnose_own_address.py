@@ -4,11 +4,11 @@ import pytest
 
 from meshd.features.diagnose import causes
 from meshd.features.diagnose.facts import Device, End, Path, Qdisc, Reply, Route, Survey
-from meshd.features.diagnose.faults import Place
+from meshd.features.diagnose.faults import FaultLocation
 from tests.unit.features.diagnose.asking import judge
 
 WEB = End("web", "10.1.0.2", "aa", "02:01", "h1", "host1")
-HOST, CONTAINER = Place("host1"), Place.of(WEB)
+HOST, CONTAINER = FaultLocation("host1"), FaultLocation.of(WEB)
 
 
 @pytest.mark.parametrize(
@@ -42,5 +42,5 @@ def test_only_another_endpoints_address_on_a_containers_loopback_is_deleted(plac
     [(CONTAINER, "eth0", False), (HOST, "mh0123abcd", False), (HOST, "eth0", True)],
 )
 def test_a_containers_bandwidth_limit_is_never_deleted(place, name, deleted):
-    (step,) = causes.traffic_control(place, [Device(name, dropping=(Qdisc("tbf", "root", 3),))], "packets")
+    (step,) = causes.tc_drop_faults(place, [Device(name, dropping=(Qdisc("tbf", "root", 3),))], "packets")
     assert bool(step.command) == deleted

@@ -6,15 +6,15 @@ from msgspec.structs import replace
 from meshd.features.diagnose.facts import (
     Device,
     End,
-    Facts,
+    HostEvidence,
     Interface,
+    NoAnswerReason,
     Path,
     Qdisc,
     Reply,
     Route,
     Rule,
     Seen,
-    Silence,
     Step,
     Survey,
     Underlay,
@@ -27,10 +27,10 @@ OUTSIDE = End("192.0.2.9", "192.0.2.9")
 VERSIONS = {"aa": (0, 3), "bb": (0, 4)}
 LEFT, CAME = Seen(frozenset({"sent", "leaves"})), Seen(frozenset({"arrives", "taken"}))
 GOSSIP = {"gossip_out": LEFT, "gossip_back": CAME}, {"gossip_out": CAME, "gossip_back": LEFT}
-HERE = Facts(
+HERE = HostEvidence(
     VERSIONS, {"aa": Interface(True, "eth0", True, ("10.1.0.2",))}, carried=1500, seen={"out": LEFT, "back": CAME, **GOSSIP[0]}
 )  # fmt: skip
-THERE = Facts(
+THERE = HostEvidence(
     VERSIONS, {"bb": Interface(True, "eth0", True, ("10.1.0.3",))}, carried=1500, answer="answered",
     seen={"out": CAME, "back": LEFT, **GOSSIP[1]},
 )  # fmt: skip
@@ -91,10 +91,10 @@ BROKEN = {
         {"survey": Survey({"vxlan": Device("mv1", filters=True)})}
     ),
     "no daemon; traffic does not need the daemon, so the cause is unknown": broken(
-        facts={"h1": HERE, "h2": Silence("no daemon", "start it", host_runs=True)}
+        facts={"h1": HERE, "h2": NoAnswerReason("no daemon", "start it", host_runs=True)}
     ),
     "db does not answer its own host": broken(there={"answer": "unreachable"}, reply=None),
-    "host2 is off": broken(facts={"h1": HERE, "h2": Silence("host2 is off")}),
+    "host2 is off": broken(facts={"h1": HERE, "h2": NoAnswerReason("host2 is off")}),
     "host2 is no member of the cluster any more: it was forgotten or expelled": broken(target=replace(DB, host_state="forgotten")),
     "host2 is no member of the cluster any more: it left": broken(target=replace(DB, host_state="left")),
     "host2's kernel is not as it should be: fdb": broken(there={"rows": ("fdb",)}),
@@ -298,14 +298,17 @@ def test_ip_forwarding_is_blamed_only_if_the_host_routes_the_network(routed):
 
 
 def test_a_path_that_answers_is_fine_whatever_a_daemon_says():
-    silent = {"h1": replace(HERE, rows=("fdb",)), "h2": Silence("no daemon runs on host2", "start it")}
+    silent = {"h1": replace(HERE, rows=("fdb",)), "h2": NoAnswerReason("no daemon runs on host2", "start it")}
     found = judge(replace(PATH, facts=silent, reply=Reply("answered", full=True)))
     assert (found.ok, found.verdict, found.remedy) == (True, "web reaches db", "start it")
     assert [step.state for step in found.steps] == ["unknown", "ok"]
 
 
 def test_a_silent_port_beside_a_working_path_may_be_a_firewall_or_a_frozen_daemon():
-    silent = {"h1": HERE, "h2": Silence("host2 is off or cut off", "see that host2 runs", timed_out=True)}
+    silent = {
+        "h1": HERE,
+        "h2": NoAnswerReason("host2 is off or cut off", "see that host2 runs", timed_out=True),
+    }
     found = judge(replace(PATH, facts=silent, reply=Reply("answered", full=True)))
     assert "blocked between host1 and host2, or meshd there is frozen" in found.steps[0].detail
     assert found.remedy.startswith("open UDP and TCP port")
@@ -388,15 +391,15 @@ def test_steps_are_in_the_order_of_a_packets_way():
 @pytest.mark.parametrize(
     ("path", "steps"),
     [
-        (replace(PATH, facts={"h1": HERE, "h2": Silence("off")}),
+        (replace(PATH, facts={"h1": HERE, "h2": NoAnswerReason("off")}),
          ["interface: ok host1", "kernel: ok host1", "UDP 4789: ok host1", "mtu: ok host1", "daemon: wrong host2"]),
-        (replace(PATH, facts={"h1": Silence("off"), "h2": Facts(VERSIONS)}), ["kernel: ok host2", "daemon: wrong host1"]),
-        (replace(PATH, target=NEAR, facts={"h1": Silence("off")}), ["daemon: wrong host1"]),
+        (replace(PATH, facts={"h1": NoAnswerReason("off"), "h2": HostEvidence(VERSIONS)}), ["kernel: ok host2", "daemon: wrong host1"]),
+        (replace(PATH, target=NEAR, facts={"h1": NoAnswerReason("off")}), ["daemon: wrong host1"]),
         (broken({"checksums": "wrong", **seen(HERE, out_bare=CAME)}, target=NEAR), ["interface: ok host1", "kernel: ok host1"]),
         (broken(seen(HERE, back_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "firewall: wrong host1"]),
         (broken(seen(HERE, out_bare=LEFT), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "outside: ok host1"]),
         (broken(seen(HERE, out_bare=NOT_TAKEN), target=OUTSIDE), ["interface: ok host1", "kernel: ok host1", "firewall: wrong host1"]),
-        (replace(PATH, facts={"h1": Facts(VERSIONS), "h2": Facts({"aa": (0, 3)})}), ["record: ok", "kernel: ok host1", "kernel: ok host2"]),
+        (replace(PATH, facts={"h1": HostEvidence(VERSIONS), "h2": HostEvidence({"aa": (0, 3)})}), ["record: ok", "kernel: ok host1", "kernel: ok host2"]),
     ],
     ids=["to silent", "from silent", "one silent host", "one host", "nothing seen", "leaves", "dropped", "just detached"],
 )  # fmt: skip
@@ -435,22 +438,30 @@ def test_an_answer_that_says_nothing_of_large_packets_is_a_proof():
     [
         (replace(PATH, source=replace(WEB, host_state="left")), True, ["member: wrong host1"]),
         (
-            replace(PATH, facts={"h1": Facts(), "h2": Silence("off")}),
+            replace(PATH, facts={"h1": HostEvidence(), "h2": NoAnswerReason("off")}),
             False,
             ["daemon: wrong host2", "untested: warn host1"],
         ),
-        (replace(PATH, facts={"h1": Facts(seen={"gossip_out": NOT_SENT})}), False, ["firewall: wrong host1"]),
         (
-            replace(PATH, facts={"h2": Facts(carried=1400)}),
+            replace(PATH, facts={"h1": HostEvidence(seen={"gossip_out": NOT_SENT})}),
+            False,
+            ["firewall: wrong host1"],
+        ),
+        (
+            replace(PATH, facts={"h2": HostEvidence(carried=1400)}),
             False,
             ["mtu: wrong host2", "untested: warn host2"],
         ),
         (
-            replace(PATH, facts={"h1": Facts(), "h2": Facts(answer="silent")}),
+            replace(PATH, facts={"h1": HostEvidence(), "h2": HostEvidence(answer="silent")}),
             False,
             ["untested: warn host1", "untested: warn host2"],
         ),
-        (replace(PATH, target=NEAR, facts={"h1": Facts(answer="silent")}), True, ["answer: wrong host1"]),
+        (
+            replace(PATH, target=NEAR, facts={"h1": HostEvidence(answer="silent")}),
+            True,
+            ["answer: wrong host1"],
+        ),
     ],
 )
 def test_a_ping_names_the_one_fault_that_it_knows(path, endpoint, steps):
@@ -469,7 +480,7 @@ def test_of_many_faults_each_has_its_step_and_the_first_is_the_verdict():
 
 
 def test_of_two_silent_daemons_on_a_path_that_answers_the_far_one_has_the_remedy():
-    facts = {"h1": Silence("off", "start here"), "h2": Silence("off", "start there")}
+    facts = {"h1": NoAnswerReason("off", "start here"), "h2": NoAnswerReason("off", "start there")}
     found = judge(broken(facts=facts, reply=Reply("answered")))
     assert (lines(found)[:-1], found.remedy) == (
         ["daemon: unknown host1", "daemon: unknown host2"],

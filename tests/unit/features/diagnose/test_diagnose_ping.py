@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.features.diagnose import relay
 from meshd.features.diagnose.evidence import LOOK
-from meshd.features.diagnose.facts import End, Facts, Path, Seen
+from meshd.features.diagnose.facts import End, HostEvidence, Path, Seen
 from tests.support.world import World
 from tests.unit.features.diagnose.asking import judge_hosts
 
@@ -25,7 +25,7 @@ def ping(here, there, **more):
     ("more", "mtu"), [({}, 1350), ({"mtu": 1370, "overhead": 130, "wireguard_port": 17947}, 1258)]
 )
 def test_the_advised_mtu_fits_both_directions_and_wireguards_padding(more, mtu):
-    found = ping(Facts(carried=1404), Facts(carried=1400), **more)
+    found = ping(HostEvidence(carried=1404), HostEvidence(carried=1400), **more)
     assert {step.remedy.split()[-1] for step in found.steps if step.step == "mtu"} == {str(mtu)}
 
 
@@ -37,7 +37,7 @@ def test_the_advised_mtu_fits_both_directions_and_wireguards_padding(more, mtu):
     ],
 )
 def test_a_ping_that_needed_a_third_host_reports_that_tcp_is_blocked(seen, verdict):
-    found = ping(Facts(), Facts(seen=seen), relayed=frozenset({"h2"}))
+    found = ping(HostEvidence(), HostEvidence(seen=seen), relayed=frozenset({"h2"}))
     assert not found.ok
     assert found.verdict.startswith(verdict)
 

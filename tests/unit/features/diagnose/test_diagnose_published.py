@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound, Unavailable
 from meshd.features.diagnose.evidence import END, LOOK
-from meshd.features.diagnose.facts import Facts, Reply, Rule, Seen, Survey
+from meshd.features.diagnose.facts import HostEvidence, Reply, Rule, Seen, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import queries
@@ -39,7 +39,7 @@ async def site(monkeypatch):
 
 
 async def traced(site, port, reply, seen=None, answer="answered"):
-    site.answers.setdefault(("host2", LOOK), Facts(answer=answer))
+    site.answers.setdefault(("host2", LOOK), HostEvidence(answer=answer))
     site.answers["host2", END] = {"out_bare": seen} if seen else {}
     address = text_ip(site.one.hosts[site.two.me].vtep)
     return await trace(site.one, TraceRequest("web", address, port, reply))
@@ -142,7 +142,7 @@ async def test_a_range_on_a_hosts_further_address_is_traced_from_containers_and_
         site.one.features.services.ctx,
         ServiceRequest("blue", "db", ("80-89:8000-8009",), published=published),
     )
-    site.answers["host2", LOOK] = Facts(answer="refused")
+    site.answers["host2", LOOK] = HostEvidence(answer="refused")
     found = await trace(site.one, TraceRequest("web", "198.51.100.7", 7003, REFUSED))
     assert found.verdict.startswith("host2 forwards port 7003 to port 8003 of service db, but")
     assert (await ends(site.one, "203.0.113.9", "198.51.100.7")).target.host_name == "host2"
@@ -223,6 +223,6 @@ async def test_a_service_that_answers_only_the_first_connection_fails(replicated
 
 @pytest.mark.parametrize(("narrow", "closed"), [("host2", "host3"), ("host3", "host2")])
 async def test_a_narrow_path_to_one_backend_does_not_hide_the_fault_of_another(replicated, narrow, closed):
-    replicated.answers[narrow, LOOK] = Facts(answer="answered", carried=1400)
-    replicated.answers[closed, LOOK] = Facts(answer="refused")
+    replicated.answers[narrow, LOOK] = HostEvidence(answer="answered", carried=1400)
+    replicated.answers[closed, LOOK] = HostEvidence(answer="refused")
     assert "forwards port 80 to port 80, but" in (await replicated.trace("shop", 80, REFUSED)).verdict

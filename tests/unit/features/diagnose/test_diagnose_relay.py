@@ -1,8 +1,8 @@
 """A third host passes a trace's queries on to a host that cannot be reached directly."""
 
 from meshd.features.diagnose import relay
-from meshd.features.diagnose.evidence import LOOK, Question
-from meshd.features.diagnose.facts import End, Facts
+from meshd.features.diagnose.evidence import LOOK, EvidenceRequest
+from meshd.features.diagnose.facts import End, HostEvidence
 from tests.unit.features.diagnose.asking import Tcp, connected
 
 
@@ -17,5 +17,5 @@ async def test_a_query_reaches_a_blocked_host_through_a_third(monkeypatch, autoj
 
     here.peers.streams.query = query
     hosts, end = relay.Hosts(here, [there.me.hex()]), End("host2", "", host=there.me.hex())
-    found = await hosts.ask(LOOK, Question((end, end), ""), required=True)
-    assert (found, hosts.through) == ({there.me.hex(): Facts()}, {there.me.hex(): third.me})
+    found = await hosts.ask(LOOK, EvidenceRequest((end, end), ""), required=True)
+    assert (found, hosts.through) == ({there.me.hex(): HostEvidence()}, {there.me.hex(): third.me})

@@ -5,7 +5,7 @@ import trio
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.diagnose.evidence import BEGIN
-from meshd.features.hosts.queries import Unanswered
+from meshd.features.hosts.queries import NoReplyError
 from meshd.features.networks.networks import create_network
 from meshd.model import Rank
 from tests.support.trace_site import Site
@@ -36,7 +36,7 @@ async def test_only_scattered_silence_among_accepted_connections_is_loss(
             raise ConnectionRefusedError
         await trio.sleep(0 if outcome == "a" else 60)
 
-    site.answers["host2", BEGIN], site.tcp.connect = Unanswered("no answer"), connect
+    site.answers["host2", BEGIN], site.tcp.connect = NoReplyError("no answer"), connect
     assert ("loses packets" in (await site.ping("host2")).verdict) == loss
 
 

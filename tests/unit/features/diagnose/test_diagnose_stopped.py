@@ -7,7 +7,7 @@ import pytest
 from meshd.api.status import UnhealthyShape, unhealthy
 from meshd.features.diagnose import stopped
 from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, collect
-from meshd.features.endpoints.detach import release_other_boots
+from meshd.features.endpoints.detach import release_from_earlier_boots
 from tests.support.stopping import Container, docker_hosts
 
 NOTHING = StoppedContainers([], [])
@@ -72,7 +72,7 @@ async def test_after_a_power_cut_the_time_and_exit_code_are_unknown(hosts):
     host = hosts[1]
     (await Container(host, "wiki/db").start()).save(ExitCode=255, FinishedAt="2023-11-15T00:00:00Z")
     host.boot_id = "next"
-    await release_other_boots(host, host.features.addresses.former_addresses)
+    await release_from_earlier_boots(host, host.features.addresses.former_addresses)
     (found,) = (await collect(hosts[0])).containers
     assert (found.stopped_at, found.exit_code, found.finished) == (None, None, False)
 

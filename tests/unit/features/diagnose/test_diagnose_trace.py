@@ -8,15 +8,15 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.core.state.rulings import Ruling
+from meshd.core.state.rulings import PolicyVerdict
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
-from meshd.features.diagnose.facts import Device, End, Facts, Reply, Seen, Survey
+from meshd.features.diagnose.facts import Device, End, HostEvidence, Reply, Seen, Survey
 from meshd.features.diagnose.requests import Ends, TraceRequest
 from meshd.features.diagnose.stopped import LAST_RUNS
 from meshd.features.endpoints.detach import detach_all
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts.queries import Unanswered
+from meshd.features.hosts.queries import NoReplyError
 from meshd.features.monitor.prober import Outage, Prober
 from meshd.features.networks.networks import create_network
 from meshd.model import Address, Forgotten, Rank
@@ -254,7 +254,7 @@ async def test_a_path_is_judged_by_the_tunnel_of_its_network(site, network, unkn
     site.one.hosts[site.two.me] = replace(site.one.hosts[site.two.me], tunnel_port=8002)
     del site.one.hosts[getattr(site, unknown).me]
     site.answers = {
-        ("host1", LOOK): Facts(carried=1400),
+        ("host1", LOOK): HostEvidence(carried=1400),
         ("host1", END): {"sealed_out": Seen(frozenset({"leaves"}))},
         ("host2", END): ONLY_TCP,
     }
@@ -304,7 +304,7 @@ async def test_a_virtual_address_is_traced_although_no_endpoint_has_it(site):
 
 async def test_any_features_policy_can_be_the_cause(site):
     async def judge(flow):
-        return Ruling(flow.port != 80, f"{flow.source.name} to {flow.target.name}", "allow it")
+        return PolicyVerdict(flow.port != 80, f"{flow.source.name} to {flow.target.name}", "allow it")
 
     site.one.features.diagnose.context.judges.append(judge)
     found = await site.trace("db", 80)
@@ -316,7 +316,7 @@ async def test_a_ping_tells_round_trip_width_and_the_other_hosts_port(site):
     member = site.one.members[site.two.me]
     member.rtt_s, member.facts = 0.001_234_4, replace(member.facts, port=7002)
     site.answers = {
-        ("host1", LOOK): Facts(carried=1500),
+        ("host1", LOOK): HostEvidence(carried=1500),
         ("host1", END): {"gossip_out": Seen(frozenset({"leaves"}))},
         ("host2", END): ONLY_TCP,
     }
@@ -388,9 +388,9 @@ async def test_a_failed_query_on_a_lossy_path_is_reported_as_loss(site, autojump
             await trio.sleep_forever()
 
     site.one.node.address_of = lambda _: Address("127.0.0.1", 7002)
-    site.answers["host1", LOOK] = Facts(carried=1200)
+    site.answers["host1", LOOK] = HostEvidence(carried=1200)
     site.answers["host1", END] = {"gossip_out": Seen(frozenset({"leaves"}))}
-    site.answers["host2", at], site.tcp.connect = Unanswered("no answer"), connect
+    site.answers["host2", at], site.tcp.connect = NoReplyError("no answer"), connect
     found = await site.ping("host2")
     assert found.verdict.endswith("loses packets: 20 of 40 connection attempts got no answer")
 

@@ -7,7 +7,7 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.clients.listing import LIST, ClientShape
 from meshd.features.diagnose.evidence import LOOK
-from meshd.features.diagnose.facts import Facts, Reply, Route, Survey
+from meshd.features.diagnose.facts import HostEvidence, Reply, Route, Survey
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.networks.networks import create_network
 from tests.support.trace_site import Site
@@ -23,7 +23,7 @@ async def site(monkeypatch):
     site.put("web", 0xAA, site.one, "10.1.0.2")
     site.put("laptop", 0xBB, site.two, "10.1.0.3")
     site.one.endpoints[LAPTOP] = replace(site.one.endpoints[LAPTOP], ifname=CLIENT_IFNAME)
-    site.answers["host2", LOOK] = Facts(answer="silent")
+    site.answers["host2", LOOK] = HostEvidence(answer="silent")
     return site
 
 
@@ -56,7 +56,7 @@ async def test_a_client_is_connected_only_if_it_is_heard(
     counts = iter(received)
     client = ClientShape("laptop", "blue", "host2", ["10.1.0.3"], {}, "ready", handshake=handshake)
     site.answers["host2", LIST] = lambda: [replace(client, received_bytes=next(counts, received[-1]))]
-    site.answers["host2", LOOK] = Facts(answer=answer)
+    site.answers["host2", LOOK] = HostEvidence(answer=answer)
     found = await trace(site.one, TraceRequest(*ends))
     assert [step.state for step in found.steps if step.step == "client"] == [state]
 

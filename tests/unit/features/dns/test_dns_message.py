@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.features.dns import message
-from meshd.features.dns.message import Answer, Reply, pack_name, pack_record, read, reversed_address
+from meshd.features.dns.message import Answer, Reply, address_from_ptr_name, pack_name, pack_record, read
 
 LABEL = st.text("abcXYZ019-_", min_size=1, max_size=63)
 NAME = st.lists(LABEL, min_size=1, max_size=6).filter(lambda labels: len(".".join(labels)) < 250)
@@ -90,7 +90,7 @@ def test_a_reversed_address_is_read(ip):
     import dns.reversename
 
     name = dns.reversename.from_address(ip).to_text().rstrip(".")
-    assert reversed_address(name) == ipaddress.ip_address(ip).packed
+    assert address_from_ptr_name(name) == ipaddress.ip_address(ip).packed
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_a_reversed_address_is_read(ip):
      "0x1.2.0.192.in-addr.arpa", "1.0.ip6.arpa", "g" + ".0" * 31 + ".ip6.arpa", "00" + ".0" * 31 + ".ip6.arpa"],
 )  # fmt: skip
 def test_other_names_ask_for_no_address(name):
-    assert reversed_address(name) is None
+    assert address_from_ptr_name(name) is None
 
 
 def test_a_name_is_packed_as_dnspython_packs_it():
@@ -176,7 +176,7 @@ def test_the_longest_name_and_the_highest_address_are_valid():
     assert len(pack_name(longest)) == 255
     with pytest.raises(ValueError):
         pack_name(longest + "c")
-    assert reversed_address("255.0.0.10.in-addr.arpa") == bytes((10, 0, 0, 255))
+    assert address_from_ptr_name("255.0.0.10.in-addr.arpa") == bytes((10, 0, 0, 255))
 
 
 @pytest.mark.parametrize("dnssec", [False, True])

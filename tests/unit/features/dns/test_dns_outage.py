@@ -37,7 +37,7 @@ async def test_the_alarm_needs_lasting_evidence(
         checked.append(period)
         return period == "d"
 
-    monkeypatch.setattr(outage, "any_answers", any_answers)
+    monkeypatch.setattr(outage, "any_server_answers", any_answers)
     nursery.start_soon(outage.watch, host, relay, lambda: ["192.0.2.53"] * servers)
     await trio.sleep(outage.PERIOD_S / 2)
     for period in periods:

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.errors import BadRequest, NotFound
-from meshd.features.dns.records import NAME_MAX, RecordRequest, add, read_name, remove
+from meshd.features.dns.records import NAME_MAX, RecordRequest, add, parse_name, remove
 from meshd.model import Kind
 from tests.support.single import cluster
 from tests.support.world import World
@@ -43,7 +43,7 @@ async def test_what_has_no_such_name_is_said():
 )
 def test_what_is_no_name_is_refused(name):
     with pytest.raises(BadRequest, match="is not a valid host name"):
-        read_name(name)
+        parse_name(name)
 
 
 async def test_what_is_no_address_is_refused():
@@ -64,9 +64,9 @@ async def test_a_name_of_two_addresses_keeps_the_one_that_is_left(cluster):
 def test_the_longest_name_still_fits_behind_our_domain():
     longest = ".".join(["a" * 49] * 4) + "a"
     assert len(longest) == NAME_MAX
-    assert read_name(longest) == longest
+    assert parse_name(longest) == longest
     with pytest.raises(BadRequest):
-        read_name(longest + "a")
+        parse_name(longest + "a")
 
 
 async def test_a_record_is_written_once_under_the_id_that_all_versions_give_it_and_removed_alone():

@@ -338,4 +338,4 @@ async def test_resolvers_work_if_one_answers_for_the_root_zone(rig, monkeypatch,
     monkeypatch.setattr(outage, "ANSWER_S", 30 if code is not None else 0.05)
     await rig.site(SECOND, code=code)
     await rig.start()
-    assert await outage.any_answers([FIRST, SECOND]) == works
+    assert await outage.any_server_answers([FIRST, SECOND]) == works

@@ -7,7 +7,7 @@ import pytest
 
 from meshd.core.state.names import Names
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.core.state.readiness import Reach
+from meshd.core.state.readiness import RemoteReachability
 from meshd.features.dns import message
 from meshd.features.dns.zone import Client, Zone
 from meshd.features.networks import networks
@@ -40,7 +40,7 @@ class Site:
             host.endpoints,
             host.networks,
             {},
-            Reach(),
+            RemoteReachability(),
             DnsNames(host.features.services.service_table),
         )
         if (found := zone.answer(name, kind, Client((self.network.id,) if on is None else on))) is None:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.state.names import Names
-from meshd.core.state.readiness import Reach
+from meshd.core.state.readiness import RemoteReachability
 from meshd.features.dns import message
 from meshd.features.dns.zone import Client, Zone
 from meshd.model import Endpoint, Network, Subnet
@@ -29,7 +29,7 @@ def site(*endpoints, records=(), failed=()):
         id_ = number.to_bytes(16, "big")
         known[id_] = Endpoint(network, host, name, number, packed, b"\2" + bytes(5), "eth0", aliases)
         names.put(id_, None, known[id_])
-    return Zone(names, known, NETWORKS, dict(records), Reach({*failed}))
+    return Zone(names, known, NETWORKS, dict(records), RemoteReachability({*failed}))
 
 
 def reply(zone, name, kind=message.A, on=(BLUE,), **client):

@@ -163,7 +163,7 @@ async def test_the_hosts_own_endpoint_is_adopted_under_the_hosts_name(one, autoj
         one.save()
         blue = await networks.create_network(cluster, replace(BLUE, host_access=True))
         await one.run(cluster, "web")
-        await hostaccess.keep(cluster.features.endpoints.ctx, blue)
+        await hostaccess.reconcile_endpoint(cluster.features.endpoints.ctx, blue)
         await cluster.reconciler.settled()
         had = {each.ips: each.name for each in cluster.endpoints.values() if each.name != "web"}
     one.restore()
@@ -208,7 +208,7 @@ async def test_a_network_that_differs_from_the_default_bridge_does_not_get_its_n
         await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
-        assert networks.nameless(cluster) == [*cluster.networks] != []
+        assert networks.nameless_networks(cluster) == [*cluster.networks] != []
 
 
 async def test_a_second_plain_bridge_does_not_get_the_name_of_the_default_one(one, autojump_clock):
@@ -218,7 +218,7 @@ async def test_a_second_plain_bridge_does_not_get_the_name_of_the_default_one(on
         blue = await networks.create_network(cluster, NetworkRequest("blue", "bridge"))
     one.restore()
     async with one.up() as cluster:
-        assert networks.nameless(cluster) == [blue.id]
+        assert networks.nameless_networks(cluster) == [blue.id]
 
 
 async def test_subnets_that_were_added_to_several_networks_are_added_again(one, autojump_clock):

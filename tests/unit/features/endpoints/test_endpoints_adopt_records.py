@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from meshd import startup
 from meshd.core.plan import names
-from meshd.core.plan.objects import Link, PeerDevice
+from meshd.core.plan.objects import ContainerInterface, Link
 from meshd.errors import Unavailable
 from meshd.features.endpoints import adopt, hostaccess
 from meshd.features.endpoints.detach import release
@@ -74,7 +74,7 @@ async def test_a_container_with_the_device_of_a_record_of_an_earlier_boot_is_plu
         before = cluster.store.get(Kind.ATTACHMENT, web.id).version
     here.save()
     here.restore()
-    monkeypatch.setattr(startup, "read", lambda path: "next" if "boot_id" in path else "b")
+    monkeypatch.setattr(startup, "read_text_or_empty", lambda path: "next" if "boot_id" in path else "b")
     async with here.up() as cluster:
         assert (cluster.endpoints[web.id].name, cluster.attachments[web.id].boot_id) == ("web", "next")
         assert cluster.store.get(Kind.ATTACHMENT, web.id).version > before
@@ -160,7 +160,7 @@ async def test_a_network_that_the_disk_refused_at_the_start_is_written_later(
         with monkeypatch.context() as patch:
             patch.setattr(RecordWriter, "commit", full)
             with pytest.raises(Unavailable):
-                await adopt.at_start(cluster.features.endpoints.ctx)
+                await adopt.adopt_at_startup(cluster.features.endpoints.ctx)
         async with trio.open_nursery() as nursery:
             cluster.tasks.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
@@ -193,7 +193,7 @@ async def test_the_hosts_own_endpoint_outlives_the_containers_only_on_a_known_ne
         ]
         made = [await here.run(cluster, "web", network=each.body.name) for each in both]
         for each in both:
-            await hostaccess.keep(cluster.features.endpoints.ctx, each)
+            await hostaccess.reconcile_endpoint(cluster.features.endpoints.ctx, each)
         await cluster.reconciler.settled()
     here.restore()
     async with here.up() as cluster:
@@ -248,11 +248,13 @@ async def test_macvlans_hold_their_parents_while_they_wait_and_an_address_of_the
     for id_, parent in zip(ids, here.devices, strict=True):
         device, mark = names.container_device(id_), names.container_device_alias(cluster.mark, blue.id, id_)
         here.state.links[device] = Link(device, "macvlan", mark, 1500)
-        here.configured[device] = PeerDevice("eth0", True, ("192.168.9.9",), id_[:6], parent)
+        here.configured[device] = ContainerInterface("eth0", True, ("192.168.9.9",), id_[:6], parent)
     here.save()
     here.restore()
     async with here.up() as cluster:
-        assert [*map(cluster.features.endpoints.adoption.waits_on, ("eth1", "eth2", "eth3"))] == [
+        assert [
+            *map(cluster.features.endpoints.adoption.has_pending_on_parent, ("eth1", "eth2", "eth3"))
+        ] == [
             True,
             True,
             False,

@@ -13,7 +13,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import adopt
-from meshd.features.endpoints.abandoned import Abandoned
+from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
 from meshd.features.endpoints.detach import detach, detach_all, release
 from meshd.features.endpoints.records import next_version
 from meshd.features.networks import networks
@@ -21,7 +21,7 @@ from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
 from meshd.runtimes.docker import binding, ipam
 from meshd.runtimes.docker import driver as docker_driver
-from meshd.runtimes.docker.protocol import OfEndpoint, ReleaseAddress
+from meshd.runtimes.docker.protocol import EndpointIdRequest, ReleaseAddress
 from tests.support.lost_records import BLUE, THERE, host, in_sync, lose_endpoint, lose_network
 from tests.support.operations import ensure_network, update_network
 from tests.support.server import PEER
@@ -263,19 +263,19 @@ async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_
         assert cluster.tunnel() is None
         await adopt.adopt(cluster.features.endpoints.ctx)
         assert cluster.tunnel() is not None
-        adopt.adopt_no_more(cluster, cluster.features.endpoints.adoption)
+        adopt.stop_adoption(cluster, cluster.features.endpoints.adoption)
         assert (cluster.tunnel(), cluster.kept) == (None, frozenset())
 
 
 async def test_docker_finds_an_adopted_network_and_what_it_puts_back_is_released(host, autojump_clock):
     web = await lose_network(host)
     async with host.up() as cluster:
-        await binding.bind_again(cluster, "d0c", "10.9.0.3")
+        await binding.rebuild_binding(cluster, "d0c", "10.9.0.3")
         assert binding.binding_of(cluster, "d0c") is None
-        await binding.bind_again(cluster, "d0c", "10.1.0.3")
+        await binding.rebuild_binding(cluster, "d0c", "10.1.0.3")
         assert binding.network_of(cluster, "d0c").id == web.network.id
     async with host.up() as cluster:
-        abandoned = Abandoned(cluster.features.endpoints.ctx)
+        abandoned = UnfinishedAttachTracker(cluster.features.endpoints.ctx)
         for _ in range(2):
             assert await abandoned.find() == []
             await trio.sleep(ALONE_S)
@@ -329,10 +329,10 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
     host.restore()
     async with host.up() as cluster:
         docker = await cluster.features.docker.load()
-        await docker_driver.delete_endpoint(docker, OfEndpoint("d0c", "lost"))
+        await docker_driver.delete_endpoint(docker, EndpointIdRequest("d0c", "lost"))
         assert len(cluster.endpoints) == 2
         host.returned.add(web.attachment.peer_if)
-        await docker_driver.delete_endpoint(docker, OfEndpoint("d0c", "lost"))
+        await docker_driver.delete_endpoint(docker, EndpointIdRequest("d0c", "lost"))
         assert [each.name for each in cluster.endpoints.values()] == ["db"]
 
 

@@ -48,7 +48,7 @@ async def test_a_change_is_the_next_version_of_the_record_on_all_hosts(host):
 
 async def test_the_namespace_is_noted_in_the_attachment_alone(host):
     was = host.store.get(Kind.ATTACHMENT, WEB)
-    await amend.attachment(host, WEB, netns_path="docker:a")
+    await amend.update_attachment(host, WEB, netns_path="docker:a")
     body, version = replace(was.body, netns_path="docker:a"), was.version._replace(counter=1)
     assert host.disk.batches[-1] == [replace(was, version=version, body=body)]
 
@@ -56,8 +56,8 @@ async def test_the_namespace_is_noted_in_the_attachment_alone(host):
 async def test_what_changes_nothing_writes_nothing(host):
     host.disk.batches.clear()
     await rename(host, WEB, "web", ())
-    await amend.attachment(host, WEB, netns_path="/run/netns/7")
-    await amend.attachment(host, b"?" * 16, netns_path="/run/netns/7")
+    await amend.update_attachment(host, WEB, netns_path="/run/netns/7")
+    await amend.update_attachment(host, b"?" * 16, netns_path="/run/netns/7")
     await publish_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 

@@ -9,7 +9,7 @@ import trio.testing
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import PutAddr, PutLink
-from meshd.core.plan.desired import host_end
+from meshd.core.plan.desired import host_veth_objects
 from meshd.core.plan.objects import Addr, Link
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
@@ -145,7 +145,7 @@ async def test_what_an_endpoint_may_send_besides_its_own_is_this_host_s_record_a
     await made(host)
     found = await attach(host, ask(allow=("dhcp-server,forwarding", "forwarding")))
     assert found.attachment.allow == ("forwarding", "dhcp-server")
-    guarded = host_end(host.view(), found.id, found.endpoint, networks.facts(found.network)).elements
+    guarded = host_veth_objects(host.view(), found.id, found.endpoint, networks.facts(found.network)).elements
     assert {of.set for of in guarded} >= {"forwarding", "dhcp"}
     assert "advertising" not in {of.set for of in guarded}
 

@@ -11,11 +11,11 @@ from meshd.errors import Conflict, MeshdError, NotFound, Unavailable
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.detach import (
     detach,
-    detach_ahead,
     detach_all,
-    detach_all_ahead,
+    detach_all_nowait,
+    detach_nowait,
     find,
-    release_other_boots,
+    release_from_earlier_boots,
     release_vanished,
 )
 from meshd.features.networks import networks
@@ -44,7 +44,7 @@ async def test_detach_ends_the_record_the_link_and_the_attachment_and_is_idempot
     assert again.endpoint.index != found.endpoint.index  # released addresses rest
 
 
-@pytest.mark.parametrize("end", [detach_all, detach_all_ahead])
+@pytest.mark.parametrize("end", [detach_all, detach_all_nowait])
 async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_too(
     end, monkeypatch, nursery
 ):
@@ -53,7 +53,7 @@ async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_
     host.world.nursery = nursery
     await made(host, host_access=True)
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 10)]
-    await hostaccess.keep(
+    await hostaccess.reconcile_endpoint(
         host.features.endpoints.ctx, host.store.get(Kind.NETWORK, host.networks.named("blue"))
     )
     assert len(host.attachments) == 10
@@ -141,10 +141,10 @@ async def test_what_another_boot_left_is_released_in_one_write_and_the_rest_stay
     host.boot_id = "another boot"
     kept = await attach(host, ask(cookie=4, boot="another boot"))
     batches = len(host.disk.batches)
-    assert await release_other_boots(host, host.features.addresses.former_addresses) == 3
+    assert await release_from_earlier_boots(host, host.features.addresses.former_addresses) == 3
     assert len(host.disk.batches) == batches + 1
     assert set(host.endpoints) == {kept.id}
-    assert await release_other_boots(host, host.features.addresses.former_addresses) == 0
+    assert await release_from_earlier_boots(host, host.features.addresses.former_addresses) == 0
 
 
 async def test_the_same_cookie_of_another_boot_is_another_namespace():
@@ -224,10 +224,10 @@ async def test_who_detaches_ahead_hears_of_errors_until_the_end_is_on_disk_and_t
     host.tasks.background, host.reconciler.settled = partial(nursery.start_soon, guarded), refuse
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await detach_ahead(host.features.endpoints.ctx, found.id)
+        await detach_nowait(host.features.endpoints.ctx, found.id)
     assert len(host.kernel.links) == 1
     host.disk.full = False
-    assert [await detach_ahead(host.features.endpoints.ctx, found.id) for _ in range(2)] == [True, False]
+    assert [await detach_nowait(host.features.endpoints.ctx, found.id) for _ in range(2)] == [True, False]
     assert logged == [REFUSED_BY_KERNEL]
 
 

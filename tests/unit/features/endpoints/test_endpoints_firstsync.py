@@ -62,9 +62,9 @@ def test_a_first_sync_that_a_reboot_interrupted_is_still_awaited():
     before.node.freshness.start_empty(before.now)
     after = Among(1, disk=before.store.snapshot())
     after.node.freshness.require_comparison(after.now)
-    assert after.node.freshness.incomplete
+    assert after.node.freshness.lacks_initial_sync
     after.ping(1, agrees=True)
-    assert not after.node.freshness.incomplete
+    assert not after.node.freshness.lacks_initial_sync
     assert not after.node.freshness.waiting_for(after.now)
 
 
@@ -74,6 +74,6 @@ def test_agreeing_with_one_peer_is_not_enough_while_another_is_sending_records()
     among.greeted(1)
     assert [each.peer for each in among.events(SyncWanted)] == [host(1)]
     among.ping(2, agrees=True)
-    assert among.node.freshness.incomplete
+    assert among.node.freshness.lacks_initial_sync
     among.node.sync_ended(host(1), True, among.now)
-    assert not among.node.freshness.incomplete
+    assert not among.node.freshness.lacks_initial_sync

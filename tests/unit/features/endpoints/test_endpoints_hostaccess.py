@@ -5,7 +5,7 @@ import pytest
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, KernelError, Unavailable
 from meshd.features.endpoints import hostaccess
@@ -41,10 +41,10 @@ async def test_the_first_endpoint_brings_it_and_the_last_takes_it_along():
     assert (endpoint.host, endpoint.ifname) == (one.me, "mox" + network.id.hex()[:8])
     assert len({endpoint.index, first.endpoint.index, second.endpoint.index}) == 3
     await detach(one.features.endpoints.ctx, first.id)
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert own(one) == [mine]
     await detach(one.features.endpoints.ctx, second.id)
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert own(one) == []
     assert two.store.get(Kind.ENDPOINT, mine).dead
 
@@ -66,8 +66,8 @@ async def test_under_the_name_of_an_earlier_version_it_stays_who_it_is_and_is_ca
         ]
     )  # fmt: skip
     assert one.endpoints[mine].ifname == former
-    assert desired(one.view()).links.keys() >= {names.host(network.id)}
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    assert desired_kernel_state(one.view()).links.keys() >= {names.host(network.id)}
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert own(one) == [mine]
     assert one.endpoints[mine] == two.endpoints[mine] == before
     assert one.attachments[mine] == plugged.body
@@ -90,10 +90,10 @@ async def test_a_host_that_must_not_allocate_gives_itself_no_address_either():
     await attach(one, ask(1))
     await detach(one.features.endpoints.ctx, *own(one), force=True)
     one.alarms.suspend_allocation("state lost")
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert own(one) == []
     one.alarms.resume_allocation()
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert len(own(one)) == 1
 
 
@@ -103,7 +103,7 @@ async def test_without_an_address_for_the_host_there_is_none_for_the_container()
     network = await made(world, subnets=("10.1.0.0/30",))
     with pytest.raises(Unavailable, match="full"):
         await attach(one, ask(1))
-    await hostaccess.keep(one.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(one.features.endpoints.ctx, network)
     assert (one.attachments, one.endpoints) == ({}, {})
 
 
@@ -126,7 +126,7 @@ async def test_a_network_without_an_address_for_the_host_keeps_housekeeping_from
 
     monkeypatch.setattr(hostaccess, "_create", refuse)
     with pytest.raises(Unavailable, match="full"):
-        await hostaccess.keep_all(one.features.endpoints.ctx)
+        await hostaccess.reconcile_all_endpoints(one.features.endpoints.ctx)
     assert own(one) == []
 
 
@@ -135,7 +135,7 @@ async def test_other_networks_have_none():
     (one,) = world.hosts
     await create_network(one, NetworkRequest("blue"))
     await attach(one, ask(1))
-    await hostaccess.keep_all(one.features.endpoints.ctx)
+    await hostaccess.reconcile_all_endpoints(one.features.endpoints.ctx)
     assert own(one) == []
 
 
@@ -154,7 +154,7 @@ async def test_it_is_made_once_however_many_see_to_it_and_is_called_after_the_ho
     host.disk.batches.clear()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
-            nursery.start_soon(hostaccess.keep, host.features.endpoints.ctx, network)
+            nursery.start_soon(hostaccess.reconcile_endpoint, host.features.endpoints.ctx, network)
     (id_,), device, now = own(host), names.host(network.id), host.clock.wall_ms()
     ips, mac, version = (bytes((10, 1, 0, 4)),), names.endpoint_mac(id_), Version(now, 0, host.me)
     endpoint = Endpoint(network.id, host.me, "rack-1-a.b", 4, ips, mac, device, created_ms=now)
@@ -171,7 +171,7 @@ async def test_its_address_is_free_again_where_the_disk_refuses():
     host, network = await without_its_own()
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await hostaccess.keep(host.features.endpoints.ctx, network)
+        await hostaccess.reconcile_endpoint(host.features.endpoints.ctx, network)
     assert free_counts(host) == {network.id: 1}
 
 
@@ -190,7 +190,7 @@ async def test_an_endpoint_without_an_attachment_does_not_keep_it():
     network = await made(host.world)
     del host.attachments[(await attach(host, ask(1))).id]
     for _ in range(2):
-        await hostaccess.keep(host.features.endpoints.ctx, network)
+        await hostaccess.reconcile_endpoint(host.features.endpoints.ctx, network)
         assert own(host) == []
 
 

@@ -9,7 +9,7 @@ from meshd.core.plan.changes.ops import DelLink, PutAddr, PutElement, PutFdb, Pu
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Link
 from meshd.errors import Conflict, KernelError
-from meshd.features.endpoints.attach import clear_strays
+from meshd.features.endpoints.attach import delete_leftover_interface
 from meshd.features.endpoints.kernel_errors import failures_of
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.system.kernel.devices.links import PeerSpec
@@ -102,7 +102,7 @@ async def test_an_attach_tries_again_only_once(host):
 async def test_all_strays_are_deleted_and_no_endpoints_link(host):
     await attach(host, INSIDE)
     host.kernel.links |= dict.fromkeys(("mh00000001", "mh00000002"), PeerSpec("eth0", b"", 1450, 4711))
-    assert [await clear_strays(host, 4711, "eth0") for _ in range(2)] == [
+    assert [await delete_leftover_interface(host, 4711, "eth0") for _ in range(2)] == [
         True,
         False,
     ]

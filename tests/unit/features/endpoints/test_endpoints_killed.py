@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshd.core.node.sync_status import ALONE_S
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import create_network
@@ -85,6 +85,6 @@ async def test_a_daemon_killed_at_any_write_leaves_nothing_that_the_next_one_can
             assert len(cluster.networks) == networks, last
             await trio.sleep(ALONE_S + 2 * DELETIONS_ASKED_S)
             await cluster.reconciler.settled()
-            assert machine.state == desired(cluster.view()), last
+            assert machine.state == desired_kernel_state(cluster.view()), last
         last += 1
     assert last > 1

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import SetFirewall
-from meshd.core.plan.desired import desired
-from meshd.core.plan.host.parents import Upper
+from meshd.core.plan.desired import desired_kernel_state
+from meshd.core.plan.host.parents import StackedDevice
 from meshd.core.plan.objects import Route
 from meshd.core.plan.recovered import RunningEndpoint
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.features.endpoints import hostaccess, inherited, lan
-from meshd.features.endpoints.adopt import adopt_no_more
+from meshd.features.endpoints.adopt import stop_adoption
 from meshd.features.endpoints.detach import detach, detach_all
-from meshd.features.endpoints.orphans import Orphans, namespace_ended
+from meshd.features.endpoints.orphans import OrphanedEndpointReporter, namespace_ended
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.records import fresh_endpoint_id
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -259,7 +259,7 @@ async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it
     cluster = lab()
     await make(cluster, parent="eth0.10")
     made = await attach(cluster, ask())
-    cluster.kernel.lan.upper = Upper("macvlan")
+    cluster.kernel.lan.upper = StackedDevice("macvlan")
     await detach(cluster.features.endpoints.ctx, made.id)
     assert [*cluster.kernel.links] == ["eth0.10"]
     async with trio.open_nursery() as nursery:
@@ -271,7 +271,10 @@ async def test_a_vlan_sub_interface_stays_while_another_programs_device_is_on_it
 
 @pytest.mark.parametrize(
     ("upper", "words"),
-    [(Upper("ipvlan", "theirs", "l2"), "ipvlan theirs in mode l2"), (Upper("ipvlan"), "meshd cannot see")],
+    [
+        (StackedDevice("ipvlan", "theirs", "l2"), "ipvlan theirs in mode l2"),
+        (StackedDevice("ipvlan"), "meshd cannot see"),
+    ],
 )
 async def test_no_ipvlan_is_created_that_could_change_the_mode_of_another(autojump_clock, upper, words):
     cluster = lab()
@@ -349,10 +352,10 @@ async def test_records_follow_the_mac_and_addresses_of_an_ipvlans_parent(autojum
     assert recorded() == [(ETH.mac, ETH.addresses)] * 2
     devices["eth0"] = replace(ETH, mac=b"\x02other", stable=("10.44.0.2/24",))
     assert (await attach(cluster, ask())).endpoint.mac == b"\x02other"
-    await inherited.refresh_all(cluster)
+    await inherited.refresh_all_from_parents(cluster)
     assert recorded() == [(b"\x02other", ("10.44.0.2/24",))] * 2
     devices["eth0"] = replace(ETH, index=12)  # another device of that name
-    await inherited.refresh_all(cluster)
+    await inherited.refresh_all_from_parents(cluster)
     assert cluster.endpoints[made.id].mac == b"\x02other"
 
 
@@ -426,7 +429,7 @@ async def test_who_lost_a_device_is_told_of_once_and_released_with_its_namespace
     request = AttachRequest("yard", Netns(5, BOOT, str(here)))
     made = await attach(cluster, request)
     cluster.reconciler.lost = {made.id: WHY}
-    orphans = Orphans(cluster.features.endpoints.ctx)
+    orphans = OrphanedEndpointReporter(cluster.features.endpoints.ctx)
     for _ in range(2):
         assert text_of(await orphans.check()) == f"{made.endpoint.name}: {WHY}"
     assert [event["kind"] for event in cluster.events.recent()].count("endpoint-stale") == 1
@@ -450,15 +453,15 @@ async def test_a_host_reaches_its_own_containers_on_the_lan_by_a_device_of_its_o
     assert cluster.reconciler.settles, "an attach answers once the host has its route"
     ((id_, mine),) = [each for each in cluster.attachments.items() if each[1].netns_cookie == HOST_NETNS]
     (ip,) = cluster.endpoints[id_].ips
-    wanted = desired(cluster.view())
+    wanted = desired_kernel_state(cluster.view())
     assert (mine.parent, wanted.links[shim].parent, wanted.links[shim].mac) == (
         "eth0.7", "eth0.7", cluster.endpoints[id_].mac,
     )  # fmt: skip
     assert {*wanted.routes} == {Route(shim, each.endpoint.ips[0], ip) for each in made}
     for each in made:
         await detach(cluster.features.endpoints.ctx, each.id)
-    await hostaccess.keep(cluster.features.endpoints.ctx, network)
-    assert shim not in desired(cluster.view()).links
+    await hostaccess.reconcile_endpoint(cluster.features.endpoints.ctx, network)
+    assert shim not in desired_kernel_state(cluster.view()).links
     assert free_counts(cluster) == {}
 
 
@@ -475,7 +478,7 @@ async def test_the_hosts_own_device_goes_before_the_vlan_sub_interface_that_it_i
     before(
         cluster.reconciler, "settled", lambda: seen.append(([*cluster.attachments], [*cluster.kernel.links]))
     )
-    await hostaccess.keep(cluster.features.endpoints.ctx, network)
+    await hostaccess.reconcile_endpoint(cluster.features.endpoints.ctx, network)
     assert (seen, cluster.kernel.links) == ([([], ["eth0.10"])], {})
 
 
@@ -601,7 +604,7 @@ async def test_a_vlan_sub_interface_stays_under_a_container_that_waits_to_be_ado
         )
     await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert [*cluster.kernel.links] == ["eth0.10"]
-    adopt_no_more(cluster, cluster.features.endpoints.adoption)
+    stop_adoption(cluster, cluster.features.endpoints.adoption)
     await lan.delete_unused_vlans(cluster, cluster.features.endpoints.adoption)
     assert cluster.kernel.links == {}
 
@@ -617,7 +620,7 @@ async def test_devices_on_a_parent_are_made_once_and_one_at_a_time(autojump_cloc
     await attach(cluster, ask())
     del fake.devices["eth0.10"]
     for _ in range(2):
-        await Orphans(cluster.features.endpoints.ctx).check()
+        await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check()
     assert made == [("eth0.10", 2, 10, True), ("macvlan", True), ("eth0.10", 2, 10, True)]
 
 

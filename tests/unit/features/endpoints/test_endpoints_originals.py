@@ -120,7 +120,7 @@ async def test_the_tombstone_of_an_earlier_container_does_not_disconnect_an_adop
         cluster.gossip.pump()
         assert cluster.store.get(Kind.ENDPOINT, id_).dead
         await cluster.reconciler.settled()
-        await cluster.features.endpoints.voided.revive()
+        await cluster.features.endpoints.voided.rewrite_records()
         await in_sync(cluster)
         assert (cluster.endpoints[id_], here.state.links) == (adopted, links)
 
@@ -138,7 +138,7 @@ async def test_a_floor_from_after_the_backup_deletes_nothing_in_the_kernel(here,
         cluster.gossip.pump()
         await cluster.reconciler.settled()
         assert here.state == before
-        await cluster.features.endpoints.voided.revive()
+        await cluster.features.endpoints.voided.rewrite_records()
         await in_sync(cluster)
         assert (cluster.store.body(Kind.ENDPOINT, web.id), here.state) == (web.endpoint, before)
 

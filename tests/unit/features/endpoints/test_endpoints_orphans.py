@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from meshd.errors import Conflict
 from meshd.features.endpoints.detach import release
-from meshd.features.endpoints.orphans import Orphans, namespace_ended
+from meshd.features.endpoints.orphans import OrphanedEndpointReporter, namespace_ended
 from tests.support.alarms import text_of
 from tests.support.lan import ETH, ask, lab, make
 from tests.support.world import attach
@@ -24,7 +24,7 @@ async def orphaned(count=1):
 @pytest.mark.parametrize(("count", "more"), [(5, []), (7, ["and 2 more endpoints"])])
 async def test_five_are_named_and_the_others_counted(autojump_clock, count, more):
     cluster, _ = await orphaned(count)
-    assert (text_of(await Orphans(cluster.features.endpoints.ctx).check())).split("; ") == [
+    assert (text_of(await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check())).split("; ") == [
         f"e{n}: no parent" for n in range(5)
     ] + more
 
@@ -33,12 +33,12 @@ async def test_five_are_named_and_the_others_counted(autojump_clock, count, more
 async def test_one_whose_record_is_gone_is_not_named(autojump_clock, record):
     cluster, made = await orphaned()
     del getattr(cluster, record)[made.id]
-    assert text_of(await Orphans(cluster.features.endpoints.ctx).check()) == ""
+    assert text_of(await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check()) == ""
 
 
 async def test_each_loss_of_the_device_is_an_event(autojump_clock):
     cluster, made = await orphaned()
-    orphans = Orphans(cluster.features.endpoints.ctx)
+    orphans = OrphanedEndpointReporter(cluster.features.endpoints.ctx)
     for cluster.reconciler.lost in ({made.id: "first"}, {}, {made.id: "second"}):
         await orphans.check()
     told = [(e["id"], e["why"]) for e in cluster.events.recent() if e["kind"] == "endpoint-stale"]
@@ -79,7 +79,7 @@ async def test_each_is_released_with_its_namespace_or_else_an_event(autojump_clo
     ids = [*cluster.reconciler.lost]
     for id_ in ids[2:]:
         cluster.attachments[id_] = replace(cluster.attachments[id_], netns_path=str(tmp_path / "gone"))
-    await Orphans(cluster.features.endpoints.ctx).check()
+    await OrphanedEndpointReporter(cluster.features.endpoints.ctx).check()
     told = {bytes.fromhex(e["id"]) for e in cluster.events.recent() if e["kind"] == "endpoint-stale"}
     assert told == {*cluster.endpoints} == {*ids[:2]}
 

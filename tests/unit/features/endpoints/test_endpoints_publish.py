@@ -10,7 +10,14 @@ from meshd.core.plan.publish import Publication
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.features.endpoints.detach import detach
-from meshd.features.endpoints.publish import Choice, PortsInUse, choose, read, reserved, unsupported_error
+from meshd.features.endpoints.publish import (
+    DynamicPortRequest,
+    PortsInUse,
+    choose_host_ports,
+    read,
+    reserve_ports,
+    unsupported_error,
+)
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import Network, text_ip
@@ -72,10 +79,10 @@ async def test_the_vxlan_port_is_never_published_for_all_that_comes_by_it_would_
     await attach(host, ask(f"{port}:80"))
     assert [
         one.first
-        for one in await choose(
+        for one in await choose_host_ports(
             host,
             host.features.services.served,
-            [Choice(Publication.parse(f"{port}:80/udp"), port + 1, False)],
+            [DynamicPortRequest(Publication.parse(f"{port}:80/udp"), port + 1, False)],
         )
     ] == [port + 1]
 
@@ -179,7 +186,9 @@ async def test_a_port_that_another_cluster_publishes_here_is_refused_and_never_c
     )
     await attach(host, ask("8080:80/udp"))
     (wanted,) = (Publication.parse("8080:80"),)
-    (chosen,) = await choose(host, host.features.services.served, [Choice(wanted, 8081, anywhere=False)])
+    (chosen,) = await choose_host_ports(
+        host, host.features.services.served, [DynamicPortRequest(wanted, 8081, anywhere=False)]
+    )
     assert chosen.first == 8081
 
 
@@ -236,10 +245,12 @@ async def test_only_the_address_of_another_living_host_cannot_come_here():
 async def chosen_ports(host, *inner, last=9009, anywhere=False, fixed=()):
     """Choose a host port from 9000 on for each port of a container. A random choice begins at the ninth."""
     host.entropy = lambda size: (8).to_bytes(size, "big")
-    wanted = [Choice(Publication.parse(f"9000:{port}"), last, anywhere) for port in inner]
+    wanted = [DynamicPortRequest(Publication.parse(f"9000:{port}"), last, anywhere) for port in inner]
     return {
         str(one)
-        for one in await choose(host, host.features.services.served, wanted, map(Publication.parse, fixed))
+        for one in await choose_host_ports(
+            host, host.features.services.served, wanted, map(Publication.parse, fixed)
+        )
     }
 
 
@@ -252,7 +263,7 @@ async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
         Listener(UDP, (4,), None, 9004, 0),
     ]
     await attach(host, ask("9001:80"))
-    with reserved(host, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
+    with reserve_ports(host, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
         assert await chosen_ports(host, 80, 81, fixed=["9003:22"]) == {"9003:22/tcp", "9004-9005:80-81/tcp"}
 
 
@@ -294,10 +305,10 @@ async def test_a_port_from_a_named_range_does_not_part_random_ones():
     host = await host_with_network()
     host.entropy = bytes
     wanted = [
-        Choice(Publication.parse(text), 9999, anywhere)
+        DynamicPortRequest(Publication.parse(text), 9999, anywhere)
         for text, anywhere in (("9000:80", True), ("22:22", False), ("9000:81", True))
     ]
-    assert {*map(str, await choose(host, host.features.services.served, wanted))} == {
+    assert {*map(str, await choose_host_ports(host, host.features.services.served, wanted))} == {
         "22:22/tcp",
         "9000-9001:80-81/tcp",
     }

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, InUse
-from meshd.features.endpoints.reclaim import reclaim_and_retry, with_dead_container
+from meshd.features.endpoints.reclaim import endpoints_of_dead_containers, reclaim_and_retry
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
@@ -186,7 +186,7 @@ async def test_neither_the_host_itself_nor_an_endpoint_that_is_not_here_counts_a
     await networks.create_network(host, NetworkRequest("blue", host_access=True))
     found = await attach(host, ask(7))
     host.kernel.links.clear()
-    assert await with_dead_container(host, [*host.attachments, b"?" * 16]) == {found.id}
+    assert await endpoints_of_dead_containers(host, [*host.attachments, b"?" * 16]) == {found.id}
 
 
 async def test_a_full_network_makes_way_although_other_containers_run():
@@ -226,7 +226,7 @@ async def test_all_are_gone_whose_link_ended_or_whose_device_nobody_will_take():
     del host.kernel.links[ended.attachment.host_if]
     host.locks.left.add(left.id)
     host.locks.callers[killed.id] = NOBODYS_PID
-    assert await with_dead_container(host, host.attachments) == {
+    assert await endpoints_of_dead_containers(host, host.attachments) == {
         ended.id,
         left.id,
         killed.id,

@@ -123,14 +123,19 @@ async def test_a_host_that_drains_and_a_network_that_is_being_removed_reserve_no
 async def test_a_reservation_is_taken_or_dropped_once_and_alone(host):
     taken, dropped, kept = [await reserve(host, V4) for _ in range(3)]
     for expected in (taken, None):
-        assert await reserved.take(host.features.endpoints.ctx, host.blue, taken.allocation.ips) == expected
-        reserved.drop(host, host.features.endpoints.adoption, host.blue.id, dropped.allocation.ips[0])
+        assert (
+            await reserved.pop_reservation(host.features.endpoints.ctx, host.blue, taken.allocation.ips)
+            == expected
+        )
+        reserved.release_address(
+            host, host.features.endpoints.adoption, host.blue.id, dropped.allocation.ips[0]
+        )
     assert ([*host.locks.reserved.values()], free_counts(host)) == ([kept], {host.blue.id: 2})
 
 
 async def test_addresses_that_were_reserved_one_by_one_become_one_endpoints(host):
     first, _ = await reserve(host, V4), await reserve(host, V6, "fd00:1::9")
-    both = await reserved.take(
+    both = await reserved.pop_reservation(
         host.features.endpoints.ctx, host.blue, (packed("10.1.0.2"), packed("fd00:1::9"))
     )
     assert (both.endpoint, ips(both), both.named) == (first.endpoint, ["10.1.0.2", "fd00:1::9"], True)
@@ -144,7 +149,9 @@ async def test_addresses_that_cannot_become_one_endpoints_are_all_free_again(hos
     await reserve(host, V6, "fd00:1::9")
     host.disk.full = True
     with pytest.raises(Unavailable):
-        await reserved.take(host.features.endpoints.ctx, host.blue, (packed("10.1.0.2"), packed("fd00:1::9")))
+        await reserved.pop_reservation(
+            host.features.endpoints.ctx, host.blue, (packed("10.1.0.2"), packed("fd00:1::9"))
+        )
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -154,7 +161,7 @@ async def test_an_address_without_a_counterpart_gets_one_of_the_other_family_whe
     assert [
         len(ip)
         for ip in (
-            await reserved.take(host.features.endpoints.ctx, host.blue, alone.allocation.ips)
+            await reserved.pop_reservation(host.features.endpoints.ctx, host.blue, alone.allocation.ips)
         ).allocation.ips
     ] == [
         4,
@@ -183,7 +190,7 @@ async def test_on_the_lan_strangers_are_passed_over_and_the_vlan_sub_interface_g
     host.kernel.lan.held = {packed("10.44.0.1"): STRANGER}
     assert ips(await reserve(host, ip_network("10.44.0.0/24"), network=yard)) == ["10.44.0.2"]
     async with trio.open_nursery() as host.world.nursery:
-        reserved.drop(host, host.features.endpoints.adoption, yard.id, packed("10.44.0.2"))
+        reserved.release_address(host, host.features.endpoints.adoption, yard.id, packed("10.44.0.2"))
     assert host.kernel.links == {}
 
 

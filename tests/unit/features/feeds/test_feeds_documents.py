@@ -136,7 +136,7 @@ async def test_an_invalid_name_in_another_hosts_record_stays_out_of_the_rules(wo
     await serve(two)
     (item,) = two.store.live(Kind.SERVICE)
     settings = spec.settings_of(item.body)._replace(https=(*NOT_NAMES, "shop.example.com"))
-    await two.writer.commit([records.updated(item, settings, two.me)])
+    await two.writer.commit([records.updated_record(item, settings, two.me)])
     assert next(one.store.live(Kind.SERVICE)).body.https == settings.https
     assert await routes(one) == {SHOP: set()}
 

@@ -9,10 +9,10 @@ import pytest
 from meshd.core.plan import elements, names
 from meshd.errors import BadRequest, NotFound
 from meshd.features.flows import merge, report, routes, tracked
-from meshd.features.flows.shapes import FlowTotal, Party, Row
+from meshd.features.flows.shapes import FlowTotal, HostFlowRow, Party
 from meshd.features.hosts import queries
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S, IDLE_S, SETS
-from meshd.system.http.route import Call
+from meshd.system.http.route import RequestContext
 from tests.support.stopping import Container, docker_hosts
 
 
@@ -43,7 +43,7 @@ def sets(monkeypatch):
         reading.found = True
         return dict(made[name])
 
-    monkeypatch.setattr(tracked.Reading, "_dump", dump)
+    monkeypatch.setattr(tracked.TrackingSetReader, "_dump", dump)
     return made
 
 
@@ -60,7 +60,7 @@ async def site(tmp_path):
 
 
 async def flows_on(host, **query):
-    return await routes.ROUTES[0].handler(host, Call(SimpleNamespace(query=query), ""))
+    return await routes.ROUTES[0].handler(host, RequestContext(SimpleNamespace(query=query), ""))
 
 
 def pairs(found):
@@ -188,8 +188,11 @@ def test_a_host_keeps_only_the_calls_that_its_containers_do_not_explain(seen, le
     )
     call = FlowTotal("blue", app, web, "80/tcp", "h:8080", "ok", 5, 10)
     arrived = FlowTotal("blue", host, web, "80/tcp", "", "unanswered" if seen[2] else "ok", *seen)
-    rows = [Row(call, masqueraded=True), Row(arrived, reached_as=frozenset([web.called("80/tcp")]))]
-    flows, _ = merge.merged(rows, {}, expand=False)
+    rows = [
+        HostFlowRow(call, masqueraded=True),
+        HostFlowRow(arrived, reached_as=frozenset([web.called("80/tcp")])),
+    ]
+    flows, _ = merge.merge_host_rows(rows, {}, expand=False)
     found = {each.source: (each.open, each.closed, each.unanswered, each.state) for each in flows}
     assert (found[app], found.get(host)) == ((5, 10, 0, "ok"), left)
 
@@ -222,7 +225,7 @@ async def test_a_cluster_of_too_many_hosts_lists_flows_only_with_a_filter(site, 
 
 
 async def test_hosts_without_their_table_say_so(site, monkeypatch):
-    monkeypatch.setattr(tracked.Reading, "_dump", lambda *_: {})
+    monkeypatch.setattr(tracked.TrackingSetReader, "_dump", lambda *_: {})
     assert [each.split()[:2] for each in (await flows_on(site.third)).warnings] == [
         ["host1", "lacks"],
         ["host2", "lacks"],

@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from meshd.features.hosts import expel
-from meshd.features.hosts.ringkeys import RingFile
+from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import Address, Item, Kind, Rank, Version
 from tests.sim.world import OPERATOR, OPERATORS_KEY
 from tests.support.cluster import RING
@@ -19,7 +19,7 @@ def keyed(folder, hosts=3):
     host, *others = World(hosts).hosts
     host.operator = OPERATORS_KEY
     host.hosts = {id_: replace(each, operator=OPERATORS_KEY) for id_, each in host.hosts.items()}
-    host.features.hosts.ring_file = RingFile(str(folder), RING)
+    host.features.hosts.ring_file = KeyringFile(str(folder), RING)
     return host, *others
 
 

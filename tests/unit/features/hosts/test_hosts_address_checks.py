@@ -8,9 +8,9 @@ from meshd.core.swim.members import Member
 from meshd.features.hosts.address_checks import (
     HEARD_S,
     AddressChecks,
+    DuplicateAddressDetector,
     NatDetector,
     RepeatFilter,
-    SharedAddresses,
     mixed_families_alarm,
     tcp_only_alarms,
 )
@@ -33,7 +33,7 @@ ME = member(1)
 
 
 def test_two_hosts_that_speak_from_one_address_by_turns_are_named():
-    shared, one, two, other = SharedAddresses(), member(2), member(3, "192.0.2.2"), member(4)
+    shared, one, two, other = DuplicateAddressDetector(), member(2), member(3, "192.0.2.2"), member(4)
     said = []
     for now in range(0, 30, 5):
         one.last_seen = other.last_seen = now - 1
@@ -49,7 +49,7 @@ def test_two_hosts_that_speak_from_one_address_by_turns_are_named():
 
 
 def test_hosts_that_shared_an_address_are_not_named_once_one_or_both_have_another():
-    shared, one, two = SharedAddresses(), member(2), member(3, "192.0.2.2")
+    shared, one, two = DuplicateAddressDetector(), member(2), member(3, "192.0.2.2")
     for now in range(0, 20, 5):
         one.last_seen = two.last_seen = now - 1
         said = text_of(shared.check(ME, [one, two], now, settled=True))
@@ -59,7 +59,7 @@ def test_hosts_that_shared_an_address_are_not_named_once_one_or_both_have_anothe
 
 
 def test_a_host_that_was_set_up_anew_shares_nothing_with_its_former_self():
-    shared, old, new = SharedAddresses(), member(2, heard=1), member(3, "192.0.2.2")
+    shared, old, new = DuplicateAddressDetector(), member(2, heard=1), member(3, "192.0.2.2")
     assert text_of(shared.check(ME, [old, new], 0, settled=True)) == ""
     old.last_seen, new.last_seen = 2, 4
     for now in (5, 10, 15):
@@ -68,7 +68,7 @@ def test_a_host_that_was_set_up_anew_shares_nothing_with_its_former_self():
 
 
 def test_a_host_says_who_began_at_its_own_address_after_it():
-    shared, before = SharedAddresses(), member(2, "192.0.2.1")
+    shared, before = DuplicateAddressDetector(), member(2, "192.0.2.1")
     assert text_of(shared.check(ME, [before], 0, settled=False)) == ""
     assert text_of(shared.check(ME, [before, member(3)], 5, settled=True)) == "", (
         "it was there before, as this host's old self"
@@ -84,7 +84,7 @@ def test_a_host_says_who_began_at_its_own_address_after_it():
 
 
 def test_what_is_only_learnt_now_did_not_begin_now():
-    shared = SharedAddresses()
+    shared = DuplicateAddressDetector()
     for now in (0, 5):
         assert text_of(shared.check(ME, [], now, settled=False)) == ""
     assert text_of(shared.check(ME, [member(2, "192.0.2.1")], 10, settled=True)) == ""
@@ -170,7 +170,7 @@ def test_nat_is_not_named_once_the_host_advertises_the_right_address():
 
 
 def test_a_host_that_starts_again_at_this_hosts_address_has_begun_there():
-    shared = SharedAddresses()
+    shared = DuplicateAddressDetector()
     said = [
         text_of(shared.check(ME, [member(2, "192.0.2.1", incarnation=n)], n, settled=True)) for n in (1, 2)
     ]
@@ -209,14 +209,14 @@ def test_one_datagram_is_seen_by_one_look():
 
 
 def test_a_host_that_moved_away_from_this_hosts_address_is_not_remembered():
-    shared = SharedAddresses()
+    shared = DuplicateAddressDetector()
     for now, address in enumerate(("192.0.2.2", "192.0.2.1", "192.0.2.2")):
         shared.check(ME, [member(2, address)], now, settled=True)
     assert text_of(shared.check(member(1, "192.0.2.2"), [member(2)], 3, settled=True)) == ""
 
 
 def test_all_hosts_behind_nat_and_all_shared_addresses_are_named_in_order():
-    translated, shared = NatDetector(), SharedAddresses()
+    translated, shared = NatDetector(), DuplicateAddressDetector()
     for now in (1, 2):
         others = [member(n, f"10.0.0.{n // 2}", heard=now) for n in (5, 4, 3, 2)]
         outside = {each.id: Address("203.0.113.7", 7947) for each in others}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from meshd.core.node.key_exchange import Refusal
+from meshd.core.node.key_exchange import KeyRefusal
 from meshd.core.node.ringkeys import Reply
-from meshd.core.wire.key_exchange import Answer
+from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.errors import ConfigError
 from meshd.features.hosts import admission_checks
 from meshd.messages import Done, News, SyncOpen
@@ -22,19 +22,19 @@ def said(host):
 @pytest.mark.parametrize(
     ("answer", "words", "command"),
     [
-        (Answer.USED_UP, "the token is single-use", JOIN),
-        (Answer.EXPIRED, "the token has expired", JOIN),
-        (Answer.REVOKED, "the token was revoked", JOIN),
-        (Answer.OUTDATED, "the token is older", JOIN),
-        (Answer.NOT_ADMITTED, "host2 says that this host is not admitted", JOIN),
-        (Answer.FORGOTTEN, "host2 says that this host was forgotten", JOIN),
-        (Answer.EXPELLED, "host2 says that this host was expelled", JOIN),
+        (KeyRequestStatus.USED_UP, "the token is single-use", JOIN),
+        (KeyRequestStatus.EXPIRED, "the token has expired", JOIN),
+        (KeyRequestStatus.REVOKED, "the token was revoked", JOIN),
+        (KeyRequestStatus.OUTDATED, "the token is older", JOIN),
+        (KeyRequestStatus.NOT_ADMITTED, "host2 says that this host is not admitted", JOIN),
+        (KeyRequestStatus.FORGOTTEN, "host2 says that this host was forgotten", JOIN),
+        (KeyRequestStatus.EXPELLED, "host2 says that this host was expelled", JOIN),
         (None, "the cluster's key is signed by an operator's key", "meshctl key trust KEY"),
     ],
 )
 def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words, command):
     host, other = keyed(tmp_path, 2)
-    host.node.key_exchange.refusal = Refusal(Reply(answer, other.me), host.clock.now())
+    host.node.key_exchange.refusal = KeyRefusal(Reply(answer, other.me), host.clock.now())
     assert said(host).startswith(words)
     assert said(host).endswith(command)
     host.node.heard_at = host.clock.now() + 1
@@ -44,15 +44,17 @@ def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words,
 @pytest.mark.parametrize(
     ("answer", "by_member", "cause"),
     [
-        (Answer.EXPIRED, False, "token"),
-        (Answer.EXPELLED, False, "token"),
+        (KeyRequestStatus.EXPIRED, False, "token"),
+        (KeyRequestStatus.EXPELLED, False, "token"),
         (None, True, "operator"),
-        (Answer.EXPELLED, True, None),
+        (KeyRequestStatus.EXPELLED, True, None),
     ],
 )
 def test_join_is_told_the_cause_of_a_refusal(tmp_path, answer, by_member, cause):
     host, other = keyed(tmp_path, 2)
-    host.node.key_exchange.refusal = Refusal(Reply(answer, other.me if by_member else b""), host.clock.now())
+    host.node.key_exchange.refusal = KeyRefusal(
+        Reply(answer, other.me if by_member else b""), host.clock.now()
+    )
     found = admission_checks.join_refusal(host)
     assert (found and found.cause) == cause
     assert found is None or f"{found.error}; {found.hint}" == said(host)

@@ -13,7 +13,7 @@ from meshd.features.hosts import checksums
 from meshd.features.hosts.checksums import (
     ALARM,
     OFFLOAD_TRIES,
-    Offload,
+    ChecksumOffloadTester,
     check_path,
     checksum_alarm,
     is_answered,
@@ -80,7 +80,7 @@ async def overlay(*, host_access=True, hosts=3):
 async def test_each_living_host_has_its_turn_by_the_addresses_that_hosts_have_themselves():
     world = await overlay()
     first, second, third = world.hosts
-    offload = Offload()
+    offload = ChecksumOffloadTester()
     ask, asked = kernel(whole=[True])
     for _ in range(6):
         world.time += 5
@@ -97,7 +97,7 @@ async def test_each_living_host_has_its_turn_by_the_addresses_that_hosts_have_th
 async def test_nothing_is_tried_where_the_host_itself_is_on_no_overlay():
     world = await overlay(host_access=False)
     ask, asked = kernel(whole=[True])
-    offload = Offload()
+    offload = ChecksumOffloadTester()
     await offload.check_next_host(world.hosts[0], ask)
     assert (asked, offload.outcome) == ([], "untested")
     assert (
@@ -108,7 +108,7 @@ async def test_nothing_is_tried_where_the_host_itself_is_on_no_overlay():
 
 async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until_it_is_right():
     world = await overlay(hosts=2)
-    (first, _), offload = world.hosts, Offload()
+    (first, _), offload = world.hosts, ChecksumOffloadTester()
     offload.devices = [CARD, Device("vlan7", "", ())]
     await offload.check_next_host(first, kernel(whole=[False], bare=[True])[0])
     assert offload.outcome == "wrong"
@@ -133,7 +133,7 @@ async def test_a_wrong_checksum_is_an_alarm_with_the_command_that_mends_it_until
 
 async def test_the_family_is_named_where_the_other_one_fares_otherwise():
     world = await overlay()
-    first, offload = world.hosts[0], Offload()
+    first, offload = world.hosts[0], ChecksumOffloadTester()
 
     async def ask(source, _target, offload):
         return len(source) == 4 or not offload
@@ -165,7 +165,7 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
 
     monkeypatch.setattr(checksums, "is_answered", ask)
     with trio.move_on_after(11):
-        await Offload().run(world.hosts[0])
+        await ChecksumOffloadTester().run(world.hosts[0])
     assert times == [0, 5, 10]
 
 
@@ -179,7 +179,7 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
     ],
 )
 async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, theirs, tried):
-    host, offload = (await overlay(hosts=2)).hosts[0], Offload()
+    host, offload = (await overlay(hosts=2)).hosts[0], ChecksumOffloadTester()
     id_ = host.networks.named("blue")
     host.networks[id_] = replace(host.networks[id_], **network)
     host.endpoints[b"\2" * 16] = replace(host.endpoints[b"\2" * 16], **theirs)
@@ -190,7 +190,7 @@ async def test_only_a_hosts_own_addresses_on_an_overlay_are_tried(network, their
 
 
 async def test_hosts_that_answer_nothing_are_no_alarm_and_four_of_them_are_named():
-    host, offload = (await overlay(hosts=6)).hosts[0], Offload()
+    host, offload = (await overlay(hosts=6)).hosts[0], ChecksumOffloadTester()
     for _ in range(10):
         await offload.check_next_host(host, kernel(whole=[False], bare=[False])[0])
     assert (offload.detail(host.host_name), host.alarms) == (
@@ -235,7 +235,7 @@ async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeyp
 
 
 async def test_this_hosts_one_address_is_found_among_those_of_its_containers():
-    host, offload = (await overlay(hosts=2)).hosts[0], Offload()
+    host, offload = (await overlay(hosts=2)).hosts[0], ChecksumOffloadTester()
     own = host.endpoints.pop(b"\1" * 16)
     for number in range(9, 29):
         host.endpoints[bytes([number]) * 16] = replace(own, ifname="eth0")
@@ -246,7 +246,7 @@ async def test_this_hosts_one_address_is_found_among_those_of_its_containers():
 
 
 async def test_a_host_that_is_back_is_tried_first():
-    world, offload = await overlay(), Offload()
+    world, offload = await overlay(), ChecksumOffloadTester()
     ask, asked = kernel(whole=[True])
     last = max(host.me for host in world.hosts[1:])
     for world.down in [set()] * 4 + [{last}, set()]:

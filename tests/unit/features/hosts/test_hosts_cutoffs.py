@@ -7,7 +7,7 @@ from meshd.config import parse
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts.cutoffs import predict
+from meshd.features.hosts.cutoffs import connectivity_loss_warnings
 from meshd.features.networks.networks import create_network
 from tests.support.world import World, attach
 
@@ -27,7 +27,7 @@ def describe(here, other, **facts):
 
 
 def warnings(host, text):
-    return "\n".join(predict(host, parse(text, "meshd.toml")))
+    return "\n".join(connectivity_loss_warnings(host, parse(text, "meshd.toml")))
 
 
 @pytest.mark.parametrize(

@@ -106,5 +106,5 @@ def test_the_daemon_that_came_second_gives_way_and_the_other_raises_an_alarm(yie
     (host,), spawned = World().hosts, []
     host.tasks.spawn = lambda *job: spawned.append(job)
     duplicate_id.handle_duplicate(host, Cloned(b"s" * 16, record(THERE).body, yields))
-    assert spawned == [(duplicate_id.stop_as_copy, host.settings.host.state_dir, "192.0.2.2")] * yields
+    assert spawned == [(duplicate_id.stop_as_duplicate, host.settings.host.state_dir, "192.0.2.2")] * yields
     assert [*host.alarms] == ["cloned"] * (not yields)

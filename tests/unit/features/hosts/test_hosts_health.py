@@ -4,8 +4,8 @@ import pytest
 import trio
 
 from meshd.alarms import AlarmKind
-from meshd.core.node.pathmtu import Path
-from meshd.core.plan.host.forwarding import Forwarding
+from meshd.core.node.pathmtu import MeasuredPath
+from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -60,7 +60,7 @@ def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
     watch, told = mtuwatch.MtuWatch(), []
     for mtu in (1500, 1400, 1400, 1500, 1500):
-        host.node.paths.update({other.me: Path(other.me, mtu, 1500)})
+        host.node.paths.update({other.me: MeasuredPath(other.me, mtu, 1500)})
         watch.check(host)
         told.append((len(watch.lines()), [event["kind"] for event in host.events.recent()]))
     begun = ["mtu-mismatch"]
@@ -73,7 +73,7 @@ async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nurs
     await create_network(one, NetworkRequest("blue"))
     world.nursery = nursery
     for host, other, mtu in ((one, two, 1400), (two, one, 1404)):
-        host.node.paths[other.me] = Path(other.me, mtu, 1500)
+        host.node.paths[other.me] = MeasuredPath(other.me, mtu, 1500)
         host.features.hosts.mtu_watch.check(host)
     await trio.sleep(30)
     for host in world.hosts:
@@ -102,7 +102,7 @@ async def test_a_clock_that_is_set_again_and_again_costs_a_session_now_and_then(
     host.node.renew = lambda why, now: renewed.append(why)
     host.gossip.pump = lambda: renewed.append(trio.current_time())
     host.clock.now = trio.current_time
-    clocks = vm_snapshot.Clocks(lambda: 3 * trio.current_time(), trio.current_time)
+    clocks = vm_snapshot.ClockJumpDetector(lambda: 3 * trio.current_time(), trio.current_time)
     await look_every_second(vm_snapshot.ClockJumpWatch(host, clocks), 2.5 * vm_snapshot.REST_S)
     first, later = "the wall clock jumped by +2.0 s", "the wall clock jumped by +120.0 s"
     assert renewed == [first, 1, later, 61, later, 121]
@@ -119,7 +119,10 @@ async def test_health_has_a_line_from_each_source():
     await create_network(host, NetworkRequest("elsewhere"))
     host.alarms.report(AlarmKind("disk")("the disk is full"))
     host.gossip.trouble = lambda: "nothing can be sent"
-    host.node.paths[other.me], host.forwarding = Path(other.me, 1400, 1500), Forwarding(v4=False, v6=False)
+    host.node.paths[other.me], host.forwarding = (
+        MeasuredPath(other.me, 1400, 1500),
+        ForwardingSettings(v4=False, v6=False),
+    )
     host.features.hosts.mtu_watch.check(host)
     host.reconciler.tunnels.trouble = KernelError("no tunnel")
     host.members[other.me].unanswered_since, host.node.seen_at[other.me] = 1, bytes((203, 0, 113, 7))
@@ -146,7 +149,7 @@ async def test_health_has_a_line_from_each_source():
 def test_five_narrow_paths_are_named_and_each_is_an_event_with_its_sizes(narrow, more):
     host, *others = World(narrow + 1).hosts
     host.networks[b"n" * 16] = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), mtu=1450)
-    host.node.paths.update({other.me: Path(other.me, 1400, 1500) for other in others})
+    host.node.paths.update({other.me: MeasuredPath(other.me, 1400, 1500) for other in others})
     host.features.hosts.mtu_watch.check(host)
     events = host.events.recent()
     assert host.features.hosts.mtu_watch.lines() == [event["text"] for event in events[:5]] + more
@@ -165,7 +168,8 @@ async def test_a_clock_that_nobody_sets_costs_no_session(autojump_clock):
     (host,), renewed = World().hosts, []
     host.node.renew = lambda why, now: renewed.append(why)
     await look_every_second(
-        vm_snapshot.ClockJumpWatch(host, vm_snapshot.Clocks(trio.current_time, trio.current_time)), 5
+        vm_snapshot.ClockJumpWatch(host, vm_snapshot.ClockJumpDetector(trio.current_time, trio.current_time)),
+        5,
     )
     assert renewed == []
 
@@ -177,5 +181,5 @@ async def test_a_peers_query_does_not_prolong_a_running_mtu_measurement(autojump
     host.node.measuring = lambda _peer: trio.current_time() < ends_at[-1]
     host.node.known_path_mtu = lambda peer: 1384 if host.node.measuring(peer) else 1400
     await trio.sleep(0.5)
-    assert await mtuwatch.narrowest(host, other.me) == 1400
+    assert await mtuwatch.smallest_path_mtu(host, other.me) == 1400
     assert len(ends_at) == 1

@@ -18,15 +18,15 @@ from meshd.features.hosts.leave import (
     Farewell,
     ForgetRequest,
     Handed,
-    end_forgotten,
+    appoint_successors,
     find_member,
     forget,
-    hand_back,
     leave,
-    name_successors,
     removal_message,
-    take_over,
-    transfer,
+    return_inherited_blocks,
+    stop_after_removal,
+    take_over_inherited_blocks,
+    transfer_address_blocks,
 )
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.update import NetworkUpdate
@@ -69,13 +69,13 @@ async def test_all_that_a_leaving_host_owned_is_handed_on_and_confirmed():
     network = await blue(world)
     one, two, three = world.hosts
     before = free_at(two, network) + free_at(one, network)
-    said = await transfer(two, two.features.networks.grant_requests)
+    said = await transfer_address_blocks(two, two.features.networks.grant_requests)
     assert [(each.network, each.to) for each in said.handed_on] == [("blue", "host1")]
     assert said.unconfirmed == []
     assert free_at(two, network) == 0
     assert free_at(one, network) == before
     assert one.grants.quarantined(network) == []
-    assert (await transfer(two, two.features.networks.grant_requests)).handed_on == []
+    assert (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on == []
     assert free_at(three, network) > 0
 
 
@@ -84,7 +84,7 @@ async def test_the_creator_leaves_to_a_successor_and_who_does_not_answer_is_name
     network = await blue(world)
     one, two, three = world.hosts
     world.gossip = False
-    said = await transfer(one, one.features.networks.grant_requests)
+    said = await transfer_address_blocks(one, one.features.networks.grant_requests)
     assert {each.to for each in said.handed_on} <= {"host2", "host3"}
     assert said.unconfirmed, "nobody has heard of it"
     world.heal()
@@ -96,28 +96,32 @@ async def test_a_leave_that_was_cut_short_is_no_less_careful_the_second_time():
     network = await blue(world)
     one, two, _ = world.hosts
     before, world.gossip = free_at(one, network) + free_at(two, network), False
-    first = await transfer(
+    first = await transfer_address_blocks(
         two, two.features.networks.grant_requests
     )  # is on its disk, and nobody has heard of it
     assert first.unconfirmed == ["host1", "host3"]
-    assert (await transfer(two, two.features.networks.grant_requests)).unconfirmed == first.unconfirmed
+    assert (
+        await transfer_address_blocks(two, two.features.networks.grant_requests)
+    ).unconfirmed == first.unconfirmed
     world.heal()
-    assert await transfer(two, two.features.networks.grant_requests) == type(first)([], [])
+    assert await transfer_address_blocks(two, two.features.networks.grant_requests) == type(first)([], [])
     assert free_at(one, network) == before
 
 
 async def test_a_host_that_is_alone_or_whose_disk_is_full_keeps_what_it_has():
     alone = World(1)
     await blue(alone)
-    assert await transfer(alone.hosts[0], alone.hosts[0].features.networks.grant_requests) == type(
-        await transfer(alone.hosts[0], alone.hosts[0].features.networks.grant_requests)
-    )([], [])
+    assert await transfer_address_blocks(
+        alone.hosts[0], alone.hosts[0].features.networks.grant_requests
+    ) == type(await transfer_address_blocks(alone.hosts[0], alone.hosts[0].features.networks.grant_requests))(
+        [], []
+    )
     world = World(2)
     network = await blue(world)
     world.hosts[1].disk.full = True
     owned = free_at(world.hosts[1], network)
     with pytest.raises(Unavailable):
-        await transfer(world.hosts[1], world.hosts[1].features.networks.grant_requests)
+        await transfer_address_blocks(world.hosts[1], world.hosts[1].features.networks.grant_requests)
     assert free_at(world.hosts[1], network) == owned > 0
 
 
@@ -131,10 +135,10 @@ async def test_a_forgotten_hosts_blocks_go_to_the_nearest_ancestor_whoever_asks(
     member, blocks = await forget(three, ForgetRequest("host2", fenced=True))
     assert member.id == two.me
     assert [(each.network, each.to) for each in blocks] == [("blue", "host1")]
-    await take_over(three)
+    await take_over_inherited_blocks(three)
     assert free_at(one, network) == before, "not the caller's to take"
-    await take_over(one)
-    await take_over(one)
+    await take_over_inherited_blocks(one)
+    await take_over_inherited_blocks(one)
     assert free_at(one, network) == before + lost
     assert three.grants.owned(network, two.me) == []
     assert three.grants.quarantined(network) == []
@@ -158,7 +162,7 @@ async def test_a_forgotten_host_that_returned_and_failed_again_can_be_forgotten_
     assert one.members[two.me].state == "failed", "only --fenced says that the host is off"
     await forget(one, ForgetRequest("host2", fenced=True))
     assert one.members[two.me].state == "left"
-    await take_over(one)
+    await take_over_inherited_blocks(one)
     assert free_at(one, network) == total
 
 
@@ -169,14 +173,14 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     before = free_at(one, network), free_at(two, network)
     record = Item(Kind.FORGOTTEN, two.me, Version(0, 1, b"t" * 16), Forgotten("host2", "thief"))
     one.take(record)
-    await take_over(one)
-    await hand_back(one)
+    await take_over_inherited_blocks(one)
+    await return_inherited_blocks(one)
     assert free_at(one, network) == sum(before)
     assert len(one.grants.provisional) == 1
-    one.node._warden._withdraw(record, one.clock.now())
+    one.node._warden._withdraw_record(record, one.clock.now())
     one.gossip.pump()
     for _ in range(2):
-        await hand_back(one)
+        await return_inherited_blocks(one)
     assert (free_at(one, network), free_at(two, network)) == before
     assert ([*one.store.all(Kind.TAKEOVER)], one.grants.provisional) == ([], set())
 
@@ -185,7 +189,7 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     world = World(3)
     network = await blue(world)
     _, two, three = world.hosts
-    await transfer(
+    await transfer_address_blocks(
         two, two.features.networks.grant_requests
     )  # to host1, which gave it: so host2 is the next in line for that part
     fail(world, 1, Rank.LEFT)
@@ -194,7 +198,7 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     assert ("host2", "left") in {(each.to, each.away) for each in blocks}
     _, blocks = await forget(three, ForgetRequest("host2", fenced=True))
     assert {(each.to, each.away) for each in blocks} == {("host3", "")}
-    await take_over(three)
+    await take_over_inherited_blocks(three)
     assert free_at(three, network) == 256
 
 
@@ -274,7 +278,7 @@ async def test_the_beginning_of_an_id_as_members_shows_it_names_a_host():
 async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_was_given_away_meanwhile():
     world = World(4)
     network = await blue(world)
-    one, successors = world.hosts[0], world.hosts[0].grants.last_root(network)[1].successors
+    one, successors = world.hosts[0], world.hosts[0].grants.latest_subnet_grant(network)[1].successors
     successor = world.named(successors[0])
     taker = next(host for host in world.hosts[1:] if host.me not in successors)
     world.cut_off.add(successor.me)
@@ -288,10 +292,10 @@ async def test_a_successor_that_was_cut_off_takes_over_once_it_has_heard_what_wa
     successor.take(record)
     successor.sees(taker, Rank.ALIVE)  # the partition ends, but they have not compared their records yet
     successor.node.anti_entropy.agreed_at = 0.0
-    await take_over(successor)
+    await take_over_inherited_blocks(successor)
     world.heal()
     successor.node.anti_entropy.agreed_at = successor.clock.now() + 1
-    await take_over(successor)
+    await take_over_inherited_blocks(successor)
     for host in (successor, taker):
         assert host.grants.quarantined(network) == []
         assert host.grants.owner_of(network, 4) == taker.me
@@ -307,7 +311,7 @@ async def test_a_host_that_must_not_allocate_takes_nothing_over():
     one.take(record)
     owned = free_at(one, network)
     one.alarms.suspend_allocation("state lost")
-    await take_over(one)
+    await take_over_inherited_blocks(one)
     assert free_at(one, network) == owned
 
 
@@ -326,12 +330,12 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     one, two, three = world.hosts
     assert one.grants.successors(network) == ()
     await grant_or_refuse(one.features.addresses.ctx, two.me, BlockAsk(1, network, 16, exact=False, start=0))
-    await name_successors(
+    await appoint_successors(
         two, two.features.networks.grant_requests
     )  # which does not own the network's first address
     assert one.grants.successors(network) == ()
-    await name_successors(one, one.features.networks.grant_requests)
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert {*one.grants.successors(network)} == {two.me, three.me}
     (grant,) = (
         await grant_or_refuse(
@@ -349,7 +353,7 @@ async def test_a_network_that_was_made_by_a_lone_host_gets_its_successors_when_o
     )
     had = free_at(successor, network)
     for host in (two, three):
-        await take_over(host)
+        await take_over_inherited_blocks(host)
     assert free_at(successor, network) == had + left
     assert successor.grants.quarantined(network) == []
     assert successor.grants.owner_of(network, 0) == successor.me, "which names successors from now on"
@@ -365,7 +369,7 @@ async def test_who_does_not_say_that_it_knows_what_was_given_is_no_successor():
     deaf = world.named(first[0])
     world.cut_off.add(deaf.me)
     one.alive = lambda: sorted(host.me for host in world.hosts)  # it has not been noticed yet
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert deaf.me not in one.grants.successors(network)
     assert len(one.grants.successors(network)) == 2
 
@@ -382,10 +386,10 @@ async def test_nobody_is_named_while_space_is_given_away_that_the_successors_wer
         return await ask_successors(asked, within_s)
 
     one.asks.held_by = meanwhile
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
     one.asks.held_by = ask_successors
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert len(one.grants.successors(network)) == 2
 
 
@@ -393,7 +397,7 @@ async def test_a_host_that_must_not_allocate_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     one.alarms.suspend_allocation("state lost")
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
@@ -408,7 +412,7 @@ async def test_a_host_that_was_forgotten_ends_once_it_has_learnt_all_and_taken_d
     monkeypatch.setattr(cluster.node, "in_sync", lambda now: now >= synced)
     monkeypatch.setattr(cluster.node, "leave", lambda now: steps.append(("left", True)))
     cluster.reconciler.settled = settled
-    await end_forgotten(cluster, cluster.features.endpoints.adoption, Forgotten("h", "p", 0))
+    await stop_after_removal(cluster, cluster.features.endpoints.adoption, Forgotten("h", "p", 0))
     assert steps == [("taken down", True), ("left", True)]
     assert cluster.left.is_set()
     assert "its addresses now belong to other hosts" in cluster.alarms.allocation_stopped
@@ -475,7 +479,7 @@ async def test_a_forgotten_host_clears_its_kernel_only_in_sync_and_ends_either_w
 ):
     host, steps = await leaving()
     host.node.in_sync, host.reconciler.told = lambda now: in_sync, []
-    await end_forgotten(host, host.features.endpoints.adoption, Forgotten("host2", "host1"))
+    await stop_after_removal(host, host.features.endpoints.adoption, Forgotten("host2", "host1"))
     assert (trio.current_time(), host.reconciler.told, steps) == (ended_s, compared, ["leave", "pump", "end"])
 
 
@@ -491,11 +495,11 @@ async def test_a_creators_single_addresses_go_to_its_successor_too_and_are_not_l
     network = (await create_network(one, NetworkRequest("blue", subnets=["10.1.0.0/24", "fd00:1::/64"]))).id
     own = (await create_network(two, NetworkRequest("red", subnets=["10.2.0.0/24", "fd00:2::/64"]))).id
     if how == "leaves":
-        handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
+        handed = (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
     else:
         fail(world, 0)
         await forget(two, ForgetRequest("host1", fenced=True))
-        await take_over(two)
+        await take_over_inherited_blocks(two)
         _, handed = await forget(two, ForgetRequest("host1"))
     assert sorted(each.network for each in handed) == ["blue", "red"]
     assert free_at(two, pseudo_network_id(network)) > 0 == free_at(two, pseudo_network_id(own))
@@ -508,7 +512,10 @@ async def test_neighbouring_blocks_are_one_line_and_one_address_is_no_range():
         await grant_or_refuse(
             one.features.addresses.ctx, two.me, BlockAsk(1, network, size, exact=True, start=start)
         )
-    assert [each.block for each in (await transfer(two, two.features.networks.grant_requests)).handed_on] == [
+    assert [
+        each.block
+        for each in (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on
+    ] == [
         "10.1.0.8 to 10.1.0.13",
         "10.1.0.20",
     ]
@@ -519,7 +526,7 @@ async def test_blocks_of_a_network_that_is_not_understood_here_are_shown_by_id_a
     network, two = await blue(world), world.hosts[1]
     size = free_at(two, network)
     after(two.writer, "commit", lambda: two.networks.pop(network))
-    assert (await transfer(two, two.features.networks.grant_requests)).handed_on == [
+    assert (await transfer_address_blocks(two, two.features.networks.grant_requests)).handed_on == [
         Handed(network.hex(), f"{size} addresses", "host1")
     ]
 
@@ -531,7 +538,7 @@ async def test_blocks_wait_for_their_successor_which_takes_them_in_one_write():
     _, due = await forget(three, ForgetRequest("host2", fenced=True))
     one.disk.batches.clear()
     for _ in range(2):
-        await take_over(one)
+        await take_over_inherited_blocks(one)
     assert (await forget(one, ForgetRequest("host2")))[1] == due
     assert len(one.disk.batches) == 1
 
@@ -569,7 +576,7 @@ async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_rec
 
     one.asks.held_by = held_by
     before(one.writer, "commit", lambda: steps.append(one.grants.successors(network)))
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert steps == [known[:2], known[2:], (two.me,)]
     assert two.grants.successors(network) == (two.me,)
 
@@ -578,7 +585,7 @@ async def test_a_host_that_must_stop_allocating_while_it_asks_names_nobody():
     world, network = await made_alone(2)
     one = world.hosts[0]
     before(one.asks, "held_by", lambda: one.alarms.suspend_allocation("state lost"))
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == ()
 
 
@@ -594,7 +601,7 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
     one.asks.held_by = three.asks.held_by = held_by
     three.disk.full = True  # it owns nothing, so it has nothing to write
     for host in (three, one):
-        await transfer(host, host.features.networks.grant_requests)
+        await transfer_address_blocks(host, host.features.networks.grant_requests)
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
     assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
@@ -613,7 +620,7 @@ async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on(
     one, two = (world := World(2)).hosts
     made = [await blue(world), (await create_network(one, NetworkRequest("red", subnets=["10.2.0.0/24"]))).id]
     await update_network(one, "red", NetworkUpdate(("10.3.0.0/24",)))
-    handed = (await transfer(one, one.features.networks.grant_requests)).handed_on
+    handed = (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
     assert sorted(each.block for each in handed) == [f"10.{n}.0.0 to 10.{n}.0.127" for n in (1, 2, 3)]
     assert all(free_at(two, pseudo_network_id(network)) for network in made)
 
@@ -630,9 +637,9 @@ async def test_only_those_in_line_are_asked_and_a_second_leave_asks_the_same_of_
 
     leaver.asks.held_by = held_by
     for _ in range(2):
-        assert (await transfer(leaver, leaver.features.networks.grant_requests)).unconfirmed == sorted(
-            map(one.host_name, in_line)
-        )
+        assert (
+            await transfer_address_blocks(leaver, leaver.features.networks.grant_requests)
+        ).unconfirmed == sorted(map(one.host_name, in_line))
     assert asked[0] == asked[1]
 
 
@@ -643,7 +650,7 @@ async def test_a_successor_takes_over_from_all_forgotten_hosts():
         fail(world, number)
     for id_ in reversed(ids):
         await forget(one, ForgetRequest(id_.hex(), fenced=True))
-    await take_over(one)
+    await take_over_inherited_blocks(one)
     assert free_at(one, network) == 256
 
 
@@ -652,7 +659,7 @@ async def test_successors_are_named_for_each_network():
     world.cut_off.add(two.me)
     made = [(await create_network(one, NetworkRequest(name))).id for name in ("blue", "red")]
     world.heal()
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert [*map(one.grants.successors, made)] == [(two.me,)] * 2
 
 
@@ -668,12 +675,13 @@ async def test_a_suspect_host_is_neither_named_a_successor_nor_handed_anything()
     world, network = await made_alone(3)
     one, two, three = world.hosts
     one.members[two.me].suspicion = Suspicion(1, 0.0, 1)
-    await name_successors(one, one.features.networks.grant_requests)
+    await appoint_successors(one, one.features.networks.grant_requests)
     assert one.grants.successors(network) == (three.me,)
     one.members[two.me].suspicion, one.members[three.me].suspicion = None, Suspicion(1, 0.0, 1)
-    assert {each.to for each in (await transfer(one, one.features.networks.grant_requests)).handed_on} == {
-        "host2"
-    }
+    assert {
+        each.to
+        for each in (await transfer_address_blocks(one, one.features.networks.grant_requests)).handed_on
+    } == {"host2"}
 
 
 async def test_a_leaving_host_releases_all_its_endpoints_its_own_too():
@@ -690,5 +698,5 @@ async def test_nothing_is_taken_over_from_a_host_that_only_left():
     world = World(2)
     network = await blue(world)
     fail(world, 1, Rank.LEFT)
-    await take_over(world.hosts[0])
+    await take_over_inherited_blocks(world.hosts[0])
     assert free_at(world.hosts[0], network) == 128

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.api import report
-from meshd.core.node import PathChanged
+from meshd.core.node import PathMtuChanged
 from meshd.errors import BadRequest
 from meshd.features.diagnose import doctor
 from meshd.features.hosts import paths, queries
@@ -49,12 +49,12 @@ async def test_many_measured_paths_share_one_walk_over_the_members(autojump_cloc
     host.world.nursery = nursery
     walks = count_member_walks(host)
     for peer in host.members:
-        host.on_event(PathChanged(peer))
+        host.on_event(PathMtuChanged(peer))
     await trio.sleep(1)
     assert walks.call_count == 1
 
 
-@pytest.mark.parametrize("collect", [paths.collect_paths, doctor.examine_all, report.collect])
+@pytest.mark.parametrize("collect", [paths.collect_paths, doctor.run_checks_on_hosts, report.collect])
 async def test_collecting_large_answers_from_too_many_hosts_is_refused(collect):
     host = host_among(queries.SURVEYED_MAX)
     with pytest.raises(

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshd.core.node.pathmtu import Path
-from meshd.core.plan.service_devices import Served, entry_mac
+from meshd.core.node.pathmtu import MeasuredPath
+from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.core.state.pathcheck import Limit
-from meshd.features.hosts.narrowpaths import PEERS_PER_ROUND, NarrowPaths
+from meshd.core.state.pathcheck import PathMtuLimit
+from meshd.features.hosts.narrowpaths import PEERS_PER_ROUND, PathMtuAdjuster
 from meshd.features.hosts.pathlimits import PathLimits
 from meshd.features.networks.networks import create_network
 from tests.support.world import World
@@ -40,7 +40,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
         reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
         kernel=SimpleNamespace(tunnel_routes=SimpleNamespace(held=None)),
     )
-    paths, rounds = NarrowPaths(cluster, Served()), []
+    paths, rounds = PathMtuAdjuster(cluster, ServiceIndex()), []
     paths.look = look
     nursery.start_soon(paths.run)
     for _ in range(25):
@@ -64,27 +64,27 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
         learned=lambda *_: {}, copies=lambda _, mtus: written.append(mtus) or []
     )
     host.kernel.second_pass = lambda *_: None
-    host.node.paths[other.me] = Path(other.me, 1400, 1500)
-    blue, paths = await create_network(host, NetworkRequest("blue")), NarrowPaths(host, Served())
+    host.node.paths[other.me] = MeasuredPath(other.me, 1400, 1500)
+    blue, paths = await create_network(host, NetworkRequest("blue")), PathMtuAdjuster(host, ServiceIndex())
     await paths.look()
     assert (written, paths.ruleset.wanted()) == ([], {})
     host.networks_in_use = lambda: {blue.id}
     await paths.look()
     assert written[-1] == {host.hosts[other.me].vtep: 1400}
-    assert paths.ruleset.key("limited", entry_mac(other.me)) in paths.ruleset.wanted()
+    assert paths.ruleset.key("limited", forwarding_source_mac(other.me)) in paths.ruleset.wanted()
 
 
 async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too():
     host, narrow, wide = World(3).hosts
-    blue, served = await create_network(host, NetworkRequest("blue")), Served()
+    blue, served = await create_network(host, NetworkRequest("blue")), ServiceIndex()
     limits = PathLimits(host, served)
     rules = limits.ruleset
     for published in (False, True, False):
         served.networks[blue.id] = published
-        limits.replace({(narrow.me, blue.id): Limit(1350, encrypted=False, fragments=True)})
-        mss = rules.wanted().get(rules.key("mss4", entry_mac(wide.me)))
+        limits.replace({(narrow.me, blue.id): PathMtuLimit(1350, encrypted=False, fragments=True)})
+        mss = rules.wanted().get(rules.key("mss4", forwarding_source_mac(wide.me)))
         assert mss == (rules.value("mss4", 1310) if published else None)
-        assert rules.key("limited", entry_mac(wide.me)) not in rules.wanted()
+        assert rules.key("limited", forwarding_source_mac(wide.me)) not in rules.wanted()
 
 
 async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at_its_public_address():
@@ -95,11 +95,11 @@ async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at
     )
     host.kernel.second_pass = lambda *_: None
     blue = await create_network(host, NetworkRequest("blue", options={"encrypted": "yes"}))
-    host.networks_in_use, paths = lambda: {blue.id}, NarrowPaths(host, Served())
+    host.networks_in_use, paths = lambda: {blue.id}, PathMtuAdjuster(host, ServiceIndex())
     host.node.routes.topology = Topology(True, seen_at={server.me: public}, via={far.me: server.me})
     await paths.look()
     assert {key: limit.room for key, limit in paths._limits.limits.items()} == {(far.me, blue.id): 1290}
-    host.node.paths[server.me] = Path(server.me, 1492, 1500)
+    host.node.paths[server.me] = MeasuredPath(server.me, 1492, 1500)
     await paths.look()
     assert written[-1] == {public: 1492}
     assert paths._limits.limits[far.me, blue.id].room == 1274

@@ -28,7 +28,7 @@ def signatures(host):
 async def alone(tmp_path):
     """A host that has expelled the only other one."""
     host, _ = keyed(tmp_path, 2)
-    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft(host, "host2")))
+    await expel.expel(host, host.features.hosts.ring_file, signed(expel.draft_expulsion(host, "host2")))
     host.features.hosts.own_record.operator_since = host.clock.now()
     return host
 
@@ -41,10 +41,10 @@ async def test_a_former_key_is_dropped_once_the_new_one_has_signed_all_that_it_h
         alone, alone.features.hosts.own_record, msgspec.structs.replace(request, replace=True)
     )
     assert (shown.key, shown.former) == (NEW_KEY.hex(), [OPERATORS_KEY.hex()])
-    await operators.drop_former(alone, alone.features.hosts.own_record)
+    await operators.drop_former_keys(alone, alone.features.hosts.own_record)
     assert alone.former_operators == (OPERATORS_KEY,), "it still proves the ring key"
-    await ringkeys.change(alone, alone.features.hosts.ring_file)
-    await operators.drop_former(alone, alone.features.hosts.own_record)
+    await ringkeys.create_ring_key(alone, alone.features.hosts.ring_file)
+    await operators.drop_former_keys(alone, alone.features.hosts.own_record)
     assert alone.former_operators == ()
 
 
@@ -53,8 +53,8 @@ async def test_a_key_that_has_signed_an_expulsion_outlasts_any_number_of_others(
         await operators.trust_new_key(
             alone, alone.features.hosts.own_record, OperatorRequest(f"{number + 1:064x}", replace=True)
         )
-    await ringkeys.change(alone, alone.features.hosts.ring_file)
-    await operators.drop_former(alone, alone.features.hosts.own_record)
+    await ringkeys.create_ring_key(alone, alone.features.hosts.ring_file)
+    await operators.drop_former_keys(alone, alone.features.hosts.own_record)
     assert alone.former_operators == (OPERATORS_KEY,)
 
 
@@ -64,7 +64,7 @@ async def test_former_keys_are_kept_while_a_member_has_not_been_heard_with_the_n
     await operators.trust_new_key(
         host, host.features.hosts.own_record, OperatorRequest(NEW_KEY.hex(), replace=True)
     )
-    await operators.drop_former(host, host.features.hosts.own_record)
+    await operators.drop_former_keys(host, host.features.hosts.own_record)
     assert host.former_operators == (OPERATORS_KEY,)
 
 

@@ -14,14 +14,20 @@ from meshd.core.state.store import Store
 from meshd.core.swim.members import Member
 from meshd.errors import ConfigError, KernelError, Unavailable
 from meshd.features.hosts import ownaddress
-from meshd.features.hosts.ownaddress import CARD_WAIT_S, OwnAddress, address_criteria, at_start, own_facts
+from meshd.features.hosts.ownaddress import (
+    CARD_WAIT_S,
+    OwnAddressWatch,
+    address_criteria,
+    find_initial_underlay,
+    own_facts,
+)
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
 from meshd.system.kernel.host.underlay import Underlay
 from tests.support.world import World
 
 
 def own_address(host, bound):
-    return OwnAddress(
+    return OwnAddressWatch(
         host, host.features.hosts.seeds, host.features.hosts.offload, host.features.hosts.own_record, bound
     )
 
@@ -142,7 +148,9 @@ class NoAddressYet:
 @pytest.mark.parametrize("bind", [None, "eth1", "enp3s0", "192.0.2.1"])
 def test_a_daemon_starts_before_its_address_is_there(bind):
     known = store((PEER, OTHER))
-    found = at_start(NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark")
+    found = find_initial_underlay(
+        NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark"
+    )
     assert found == Underlay("192.0.2.1", "eth1", 1450, ("192.0.2.0/24",), up=False)
 
 
@@ -150,9 +158,11 @@ def test_a_daemon_starts_before_its_address_is_there(bind):
 def test_an_address_that_it_never_had_is_an_error_at_once(bind):
     known = store((PEER, OTHER))
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark")
+        find_initial_underlay(
+            NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark"
+        )
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), address_criteria(Store(b"secret"), ME, None, []), None, "mark")
+        find_initial_underlay(NoAddressYet(), address_criteria(Store(b"secret"), ME, None, []), None, "mark")
 
 
 @pytest.fixture
@@ -262,7 +272,7 @@ def test_seeds_decide_the_family_where_all_have_one(seeds, family):
 @pytest.mark.parametrize(("seeds", "facts"), [([], None), ([SEED], FACTS)])
 def test_a_start_without_an_address_needs_both_the_hosts_record_and_its_former_address(seeds, facts):
     with pytest.raises(ConfigError):
-        at_start(NoAddressYet(), address_criteria(store(), ME, None, seeds), facts, "mark")
+        find_initial_underlay(NoAddressYet(), address_criteria(store(), ME, None, seeds), facts, "mark")
 
 
 async def run_for(host, seconds):

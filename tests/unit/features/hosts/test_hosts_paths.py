@@ -3,7 +3,7 @@
 import msgspec
 import trio
 
-from meshd.core.node.pathmtu import Path
+from meshd.core.node.pathmtu import MeasuredPath
 from meshd.errors import Unavailable
 from meshd.features.hosts import paths, queries
 from meshd.model import text_id
@@ -13,9 +13,9 @@ from tests.support.world import World
 async def test_a_host_tells_of_its_paths_to_the_others_that_are_alive():
     first, second = World(2).hosts
     first.members[second.me].rtt_s = 0.0002504
-    first.node.paths.update({second.me: Path(second.me, 1400, 1500)})
+    first.node.paths.update({second.me: MeasuredPath(second.me, 1400, 1500)})
     told = await paths.own_measurements(first, first.features.monitor.prober, None)
-    assert told == {text_id(second.me): paths.Measured(0.25, 1400, 1500, False)}
+    assert told == {text_id(second.me): paths.PathMeasurement(0.25, 1400, 1500, False)}
 
 
 async def test_all_hosts_paths_come_in_one_order_with_gaps_where_nobody_answers(monkeypatch):
@@ -46,7 +46,7 @@ async def test_a_path_that_is_not_measured_or_loses_udp_is_told_so_and_a_dead_ho
     first.world.down.add(dead.me)
     first.members[second.me].unanswered_since = 1
     assert await queries.ask(first, first.me, paths.QUERY, None) == {
-        text_id(second.me): paths.Measured(None, degraded=True)
+        text_id(second.me): paths.PathMeasurement(None, degraded=True)
     }
 
 

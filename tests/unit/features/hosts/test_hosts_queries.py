@@ -90,7 +90,7 @@ async def test_the_asking_host_waits_a_second_longer_than_the_answering_one(auto
 
     host = host_with(slow, send=slow)
     assert await queries.answer(host.peers, "text", b"1") == [Reply(b"", "the query timed out after 10 s")]
-    with pytest.raises(queries.Unanswered, match=f"does not answer at {THERE} over TCP"):
+    with pytest.raises(queries.NoReplyError, match=f"does not answer at {THERE} over TCP"):
         await queries.ask(host, MANY[0], TEXT, 1)
     assert trio.current_time() == 10 + 11
 
@@ -170,7 +170,7 @@ async def test_more_queries_than_a_daemon_has_streams_are_all_answered_over_tcp(
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         addresses[host.me], host.node.address_of = Address(*listener.socket.getsockname()), addresses.get
         host.hooks.add(Hooks(queries=[patient.answered_by(together)]))
-        channel, answer = partial(startup._channel, host.node), partial(queries.answer, host.peers)
+        channel, answer = partial(startup._new_stream_channel, host.node), partial(queries.answer, host.peers)
         host.peers.streams = streams.Streams(
             host.gossip, channel, listener, answer, lambda _, to: ("127.0.0.1", to)
         )

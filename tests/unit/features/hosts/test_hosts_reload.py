@@ -15,7 +15,7 @@ from meshd.core.wire.keys import Keyring, RingKey, format_keyring
 from meshd.errors import ConfigError
 from meshd.features.hosts import effective_config
 from meshd.features.hosts import reload as reloading
-from meshd.features.hosts.reload import LIVE, RESTART, Changed, _read_keyring, differences, with_changes
+from meshd.features.hosts.reload import LIVE, RESTART, Changed, _read_keyring, changed_settings, with_changes
 from meshd.model import Address
 from meshd.system.process import log as logging
 from tests.support.cluster import RING
@@ -33,14 +33,14 @@ def test_every_live_key_exists():
 
 
 def test_settings_that_are_equal_do_not_differ():
-    assert [*differences(Settings(), parse("", "f"))] == []
+    assert [*changed_settings(Settings(), parse("", "f"))] == []
 
 
 def test_differences_are_named_with_both_values_and_can_be_made_one_by_one():
     wanted = parse(
         '[gossip]\nport = 7000\nseeds = ["192.0.2.2:7947"]\n[pools]\nv4 = []\n[host]\nname = "a"', "f"
     )
-    found = [*differences(Settings(), wanted)]
+    found = [*changed_settings(Settings(), wanted)]
     assert [(each.key, each.before, each.after) for each in found] == [
         ("host.name", None, "a"),
         ("gossip.port", 7947, 7000),

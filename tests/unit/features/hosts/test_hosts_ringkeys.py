@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.core.wire.keys import Keyring, RingKey, parse_keyring
 from meshd.errors import Conflict, Unavailable
 from meshd.features.hosts import ringkeys
-from meshd.features.hosts.ringkeys import ListedKey, RingFile, RotateRequest
+from meshd.features.hosts.ringkeys import KeyringFile, ListedKey, RotateRequest
 from meshd.model import Forgotten, Kind, Rank
 from meshd.system.storage import files
 from tests.support.cluster import RING
@@ -28,21 +28,21 @@ def test_hosts_of_earlier_versions_are_named_and_one_that_is_expelled_does_not_c
     with pytest.raises(
         Conflict, match="host2 ran a version that cannot receive a new key, and would be left out; nothing"
     ):
-        ringkeys.check_all_follow(first)
-    ringkeys.check_all_follow(first, without=[second.me])
+        ringkeys.check_members_can_rotate(first)
+    ringkeys.check_members_can_rotate(first, without=[second.me])
     with_key(first, second)
-    ringkeys.check_all_follow(first)
+    ringkeys.check_members_can_rotate(first)
 
 
 def test_hosts_that_obey_another_operator_are_named_where_one_is_expelled():
     first, _, third = World(3).hosts
     first.operator = b"o" * 32
     first.hosts[third.me] = msgspec.structs.replace(first.hosts[third.me], operator=first.operator)
-    ringkeys.check_all_follow(first)
+    ringkeys.check_members_can_rotate(first)
     with pytest.raises(
         Conflict, match=r"host2: a different operator key is trusted there.*; nothing was changed"
     ) as refused:
-        ringkeys.check_all_follow(first, without=[third.me])
+        ringkeys.check_members_can_rotate(first, without=[third.me])
     assert first.operator.hex() in refused.value.hint
 
 
@@ -60,7 +60,7 @@ def rotating(folder, hosts=3):
         host.node.sealer.keyring = Keyring((RING.primary, host.node.ring.key))
         return record
 
-    host.node.rotate, host.features.hosts.ring_file = rotate, RingFile(str(folder), RING)
+    host.node.rotate, host.features.hosts.ring_file = rotate, KeyringFile(str(folder), RING)
     host.node.sealer.ring_key_of = lambda _: RING.primary.id
     host.gossip.pump = lambda: host.disk.batches.append("pump")
     return host, *others
@@ -93,7 +93,7 @@ async def test_a_host_is_left_out_only_where_the_operator_says_so(tmp_path):
 async def test_a_host_makes_a_key_by_itself_only_when_one_is_due(tmp_path, due):
     host, *_ = rotating(tmp_path)
     host.node.ring_key_due = lambda now: due
-    await ringkeys.change_if_due(host, host.features.hosts.ring_file)
+    await ringkeys.rotate_if_exposed(host, host.features.hosts.ring_file)
     assert len([*host.store.live(Kind.RING_KEY)]) == due
 
 
@@ -101,7 +101,7 @@ async def test_a_ring_that_could_not_be_kept_is_not_announced_and_is_written_lat
     host, *_ = rotating(tmp_path)
     (tmp_path / "keyring").mkdir()
     with pytest.raises(Unavailable, match="the ring key cannot be saved: ") as caught:
-        await ringkeys.change(host, host.features.hosts.ring_file)
+        await ringkeys.create_ring_key(host, host.features.hosts.ring_file)
     assert "nothing was started" not in caught.value.what
     assert host.disk.batches == ["pump"]
     (tmp_path / "keyring").rmdir()
@@ -141,7 +141,7 @@ def test_a_failed_host_needs_the_new_key_and_one_that_is_gone_for_good_does_not(
         host.knows(other.me, rank, host.members[other.me].facts)
     host.forgotten[forgotten.me] = Forgotten("host4", "host1")
     with pytest.raises(Conflict, match=r"^host2 ran"):
-        ringkeys.check_all_follow(host)
+        ringkeys.check_members_can_rotate(host)
 
 
 def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(tmp_path):
@@ -152,8 +152,8 @@ def test_after_an_expulsion_each_new_key_needs_one_operator_on_all_living_hosts(
     del host.hosts[unknown.me]
     host.node.authority.expelled[b"t" * 16] = Forgotten("thief", "host1")
     with pytest.raises(Conflict, match=r"^host2: a different operator"):
-        ringkeys.check_all_follow(host)
-    ringkeys.check_all_follow(host, without=[other.me])
+        ringkeys.check_members_can_rotate(host)
+    ringkeys.check_members_can_rotate(host, without=[other.me])
 
 
 def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
@@ -161,9 +161,9 @@ def test_five_hosts_that_would_be_left_out_are_named_in_order(tmp_path):
     named = "^host2, host3, host4, host5, host6 and 1 more"
     host.operator = b"o" * 32
     with pytest.raises(Conflict, match=f"{named}: a different operator"):
-        ringkeys.check_all_follow(host, without=[host.me])
+        ringkeys.check_members_can_rotate(host, without=[host.me])
     for other in reversed(others):
         host.members[other.me] = host.members.pop(other.me)
         with_key(host, other, b"")
     with pytest.raises(Conflict, match=f"{named} ran a version"):
-        ringkeys.check_all_follow(host)
+        ringkeys.check_members_can_rotate(host)

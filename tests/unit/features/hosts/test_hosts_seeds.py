@@ -113,8 +113,8 @@ async def test_names_are_looked_up_again_while_this_host_is_alone_and_at_a_reloa
 
 def test_a_host_that_names_itself_as_a_seed_misses_nobody():
     seeds = Seeds(["192.0.2.2:7947", "192.0.2.3"])
-    assert seeds.other_than(ONE) == ["192.0.2.3:7947"]
-    assert Seeds(["192.0.2.2"]).other_than(ONE) == []
+    assert seeds.seeds_excluding_own(ONE) == ["192.0.2.3:7947"]
+    assert Seeds(["192.0.2.2"]).seeds_excluding_own(ONE) == []
 
 
 async def test_a_host_that_never_met_anybody_names_its_seeds_after_a_while(autojump_clock):
@@ -146,7 +146,7 @@ async def test_what_only_this_host_can_reach_is_no_address_of_a_seed(monkeypatch
 async def test_a_name_of_several_hosts_is_elsewhere_unless_this_host_is_all_that_it_means():
     seeds = Seeds(["all", "own", "192.0.2.3:7947"], Resolver(all=[ONE.host, TWO.host], own=[ONE.host]))
     await seeds.resolve()
-    assert seeds.other_than(ONE) == ["all (192.0.2.2, 192.0.2.3)", str(TWO)]
+    assert seeds.seeds_excluding_own(ONE) == ["all (192.0.2.2, 192.0.2.3)", str(TWO)]
 
 
 @pytest.mark.parametrize(("hosts", "period_s"), [(1, 10), (2, 600)])

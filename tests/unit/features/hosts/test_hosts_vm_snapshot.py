@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from meshd.features.hosts.vm_snapshot import Clocks
+from meshd.features.hosts.vm_snapshot import ClockJumpDetector
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from meshd.features.hosts.vm_snapshot import Clocks
 )
 def test_only_a_clock_that_was_set_has_made_a_step_and_is_told_of_once(passed, set_by, step):
     now = {"wall": 1_800_000_000.0, "boot": 100.0}
-    clocks = Clocks(lambda: now["wall"], lambda: now["boot"])
+    clocks = ClockJumpDetector(lambda: now["wall"], lambda: now["boot"])
     assert clocks.step() == 0.0
     now["wall"] += passed + set_by
     now["boot"] += passed
@@ -32,6 +32,6 @@ def test_only_a_clock_that_was_set_has_made_a_step_and_is_told_of_once(passed, s
 def test_the_wall_clock_is_compared_with_the_one_that_goes_on_in_a_suspension(monkeypatch):
     now = {time.CLOCK_BOOTTIME: 100.0}
     monkeypatch.setattr(time, "clock_gettime", now.get)
-    clocks = Clocks(lambda: 5000 + now[time.CLOCK_BOOTTIME])
+    clocks = ClockJumpDetector(lambda: 5000 + now[time.CLOCK_BOOTTIME])
     now[time.CLOCK_BOOTTIME] += 3600
     assert clocks.step() == 0.0

@@ -6,7 +6,7 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
-from meshd.features.lanaddress.election import LINGER_S, OUTMATCHED_S, Action, Election, Situation
+from meshd.features.lanaddress.election import LINGER_S, OUTMATCHED_S, Action, Election, ElectionInputs
 from meshd.model import LanClaim
 from tests.lab.labtools import long_except
 
@@ -63,7 +63,7 @@ class Lan:
         peers = {each.id: host.claims[each.id] for each in self.hosts if self._talk(host, each) and each.id in host.claims}  # fmt: skip
         seen = host.own, peers, self.wanted, host.held
         if seen != host.seen or self.now >= host.election.deadline:  # the daemon sleeps otherwise
-            situation = Situation(*seen, host.silenced, host.answer, round(self.now * 1000))
+            situation = ElectionInputs(*seen, host.silenced, host.answer, round(self.now * 1000))
             host.seen = seen
             self._act(host, host.election.step(self.now, situation))
         for other in self.hosts:
@@ -227,7 +227,7 @@ def test_a_live_holder_that_does_not_answer_is_reported_unless_a_provider_routes
 
 
 def test_a_stalled_daemon_does_not_mistake_the_stall_for_silence():
-    election, alone = Election(b"a" * 16, random.Random(1)), Situation(LanClaim(IP, b"a" * 6), {})
+    election, alone = Election(b"a" * 16, random.Random(1)), ElectionInputs(LanClaim(IP, b"a" * 6), {})
     assert [election.step(now, alone) for now in (0.0, 60.0)] == [Action.PROBE, Action.PROBE]
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.core.plan.objects import PeerDevice
+from meshd.core.plan.objects import ContainerInterface
 from meshd.features.monitor.local import BATCH, BATCH_EVERY_S, BROKEN_ENDPOINT, PASS_S, LocalChecks
 from meshd.model import Attachment, Endpoint
 from tests.support.cluster import BOOT
@@ -31,7 +31,7 @@ class Containers:
 
     def far_end(self, port):
         self.read.append(port)
-        return PeerDevice("eth0", port not in self.down, (), bytes(6), 1)
+        return ContainerInterface("eth0", port not in self.down, (), bytes(6), 1)
 
     async def wait(self, seconds, round_s=ROUND_S):
         """Run the periodic check for so long, and return the alarm's text."""

@@ -12,7 +12,7 @@ def paths(hosts, transports=(False,)):
 def established(wanted):
     schedule = Schedule(bytes(16))
     schedule.update(wanted)
-    while schedule.take_new():
+    while schedule.take_untested_paths():
         pass
     return schedule
 
@@ -20,8 +20,8 @@ def established(wanted):
 def test_new_paths_are_tested_once_in_bounded_bursts():
     schedule = established(paths(3))
     schedule.update(paths(3 + NEW_PER_ROUND + 5))
-    first, second = schedule.take_new(), schedule.take_new()
-    assert (len(first), len(second), schedule.has_new) == (NEW_PER_ROUND, 5, False)
+    first, second = schedule.take_untested_paths(), schedule.take_untested_paths()
+    assert (len(first), len(second), schedule.has_untested_paths) == (NEW_PER_ROUND, 5, False)
     assert {*first, *second} == paths(3 + NEW_PER_ROUND + 5) - paths(3)
 
 
@@ -30,7 +30,7 @@ def test_hosts_start_their_tests_with_different_peers():
     for own in everyone:
         schedule = Schedule(own.host)
         schedule.update(everyone - {own})
-        firsts.add(schedule.take_new()[0])
+        firsts.add(schedule.take_untested_paths()[0])
     assert firsts == everyone
 
 
@@ -38,7 +38,7 @@ def test_hosts_start_their_tests_with_different_peers():
 def test_each_round_tests_one_host_and_every_host_has_its_turn(hosts):
     wanted = paths(hosts, (False, True))
     schedule = established(wanted)
-    rounds = [schedule.take_round(()) for _ in range(hosts)]
+    rounds = [schedule.take_round_paths(()) for _ in range(hosts)]
     assert {len(each) for each in rounds} == {2}
     assert {path for each in rounds for path in each} == wanted
 
@@ -46,7 +46,7 @@ def test_each_round_tests_one_host_and_every_host_has_its_turn(hosts):
 def test_broken_paths_are_tested_again_without_delaying_the_others():
     wanted = paths(15)
     broken, schedule = set(sorted(wanted)[5:8]), established(wanted)
-    rounds = [schedule.take_round(broken) for _ in range(15)]
+    rounds = [schedule.take_round_paths(broken) for _ in range(15)]
     assert all(len(each) <= 2 and broken & set(each) for each in rounds)
     assert {path for each in rounds for path in each} == wanted
 
@@ -55,4 +55,4 @@ def test_a_path_that_is_no_longer_used_is_not_tested():
     schedule = established(paths(2))
     schedule.retest(paths(1))
     schedule.update(set())
-    assert (schedule.take_new(), schedule.take_round(paths(2))) == ([], [])
+    assert (schedule.take_untested_paths(), schedule.take_round_paths(paths(2))) == ([], [])

@@ -81,7 +81,7 @@ def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost
     def checks():
         return [
             (each.state, each.remedy)
-            for each in doctor.watched(one, one.features.hosts.mtu_watch)
+            for each in doctor.status_warning_findings(one, one.features.hosts.mtu_watch)
             if "barrier" in each.detail
         ]
 

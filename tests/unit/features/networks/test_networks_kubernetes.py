@@ -8,7 +8,7 @@ from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, InUse
 from meshd.features.endpoints import hostaccess
-from meshd.features.endpoints.detach import detach, release_other_boots
+from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network, facts
 from meshd.features.networks.removal import finish_removals, keep_if_in_use, remove_network
@@ -21,7 +21,7 @@ POD = AttachRequest("pods", Netns(1, BOOT))
 
 async def housekeeping(*hosts):
     for host in hosts:
-        await hostaccess.keep_all(host.features.endpoints.ctx)
+        await hostaccess.reconcile_all_endpoints(host.features.endpoints.ctx)
         await finish_removals(host)
 
 
@@ -58,7 +58,7 @@ async def test_every_host_has_an_endpoint_before_its_first_pod_and_after_its_las
     before = dict(one.endpoints)
     assert endpoint_names(one) == ["host1", "host2"]
     pod = await attach(two, POD)
-    assert [hostaccess.left_to_drain(host) for host in (one, two)] == [0, 1]
+    assert [hostaccess.count_undrained_endpoints(host) for host in (one, two)] == [0, 1]
     await detach(two.features.endpoints.ctx, pod.id)
     await housekeeping(one, two)
     assert one.endpoints == before
@@ -70,7 +70,7 @@ async def test_a_node_keeps_its_endpoint_through_a_reboot_and_its_pods_do_not():
     await attach(two, POD)
     two.boot_id = "the next boot"
     await hostaccess.resume_after_boot(two)
-    await release_other_boots(two, two.features.addresses.former_addresses)
+    await release_from_earlier_boots(two, two.features.addresses.former_addresses)
     await housekeeping(one, two)
     assert one.endpoints == before
 
@@ -93,7 +93,7 @@ async def test_a_pod_that_the_remover_missed_keeps_the_network_until_it_ends():
     pod = await attach(two, POD)
     await remove_network(one, "pods")
     one.world.heal()
-    await hostaccess.follow(two.features.endpoints.ctx, network.id)
+    await hostaccess.handle_network_change(two.features.endpoints.ctx, network.id)
     assert await keep_if_in_use(two, network)
     await housekeeping(one, two)
     assert endpoint_names(one) == [pod.endpoint.name, "host2"]

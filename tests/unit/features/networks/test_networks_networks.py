@@ -21,7 +21,7 @@ from meshd.features.networks import networks
 from meshd.features.networks.conflicts import ConflictWatch
 from meshd.features.networks.networks import create_network, ensure_default_bridge
 from meshd.features.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
-from meshd.features.networks.vxlans import explain
+from meshd.features.networks.vxlans import explain_vxlan_error
 from meshd.model import Endpoint, Item, Kind, Network, Removed, Subnet, Version
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
 from tests.support.cluster import BOOT
@@ -342,9 +342,9 @@ async def test_two_networks_of_one_vni_are_both_named_where_a_host_is_to_be_on_b
     two.networks[red] = msgspec.structs.replace(network, name="red")
     two.kernel.vxlans = [ForeignVxlan("vx0", 77, 4789, 4, external=False)]
     refused = KernelError("device mv", errno=errno.EEXIST)
-    assert "by device vx0 of this host" in (await explain(two, network, refused)).what
+    assert "by device vx0 of this host" in (await explain_vxlan_error(two, network, refused)).what
     two.endpoints[b"e" * 16] = Endpoint(red, two.me, "web", 2, (), bytes(6), "eth0")
-    error = await explain(two, network, refused)
+    error = await explain_vxlan_error(two, network, refused)
     assert "vni 77 is used by both network blue and network red, which is already on this host" in error.what
 
 
@@ -363,7 +363,7 @@ async def test_what_stands_in_a_vxlan_devices_way_is_named(number, vxlans, line)
     network = networks.facts(await create_network(host, NetworkRequest("blue", vni=77)))
     host.kernel.vxlans = vxlans
     error = KernelError("device mv", errno=number, words="the kernel's words")
-    assert line in (await explain(host, network, error)).what
+    assert line in (await explain_vxlan_error(host, network, error)).what
 
 
 def record(hex_id, name, driver="overlay"):
@@ -381,13 +381,13 @@ def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints
     for text in ("later", later.id.hex()):
         with pytest.raises(Conflict, match="network later cannot be used here: unknown driver 'geneve'"):
             networks.resolve(host, text)
-        assert networks.of_endpoints(host, text) == later.id
+        assert networks.endpoint_network_id(host, text) == later.id
     with pytest.raises(NotFound):
         networks.by_id(host, later.id)
     with pytest.raises(NotFound, match="no network 'blue'"):
         networks.resolve(host, "blue")
     with pytest.raises(Conflict, match="abcd is ambiguous: it is a prefix of 2 network ids"):
-        networks.of_endpoints(host, "abcd")
+        networks.endpoint_network_id(host, "abcd")
 
 
 def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
@@ -458,7 +458,9 @@ def test_of_several_networks_that_cannot_be_read_each_is_found_also_one_of_this_
     later.append(msgspec.structs.replace(record("03", "own", "geneve"), kind=Kind.LOCAL_NETWORK))
     for item in later:
         host.take(item)
-    assert [networks.of_endpoints(host, item.body.name) for item in later] == [item.id for item in later]
+    assert [networks.endpoint_network_id(host, item.body.name) for item in later] == [
+        item.id for item in later
+    ]
 
 
 async def test_the_clusters_networks_and_this_hosts_own_are_live_and_more_than_an_id_names_none():

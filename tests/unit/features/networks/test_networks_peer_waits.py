@@ -32,7 +32,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     for cookie in (1, 2):
         await attach(heir, ask(cookie=cookie))
     await forget(heir, "host3")
-    await leave.take_over(heir)
+    await leave.take_over_inherited_blocks(heir)
     assert leave.awaited_members(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
@@ -42,7 +42,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     assert caught.value.hint.endswith("meshctl forget host2 --fenced")
 
     await forget(heir, "host2")
-    await leave.take_over(heir)
+    await leave.take_over_inherited_blocks(heir)
     await attach(heir, ask(cookie=3))
     assert (leave.awaited_members(heir), heir.alarms.active(), heir.grants.provisional) == (
         [],
@@ -56,10 +56,10 @@ async def test_the_heir_compares_again_if_another_host_is_forgotten_meanwhile(au
     heir, peer, first, second = world.hosts
     world.down = {first.me, second.me}
     await forget(heir, "host3")
-    await leave.take_over(heir)
+    await leave.take_over_inherited_blocks(heir)
     world.down.add(peer.me)
     await forget(heir, "host4")
-    await leave.take_over(heir)
+    await leave.take_over_inherited_blocks(heir)
     assert heir.grants.owned(network, first.me)
 
 
@@ -87,7 +87,9 @@ async def test_a_rebooted_owners_refusal_reaches_the_operator_and_its_remedy_wor
 async def test_a_rebooted_host_that_leaves_before_it_has_checked_its_state_keeps_its_blocks():
     world, network = await rebooted_among_strangers()
     owner = world.hosts[0]
-    assert (await leave.transfer(owner, owner.features.networks.grant_requests)).handed_on == []
+    assert (
+        await leave.transfer_address_blocks(owner, owner.features.networks.grant_requests)
+    ).handed_on == []
     assert owner.grants.owned(network, owner.me)
 
 

@@ -40,10 +40,10 @@ def test_a_policy_counts_as_lost_after_its_isolated_endpoints_are_detached(lost)
     model.tables.keep_inherited({})
     assert model.tables.wanted() == inherited
     model.remove_endpoint(3)
-    model.tables.release_lost()
+    model.tables.remove_lost_policy_elements()
     assert (model.form(), [*model.tables.lost]) == ("dual", [NET])
     model.tables.recorded.add(NET)
-    model.tables.release_lost()
+    model.tables.remove_lost_policy_elements()
     assert not model.tables.lost
 
 
@@ -54,10 +54,10 @@ def test_a_container_without_a_record_keeps_its_rules_until_it_is_adopted(lost):
     model.tables.unadopted = lambda: waiting
     model.tables.keep_inherited(inherited)
     model.tables.recorded.add(NET)
-    model.tables.release_lost()
+    model.tables.remove_lost_policy_elements()
     assert model.tables.wanted() == inherited
     waiting.clear()
-    model.tables.release_lost()
+    model.tables.remove_lost_policy_elements()
     assert model.form() == "dual"
 
 
@@ -76,7 +76,7 @@ async def test_apply_gives_an_adopted_network_its_name_and_settings_back(prune):
     await site.run("db", network=recovered.name(id_))
     planned = await site.apply(SAVED, prune=prune, dry_run=True)
     assert planned["changes"][0]["detail"] == f"name (was {recovered.name(id_)})"
-    assert networks.nameless(site.cluster) == [id_]
+    assert networks.nameless_networks(site.cluster) == [id_]
     assert (await site.apply(SAVED, prune=prune))["changes"] == planned["changes"]
     assert [host.networks.named("blue") for host in site.world.hosts] == [id_] * len(site.world.hosts)
     assert (await site.apply(SAVED, prune=prune))["changes"] == []

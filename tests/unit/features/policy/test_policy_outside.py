@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.features.policy.model import records
 from meshd.features.policy.model.peers import address_peer
-from meshd.features.policy.model.requests import rule_of
-from meshd.features.policy.model.selectors import matches, parse_end
+from meshd.features.policy.model.requests import build_rule
+from meshd.features.policy.model.selectors import matches, parse_operator_selector
 from meshd.features.policy.nftables.classes import address_ranges
 from meshd.model import Rule
 from tests.lab.labtools import unpack_released
@@ -69,7 +69,7 @@ def test_the_kernels_ranges_agree_with_the_selectors():
     dice, hosts = random.Random(1), {bytes((8, 8, 8, 8))}
     texts = "internet", "internet:all-8.0.0.0/7-2001:db8::/32", "outside", "8.8.0.0/16", "::/0"
     selectors, subnets = (
-        [*map(parse_end, texts)],
+        [*map(parse_operator_selector, texts)],
         [ipaddress.ip_network(each.cidr) for each in NETWORK.subnets],
     )
     edges = [*NOT_PUBLIC, *subnets, *map(ipaddress.ip_network, ("8.8.8.8", "8.0.0.0/7", "2001:db8::/32"))]
@@ -166,11 +166,11 @@ async def test_a_rule_for_a_service_called_internet_survives_an_export(site):
 @pytest.mark.slow
 def test_the_released_version_reads_each_new_rule_as_allowing_nothing(tmp_path):
     rules = [
-        rule_of(NET, "web", "db", ["80"]),  # the control
-        rule_of(NET, "web", "internet", []), rule_of(NET, "internet", "web", []),
-        rule_of(NET, "*", "internet", ["443"], ["203.0.113.0/24", "2001:db8::/32"]),
-        rule_of(NET, "web", "domain:api.example.com", []), rule_of(NET, "*", "domain:*.example.com", ["443"]),
-        rule_of(NET, "web", "db", ["80/sctp"]), rule_of(NET, "*", "*", ["1-65535/sctp", "80"]),
+        build_rule(NET, "web", "db", ["80"]),  # the control
+        build_rule(NET, "web", "internet", []), build_rule(NET, "internet", "web", []),
+        build_rule(NET, "*", "internet", ["443"], ["203.0.113.0/24", "2001:db8::/32"]),
+        build_rule(NET, "web", "domain:api.example.com", []), build_rule(NET, "*", "domain:*.example.com", ["443"]),
+        build_rule(NET, "web", "db", ["80/sctp"]), build_rule(NET, "*", "*", ["1-65535/sctp", "80"]),
     ]  # fmt: skip
     unpack_released(tmp_path / "released", "meshd", commit="a8b0113")
     script = (

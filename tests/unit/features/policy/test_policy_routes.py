@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, Usage
+from meshd.core.plan.elements import DynamicElementStats, Element
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.model import requests
@@ -241,12 +241,16 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
     enforcer.tables.take_changes()
 
     async def learned(_, name):
-        return {Element(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): Usage(counts.pop(0), 0)}
+        return {
+            Element(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): DynamicElementStats(
+                counts.pop(0), 0
+            )
+        }
 
     monkeypatch.setattr(site.cluster.reconciler, "learned", learned, raising=False)
     await enforcer.start()
     await enforcer.maintain()
-    assert enforcer.totals()["ingress", False] == 3
+    assert enforcer.denied_packet_totals()["ingress", False] == 3
 
 
 async def test_the_advice_for_too_many_flows_names_this_clusters_table(site, monkeypatch):

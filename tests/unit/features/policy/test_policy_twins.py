@@ -157,7 +157,7 @@ async def test_a_protected_twin_is_not_merged_and_refuses_attaches_only_on_its_h
     await run(one)
     item = two.store.get(Kind.NETWORK, LOW)
     change = {"internal": True} if setting == "internal" else {"options": {"encrypted": "yes"}}
-    version = edits.update(item, two.me, 0)
+    version = edits.edit_version(item, two.me, 0)
     await two.writer.commit([replace(item, version=version, body=replace(item.body, proof=b"", **change))])
     await settle(world)
     assert f"it is {setting}, and shop is not" in alarms(one)[0]

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.node import RouteChanged
-from meshd.core.node.routes import Reach
+from meshd.core.node.routes import PeerReachability
 from meshd.core.plan.topology import Topology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -31,7 +31,9 @@ class Home:
 
     def alarms(self, after_s=0.0):
         routes = self.host.node.routes
-        routes.reach = lambda peer: Reach(address=self.host.members[peer].address, **self.paths[peer])
+        routes.reach = lambda peer: PeerReachability(
+            address=self.host.members[peer].address, **self.paths[peer]
+        )
         routes.topology = Topology(needs_tunnel=True, indirect=frozenset(self.paths))
         self.watch.check()
         self.world.time += after_s

@@ -11,7 +11,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.wire import proofs
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.addresses import per_family
-from meshd.features.addresses.obtain import Recipient
+from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
 from meshd.features.services import manage
@@ -57,7 +57,7 @@ async def test_a_service_reaches_all_hosts_signed_and_with_normalised_settings(w
     assert (made.name, made.ports) == ("web", ("80:8000/tcp", "53:53/tcp"))
     assert (made.published, made.selector) == (("80:80/tcp",), ("a=1", "b=2"))
     assert services(two) == [made]
-    assert proofs.author(next(two.store.live(Kind.SERVICE))) is not None
+    assert proofs.verify_record_signature(next(two.store.live(Kind.SERVICE))) is not None
 
 
 async def test_creating_it_again_changes_nothing_and_other_settings_conflict(world):
@@ -147,7 +147,7 @@ async def test_asking_for_a_services_address_names_the_service(world, name):
     made, item = await create(one, network=name), networks.resolve(one, name)
     with pytest.raises(Conflict, match="is the address of service web"):
         await per_family.allocate(
-            Recipient(one.features.addresses.ctx, item, Layout.of(item), b"e" * 16), made.ips
+            AddressRecipient(one.features.addresses.ctx, item, Layout.of(item), b"e" * 16), made.ips
         )
 
 

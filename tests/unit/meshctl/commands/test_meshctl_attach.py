@@ -481,7 +481,7 @@ def test_a_failure_inside_the_namespace_reaches_the_caller_as_it_is(site):
         raise Failed("as it is")
 
     with (
-        netns.opened(f"/run/netns/{site.netns}") as namespace,
+        netns.open_namespace(f"/run/netns/{site.netns}") as namespace,
         pytest.raises(Failed, match="as it is"),
     ):
         netns.inside(namespace.fd, namespace.path, fail)
@@ -494,7 +494,7 @@ def test_opening_a_namespace_leaves_no_descriptor_behind(site):
     before = descriptors()
     for path in (f"/run/netns/{site.netns}", "/proc/self/ns/mnt", "/proc/self/ns/net", "/dev/null"):
         try:
-            with netns.opened(path):
+            with netns.open_namespace(path):
                 pass
         except Failed:
             pass
@@ -514,7 +514,7 @@ def test_detach_removes_what_the_namespace_has_on_the_network(daemon, meshctl, s
         "removed": True,
         "endpoints": [ENDPOINT, "ef" * 16],
     }  # the other one was gone by then
-    with netns.opened(f"/run/netns/{site.netns}") as namespace:
+    with netns.open_namespace(f"/run/netns/{site.netns}") as namespace:
         query = f"network=blue&netns_cookie={namespace.cookie}"
     assert daemon.asked()[0] == f"GET /v1/endpoints?{query}"
 

@@ -35,7 +35,7 @@ def told(monkeypatch):
                 raise Failed("resolvectl: no", hint)
 
     found = Told()
-    monkeypatch.setattr(systemd, "call", found)
+    monkeypatch.setattr(systemd, "run_command", found)
     monkeypatch.setattr(systemd, "is_active", lambda unit: unit == "systemd-resolved")
     return found
 

@@ -10,7 +10,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from meshctl.client import Client
-from meshctl.dockercli import command_line
+from meshctl.dockercli import network_create_command
 from meshctl.errors import Failed
 from meshctl.main import cli
 
@@ -52,23 +52,23 @@ START = "docker network create --driver meshd --ipam-driver meshd --ipam-opt net
 def test_the_command_says_all_that_docker_cannot_know(
     more: dict[str, Any], host: str | None, name: str | None, words: str
 ) -> None:
-    assert command_line({**BLUE, **more}, host, name) == words.split()
+    assert network_create_command({**BLUE, **more}, host, name) == words.split()
 
 
 @pytest.mark.parametrize("network", ["none", "host"])
 def test_networks_that_are_only_names_are_dockers_own(network: str) -> None:
     with pytest.raises(Failed, match="has a built-in network of that name"):
-        command_line({**BLUE, "name": network}, None, "other")
+        network_create_command({**BLUE, "name": network}, None, "other")
 
 
 def test_a_name_that_docker_has_itself_needs_another() -> None:
     with pytest.raises(Failed, match="Docker has a built-in network named bridge") as caught:
-        command_line({**BLUE, "name": "bridge"}, None, None)
+        network_create_command({**BLUE, "name": "bridge"}, None, None)
     assert "--name meshd-bridge" in caught.value.hint
-    assert command_line({**BLUE, "name": "bridge"}, None, "meshd-bridge")[-1] == "meshd-bridge"
+    assert network_create_command({**BLUE, "name": "bridge"}, None, "meshd-bridge")[-1] == "meshd-bridge"
     for name in ("bridge", "none", "host"):
         with pytest.raises(Failed, match=f"Docker has a built-in network named {name}"):
-            command_line(BLUE, None, name)
+            network_create_command(BLUE, None, name)
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ def test_an_old_docker_is_named_as_the_reason_why_an_ipv6_only_network_fails(
     path, monkeypatch, versions, what
 ):
     six = BLUE | {"subnets": ["fd00::/64"], "gateways": ["fd00::1"]}
-    assert command_line(six, None, None)[-3:] == ["--ipv6", "--ipv4=false", "blue"]
+    assert network_create_command(six, None, None)[-3:] == ["--ipv6", "--ipv4=false", "blue"]
     monkeypatch.setattr(Client, "get", lambda *_: six)
     docker_that(path, f"case $1 in version) echo {versions};; *) echo refused >&2; exit 1;; esac")
     done = run("blue")

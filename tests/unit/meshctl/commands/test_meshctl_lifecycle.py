@@ -43,7 +43,7 @@ def test_leave_waits_until_the_units_daemon_has_ended(tmp_path, monkeypatch):
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     monkeypatch.setattr(systemd, "BOOTED", tmp_path)
-    systemd.wait_left()
+    systemd.wait_for_exit_after_leave()
     assert asked.read_text() == "x\n" * 3
 
 
@@ -69,7 +69,9 @@ def test_to_drain_again_is_said_and_no_error(daemon, meshctl, command, before, s
 def test_leave_waits_for_the_units_daemon_alone_and_after_it_was_told(daemon, meshctl, monkeypatch):
     waited = []
     daemon.answers["POST /v1/leave"] = (200, {})
-    monkeypatch.setattr(systemd, "wait_left", lambda: waited.append(daemon.asked().count("POST /v1/leave")))
+    monkeypatch.setattr(
+        systemd, "wait_for_exit_after_leave", lambda: waited.append(daemon.asked().count("POST /v1/leave"))
+    )
     meshctl("leave")
     monkeypatch.setattr(lifecycle, "UNITS_SOCKET", str(daemon.path))
     meshctl("leave")

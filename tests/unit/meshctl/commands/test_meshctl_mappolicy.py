@@ -5,7 +5,7 @@ from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
 
 
 def test_flows_are_merged_by_service_and_verdict_with_the_denied_ones_first():
-    (network,) = mappolicy.grouped(ENTRIES, DENIED, SERVICES)
+    (network,) = mappolicy.group_rules_and_denials(ENTRIES, DENIED, SERVICES)
     assert network["isolated"] == ["* (ingress)", "app=worker (egress, audit)"]
     assert [
         (each["from"], each["to"], each["verdict"], each["ports"], each["packets"])
@@ -23,7 +23,7 @@ def test_flows_are_merged_by_service_and_verdict_with_the_denied_ones_first():
 def test_a_port_scan_and_a_large_policy_stay_drawable():
     scan = [{**DENIED[0], "port": f"{port}/tcp"} for port in range(1, 101)]
     rules = [{**ENTRIES[2], "from": f"caller{number}"} for number in range(100)]
-    (network,) = mappolicy.grouped(ENTRIES[:1] + rules, scan, [])
+    (network,) = mappolicy.group_rules_and_denials(ENTRIES[:1] + rules, scan, [])
     assert (len(network["flows"]), network["total"]) == (mappolicy.FLOWS_MAX, 101)
     assert network["flows"][0]["ports"] == "1/tcp 2/tcp 3/tcp 4/tcp +96"
 
@@ -31,5 +31,5 @@ def test_a_port_scan_and_a_large_policy_stay_drawable():
 def test_compose_labels_are_drawn_as_project_and_service():
     shop = "com.docker.compose.project=shop"
     rule = {**ENTRIES[2], "from": shop, "to": f"{shop},com.docker.compose.service=db"}
-    (network,) = mappolicy.grouped([ENTRIES[0], rule], [], [])
+    (network,) = mappolicy.group_rules_and_denials([ENTRIES[0], rule], [], [])
     assert [(each["from"], each["to"]) for each in network["flows"]] == [("shop/*", "shop/db")]

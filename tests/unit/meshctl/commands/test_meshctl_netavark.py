@@ -28,7 +28,8 @@ def test_a_range_of_ports_of_two_protocols_is_told_one_by_one():
         "host_ip": "192.0.2.1",
     }
     assert [
-        (*one.values(),) for one in netavark.ports([mapping, {"host_port": 53, "container_port": 53}])
+        (*one.values(),)
+        for one in netavark.to_cni_port_mappings([mapping, {"host_port": 53, "container_port": 53}])
     ] == [
         (8000, 80, "tcp", "192.0.2.1"),
         (8001, 81, "tcp", "192.0.2.1"),
@@ -266,8 +267,8 @@ def test_a_result_may_name_no_name_server():
     ("error", "said"),
     [
         (Failed("no", "do so"), "no (do so)"),
-        (plugin.Fail(7, "no", "do so"), "no (do so)"),
-        (plugin.Fail(7, "no"), "no"),
+        (plugin.CniError(7, "no", "do so"), "no (do so)"),
+        (plugin.CniError(7, "no"), "no"),
         (OSError(28, "No space"), "no space"),
     ],
 )

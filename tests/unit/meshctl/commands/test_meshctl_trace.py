@@ -78,10 +78,12 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
 
     namespaces = {mac: lambda work: work()}
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    monkeypatch.setattr(probe, "namespace_of", lambda end: contextlib.nullcontext(namespaces.get(end["mac"])))
+    monkeypatch.setattr(
+        probe, "endpoint_namespace_runner", lambda end: contextlib.nullcontext(namespaces.get(end["mac"]))
+    )
     monkeypatch.setattr(probe, "try_path", lambda *path, udp: {"answer": [*path], "full": None})
-    monkeypatch.setattr(probe, "source_for", lambda _target: "")
-    monkeypatch.setattr(probe, "probing", going_on)
+    monkeypatch.setattr(probe, "source_address_for", lambda _target: "")
+    monkeypatch.setattr(probe, "probe_in_background", going_on)
     monkeypatch.setattr(evidence, "_inspect_containers", lambda *_, udp: {})
     ends = ENDS | {"local": ["a1"] if here else [], "target": {"id": target, "ip": "192.0.2.9"}}
     steps = [{**STEPS[0], "state": "unknown"}, {**STEPS[0], "state": "newer"}]
@@ -107,7 +109,7 @@ def test_a_warning_follows_the_verdict_and_does_not_fail_the_trace(daemon, meshc
     )
 
 
-QUESTION = lookup.query("www.example")[12:]
+QUESTION = lookup.pack_dns_query("www.example")[12:]
 CNAME, A = (
     b"\xc0\x0c\0%c\0\1\0\0\0\5\0%c%s" % (kind, len(data), data)
     for kind, data in ((5, b"\1a\0"), (1, b"\xc0\0\2\x09"))
@@ -128,7 +130,7 @@ CNAME, A = (
 )
 def test_a_dns_reply_gives_all_its_addresses(code, count, records, expected):
     header = bytes((0, 0, 0x81, 0x80 | code, 0, 1, 0, count, 0, 0, 0, 0))
-    assert lookup.parse(header + QUESTION + records, lookup.A) == expected
+    assert lookup.parse_dns_reply(header + QUESTION + records, lookup.A) == expected
 
 
 @pytest.mark.parametrize(("step", "limit"), [("name", "not by that name"), ("IPv6", "not over IPv6")])

@@ -40,7 +40,7 @@ class Daemon:
 
 @pytest.fixture(autouse=True)
 def empty_docker(monkeypatch):
-    monkeypatch.setattr(dockercli, "output", lambda *_: "")
+    monkeypatch.setattr(dockercli, "run_for_output", lambda *_: "")
     for module in (checks, networks):
         monkeypatch.setattr(module, "inspect", lambda *_: {})
 

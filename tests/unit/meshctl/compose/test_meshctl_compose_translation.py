@@ -8,7 +8,7 @@ import pytest
 from meshctl.compose import balance, networks
 from meshd.config import PoolSettings
 from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.features.services.model import labelspec
 from meshd.model import ID_BYTES
@@ -18,14 +18,14 @@ FOUR, SIX = {"subnet": "172.20.0.0/24"}, {"subnet": "fd00:1::/64"}
 
 
 def created(config, fixed=(), *, encrypted=False):
-    body = networks.request_for({"name": "shop_Front"} | config, fixed, encrypted=encrypted)
+    body = networks.build_network_request({"name": "shop_Front"} | config, fixed, encrypted=encrypted)
     request = msgspec.convert(body, NetworkRequest)
     return plan_network(
         request,
         ID,
         creator=ID,
         created_ms=1,
-        networks=Claims(),
+        networks=NetworkResourceIndex(),
         hosts={},
         pools=PoolSettings(),
         secret=ID * 2,
@@ -100,7 +100,7 @@ def test_a_setting_that_cannot_be_honoured_is_refused(config, fixed, reason):
     ],
 )
 def test_replicas_are_balanced_on_their_declared_ports(config, image, given, meant):
-    derived = balance.derive(config, image, given, publish=True)
+    derived = balance.derive_balancing_changes(config, image, given, publish=True)
     assert labelspec.parse(derived.label, "web") == labelspec.parse(meant, "web")
     assert derived.ports == []
 
@@ -108,4 +108,7 @@ def test_replicas_are_balanced_on_their_declared_ports(config, image, given, mea
 @pytest.mark.parametrize("entry", [{}, {"published": "8000-8010"}, {"published": "81", "mode": "host"}])
 def test_docker_keeps_a_port_that_is_random_or_for_one_host(entry):
     ports = [{"target": 80} | entry]
-    assert balance.derive({"ports": ports}, {}, "", publish=True) == ("80/tcp check=tcp", ports)
+    assert balance.derive_balancing_changes({"ports": ports}, {}, "", publish=True) == (
+        "80/tcp check=tcp",
+        ports,
+    )

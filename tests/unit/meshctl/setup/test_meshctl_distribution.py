@@ -4,7 +4,7 @@ from importlib import metadata
 
 import pytest
 
-from meshctl.setup.distribution import FORMER, NAME, forget_former
+from meshctl.setup.distribution import FORMER, NAME, remove_old_pip_metadata
 
 
 def installed(folder, name, files, version="0.1.0"):
@@ -32,17 +32,17 @@ def names(site):
 def test_the_former_record_goes_with_what_it_alone_had(site):
     installed(site, NAME, ["meshd/__init__.py", "meshd/new.py", "../../bin/meshd"])
     (site / "meshd/old.py").unlink()  # whoever removed it by hand is not stopped
-    assert forget_former(site)
+    assert remove_old_pip_metadata(site)
     assert names(site) == [NAME]
     for file in ("meshd/__init__.py", "meshd/new.py", "../../bin/meshd"):
         assert (site / file).read_text() == NAME
     assert not (site / "meshd" / "gone").exists()
-    assert forget_former(site) == []
+    assert remove_old_pip_metadata(site) == []
 
 
 def test_alone_it_is_left_alone(site):
     before = sorted(site.rglob("*"))
-    assert forget_former(site) == []
+    assert remove_old_pip_metadata(site) == []
     assert sorted(site.rglob("*")) == before
 
 
@@ -50,7 +50,7 @@ def test_every_former_version_goes_with_its_folders_and_strangers_stay(site):
     installed(site, "meshd", ["older/a.py"], "0.0.1")
     installed(site, "meshd-network", ["meshd/__init__.py"])
     installed(site, "other", [])
-    removed = forget_former(site)
+    removed = remove_old_pip_metadata(site)
     assert removed == sorted(removed)
     assert sorted(path.name for path in site.iterdir()) == [
         "meshd",

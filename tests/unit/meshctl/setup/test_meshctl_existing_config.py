@@ -11,7 +11,7 @@ from meshctl.setup.token import Token, decode, encode, new_key
 from meshd.core.wire.keys import cluster_secret, parse_keyring
 from meshd.features.hosts.admission_checks import read_token
 from meshd.system.storage import founding
-from meshd.system.storage.founding import Founding
+from meshd.system.storage.founding import ClusterJoinInfo
 
 KEY = new_key(bytes(34))
 TOKEN = encode(Token(("127.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
@@ -180,7 +180,7 @@ def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_conf
     assert written(etc) == before, "a token of another cluster changes nothing"
     assert meshctl("join", encode(later), "--config-dir", str(etc)).exit_code == 0
     assert written(etc)["meshd.toml"] == before["meshd.toml"]
-    assert founding.read(etc / "keyring") == Founding(
+    assert founding.read(etc / "keyring") == ClusterJoinInfo(
         later.operator, secret, later.former, later.seeds, later.seeds
     )
     assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("127.0.2.9", 7947)])
@@ -217,7 +217,7 @@ def test_a_token_with_a_known_key_adds_its_addresses_and_changes_nothing_else(
     result = meshctl("join", token, "--config-dir", str(etc))
     assert (result.exit_code, result.stdout) == (0, "meshd runs\njoined: this host sees host1\n")
     assert result.stderr.endswith("already in that cluster; meshd now also tries 127.0.2.9:7947\n")
-    assert founding.read(etc / "keyring") == Founding(told.operator, extra_seeds=MOVED.seeds)
+    assert founding.read(etc / "keyring") == ClusterJoinInfo(told.operator, extra_seeds=MOVED.seeds)
     assert all(written(etc)[name] == before[name] for name in ("keyring", "meshd.toml"))
     assert read_token(etc / "keyring") is None, "the keyring file's key may be outdated, and is not presented"
 

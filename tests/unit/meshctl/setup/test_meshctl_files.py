@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.setup.files import NewFile, configuration, put, write_new
+from meshctl.setup.files import NewFile, build_config_files, replace_atomically, write_new
 from meshctl.setup.token import Token
 
 KEYRING = NewFile("keyring", 0o600, "key\n")
@@ -17,7 +17,7 @@ UNNAMED = {"name": None, "bind": None, "advertise": None}
 
 def test_a_configuration_has_no_defaults_and_its_secrets_are_the_owners_alone(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    assert configuration(Path("etc"), Token((), "key", (), "aa", "bb"), 7947, **UNNAMED) == [
+    assert build_config_files(Path("etc"), Token((), "key", (), "aa", "bb"), 7947, **UNNAMED) == [
         ("keyring", 0o600, "key\n"),
         ("cluster.toml", 0o600, 'operator = "aa"\nsecret = "bb"\n'),
         ("meshd.toml", 0o640, f'[gossip]\nkeyring = "{tmp_path}/etc/keyring"\n'),
@@ -26,7 +26,7 @@ def test_a_configuration_has_no_defaults_and_its_secrets_are_the_owners_alone(mo
 
 def test_a_directory_that_toml_cannot_name_is_wrong_usage(tmp_path):
     with pytest.raises(WrongUsage, match="--config-dir"):
-        configuration(tmp_path / "\udcff", Token((), "key"), None, **UNNAMED)
+        build_config_files(tmp_path / "\udcff", Token((), "key"), None, **UNNAMED)
 
 
 def test_content_is_synced_before_it_has_its_name_and_the_name_afterwards(tmp_path, monkeypatch):
@@ -105,9 +105,9 @@ def test_a_file_is_replaced_where_content_or_mode_differ_and_its_reader_keeps_th
     tmp_path, content, mode, changed
 ):
     path = tmp_path / "meshd"
-    assert put(path, b"a", 0o644)
+    assert replace_atomically(path, b"a", 0o644)
     with path.open("rb") as reader:
-        assert put(path, content, mode) is changed
+        assert replace_atomically(path, content, mode) is changed
         assert (reader.read(), path.read_bytes(), path.stat().st_mode & 0o777) == (b"a", content, mode)
 
 

@@ -92,7 +92,7 @@ def test_a_token_that_fails_at_other_sites_comes_with_a_warning(
 
 @pytest.mark.parametrize(("address", "said"), [("10.0.0.2", True), ("fd00::2", True), ("192.0.2.1", False)])
 def test_init_says_that_it_has_chosen_a_private_address(meshctl, monkeypatch, tmp_path, address, said):
-    monkeypatch.setattr(join, "of_first_host", lambda _: ChosenAddress(address, "eth0", []))
+    monkeypatch.setattr(join, "choose_first_host_address", lambda _: ChosenAddress(address, "eth0", []))
     assert ("token --address" in meshctl("init", "--config-dir", str(tmp_path)).stderr) == said
 
 

@@ -593,7 +593,11 @@ def test_only_links_with_other_hosts_behind_them_are_offered(kernel, kind, port,
     kernel.held += ["10.0.0.2/24 other", "10.255.0.1/32 lo"]
     links = kernel.interfaces() | {3: Interface("other", kind, 0), 4: Interface("port", port, 3)}
     kernel.interfaces = lambda: links
-    assert ownaddress.of_first_host(None) == ("192.0.2.7", "eth0", ["10.0.0.2 (other)"] if offered else [])
+    assert ownaddress.choose_first_host_address(None) == (
+        "192.0.2.7",
+        "eth0",
+        ["10.0.0.2 (other)"] if offered else [],
+    )
 
 
 def test_a_temporary_address_gives_way_to_the_stable_one_of_its_link_and_network(kernel):
@@ -606,21 +610,25 @@ def test_a_temporary_address_gives_way_to_the_stable_one_of_its_link_and_network
     ]
     addresses = [each._replace(stable=not str(each.at.ip).endswith("::8")) for each in kernel.addresses()]
     kernel.addresses = lambda: addresses
-    assert ownaddress.of_first_host(None) == ("2001:db8::9", "eth0", ["2001:db8::5 (eth1)"])
-    assert ownaddress.of_first_host("eth0") == ("2001:db8::9", "eth0", [])
-    assert ownaddress.of_first_host("eth2") == ("fd01::8", "eth2", [])
+    assert ownaddress.choose_first_host_address(None) == ("2001:db8::9", "eth0", ["2001:db8::5 (eth1)"])
+    assert ownaddress.choose_first_host_address("eth0") == ("2001:db8::9", "eth0", [])
+    assert ownaddress.choose_first_host_address("eth2") == ("fd01::8", "eth2", [])
 
 
 def test_without_a_default_route_the_kernel_chooses_among_the_addresses_of_the_one_card(kernel):
     kernel.source = lambda _, index=0: {2: "2001:db8::8"}.get(index)
-    assert ownaddress.of_first_host(None) == ownaddress.of_first_host("eth0") == ("2001:db8::8", "eth0", [])
+    assert (
+        ownaddress.choose_first_host_address(None)
+        == ownaddress.choose_first_host_address("eth0")
+        == ("2001:db8::8", "eth0", [])
+    )
 
 
 def test_a_link_local_ipv4_address_will_do_and_a_loopback_address_on_a_card_is_none(kernel, meshctl):
     kernel.held = ["127.0.0.9/8 eth1", "169.254.0.7/16 eth0"]
     assert (
-        ownaddress.of_first_host("169.254.0.7").address
-        == ownaddress.of_first_host(None).address
+        ownaddress.choose_first_host_address("169.254.0.7").address
+        == ownaddress.choose_first_host_address(None).address
         == "169.254.0.7"
     )
     assert "eth1 has no address" in meshctl("join", encode(CARRIED), "--bind", "eth1").stderr
@@ -638,17 +646,21 @@ def test_the_family_of_any_of_the_tokens_hosts_will_do(meshctl, flag):
 
 def test_of_equal_addresses_on_a_card_the_first_is_taken_unless_the_kernel_chooses(kernel):
     kernel.held = ["2001:db8::7/64 eth0", "2001:db8::8/64 eth0", "fd00::1/64 eth1", "fd00::2/64 eth1"]
-    assert ownaddress.of_first_host(None) == ("2001:db8::8", "eth0", ["fd00::1 (eth1)", "fd00::2 (eth1)"])
+    assert ownaddress.choose_first_host_address(None) == (
+        "2001:db8::8",
+        "eth0",
+        ["fd00::1 (eth1)", "fd00::2 (eth1)"],
+    )
     temporary = [each._replace(stable=False) for each in kernel.addresses()]
     kernel.addresses = lambda: temporary
-    assert ownaddress.of_first_host("eth1").address == "fd00::1"
+    assert ownaddress.choose_first_host_address("eth1").address == "fd00::1"
 
 
 def test_a_card_in_a_bond_in_a_bridge_has_the_bridges_address(kernel):
     kernel.held = ["10.0.0.2/24 br0"]
     links = kernel.interfaces() | {3: Interface("bond0", "bond", 2), 4: Interface("eth9", "", 3, ("10g",))}
     kernel.interfaces = lambda: links
-    assert ownaddress.of_first_host("10g") == ("10.0.0.2", "10g", [])
+    assert ownaddress.choose_first_host_address("10g") == ("10.0.0.2", "10g", [])
 
 
 def test_without_a_default_route_init_names_all_addresses_to_choose_from(meshctl, kernel):

@@ -163,7 +163,7 @@ def test_cards_that_took_router_advertisements_at_an_earlier_install_keep_them(m
 
 def test_install_says_that_the_distribution_has_another_name_now(meshctl, monkeypatch):
     modules = Path(install.__file__).parents[2]
-    monkeypatch.setattr(distribution, "forget_former", {modules: [modules / "meshd/old.py"]}.get)
+    monkeypatch.setattr(distribution, "remove_old_pip_metadata", {modules: [modules / "meshd/old.py"]}.get)
     assert meshctl("install").stdout.startswith(
         "pip now lists the package as meshd-network instead of meshd\nwrote "
     )
@@ -360,7 +360,7 @@ def test_on_a_host_of_a_lab_the_lab_starts_and_stops_the_daemon(
 )
 def test_a_plugin_goes_where_its_runtime_looks(meshctl, monkeypatch, runtime, path):
     monkeypatch.setattr("meshctl.commands.cni.source", lambda: Path("/srv/bin/meshd"))
-    monkeypatch.setattr("meshctl.commands.netavark.own_command", lambda: ["meshctl"])
+    monkeypatch.setattr("meshctl.commands.netavark.meshctl_command_line", lambda: ["meshctl"])
     assert meshctl(runtime, "install").output == f"installed {path}\n"
 
 

@@ -20,7 +20,7 @@ from meshctl.setup import systemd
 def test_a_command_that_fails_is_one_line(programs, answer, what):
     programs.answers["/bin/unit"] = answer
     with pytest.raises(Failed) as caught:
-        systemd.call("/bin/unit", "start", hint="again")
+        systemd.run_command("/bin/unit", "start", hint="again")
     assert (caught.value.what, caught.value.hint, programs.timeouts) == (what, "again", [120])
 
 
@@ -35,13 +35,13 @@ def test_a_daemon_that_leaves_is_waited_for_but_not_for_ever(
         f"ActiveState={state}\n",
         "",
     )
-    systemd.wait_left()
+    systemd.wait_for_exit_after_leave()
     assert clock.slept == pytest.approx(seconds, rel=0.01)
 
 
 def test_without_an_answer_of_systemd_no_host_has_left(programs, booted):
-    systemd.wait_left()
-    assert (systemd.has_left(), programs.called) == (False, [])
+    systemd.wait_for_exit_after_leave()
+    assert (systemd.has_left_cluster(), programs.called) == (False, [])
     booted.mkdir()
     programs.answers["systemctl"] = (1, "", "Failed to connect to bus")
-    assert not systemd.has_left()
+    assert not systemd.has_left_cluster()

@@ -62,14 +62,14 @@ class Runtime:
             records += [(b"T", b"%d" % self.turn), (b"K", struct.pack("=Q", self.cookie)), (b"L", self.link)]
             records += [(b"A", self.addresses), (b"R", self.routes), (b"S", self.own_sockets)]
         answer = await self.cni.handle(
-            Request(ROOT._replace(pid=self.pid), "POST", "/cni", {}, plugin.pack(records))
+            Request(ROOT._replace(pid=self.pid), "POST", "/cni", {}, plugin.pack_records(records))
         )
-        return plugin.unpack(answer.body)
+        return plugin.unpack_records(answer.body)
 
     async def call(self, command, config=None, *, version="1.1.0", **where):
-        """Return what would be on standard output, as a document; raises plugin.Fail."""
+        """Return what would be on standard output, as a document; raises plugin.CniError."""
         told = {"cniVersion": version, "name": "blue", "type": "meshd", **(config or {})}
-        output = plugin.output_of(await self.raw(command, json.dumps(told).encode(), **where))
+        output = plugin.stdout_from_response(await self.raw(command, json.dumps(told).encode(), **where))
         return json.loads(output) if output else None
 
     async def code(self, command, config=None, **where):
@@ -77,6 +77,6 @@ class Runtime:
         with contextlib.suppress(StopIteration):
             try:
                 await self.call(command, config, **where)
-            except plugin.Fail as error:
+            except plugin.CniError as error:
                 return error.code, f"{error.msg} ({error.details})"
         return 0, ""

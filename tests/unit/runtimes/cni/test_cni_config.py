@@ -8,10 +8,10 @@ from meshd.features.endpoints.request import Netns
 from meshd.runtimes.cni.config import (
     CniRefusal,
     Dns,
-    arguments,
     container,
     ifname,
     parse_add,
+    parse_cni_args,
     quoted,
     read_config,
     valid_attachments,
@@ -23,7 +23,7 @@ def config(**said):
 
 
 def wished(cni_args="", **said):
-    return parse_add(config(**said), arguments({"CNI_ARGS": cni_args}), "eth0", Netns(7))
+    return parse_add(config(**said), parse_cni_args({"CNI_ARGS": cni_args}), "eth0", Netns(7))
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
@@ -73,7 +73,7 @@ def test_an_error_shows_eighty_characters_of_what_was_said():
 
 
 def test_arguments_are_read_without_blanks_and_empty_pairs():
-    assert arguments({"CNI_ARGS": "; ip = a ;;K8S_X=b=c;IgnoreUnknown=0"}) == {
+    assert parse_cni_args({"CNI_ARGS": "; ip = a ;;K8S_X=b=c;IgnoreUnknown=0"}) == {
         "IP": "a",
         "K8S_X": "b=c",
         "IgnoreUnknown": "0",
@@ -82,7 +82,7 @@ def test_arguments_are_read_without_blanks_and_empty_pairs():
 
 @pytest.mark.parametrize("word", ["1", "True", "yes", "ON"])
 def test_unknown_arguments_pass_where_the_runtime_says_so(word):
-    assert arguments({"CNI_ARGS": f"FOO=bar;IgnoreUnknown={word}"})["FOO"] == "bar"
+    assert parse_cni_args({"CNI_ARGS": f"FOO=bar;IgnoreUnknown={word}"})["FOO"] == "bar"
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks import networks
 from meshd.runtimes.cni import keptlabels
-from meshd.runtimes.cni.config import NETAVARK, Code
-from meshd.runtimes.cni.keptlabels import FOLDER, KeptLabels
+from meshd.runtimes.cni.config import NETAVARK, CniErrorCode
+from meshd.runtimes.cni.keptlabels import FOLDER, SavedContainerLabels
 from tests.support.world import World
 from tests.unit.runtimes.cni.cni_calls import Runtime
 
@@ -61,7 +61,7 @@ async def test_a_container_whose_saved_labels_are_damaged_is_refused(podman, tmp
     (path,) = (tmp_path / FOLDER).iterdir()
     path.write_bytes(content)
     code, message = await podman.code("ADD", {NETAVARK: {}})
-    assert code == Code.AGAIN
+    assert code == CniErrorCode.AGAIN
     assert "is damaged" in message
     assert not podman.cni.cluster.endpoints
 
@@ -69,10 +69,10 @@ async def test_a_container_whose_saved_labels_are_damaged_is_refused(podman, tmp
 def test_short_lived_containers_do_not_displace_labels_that_podman_has_dropped(tmp_path, monkeypatch):
     monkeypatch.setattr(keptlabels, "FILES_MAX", 8)
     monkeypatch.setattr(os, "fsync", lambda _: None)
-    reconnected = KeptLabels(str(tmp_path), "db", "blue")
+    reconnected = SavedContainerLabels(str(tmp_path), "db", "blue")
     reconnected.save({"app": "db"})
-    reconnected.recall()
+    reconnected.load_labels()
     for number in range(30):
-        KeptLabels(str(tmp_path), f"job{number}", "blue").save({"app": "job"})
+        SavedContainerLabels(str(tmp_path), f"job{number}", "blue").save({"app": "job"})
     assert len([*(tmp_path / FOLDER).iterdir()]) <= 9
-    assert reconnected.recall() == {"app": "db"}
+    assert reconnected.load_labels() == {"app": "db"}

@@ -405,8 +405,8 @@ async def test_what_the_caller_gets_wrong_has_the_specifications_code(
     ],
 )
 async def test_what_is_no_configuration_is_told_apart_from_a_wrong_one(runtime, raw, code):
-    with pytest.raises(plugin.Fail) as caught:
-        plugin.output_of(await runtime.raw("ADD", raw))
+    with pytest.raises(plugin.CniError) as caught:
+        plugin.stdout_from_response(await runtime.raw("ADD", raw))
     assert caught.value.code == code
 
 
@@ -498,13 +498,13 @@ async def test_if_the_start_takes_long_add_and_check_are_to_be_tried_again_and_a
 async def test_another_protocol_or_path_is_refused(runtime):
     for newer in ([(b"V", b"2")], [(b"V", b"1"), (b"Z", b"what the next version sends")]):
         with pytest.raises(BadRequest, match="different versions") as different:
-            records.read(plugin.pack([*newer, (b"E", b""), (b"C", b"")]))
+            records.read(plugin.pack_records([*newer, (b"E", b""), (b"C", b"")]))
         assert different.value.hint == "run meshctl cni install again"
     for cut in (b"V", b"V\0\0\0\5a"):
         with pytest.raises(Exception, match="truncated"):
             records.read(cut)
-    with pytest.raises(plugin.Fail) as caught:
-        plugin.output_of(await runtime.raw("FOO", b"{}"))
+    with pytest.raises(plugin.CniError) as caught:
+        plugin.stdout_from_response(await runtime.raw("FOO", b"{}"))
     assert caught.value.code == 4
 
 
@@ -559,7 +559,7 @@ async def test_the_interface_gets_name_mtu_and_address_and_route_of_both_familie
         for dst, via in (("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd00:1::1"))
     ]
     steps = inside.plumb(attachment.peer_if, "eth0", 1450, addresses, routes, moved=False)
-    assert told[:-2] == plugin.unpack(records.done(b"result", steps))[:-2]
+    assert told[:-2] == plugin.unpack_records(records.success_response(b"result", steps))[:-2]
 
 
 async def test_each_direction_is_limited_at_its_own_end(host, runtime):
@@ -573,7 +573,7 @@ async def test_each_direction_is_limited_at_its_own_end(host, runtime):
     steps = inside.rate_limit_steps(
         *host.kernel.links, "eth0", ingress=(8_000_000, 800_000), egress=(4_000_000, 400_000)
     )
-    assert told[-5:-2] == plugin.unpack(records.done(steps=steps))[:3]
+    assert told[-5:-2] == plugin.unpack_records(records.success_response(steps=steps))[:3]
 
 
 async def test_a_container_with_another_way_out_gets_rules_for_its_addresses(runtime):

@@ -155,7 +155,7 @@ async def test_what_was_left_for_the_daemon_is_done_before_anything_else(host, r
     environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
     config = b'{"cniVersion":"1.0.0","name":"blue","type":"meshd"}'
     queued = tmp_path / "cni-del" / "00000000000000000001-7"
-    queued.write_bytes(plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)]))
+    queued.write_bytes(plugin.pack_records([(b"V", b"1"), (b"E", environment), (b"C", config)]))
     (tmp_path / "cni-del" / "2-7").write_bytes(b"rubbish")
     runtime.cookie = 8
     await runtime.call("ADD")  # of the same container: the old DEL must not end it
@@ -169,7 +169,7 @@ async def test_what_was_left_stays_while_the_disk_refuses(host, runtime, tmp_pat
     environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
     config = b'{"cniVersion":"1.0.0","name":"blue","type":"meshd"}'
     (tmp_path / "cni-del" / "1-7").write_bytes(
-        plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", config)])
+        plugin.pack_records([(b"V", b"1"), (b"E", environment), (b"C", config)])
     )
     (tmp_path / "cni-del" / "2-7").write_bytes(b"waits behind the first")
     host.disk.full, runtime.cni.log = True, CapturingLogger()
@@ -252,7 +252,7 @@ async def test_a_queued_request_is_done_once_and_its_file_may_go_meanwhile(host,
     await runtime.call("ADD")
     environment = b"CNI_COMMAND=DEL\0CNI_CONTAINERID=c1\0CNI_IFNAME=eth0"
     queued, runtime.cni.log = tmp_path / "cni-del/1-7", CapturingLogger()
-    queued.write_bytes(plugin.pack([(b"V", b"1"), (b"E", environment), (b"C", configured())]))
+    queued.write_bytes(plugin.pack_records([(b"V", b"1"), (b"E", environment), (b"C", configured())]))
     after(host.writer, "commit", queued.unlink)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(runtime.cni.catch_up)

@@ -14,7 +14,7 @@ from meshd.system.kernel.devices.inside import Step
 def test_each_record_of_a_request_has_its_field():
     said = {b"V": b"1", b"E": b"A=b=c\0\0D=\xff", b"C": b"{}", b"T": b"2", b"K": struct.pack("=Q", 2**62 + 7)}
     said |= {b"L": b"link", b"A": b"addresses", b"R": b"routes", b"S": b"5,-,66"}
-    assert records.read(plugin.pack(said.items())) == CniCall(
+    assert records.read(plugin.pack_records(said.items())) == CniCall(
         {"A": "b=c", "D": "\ufffd"}, b"{}", 2, 2**62 + 7, b"link", b"addresses", b"routes", sockets={5, 66}
     )
 
@@ -37,7 +37,7 @@ def test_each_kind_of_step_has_its_tag_and_the_output_comes_last():
         Step(True, "w", b"m", optional=True),
         Step(True, "w", b"m"),
     ]
-    assert plugin.unpack(records.done(b"out", steps)) == [
+    assert plugin.unpack_records(records.success_response(b"out", steps)) == [
         (b"h", b"\0\3\0\4\0\2\xc3\xa4m"),
         (b"d", b"\0\0\0\0\0\1w"),
         (b"t", b"\0\0\0\0\0\1wm"),
@@ -48,11 +48,11 @@ def test_each_kind_of_step_has_its_tag_and_the_output_comes_last():
 
 
 def test_a_refusal_has_three_fields_of_one_line_each():
-    assert plugin.unpack(records.refused(7, "a\0b\n c", "d\0e"))[0] == (b"F", b"7\0a b c\0d e")
+    assert plugin.unpack_records(records.refused(7, "a\0b\n c", "d\0e"))[0] == (b"F", b"7\0a b c\0d e")
 
 
 def test_all_sockets_are_asked_about_at_once():
-    assert plugin.unpack(records.ask_socket_owner([5, 66]))[0] == (b"s", b"5,66")
+    assert plugin.unpack_records(records.ask_socket_owner([5, 66]))[0] == (b"s", b"5,66")
 
 
 def test_the_queue_is_read_oldest_first_without_what_is_half_written_or_unreadable(tmp_path, monkeypatch):

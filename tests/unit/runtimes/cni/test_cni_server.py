@@ -35,7 +35,7 @@ async def test_socket_and_queue_are_their_owners_alone_and_a_large_request_is_an
         0o600,
         0o700,
     ]
-    body = plugin.pack([(b"V", b"1"), (b"C", bytes(2 << 20))])
+    body = plugin.pack_records([(b"V", b"1"), (b"C", bytes(2 << 20))])
     async with await trio.open_unix_socket("cni.sock") as stream:
         await stream.send_all(
             b"POST /cni HTTP/1.1\r\nHost: meshd\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body)

@@ -8,7 +8,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks import networks
 from meshd.model import text_ip
 from meshd.runtimes.docker.plugin import CnmApi
-from meshd.system.http.credentials import Access, Peer
+from meshd.system.http.credentials import AccessPolicy, Peer
 from meshd.system.http.exchange import Request
 from tests.support.api_site import Log
 from tests.support.lan import FakeLan
@@ -30,7 +30,7 @@ class Engine:
         cluster.kernel.lan = FakeLan(cluster)
         cluster.tasks.background = trio.lowlevel.spawn_system_task
         self.log = Log()
-        self.api = CnmApi(cluster.features.docker.ctx, Access(OWN, None), log=self.log)
+        self.api = CnmApi(cluster.features.docker.ctx, AccessPolicy(OWN, None), log=self.log)
         self.status = 0
 
     async def post(self, method, body=None, peer=ROOT):

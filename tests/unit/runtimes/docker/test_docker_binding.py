@@ -13,12 +13,12 @@ from meshd.model import DockerNetwork, Subnet
 from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.binding import (
     binding_of,
-    ensure,
+    ensure_bound_network,
     ensure_subnet,
-    keep_all_aux,
+    find_network_by_subnets,
     network_of,
+    reserve_all_aux_addresses,
     unbind,
-    with_subnets,
 )
 from tests.support.world import World, free_counts, unsigned
 from tests.unit.runtimes.docker.dockerd import EP, EP2, NET, NET2, Engine, blue, site
@@ -62,7 +62,7 @@ async def test_a_network_that_differs_takes_a_removed_ones_place_only_when_docke
     await bind(host, replace(NAMED, aux=("10.1.0.8",)))
     await remove_network(host, "blue")
     new = await blue(host, **{"subnets": BOTH} | other)
-    keep_all_aux(host)
+    reserve_all_aux_addresses(host)
     assert unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, V4.cidr)) == new
     with pytest.raises(NotFound, match="was removed"):
         network_of(host, NET)
@@ -117,34 +117,34 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
     assert [*host.networks] == [apart.id, own.id]
 
 
-@pytest.mark.parametrize("first", [ensure, unbind])
+@pytest.mark.parametrize("first", [ensure_bound_network, unbind])
 async def test_a_network_is_made_anew_once_and_not_after_docker_has_removed_it(host, first):
     async def second():
         if first is unbind:
             with pytest.raises(NotFound):
-                await ensure(host, host.features.networks.cluster_lock, NET)
+                await ensure_bound_network(host, host.features.networks.cluster_lock, NET)
         else:
-            await ensure(host, host.features.networks.cluster_lock, NET)
+            await ensure_bound_network(host, host.features.networks.cluster_lock, NET)
 
     await remove_network(host, (await bind(host, BY_SUBNET)).id.hex())
     written = len(host.disk.batches)
     async with trio.open_nursery() as nursery, host.locks.docker_network_lock:
         for call in (
-            (lambda: ensure(host, host.features.networks.cluster_lock, NET))
-            if first is ensure
+            (lambda: ensure_bound_network(host, host.features.networks.cluster_lock, NET))
+            if first is ensure_bound_network
             else (lambda: unbind(host.features.endpoints.ctx, NET)),
             second,
         ):
             nursery.start_soon(call)
             await trio.testing.wait_all_tasks_blocked()
         assert len(host.disk.batches) == written
-    assert len(host.networks) == (first is ensure)
+    assert len(host.networks) == (first is ensure_bound_network)
 
 
 async def test_a_container_does_not_wait_for_another_docker_network(host):
     item = await bind(host, BY_SUBNET)
     async with host.locks.docker_network_lock:
-        assert unsigned(await ensure(host, host.features.networks.cluster_lock, NET)) == item
+        assert unsigned(await ensure_bound_network(host, host.features.networks.cluster_lock, NET)) == item
 
 
 async def test_of_networks_with_one_subnet_the_one_in_use_here_is_taken_or_else_the_lower_id():
@@ -160,7 +160,11 @@ async def test_of_networks_with_one_subnet_the_one_in_use_here_is_taken_or_else_
     world.heal()
     assert network_of(engine.cluster, docker_id).id == max(ids)
     await engine.stop(docker_id=docker_id)
-    assert network_of(engine.cluster, docker_id).id == with_subnets(engine.cluster, [V4.cidr]).id == min(ids)
+    assert (
+        network_of(engine.cluster, docker_id).id
+        == find_network_by_subnets(engine.cluster, [V4.cidr]).id
+        == min(ids)
+    )
 
 
 async def test_an_aux_address_of_dockers_own_ipam_is_refused_where_it_is_in_use(host):
@@ -195,7 +199,7 @@ async def test_all_lans_that_have_a_subnet_are_named(host):
     for number in (3, 1, 2):
         await blue(host, f"lan{number}", "macvlan", parent=f"eth0.{number}")
     with pytest.raises(Conflict, match="networks lan1 and lan2 and lan3 have subnet"):
-        with_subnets(host, [V4.cidr])
+        find_network_by_subnets(host, [V4.cidr])
 
 
 async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_and_freed_with_them(host):
@@ -205,7 +209,7 @@ async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_
         await bind(host, replace(NAMED, docker_id=docker_id, aux=ips))
     assert host.locks.reserved == {}
     host.usage = Usage()
-    keep_all_aux(host)
+    reserve_all_aux_addresses(host)
     for docker_id, kept in ((NET, 4), (NET2, 2)):
         assert [*free_counts(host).values()] == [kept, kept], "as indices and as single addresses"
         await unbind(host.features.endpoints.ctx, docker_id)

@@ -419,7 +419,7 @@ async def test_a_container_that_docker_fails_to_describe_is_inspected_again(auto
 
         engine.containers["c1"] = None
         await nursery.start(engine.serve)
-        nursery.start_soon(sandboxes.follow, engine.path, tell)
+        nursery.start_soon(sandboxes.watch_sandboxes, engine.path, tell)
         await trio.sleep(30)
         assert told == []
         engine.containers["c1"] = shown("/Web")

@@ -11,7 +11,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.services.compose.declared import NOT_APPLIED
 from meshd.features.services.model import labelspec
 from meshd.model import UNKNOWN_NETNS, text_mac
-from meshd.runtimes.docker.describe import BAD_LABEL, Describer
+from meshd.runtimes.docker.describe import BAD_LABEL, EndpointMetadataWriter
 from meshd.runtimes.docker.engine import ContainerFacts
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
@@ -23,7 +23,7 @@ class Container:
     @classmethod
     async def on(cls, host, *networks, owner="docker", **request):
         self = cls()
-        self.host, self.describer, self.ids = host, Describer(host), {}
+        self.host, self.describer, self.ids = host, EndpointMetadataWriter(host), {}
         for network in networks:
             wanted = ask(network, UNKNOWN_NETNS, **request)
             self.ids[network] = (await attach(host, wanted, f"{owner}/n/{network}", labels_pending=True)).id
@@ -122,7 +122,9 @@ async def test_one_label_creates_the_service_on_each_network_and_publishes_it_on
         ("back", "web"): (),
         ("front", "web"): ("8080:80/tcp",),
     }
-    assert all(host.features.services.service_table.selecting(id_) for id_ in container.ids.values())
+    assert all(
+        host.features.services.service_table.services_with_backend(id_) for id_ in container.ids.values()
+    )
 
 
 async def test_a_lan_address_does_not_keep_the_service_off_the_other_networks(host, monkeypatch):
@@ -136,7 +138,7 @@ async def test_a_one_off_container_is_no_backend(host):
     container = await Container.on(host, "front")
     await container.has({"meshd.service": "80", compose.SERVICE: "web", compose.ONE_OFF: "True"})
     assert (services(host), container["front"].aliases) == ({}, ())
-    assert compose.origin(container["front"].labels) == ("", "web", True)
+    assert compose.identity_from_labels(container["front"].labels) == ("", "web", True)
 
 
 async def test_a_service_that_cannot_be_created_is_reported_and_tried_again(host):
@@ -184,7 +186,7 @@ async def test_all_bad_labels_are_counted_once_however_many_networks_the_contain
     "end", [ContainerFacts("", labels=None, container="c1"), ContainerFacts("", existing=("c2",))]
 )
 async def test_labels_outside_meshds_networks_are_reported_while_the_container_runs(host, end):
-    describer, labels = Describer(host), {"meshd.service": "web 80"}
+    describer, labels = EndpointMetadataWriter(host), {"meshd.service": "web 80"}
     await describer.apply([ContainerFacts("", labels=labels, container="c1", running="web1")])
     await describer.apply(
         [ContainerFacts("e2", labels={compose.SERVICE: "db"}, container="c2", running="db")]

@@ -14,7 +14,7 @@ from meshd.errors import NotFound
 from meshd.features.diagnose.ends import ends
 from meshd.features.dns import projectnames
 from meshd.features.dns.snapshot import Snapshot
-from meshd.features.dns.standby import Standby
+from meshd.features.dns.standby import StandbyDnsServer
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -135,7 +135,7 @@ async def test_the_standby_gets_the_clusters_names_and_the_current_answers(autoj
         second = await run(there, "db", {}, {})
         await directory.load()
         snapshot = msgspec.json.decode(await anext(snapshots), type=Snapshot)
-    standby = Standby("cron", None, snapshot, lambda name: proxies.sandboxes.knows("cron", name))
+    standby = StandbyDnsServer("cron", None, snapshot, lambda name: proxies.sandboxes.knows("cron", name))
 
     def query(name, kind="A"):
         return dns.message.make_query(name, kind).to_wire()
@@ -210,7 +210,9 @@ async def test_a_stopped_containers_name_is_not_searched_for_even_by_the_standby
     assert await records(here, "db") == await records(here, "db.corp.example") == set()
     assert await records(here, "db.other.example") is DOCKER
     async with aclosing(resolver.directory.snapshots(proxies._containers)) as snapshots:
-        standby = Standby("cron", None, msgspec.json.decode(await anext(snapshots), type=Snapshot), bool)
+        standby = StandbyDnsServer(
+            "cron", None, msgspec.json.decode(await anext(snapshots), type=Snapshot), bool
+        )
     assert await standby.reply(dns.message.make_query("db.corp.example", "A").to_wire(), tcp=False)
     assert standby.wants(dns.message.make_query("db.blue", "A").to_wire())
     await run(there, "db", SHOP, {})

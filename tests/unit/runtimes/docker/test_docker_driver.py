@@ -15,13 +15,13 @@ from meshd.core.plan.publish import parse_all
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.endpoints import amend, reserved
-from meshd.features.endpoints.abandoned import JOINED_GRACE_S, Abandoned
+from meshd.features.endpoints.abandoned import JOINED_GRACE_S, UnfinishedAttachTracker
 from meshd.features.networks import networks
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import remove_network
 from meshd.model import Kind, text_ip
 from meshd.runtimes.docker import plugin
-from meshd.runtimes.docker.binding import keep_all_aux
+from meshd.runtimes.docker.binding import reserve_all_aux_addresses
 from meshd.runtimes.docker.plugin import METHODS
 from meshd.runtimes.docker.ports import PORTS
 from meshd.system.http.credentials import Peer
@@ -86,7 +86,7 @@ async def test_only_root_and_the_daemons_own_user_may_call():
 
 
 # --- bad input ------------------------------------------------------------------------------------------------
-WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form is not plugin.cnm.Empty}
+WITH_BODY = {path[1:]: method for path, method in METHODS.items() if method.form is not plugin.cnm.EmptyBody}
 
 
 BAD_BODIES = [
@@ -316,7 +316,7 @@ async def test_aux_addresses_are_given_to_nobody_as_long_as_the_docker_network_i
     engine.cluster.usage.unreserve(
         next(iter(engine.cluster.usage.of(next(iter(engine.cluster.networks))).holders[2]))
     )
-    keep_all_aux(engine.cluster)  # as after a restart
+    reserve_all_aux_addresses(engine.cluster)  # as after a restart
     await engine.run(EP2)
     assert engine.endpoints()[-1][1] == ["10.1.0.4"]
     await engine.stop(EP, release=False)
@@ -339,7 +339,7 @@ async def test_an_aux_address_is_kept_in_its_own_family_alone_on_all_hosts():
             body = {"PoolID": engine.pools[NET, 6], "Address": "fd00:1::10"}
             assert "in use" in await engine.refused("IpamDriver.RequestAddress", body)
             await engine.stop(end)
-        keep_all_aux(one.cluster)
+        reserve_all_aux_addresses(one.cluster)
 
 
 async def test_a_docker_network_whose_twin_was_merged_is_refused_with_the_way_out():
@@ -718,7 +718,7 @@ async def test_housekeeping_asks_for_a_peer_again_once_its_runtime_has_said_that
     engine = await site()
     await engine.run(EP)
     (id_,), here = engine.cluster.endpoints, set()
-    abandoned = Abandoned(engine.cluster.features.endpoints.ctx)
+    abandoned = UnfinishedAttachTracker(engine.cluster.features.endpoints.ctx)
     (attachment,) = engine.cluster.attachments.values()
     engine.cluster.kernel.links_exist = lambda names: {name for name in names if name in here}
     assert await abandoned.find() == []
@@ -734,7 +734,10 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
     """Docker forgets an endpoint whatever DeleteEndpoint answers: nobody asks for its end again."""
     engine = await site()
     await engine.run(EP)
-    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster.features.endpoints.ctx)
+    (id_,), abandoned = (
+        engine.cluster.endpoints,
+        UnfinishedAttachTracker(engine.cluster.features.endpoints.ctx),
+    )
     engine.cluster.kernel.links_exist = lambda _names: set()
     await abandoned.find()
     engine.cluster.world.time += config.VANISHED_GRACE_S
@@ -751,7 +754,10 @@ async def test_a_peer_is_looked_for_also_where_the_disk_refused_the_end_of_its_e
 async def test_a_container_that_starts_slowly_keeps_its_veth_until_docker_gives_up():
     engine = await site()
     await engine.run(EP)
-    (id_,), abandoned = engine.cluster.endpoints, Abandoned(engine.cluster.features.endpoints.ctx)
+    (id_,), abandoned = (
+        engine.cluster.endpoints,
+        UnfinishedAttachTracker(engine.cluster.features.endpoints.ctx),
+    )
     engine.cluster.kernel.links_exist = set  # Docker has not moved it yet
     await abandoned.find()
     engine.cluster.world.time += 2 * config.VANISHED_GRACE_S
@@ -767,7 +773,7 @@ async def test_a_peer_that_nobody_took_is_found_after_the_grace_however_the_wall
     (id_,), cluster, abandoned = (
         engine.cluster.endpoints,
         engine.cluster,
-        Abandoned(engine.cluster.features.endpoints.ctx),
+        UnfinishedAttachTracker(engine.cluster.features.endpoints.ctx),
     )
     cluster.kernel.links_exist = set
     wall_ms = cluster.clock.wall_ms

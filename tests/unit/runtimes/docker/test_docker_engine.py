@@ -10,7 +10,7 @@ import trio.testing
 
 from meshd.core.state import compose
 from meshd.runtimes.docker import engine, namesender
-from meshd.runtimes.docker.engine import ContainerFacts, Refused
+from meshd.runtimes.docker.engine import ContainerFacts, EngineResponseError
 
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
 ALL = "/containers/json?all=true"
@@ -55,7 +55,7 @@ def canned(monkeypatch):
 
 async def followed():
     with trio.move_on_after(11):
-        return [some async for some in engine.follow("engine")]
+        return [some async for some in engine.watch_containers("engine")]
 
 
 async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone_ends_nothing(
@@ -87,10 +87,10 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
     ("path", "answer", "error"),
     [
         ("/events", b"", trio.TooSlowError),
-        ("/events", b"HTTP/1.1 500 No\r\n\r\n", Refused),
-        ("/events", OK + b" " * 101, Refused),
+        ("/events", b"HTTP/1.1 500 No\r\n\r\n", EngineResponseError),
+        ("/events", OK + b" " * 101, EngineResponseError),
         ("/containers/json", OK + b"[", trio.TooSlowError),
-        ("/containers/json", OK + b" " * 101, Refused),
+        ("/containers/json", OK + b" " * 101, EngineResponseError),
     ],
 )
 async def test_a_late_wrong_or_overlong_answer_is_given_up(autojump_clock, canned, path, answer, error):
@@ -231,7 +231,7 @@ async def test_an_unpause_counts_even_if_the_container_cannot_be_inspected(
     path = "/containers/c1/json"
     canned.answers[path] = canned.answers[path].replace(b'"State": {', b'"State": {"Paused": true, ')
     seen = []
-    async for endpoints in engine.follow("engine"):
+    async for endpoints in engine.watch_containers("engine"):
         seen += endpoints
         if endpoints:
             canned.answers[path], canned.hangs = b"", path

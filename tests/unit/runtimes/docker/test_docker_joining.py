@@ -44,10 +44,10 @@ class Dockerd:
         return json.dumps(answer).encode()
 
     async def describe(self):
-        question = msgspec.json.encode(joining.Question("", NETWORK, "e1")).decode()
+        question = msgspec.json.encode(joining.ContainerQuery("", NETWORK, "e1")).decode()
         return [
             msgspec.json.decode(each, type=ContainerFacts)
-            for each in await joining.answer("", "joining", question, is_up=True)
+            for each in await joining.answer_container_query("", "joining", question, is_up=True)
         ]
 
 

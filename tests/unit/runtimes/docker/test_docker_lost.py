@@ -7,7 +7,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.runtimes.docker import binding, driver
-from meshd.runtimes.docker.protocol import Addresses, CreateEndpoint, OfEndpoint
+from meshd.runtimes.docker.protocol import Addresses, CreateEndpoint, EndpointIdRequest
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -41,5 +41,5 @@ async def test_of_a_backups_endpoints_all_are_released_that_docker_has_put_back(
     host.features.endpoints.adoption.inherited = (
         {} if spared == "attached since the start" else dict(host.attachments)
     )
-    await driver.delete_endpoint(host.features.docker.ctx, OfEndpoint("d0c", "lost"))
+    await driver.delete_endpoint(host.features.docker.ctx, EndpointIdRequest("d0c", "lost"))
     assert [*host.endpoints] == (ids if spared else [])

@@ -42,7 +42,10 @@ async def test_changes_and_refusals_are_logged_and_calls_without_effect_are_not(
 
 @pytest.mark.parametrize(("hint", "sentence"), [("", "no way"), ("try\nthis", "no way; try this")])
 def test_a_refusal_is_one_sentence(hint, sentence):
-    assert json.loads(plugin.refuse(BadRequest("no\nway", hint)).body) == {"Err": sentence, "Error": sentence}
+    assert json.loads(plugin.response_for_error(BadRequest("no\nway", hint)).body) == {
+        "Err": sentence,
+        "Error": sentence,
+    }
 
 
 async def test_options_and_interface_may_be_null():
@@ -243,7 +246,7 @@ async def test_the_error_for_a_fixed_address_names_its_holder_at_each_stage_of_a
     assert "by a container that is starting" in await engine.refused("IpamDriver.RequestAddress", fixed)
     await engine.well("NetworkDriver.CreateEndpoint", IDS | {"Interface": given})
     (id_,) = cluster.endpoints
-    await amend.attachment(cluster, id_, container=ContainerRef("docker", "c1", "dns"))
+    await amend.update_attachment(cluster, id_, container=ContainerRef("docker", "c1", "dns"))
     error = await engine.refused("IpamDriver.RequestAddress", fixed)
     assert "10.1.0.2 of network blue is in use by endpoint dns on host1" in error
     assert "--ip-range" in error

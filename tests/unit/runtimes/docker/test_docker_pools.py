@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from meshd.errors import Conflict
 from meshd.model import text_ip
-from meshd.runtimes.docker.plugin import PoolsAsked
-from meshd.runtimes.docker.protocol import PoolGiven, RequestPool
+from meshd.runtimes.docker.plugin import PoolRequestLoopDetector
+from meshd.runtimes.docker.protocol import RequestPool, RequestPoolResponse
 from tests.support.world import World
 from tests.unit.runtimes.docker.dockerd import EP, EP2, GATEWAY, NET, NET2, Engine, blue, site
 
@@ -61,7 +61,7 @@ async def test_of_lans_with_one_subnet_docker_keeps_its_own_and_has_to_name_anot
 
 
 def test_the_only_free_pool_is_to_be_named_too_and_the_count_begins_anew():
-    pools, call = PoolsAsked(), (RequestPool(), PoolGiven("id", "10.9.0.0/24", {}))
+    pools, call = PoolRequestLoopDetector(), (RequestPool(), RequestPoolResponse("id", "10.9.0.0/24", {}))
     for _ in range(2):
         pools.answered(*call)
         pools.answered(*call)

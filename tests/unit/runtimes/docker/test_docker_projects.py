@@ -149,7 +149,7 @@ async def test_both_hosts_refuse_an_invalid_project_name(listed, name):
 
 async def test_a_project_larger_than_a_message_arrives_whole_from_the_helper(listed, tmp_path):
     listed += [{"Id": str(n), "Mounts": [bind(f"/{'ü' * 200}/{m}") for m in range(10)]} for n in range(40)]
-    site, question = new_site(2), projects.Question("shop")
+    site, question = new_site(2), projects.ProjectQuery("shop")
     direct = (await survey(site))[1]
     assert sum(len(each["mounts"]) for each in direct["containers"]) == 400
     configure(site.cluster, names=False)
@@ -163,7 +163,7 @@ async def test_a_project_larger_than_a_message_arrives_whole_from_the_helper(lis
         async with trio.open_nursery() as nursery:
             nursery.start_soon(DnsHelper(theirs, str(tmp_path / "docker.sock")).run)
             nursery.start_soon(link.run, lambda _: None)
-            found = await projectsurvey.answer(site.cluster, start_helper, question)
+            found = await projectsurvey.describe_local_project(site.cluster, start_helper, question)
             nursery.cancel_scope.cancel()
     assert msgspec.to_builtins(found.containers) == direct["containers"]
 

@@ -13,8 +13,8 @@ from meshd.features.endpoints.detach import release_vanished
 from meshd.model import text_ip
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.helperlink import HelperError
-from meshd.runtimes.docker.requesters import Requesters
-from meshd.runtimes.docker.starts import Starts
+from meshd.runtimes.docker.requesters import RequesterIdentifier
+from meshd.runtimes.docker.starts import StartingContainerFinder
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET, NET2, blue, site
 
@@ -26,7 +26,7 @@ class Docker:
         self.engine, self.data, self.host = engine, data, engine.cluster
         self.locked = []  # None if the API does not answer
         self.running, self.count = {}, 0
-        self.starts, self.member, self.held = Starts(""), [], []
+        self.starts, self.member, self.held = StartingContainerFinder(""), [], []
 
     async def ask(self, verb, subject=""):
         if verb == "installation":
@@ -52,9 +52,9 @@ class Docker:
     async def describe(self, name):
         self.data.save(name, running=True)
         owners = {f"docker/{network}/{endpoint}" for endpoint, network in self.running[name]}
-        ids = [id_ for owner in owners for id_ in self.host.attachments.of_owner(owner)]
+        ids = [id_ for owner in owners for id_ in self.host.attachments.by_runtime_owner(owner)]
         facts = ContainerFacts("e", name, sandbox=(id_of(name), "/key"))
-        await self.host.features.docker.ctx.container_names.requesters.described([facts], ids)
+        await self.host.features.docker.ctx.container_names.requesters.on_container_described([facts], ids)
 
     async def start(self, name, **more):
         if name not in self.data.networks:
@@ -81,7 +81,7 @@ async def docker(tmp_path, *engine, **network):
     host.features.docker.ctx.container_names.proxies.link = found
     async with trio.open_nursery() as nursery:
         background, host.tasks.background = host.tasks.background, nursery.start_soon
-        await host.features.docker.ctx.container_names.requesters.described([], [])
+        await host.features.docker.ctx.container_names.requesters.on_container_described([], [])
     host.tasks.background = background
     return found
 
@@ -197,7 +197,7 @@ async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(
     one.locked = None
     one.data.begin("b")
     (network,) = one.host.networks
-    rebooted = Requesters(
+    rebooted = RequesterIdentifier(
         one.host,
         one.host.features.endpoints.ctx,
         one.host.features.docker.ctx.container_names.proxies,
@@ -205,7 +205,7 @@ async def test_the_data_directory_is_known_at_boot_when_dockerd_cannot_be_asked(
     )
     assert [text_ip(each.ips[0]) for each in (await rebooted.identify(network)).formers] == [ip]
     (tmp_path / "docker-installation.json").write_text("{")
-    damaged = Requesters(
+    damaged = RequesterIdentifier(
         one.host,
         one.host.features.endpoints.ctx,
         one.host.features.docker.ctx.container_names.proxies,

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.runtimes.docker import dnswarning, engine, sandboxes
-from meshd.runtimes.docker.dnswarning import Failing
+from meshd.runtimes.docker.dnswarning import FailingContainer
 from meshd.runtimes.docker.sandboxes import Sandbox, Sandboxes
 
 MESHD, SITE, IP = "169.254.53.53", "192.0.2.53", bytes([10, 1, 0, 2])
@@ -101,7 +101,10 @@ def test_whether_a_containers_resolv_conf_bypasses_meshd(name_servers, bypass):
 
 
 def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():
-    probed, unhelped = Failing("walled", True, ""), [Failing(f"c{n}", False, "no way in") for n in range(7)]
+    probed, unhelped = (
+        FailingContainer("walled", True, ""),
+        [FailingContainer(f"c{n}", False, "no way in") for n in range(7)],
+    )
     assert dnswarning.alarm([]) is None
     assert dnswarning.alarm([probed]).remedy == "meshctl trace walled walled.mesh.internal"
     found = dnswarning.alarm([probed, *unhelped])

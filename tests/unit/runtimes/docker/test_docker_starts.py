@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.runtimes.docker import datadir, starts
-from meshd.runtimes.docker.starts import Question
+from meshd.runtimes.docker.starts import ContainerStartQuery
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET
 
@@ -16,8 +16,8 @@ VERSIONS = pytest.mark.parametrize("version", ["20.10.24+dfsg1", "28.5.2"])
 
 
 async def survey(data, *containers, network=NET):
-    question = Question(data.installation, frozenset([NET, "r"]), containers, frozenset([network]))
-    (text,) = await starts.Starts("").answer("survey", msgspec.json.encode(question))
+    question = ContainerStartQuery(data.installation, frozenset([NET, "r"]), containers, frozenset([network]))
+    (text,) = await starts.StartingContainerFinder("").answer("survey", msgspec.json.encode(question))
     assert "secret" not in text
     return msgspec.json.decode(text, type=starts.Survey)
 

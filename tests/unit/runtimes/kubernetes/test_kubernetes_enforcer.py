@@ -8,22 +8,22 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from meshd.core.plan.elements import Usage
-from meshd.core.state.kubeservices import Forward, Forwarding
+from meshd.core.plan.elements import DynamicElementStats
+from meshd.core.state.kubeservices import KubeProxyForwarding, ServicePortBackend
 from meshd.core.state.rulings import Flow
 from meshd.errors import KernelError
 from meshd.features.policy.nftables.chains import DENIED_S
 from meshd.model import text_ip
 from meshd.runtimes.kubernetes import health, link, saved
 from meshd.runtimes.kubernetes.enforcer import OFF_MARKER, PodEnforcer
-from meshd.runtimes.kubernetes.protocol import Block, LocalPod, PeerPod, Policy, Port, Rule, Untrack
+from meshd.runtimes.kubernetes.protocol import IpBlock, LocalPod, PeerPod, Policy, Port, Rule, Untrack
 from tests.support.attaching import made
 from tests.support.policy_site import PolicySite
 from tests.support.watcher import FakeWatcher
 from tests.unit.runtimes.cni.cni_calls import Runtime
 
 WEB, APP = "web.shop.pod", "app.shop.pod"
-OFFICE = Block("192.0.2.0/24", ("192.0.2.128/25",))
+OFFICE = IpBlock("192.0.2.0/24", ("192.0.2.128/25",))
 FRONT = Policy(ingress=(Rule(("front",), (OFFICE,), (Port("TCP", 80, 80),)),))
 
 
@@ -180,7 +180,7 @@ async def test_policy_test_judges_a_node_by_its_name(node):
     await node.add("app", "5", host=1)
     own = ipaddress.ip_address(node.cluster.hosts[node.world.hosts[1].me].vtep)
     for ip in (own, own + 1):
-        await node.update(policies={"shop/front": Policy((Rule(blocks=(Block(f"{ip}/32"),)),))})
+        await node.update(policies={"shop/front": Policy((Rule(blocks=(IpBlock(f"{ip}/32"),)),))})
         assert (await node.verdict("host2"))["allowed"] == (ip == own)
         assert (await node.verdict("host1"))["allowed"]
 
@@ -189,7 +189,7 @@ async def test_policy_denied_names_the_policy_until_it_allows_the_flow(node):
     await node.add()
     await node.add("app", "5", host=1)
     element = node.enforcer.tables.key("denied_in4", node.pod().ips[0], node.pod(APP).ips[0], 6, 80)
-    kernel = {element: Usage(3, DENIED_S)}
+    kernel = {element: DynamicElementStats(3, DENIED_S)}
 
     async def learned(_tables, name):
         return {each: use for each, use in kernel.items() if each.set == name}
@@ -270,8 +270,8 @@ async def with_service(node, *backends, protocol=6):
     for name, uid in (("app", "5"), ("spare", "6")):
         await node.add(name, uid, host=1)
     ips = [text_ip(node.pod(f"{name}.shop.pod").ips[0]) for name in backends]
-    forwards = [Forward("shop/front", protocol, 53, ip, 80) for ip in ips or [""]]
-    node.world.hosts[1].kernel.kube_proxy = lambda *_: Forwarding(forwards)
+    forwards = [ServicePortBackend("shop/front", protocol, 53, ip, 80) for ip in ips or [""]]
+    node.world.hosts[1].kernel.kube_proxy = lambda *_: KubeProxyForwarding(forwards)
 
 
 @pytest.mark.parametrize(

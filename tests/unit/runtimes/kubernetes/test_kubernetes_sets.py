@@ -7,14 +7,14 @@ import random
 import pytest
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import PROTOCOLS, for_ip
+from meshd.core.plan.elements import PROTOCOLS, set_name_for_ip
 from meshd.model import Endpoint
 from meshd.runtimes.kubernetes.chains import WAYS
 from meshd.runtimes.kubernetes.pods import Pods
 from meshd.runtimes.kubernetes.ports import Ports
 from meshd.runtimes.kubernetes.protocol import (
     ANYWHERE,
-    Block,
+    IpBlock,
     LocalPod,
     NamedPort,
     PeerPod,
@@ -62,7 +62,7 @@ class Node:
         key, wanted = self.tables.key, self.tables.wanted()
 
         def range_class(ip):
-            ranges = (each for each in wanted if each.set == for_ip("ranges", ip))
+            ranges = (each for each in wanted if each.set == set_name_for_ip("ranges", ip))
             found = [wanted[each] for each in ranges if each.key[: len(ip)] <= ip <= each.key[len(ip) :]]
             assert len(found) < 2, "the kernel refuses ranges that overlap"
             return found and found[0]
@@ -75,12 +75,15 @@ class Node:
 
             way = WAYS[direction]
             classes = (
-                wanted.get(key(for_ip("who", other), other)),
+                wanted.get(key(set_name_for_ip("who", other), other)),
                 wanted.get(key("anywhere", 2 if len(other) == 4 else 10)),
-                (way == "in" and wanted.get(key(for_ip("nodes", other), other))) or range_class(other),
+                (way == "in" and wanted.get(key(set_name_for_ip("nodes", other), other)))
+                or range_class(other),
             )
-            return key(for_ip(f"isolated_{way}", own), own) not in wanted or any(
-                key(for_ip("allowed", own), own, audience(each)) in wanted for each in classes if each
+            return key(set_name_for_ip(f"isolated_{way}", own), own) not in wanted or any(
+                key(set_name_for_ip("allowed", own), own, audience(each)) in wanted
+                for each in classes
+                if each
             )
 
         return passes
@@ -117,9 +120,9 @@ def random_update(rng, share):
 
     blocks = [
         *ANYWHERE,
-        Block("10.244.0.0/29", ("10.244.0.2/31", "10.244.0.3/32", "10.244.0.7/32")),
-        Block("10.244.0.4/30"),
-        Block("fd00::/64", ("fd00::/126",)),
+        IpBlock("10.244.0.0/29", ("10.244.0.2/31", "10.244.0.3/32", "10.244.0.7/32")),
+        IpBlock("10.244.0.4/30"),
+        IpBlock("fd00::/64", ("fd00::/126",)),
     ]
     ports = [
         Port("TCP", 80, 80), Port("SCTP", 80, 80), Port("UDP"), Port("TCP", 200, 1100), Port("TCP", 60, 255),
@@ -157,7 +160,7 @@ def test_the_sets_and_the_explanations_follow_the_specification_through_random_c
         passes, rules = node.lookup(), node.pods.rules
         for own, other, direction, family in itertools.product(range(LOCAL), range(PODS + 1), WAYS, (0, 1)):
             ip = addresses(other)[family]
-            permitted = rules.permitted(rules.pods[key(own)], direction, node.pods.remote(ip))
+            permitted = rules.allowed_ports_by_policy(rules.pods[key(own)], direction, node.pods.remote(ip))
             for protocol, port in rng.sample(PROBES, 5):
                 expected = specified(rules, direction, own, other, ip, protocol, port)
                 assert passes(direction, addresses(own)[family], ip, protocol, port) == expected
@@ -216,12 +219,14 @@ def test_one_pods_change_is_one_element_for_each_address_however_many_pods_there
     assert sorted(each.set for each in node.tables.take_changes()) == ["who4", "who6"]
 
 
-RANGES = tuple(Block(f"11.{number}.0.0/24") for number in range(200))
+RANGES = tuple(IpBlock(f"11.{number}.0.0/24") for number in range(200))
 TEN_PORTS = tuple(Port("TCP", port, port) for port in range(80, 100, 2))
 SHAPES = {
     "one rule": lambda blocks: (Rule((), blocks, TEN_PORTS),),
     "a rule for each range": lambda blocks: tuple(Rule((), (each,), TEN_PORTS) for each in blocks),
-    "exceptions": lambda blocks: (Rule((), (Block("0.0.0.0/0", tuple(b.cidr for b in blocks)),), TEN_PORTS),),
+    "exceptions": lambda blocks: (
+        Rule((), (IpBlock("0.0.0.0/0", tuple(b.cidr for b in blocks)),), TEN_PORTS),
+    ),
     "a port for each range": lambda blocks: tuple(
         Rule((), (each,), (Port("TCP", port, port),)) for port, each in enumerate(blocks, 1)
     ),
@@ -244,15 +249,15 @@ def test_ranges_pods_and_ports_do_not_multiply_and_one_change_leaves_the_other_r
 @pytest.mark.parametrize(
     ("blocks", "admitted"),
     [
-        ([Block("192.0.2.7/32")], True),
-        ([Block("172.16.0.0/12")], True),
-        ([Block("10.244.0.99/32")], True),
-        ([Block("0.0.0.0/0", ("10.244.0.0/16",))], True),
-        ([Block("0.0.0.0/0", ("192.0.2.0/24",)), Block("172.16.0.7/32")], True),
-        ([Block("0.0.0.0/0", ("192.0.2.0/24",))], False),
-        ([Block("192.0.2.0/24", ("192.0.2.7/32",))], False),
-        ([Block("10.244.0.0/16", ("10.244.0.99/32",))], False),
-        ([Block("192.0.2.8/32"), Block("2001:db8::/32")], False),
+        ([IpBlock("192.0.2.7/32")], True),
+        ([IpBlock("172.16.0.0/12")], True),
+        ([IpBlock("10.244.0.99/32")], True),
+        ([IpBlock("0.0.0.0/0", ("10.244.0.0/16",))], True),
+        ([IpBlock("0.0.0.0/0", ("192.0.2.0/24",)), IpBlock("172.16.0.7/32")], True),
+        ([IpBlock("0.0.0.0/0", ("192.0.2.0/24",))], False),
+        ([IpBlock("192.0.2.0/24", ("192.0.2.7/32",))], False),
+        ([IpBlock("10.244.0.0/16", ("10.244.0.99/32",))], False),
+        ([IpBlock("192.0.2.8/32"), IpBlock("2001:db8::/32")], False),
     ],
 )
 @pytest.mark.parametrize("rules_first", [False, True])
@@ -276,7 +281,8 @@ def test_an_ipblock_admits_a_node_by_any_of_its_addresses_unless_it_excepts_a_ni
         step()
     assert node.admits(99) == admitted
     assert (
-        bool(node.pods.rules.permitted(pod, "ingress", node.pods.remote(addresses(99)[0]))["x"]) == admitted
+        bool(node.pods.rules.allowed_ports_by_policy(pod, "ingress", node.pods.remote(addresses(99)[0]))["x"])
+        == admitted
     )
     node.pods.apply(Update(pods={key(n): LocalPod("uid") for n in range(LOCAL)}))
     assert not node.tables.wanted()

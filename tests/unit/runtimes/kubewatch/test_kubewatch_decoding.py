@@ -7,7 +7,7 @@ import pytest
 
 from meshd.runtimes.kubernetes.protocol import NamedPort
 from meshd.runtimes.kubewatch import objects, selectors
-from meshd.runtimes.kubewatch.decoding import decode, envelope
+from meshd.runtimes.kubewatch.decoding import decode, decode_envelope
 from meshd.runtimes.kubewatch.inventory import Pod
 from meshd.runtimes.kubewatch.policies import translate
 from tests.support.netpolicies import policy
@@ -67,7 +67,9 @@ def test_a_pod_keeps_the_ports_that_a_rule_can_name():
 @pytest.mark.parametrize("depth", [*range(900, 1000, 20), 10_000])
 def test_deeply_nested_fields_are_skipped(depth):
     nested = b'{"f:\\"}":' * depth + b"{}" + b"}" * depth
-    (raw,) = envelope(b'[{"metadata": {"managedFields": %s, "name": "a"}}]' % nested, list[msgspec.Raw])
+    (raw,) = decode_envelope(
+        b'[{"metadata": {"managedFields": %s, "name": "a"}}]' % nested, list[msgspec.Raw]
+    )
     assert decode(raw, objects.Pod).metadata.name == "a"
 
 

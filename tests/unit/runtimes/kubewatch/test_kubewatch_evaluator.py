@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from meshd.core.state.pods import full_name
-from meshd.runtimes.kubernetes.protocol import Block, NamedPort, Rule, Update
+from meshd.runtimes.kubernetes.protocol import IpBlock, NamedPort, Rule, Update
 from meshd.runtimes.kubewatch import objects, selectors
 from meshd.runtimes.kubewatch.evaluator import Evaluator
 from tests.support.netpolicies import PORTS, Generator, Model, Party, pod_object, policy
@@ -60,7 +60,7 @@ class Node:
         address = ip_address(other.ips[family])
 
         def within(block):
-            return address in ip_network(block.cidr) and not any(map(within, map(Block, block.exceptions)))
+            return address in ip_network(block.cidr) and not any(map(within, map(IpBlock, block.exceptions)))
 
         def is_port(entry):
             if entry.name:
@@ -164,7 +164,7 @@ def test_policy_types_default_to_ingress_and_to_egress_if_it_has_rules(node, spe
 )
 def test_ranges_are_sent_in_their_canonical_form(node, written, sent):
     node.update(policy("x", "p", ingress=[{"from": [{"ipBlock": {"cidr": written, "except": [written]}}]}]))
-    assert node.told.policies["x/p"].ingress[0].blocks == (Block(sent, (sent,)),)
+    assert node.told.policies["x/p"].ingress[0].blocks == (IpBlock(sent, (sent,)),)
 
 
 def test_finished_and_host_network_pods_are_no_peers(node):
@@ -218,8 +218,8 @@ def test_a_changed_pod_is_compared_with_as_few_selectors_in_a_large_cluster_as_i
             node.update(namespace(name, {"team": name}), pod("db", name), pod("web", name), rules)
         seen = []
         with monkeypatch.context() as patch:
-            all_hold = selectors.all_hold
-            patch.setattr(selectors, "all_hold", lambda *args: seen.append(args) or all_hold(*args))
+            all_hold = selectors.labels_match
+            patch.setattr(selectors, "labels_match", lambda *args: seen.append(args) or all_hold(*args))
             assert list(node.update(pod("web", "n0", {"app": "web"})).peers) == ["web.n0.pod"]
         return len(seen)
 

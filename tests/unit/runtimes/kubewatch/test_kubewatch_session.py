@@ -14,7 +14,7 @@ import trio
 import trio.testing
 
 from meshd.runtimes.kubernetes import protocol
-from meshd.runtimes.kubernetes.protocol import Answer, Contact, Hello, Track, Untrack, Update
+from meshd.runtimes.kubernetes.protocol import ApiServerStatus, Hello, Track, TrackReply, Untrack, Update
 from meshd.runtimes.kubewatch import api, reflector
 from meshd.runtimes.kubewatch.session import Session
 from tests.support.netpolicies import policy
@@ -119,15 +119,15 @@ class Daemon:
 
     @property
     def contact(self):
-        return self.of(Contact)[-1]
+        return self.of(ApiServerStatus)[-1]
 
     async def track(self, name, uid="uid"):
         """Return the watcher's problem with a new pod."""
-        request = len(self.of(Answer))
+        request = len(self.of(TrackReply))
         await self.send(Track(request, "x", name, uid))
         await trio.sleep(protocol.ANSWER_S)
-        assert self.of(Answer)[request].request == request
-        return self.of(Answer)[request].problem
+        assert self.of(TrackReply)[request].request == request
+        return self.of(TrackReply)[request].problem
 
 
 @pytest.fixture(autouse=True)
@@ -193,7 +193,7 @@ async def test_the_first_update_has_all_pages_and_later_ones_only_changes(
     assert (first.full, len(first.peers), list(first.policies)) == (True, 5, ["x/p"])
     assert (second.full, list(second.peers), second.policies) == (False, ["e.x.pod"], {})
     assert third.policies == {"x/p": None}
-    assert daemon.contact == Contact(0.0)
+    assert daemon.contact == ApiServerStatus(0.0)
 
 
 async def test_no_rules_are_sent_until_all_three_collections_are_listed(server, watching, autojump_clock):
@@ -202,7 +202,7 @@ async def test_no_rules_are_sent_until_all_three_collections_are_listed(server, 
     async with watching() as daemon:
         problem = "the API server answered 403: networkpolicies is forbidden"
         assert await daemon.track("own") == problem
-        assert (daemon.of(Update), daemon.contact) == ([], Contact(None, problem))
+        assert (daemon.of(Update), daemon.contact) == ([], ApiServerStatus(None, problem))
 
 
 async def test_a_watch_resumes_from_the_last_bookmark_without_a_list(server, watching, autojump_clock):
@@ -212,7 +212,7 @@ async def test_a_watch_resumes_from_the_last_bookmark_without_a_list(server, wat
     _, query = server.asked("pods", watch=True)[-1]
     assert (query["resourceVersion"], query["allowWatchBookmarks"]) == (str(server.version), "true")
     assert len(server.asked("pods", watch=False)) == 1
-    assert set(daemon.of(Contact)[-30:]) == {Contact(0.0)}
+    assert set(daemon.of(ApiServerStatus)[-30:]) == {ApiServerStatus(0.0)}
 
 
 async def test_an_expired_watch_is_replaced_by_a_list_that_shows_missed_deletions(
@@ -227,7 +227,7 @@ async def test_an_expired_watch_is_replaced_by_a_list_that_shows_missed_deletion
         await trio.sleep(5)
     _, update = daemon.of(Update)
     assert update.policies == {"x/old": None, "x/new": protocol.Policy(())}
-    assert daemon.contact == Contact(0.0)
+    assert daemon.contact == ApiServerStatus(0.0)
 
 
 async def test_a_list_whose_next_page_has_expired_starts_again(server, watching, autojump_clock, monkeypatch):
@@ -237,7 +237,7 @@ async def test_a_list_whose_next_page_has_expired_starts_again(server, watching,
     server.fault = lambda _, query: next(faults, None) if "continue" in query else None
     async with watching() as daemon:
         assert [query.get("continue") for _, query in server.asked("pods", watch=False)] == [None, "1"] * 2
-        assert daemon.contact == Contact(0.0)
+        assert daemon.contact == ApiServerStatus(0.0)
 
 
 async def test_an_outage_keeps_the_rules_and_is_retried_with_back_off(server, watching, autojump_clock):
@@ -254,7 +254,7 @@ async def test_an_outage_keeps_the_rules_and_is_retried_with_back_off(server, wa
         assert len(set(pauses)) == len(pauses), "nodes must not retry in step"
         server.fault = lambda *_: None
         await trio.sleep(reflector.BACKOFF_MAX_S + 1)
-        assert (daemon.contact, len(daemon.of(Update))) == (Contact(0.0), 1)
+        assert (daemon.contact, len(daemon.of(Update))) == (ApiServerStatus(0.0), 1)
 
 
 async def test_new_labels_wait_until_the_policies_are_current_too(server, watching, autojump_clock):
@@ -285,7 +285,7 @@ async def test_a_busy_server_is_left_alone_for_as_long_as_it_asks(server, watchi
         assert "429" in daemon.contact.problem
         await trio.sleep(45)
     assert [at for at, _ in server.asked("pods", watch=True)] == [0, 40]
-    assert (len(server.asked("pods", watch=False)), daemon.contact) == (1, Contact(0.0))
+    assert (len(server.asked("pods", watch=False)), daemon.contact) == (1, ApiServerStatus(0.0))
 
 
 async def test_watches_that_end_at_once_are_not_repeated_at_once(server, watching, autojump_clock):
@@ -293,14 +293,14 @@ async def test_watches_that_end_at_once_are_not_repeated_at_once(server, watchin
     async with watching() as daemon:
         await trio.sleep(60)
     assert len(server.asked("pods", watch=True)) < 15
-    assert any("closes each watch at once" in each.problem for each in daemon.of(Contact))
+    assert any("closes each watch at once" in each.problem for each in daemon.of(ApiServerStatus))
 
 
 def undisturbed(server, daemon):
     """Return whether the pods were listed only once, and no problem was reported after that."""
-    later = daemon.messages[daemon.messages.index(Contact(0.0)) :]
-    contacts = {each for each in later if isinstance(each, Contact)}
-    return contacts == {Contact(0.0)} and len(server.asked("pods", watch=False)) == 1
+    later = daemon.messages[daemon.messages.index(ApiServerStatus(0.0)) :]
+    contacts = {each for each in later if isinstance(each, ApiServerStatus)}
+    return contacts == {ApiServerStatus(0.0)} and len(server.asked("pods", watch=False)) == 1
 
 
 ENDINGS = pytest.mark.parametrize("ending", [httpx.RemoteProtocolError, httpx.ReadError, StopAsyncIteration])
@@ -381,7 +381,7 @@ async def test_a_throttled_list_continues_at_its_page(server, watching, autojump
     async with watching() as daemon:
         await trio.sleep(20)
     pages = [int(query.get("continue", 0)) for _, query in server.asked("pods", watch=False)]
-    assert (pages, daemon.contact) == (sorted([0, *range(1, 21), *range(1, 21)]), Contact(0.0))
+    assert (pages, daemon.contact) == (sorted([0, *range(1, 21), *range(1, 21)]), ApiServerStatus(0.0))
 
 
 async def test_huge_objects_are_listed_in_smaller_pages(server, watching, autojump_clock, monkeypatch):
@@ -401,7 +401,7 @@ async def test_a_server_that_hangs_is_noticed_and_the_rules_are_as_old_as_its_la
     server._watch = lambda name, query: watch(name, {**query, "timeoutSeconds": "1000000"})
     async with watching() as daemon:
         await trio.sleep(reflector.WATCH_S[1] + reflector.TRIAL_S + 2 * api.WATCH_GRACE_S)
-    first = next(each for each in daemon.of(Contact) if "does not answer" in each.problem)
+    first = next(each for each in daemon.of(ApiServerStatus) if "does not answer" in each.problem)
     assert reflector.WATCH_S[0] < first.age_s < math.inf
 
 
@@ -415,7 +415,7 @@ async def test_a_replaced_token_is_used_without_a_restart(server, watching, auto
         assert daemon.contact.problem == f"{token} does not contain a token"
         token.write_text("second")
         await trio.sleep(reflector.BACKOFF_MAX_S + 1)
-        assert daemon.contact == Contact(0.0)
+        assert daemon.contact == ApiServerStatus(0.0)
 
 
 @pytest.mark.parametrize("listed", [True, False])
@@ -452,7 +452,7 @@ async def test_a_new_pod_gets_its_answer_only_after_all_of_its_rules(
         server.put_pod("new")
         nursery.start_soon(deliver)
         assert await daemon.track("new") == ""
-    before = daemon.messages[: daemon.messages.index(Answer(0))]
+    before = daemon.messages[: daemon.messages.index(TrackReply(0))]
     pods = {key: pod for each in before if isinstance(each, Update) for key, pod in each.pods.items()}
     assert pods["new.x.pod"].policies == ("x/deny",)
 

@@ -8,10 +8,10 @@ import trio
 import trio.testing
 
 from meshd.config import TOMBSTONES_MIN, parse
-from meshd.core.node import Received
+from meshd.core.node import FeatureMessageReceived
 from meshd.core.node.sync_status import RELEARNT, ROLLED_BACK
 from meshd.core.plan.publish import Publication
-from meshd.core.state.addresses.blocks import genesis
+from meshd.core.state.addresses.blocks import create_root_grant
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.store import Store
@@ -24,7 +24,7 @@ from meshd.errors import Conflict, StateError, Unavailable
 from meshd.features.hosts import duplicate_id, leave
 from meshd.features.hosts.health import health
 from meshd.features.hosts.own_record import CLONE_SILENT_S, CLONED
-from meshd.features.hosts.views import seeds
+from meshd.features.hosts.views import join_seed_addresses
 from meshd.features.networks import networks
 from meshd.messages import BlockAnswer
 from meshd.model import (
@@ -119,7 +119,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
 ):
     id_ = b"n" * 16
     item = Item(Kind.NETWORK, id_, Version(0, 0, PEER), network)
-    root = genesis(id_, 256, PEER, ())
+    root = create_root_grant(id_, 256, PEER, ())
     twice = [grant_item(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
     for each in (item, root, *twice):
         cluster.node._accept_record(decode_item(encode_item(each)), PEER, cluster.clock.now())
@@ -130,7 +130,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     with pytest.raises(Conflict) as caught:
         networks.resolve(cluster, "odd")
     assert why in caught.value.what
-    assert networks.of_endpoints(cluster, "odd") == id_, "they can be listed, and detached"
+    assert networks.endpoint_network_id(cluster, "odd") == id_, "they can be listed, and detached"
     with pytest.raises(Conflict, match="network odd already exists"):
         await networks.create_network(cluster, NetworkRequest("odd", "bridge"))
     (line,) = health(cluster, cluster.features.hosts.mtu_watch)
@@ -140,7 +140,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
 async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cluster):
     id_ = b"n" * 16
     network = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), 7, 1450, creator=PEER)
-    root = genesis(id_, 256, PEER, ())
+    root = create_root_grant(id_, 256, PEER, ())
     for item in (
         root,
         Item(Kind.NETWORK, id_, Version(0, 0, PEER), network),
@@ -188,7 +188,7 @@ async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_
     with pytest.raises(
         StateError, match=r"the same identity as the host at 192\.0\.2\.2, which was running first"
     ):
-        await duplicate_id.stop_as_copy(str(tmp_path), "192.0.2.2")
+        await duplicate_id.stop_as_duplicate(str(tmp_path), "192.0.2.2")
     assert identity.load(tmp_path, b"s" * 32, os.urandom, "machine").cloned
 
 
@@ -197,7 +197,7 @@ async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothi
         await trio.sleep(0.01)
         (request,) = cluster.features.networks.grant_requests._open
         for peer, why in ((OTHER, "no such"), (PEER, "busy"), (PEER, "busy again")):
-            cluster.on_event(Received(peer, BlockAnswer(request, (), why)))
+            cluster.on_event(FeatureMessageReceived(peer, BlockAnswer(request, (), why)))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(peers)
@@ -317,7 +317,7 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     if known:
         cluster.node._accept_record(later, PEER, cluster.clock.now())
         cluster.gossip.pump()
-    await cluster.features.endpoints.voided.revive()
+    await cluster.features.endpoints.voided.rewrite_records()
     assert not cluster.features.endpoints.voided.records
     assert cluster.endpoints[written.id] == written.body
     stored = cluster.store.get(Kind.ENDPOINT, written.id)
@@ -329,7 +329,7 @@ async def test_what_was_detached_before_a_rolled_back_host_had_learnt_its_floor_
 ):
     written = await attached_below_the_floor(cluster)
     await cluster.writer.commit([], [Key(Kind.ATTACHMENT, written.id)])
-    await cluster.features.endpoints.voided.revive()
+    await cluster.features.endpoints.voided.rewrite_records()
     assert not cluster.features.endpoints.voided.records
     assert 5 not in cluster.usage.of(written.body.network).holders
 
@@ -363,7 +363,7 @@ async def test_a_token_names_this_host_and_living_ones(cluster):
         host, address = bytes([number]) * 16, bytes((192, 0, 2, 10 + number))
         facts = MemberFacts(f"h{number}", address, 7947, host)
         cluster.node.put([Item(Kind.MEMBER, host, Version(1, rank, host), facts)], cluster.clock.now())
-    assert [seed.host for seed in seeds(cluster)] == ["192.0.2.1", "192.0.2.12", "192.0.2.14"]
+    assert [seed.host for seed in join_seed_addresses(cluster)] == ["192.0.2.1", "192.0.2.12", "192.0.2.14"]
 
 
 async def test_a_record_that_peers_would_refuse_is_not_written(cluster):

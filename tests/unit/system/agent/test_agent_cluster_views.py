@@ -177,10 +177,10 @@ async def test_the_tunnel_is_for_encrypted_networks_here_and_behind_nat_calls_th
         cluster.hosts[host] = replace(FACTS, tunnel=host * 2, tunnel_port=9)
         cluster.endpoints[host] = replace(endpoint(5, host), network=network)
     assert cluster.tunnel([ID]) is None
-    assert cluster.tunnel([NET]) == tunnel.wanted(ME, b"k" * 32, 17947, "0badcafe", cluster.hosts)
+    assert cluster.tunnel([NET]) == tunnel.desired_tunnel(ME, b"k" * 32, 17947, "0badcafe", cluster.hosts)
     cluster.endpoints[ID] = endpoint(6, ME)
     cluster.use(parse('[gossip]\nadvertise = "192.0.2.9"\n[wireguard]\nport = 8', "f"))
-    assert cluster.tunnel() == tunnel.wanted(ME, b"k" * 32, 8, "0badcafe", cluster.hosts, {PEER})
+    assert cluster.tunnel() == tunnel.desired_tunnel(ME, b"k" * 32, 8, "0badcafe", cluster.hosts, {PEER})
 
 
 async def test_a_commit_is_written_once_before_the_store_has_it_also_when_its_caller_is_cancelled(cluster):
@@ -271,7 +271,7 @@ async def test_behind_nat_all_hosts_on_all_encrypted_networks_here_are_called(cl
         cluster.networks[network] = replace(BLUE, options={"encrypted": "yes"})
         cluster.hosts[host] = replace(FACTS, tunnel=host * 2, tunnel_port=9)
         cluster.endpoints[host] = replace(endpoint(5, host), network=network)
-    assert cluster.tunnel([NET]) == tunnel.wanted(
+    assert cluster.tunnel([NET]) == tunnel.desired_tunnel(
         ME, b"k" * 32, 17947, "0badcafe", cluster.hosts, {PEER, OTHER, ID}
     )
 
@@ -294,7 +294,7 @@ async def test_all_endpoints_here_that_the_own_floor_made_void_are_written_anew(
     hear(
         cluster, Item(Kind.HOST, ME, Version(500, 0, ME), raised := replace(FACTS, floor=500, rest=("new",)))
     )
-    await cluster.features.endpoints.voided.revive()
+    await cluster.features.endpoints.voided.rewrite_records()
     assert (
         sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)),
         cluster.features.endpoints.voided.records,

@@ -74,14 +74,14 @@ async def test_a_host_that_fails_or_comes_back_takes_its_endpoints_along_and_a_n
         (MemberDegraded(PEER, degraded=True), ["member-degraded"]),
     ):
         before = len(events(cluster))
-        cluster.features.events.event_log.membership(event)
+        cluster.features.events.event_log.report_membership_change(event)
         assert [each["kind"] for each in events(cluster)[before:]] == told
     assert {event["name"] for event in events(cluster) if event["kind"] == "endpoint-stale"} == {"e1", "e2"}
 
 
 async def test_of_very_many_endpoints_a_few_are_named_and_the_rest_counted(cluster):
     known(cluster, *map(endpoint, range(1, STALE_EVENTS_MAX + 4)))
-    cluster.features.events.event_log.membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    cluster.features.events.event_log.report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     told = events(cluster, "member-failed")
     assert len(told) == STALE_EVENTS_MAX + 1
     assert told[-1] == {"kind": "endpoint-stale", "host": "p", "host_id": PEER.hex(), "more": 3}
@@ -116,13 +116,13 @@ def test_events_of_members_have_their_fields(host):
         (MemberDegraded(PEER, degraded=False), "degraded", {"degraded": False}),
         (swim.MemberRestarting(PEER, 30.0), "restarting", {"duration_s": 30.0}),
     ):
-        EventLog(host).membership(event)
+        EventLog(host).report_membership_change(event)
         assert events(host)[-1] == {"kind": f"member-{kind}", "host": "70707070", "id": PEER.hex(), **fields}
 
 
 def test_no_rest_is_counted_where_all_are_named(host):
     known(host, *map(endpoint, range(32)))
-    EventLog(host).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    EventLog(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
     EventLog(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
     objects = [f"link {name}" for name in "abcdefgh"]
@@ -223,6 +223,6 @@ def test_each_further_pair_of_grants_that_contradict_each_other_is_told(host):
 def test_an_event_has_all_addresses_of_an_endpoint_and_the_id_of_a_network_that_is_not_known(host):
     both = msgspec.structs.replace(endpoint(5), ips=(bytes((10, 1, 0, 5)), b"\xfd" + bytes(14) + b"\5"))
     host.endpoints[b"e" * 16] = both
-    EventLog(host).membership(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    EventLog(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     (event,) = events(host, "member-failed")
     assert (event["ips"], event["network"]) == (["10.1.0.5", "fd00::5"], NET.hex())

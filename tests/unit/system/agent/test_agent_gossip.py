@@ -14,7 +14,7 @@ from meshd.core.wire.header import VERSION
 from meshd.errors import ConfigError
 from meshd.model import Address
 from meshd.system.agent import wakeups
-from meshd.system.agent.gossip import SEND_ERROR_TOLD_S, Gossip, bind, keep_junk_out
+from meshd.system.agent.gossip import SEND_ERROR_TOLD_S, Gossip, attach_session_filter, bind
 from tests.unit.steps import raising
 
 BURST = 800
@@ -121,7 +121,7 @@ async def test_once_the_session_is_renewed_datagrams_to_it_alone_get_past_the_ke
     ):
         node = Sends()
         gossip = Gossip(node, sock, print)
-        keep_junk_out(sock, node.sealer.tag)
+        attach_session_filter(sock, node.sealer.tag)
         for renewed in (False, True):
             if renewed:
                 node.sealer.tag = b"tag2"
@@ -225,7 +225,7 @@ async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(f
 
 async def test_answers_to_a_new_session_are_let_in_before_its_first_datagram_leaves(monkeypatch):
     done = []
-    monkeypatch.setattr("meshd.system.agent.gossip.keep_junk_out", lambda _, tag: done.append(tag))
+    monkeypatch.setattr("meshd.system.agent.gossip.attach_session_filter", lambda _, tag: done.append(tag))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         gossip = Gossip(Sends(), sock, print)
         monkeypatch.setattr(gossip, "send", lambda datagram, _: done.append(datagram))
@@ -272,7 +272,9 @@ async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock
     """A datagram that is too large stays so, and an ICMP error costs nothing but its read."""
     node, handled, filtered, errors = Tells(), [], [], []
     node.due, node.swim.next_probe = 2.0, 0.25
-    monkeypatch.setattr("meshd.system.agent.gossip.keep_junk_out", lambda _, tag: filtered.append(tag))
+    monkeypatch.setattr(
+        "meshd.system.agent.gossip.attach_session_filter", lambda _, tag: filtered.append(tag)
+    )
 
     class Local(socket.socket):
         def getsockopt(self, *_):
@@ -296,7 +298,7 @@ async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock
             await trio.sleep(1)
             nursery.cancel_scope.cancel()
     assert handled == [(0, "start"), (2, "tick"), (3, [1] * 63), (3, [1233])]
-    assert (gossip.received, filtered, wakeups.after(1)) == (64, [b"tag1"], 5.25)
+    assert (gossip.received, filtered, wakeups.aligned_deadline_after(1)) == (64, [b"tag1"], 5.25)
 
 
 async def test_refused_datagrams_are_logged_less_and_less_often(monkeypatch):

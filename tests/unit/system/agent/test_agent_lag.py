@@ -10,10 +10,10 @@ def test_the_worst_is_of_the_window_alone():
     for now, late in [(0.0, 0.5), (10.0, 0.2), (20.0, 0.3), (30.0, 0.1)]:
         lag.note(now, late)
     assert lag.last_s == 0.1
-    assert lag.worst_s(LAG_WINDOW_S) == 0.5
-    assert lag.worst_s(LAG_WINDOW_S + 1) == 0.3
-    assert lag.worst_s(LAG_WINDOW_S + 21) == 0.1
-    assert lag.worst_s(1e9) == 0.0
+    assert lag.max_recent_lag_s(LAG_WINDOW_S) == 0.5
+    assert lag.max_recent_lag_s(LAG_WINDOW_S + 1) == 0.3
+    assert lag.max_recent_lag_s(LAG_WINDOW_S + 21) == 0.1
+    assert lag.max_recent_lag_s(1e9) == 0.0
 
 
 @pytest.mark.parametrize(
@@ -24,4 +24,4 @@ def test_several_measures_expire_or_are_outdone_at_once(lags, now, worst):
     lag = Lag()
     for second, late in enumerate(lags):
         lag.note(second, late)
-    assert lag.worst_s(now) == worst
+    assert lag.max_recent_lag_s(now) == worst

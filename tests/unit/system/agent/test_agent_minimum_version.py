@@ -111,7 +111,7 @@ async def test_host_uses_only_its_own_addresses_until_the_upgrade(site):
             await attach(host, ask("small", cookie))
     with pytest.raises(OldVersion, match=PROBLEM):
         await attach(host, ask("small", 210, ips=("10.9.0.6",)))
-    await space.fetch(host, host.asks, network.id)
+    await space.request_block(host, host.asks, network.id)
     assert host.asked == []
 
     await detach(host.features.endpoints.ctx, first.id)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall.accept_rules import Edit
+from meshd.system.kernel.firewall.accept_rules import AcceptRuleChange
 from meshd.system.kernel.netlink.watch import KernelEvent
 from tests.plan_world import BRIDGE, LAN
 from tests.support.reconciling import FORWARD_CHAIN, Rig
@@ -94,7 +94,7 @@ async def test_another_firewalls_changes_need_no_comparison_and_are_no_fight(rig
     await start(rig, nursery)
     dumps = rig.kernel.dumps
     for kind in ("added", "removed") * FIGHT_REPAIRS_PER_MIN:
-        rig.kernel.openings.edits = [Edit(FORWARD_CHAIN, kind)]
+        rig.kernel.openings.edits = [AcceptRuleChange(FORWARD_CHAIN, kind)]
         rig.event(OTHER_FIREWALL)
         await trio.sleep(1)
         assert rig.forward_chains.pop() == (FORWARD_CHAIN, kind == "added")

@@ -575,7 +575,7 @@ async def test_recording_that_a_link_is_gone_does_not_postpone_the_release(rig, 
     due = trio.current_time() + VANISHED_GRACE_S
     await trio.sleep(5)
     rig.world.endpoints[web] = msgspec.structs.replace(
-        rig.world.endpoints[web], link=readiness.Link.GONE.value
+        rig.world.endpoints[web], link=readiness.InterfaceState.GONE.value
     )
     rig.reconciler.changed(BLUE, web)
     await rig.reconciler.settled()

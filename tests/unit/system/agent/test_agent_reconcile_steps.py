@@ -50,7 +50,7 @@ class TunnelRig(Rig):
             used=lambda: self.used,
             report=reporting(
                 KernelRepaired=self.repairs.append,
-                KernelFight=self.fights.append,
+                ContestedObjectsChanged=self.fights.append,
                 DevicesChanged=lambda _: self.told.append("others"),
                 ExtrasRepaired=self.told.append,
             ),

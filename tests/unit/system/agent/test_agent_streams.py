@@ -14,14 +14,14 @@ from meshd.core.wire.errors import WireError
 from meshd.core.wire.stream import Channel
 from meshd.messages import StreamPing
 from meshd.model import Address, DnsRecord, Item, Kind, Version
-from meshd.system.agent.streams import STREAM_CONNECT_S, Conversation
+from meshd.system.agent.streams import STREAM_CONNECT_S, EncryptedMessageStream
 from tests.support.streams import RING, A, B, streams_at
 
 
 def both_ends():
     near, far = trio.testing.memory_stream_pair()
-    asked = Conversation(near, Channel.responder(A, A, RING, os.urandom))
-    return asked, Conversation(far, Channel.initiator(B, B, RING, os.urandom, A)), far
+    asked = EncryptedMessageStream(near, Channel.responder(A, A, RING, os.urandom))
+    return asked, EncryptedMessageStream(far, Channel.initiator(B, B, RING, os.urandom, A)), far
 
 
 async def nobody(name, body):

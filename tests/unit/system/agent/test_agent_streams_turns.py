@@ -11,13 +11,13 @@ import trio.testing
 
 from meshd.core.node.sync import SyncSession
 from meshd.core.state.store import Store
-from meshd.core.wire.codec import encode_message, join
+from meshd.core.wire.codec import encode_message, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.stream import Channel
 from meshd.messages import Done, News, Query, Reply, StreamPing, StreamPong, SyncOpen, Want
 from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.system.agent import streams
-from meshd.system.agent.streams import FAILURES, Conversation, Streams
+from meshd.system.agent.streams import FAILURES, EncryptedMessageStream, Streams
 from tests.support.streams import RING, A, B
 from tests.unit.steps import raising
 
@@ -73,13 +73,13 @@ class Host(nullcontext):
     async def asked(self, *messages):
         """Open a stream to this host, and return what it says."""
         return await talk(
-            Conversation(self.connect(), Channel.initiator(B, B, RING, os.urandom, A)), messages
+            EncryptedMessageStream(self.connect(), Channel.initiator(B, B, RING, os.urandom, A)), messages
         )
 
     async def dial(self, *_, **__):
         async def peer():
             self.peer_heard = await talk(
-                Conversation(far, Channel.responder(B, B, RING, os.urandom)), self.peer_says
+                EncryptedMessageStream(far, Channel.responder(B, B, RING, os.urandom)), self.peer_says
             )
 
         near, far = trio.testing.memory_stream_pair()
@@ -236,10 +236,10 @@ async def test_the_log_says_why_a_sync_failed(host, monkeypatch):
 
 async def test_a_peer_that_does_not_read_is_given_up_after_30_seconds(nursery, autojump_clock):
     near, far = trio.testing.lockstep_stream_pair()
-    here = Conversation(near, Channel.responder(A, A, RING, os.urandom))
+    here = EncryptedMessageStream(near, Channel.responder(A, A, RING, os.urandom))
     with pytest.raises(WireError):
         _ = here.peer
-    there = Conversation(far, Channel.initiator(B, B, RING, os.urandom, A))
+    there = EncryptedMessageStream(far, Channel.initiator(B, B, RING, os.urandom, A))
 
     async def ask():
         await there.establish()
@@ -295,9 +295,9 @@ async def test_all_messages_that_come_together_are_read(host, together, autojump
         [*map(encode_message, (Want((ITEM.key,)), Done()))],
     )
     for blob in [said] if together else [said[:1], said[1:]]:
-        channel.send(join(blob))
+        channel.send(join_messages(blob))
     channel.finish()
-    assert await talk(Conversation(host.connect(), channel), []) == [News((ITEM,)), "end"]
+    assert await talk(EncryptedMessageStream(host.connect(), channel), []) == [News((ITEM,)), "end"]
 
 
 async def test_an_open_stream_outlasts_a_move(host, autojump_clock):
@@ -305,4 +305,6 @@ async def test_an_open_stream_outlasts_a_move(host, autojump_clock):
     await trio.sleep(1)
     host.streams.rebind(Host(host.nursery))
     await trio.sleep(1)
-    assert await talk(Conversation(stream, Channel.initiator(B, B, RING, os.urandom, A)), [Done()]) == ["end"]
+    assert await talk(
+        EncryptedMessageStream(stream, Channel.initiator(B, B, RING, os.urandom, A)), [Done()]
+    ) == ["end"]

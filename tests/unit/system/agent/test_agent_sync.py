@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from meshd.config import ARRAY_MAX
-from meshd.core.node import Node, Trust
+from meshd.core.node import Node, TrustCredentials
 from meshd.core.state.store import Store
 from meshd.core.wire.keys import Keyring, RingKey
 from meshd.core.wire.stream import Channel
@@ -38,7 +38,7 @@ class End:
         )
         self.node = Node(
             me=self.me, facts=facts, incarnation=number, store=self.store, keyring=RING, entropy=os.urandom,
-            rng=self.rng, now=trio.current_time(), trust=Trust(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
+            rng=self.rng, now=trio.current_time(), trust=TrustCredentials(b"s" * 32, b"c" * 16, bytes), wall_offset_s=0.0,
         )  # fmt: skip
         self.ended, self.sessions = [], []
         self.node.sync_ended = lambda peer, ok, now: self.ended.append(ok)

@@ -13,7 +13,7 @@ from meshd.system.agent.tunnels import Tunnels
 from tests.support.tunnels import HOSTS, MARK, ME, PEER, THIRD, WANT, FakeWireguard, facts
 from tests.unit.steps import raising
 
-MORE = tunnel.wanted(ME, b"a" * 32, 9, MARK, {**HOSTS, THIRD: facts("c", 3)})
+MORE = tunnel.desired_tunnel(ME, b"a" * 32, 9, MARK, {**HOSTS, THIRD: facts("c", 3)})
 
 
 @pytest.fixture
@@ -98,7 +98,7 @@ def test_a_removal_that_is_refused_is_tried_again_and_the_tunnel_may_come_and_go
 def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunnel_that_is_not_wanted(
     tunnels, kernel, monkeypatch
 ):
-    now, calling = 1000.0, tunnel.wanted(ME, b"a" * 32, 9, MARK, HOSTS, {PEER})
+    now, calling = 1000.0, tunnel.desired_tunnel(ME, b"a" * 32, 9, MARK, HOSTS, {PEER})
     monkeypatch.setattr("meshd.system.agent.tunnels.time", SimpleNamespace(monotonic=lambda: now))
     tunnels.ensure(calling, deletions=False)
     ((key, peer),) = calling.peers.items()

@@ -11,10 +11,10 @@ from meshd.api import status as api_status
 from meshd.core.state.attachments import AttachmentIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints import hostaccess, limits, publish, views
-from meshd.features.endpoints.adopt import without_attachment
+from meshd.features.endpoints.adopt import endpoints_without_attachment
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.endpoints.views import LISTED_AT_ONCE
@@ -76,20 +76,20 @@ class CountedCatalog(Counting, NetworkIndex):
     """Networks."""
 
 
-class CountedClaims(Counting, Claims):
+class CountedClaims(Counting, NetworkResourceIndex):
     """What networks have taken."""
 
 
 async def housekeeping(host, network):
-    without_attachment(host)
+    endpoints_without_attachment(host)
     await finish_removals(host)
-    await hostaccess.keep_all(host.features.endpoints.ctx)
+    await hostaccess.reconcile_all_endpoints(host.features.endpoints.ctx)
     limits.neighbours_needed(host)
 
 
 async def attaching(host, network):
     limits.check_ports(host, network.id, "blue", "overlay")
-    with publish.reserved(host, host.features.services.served, (), b"e" * 16):
+    with publish.reserve_ports(host, host.features.services.served, (), b"e" * 16):
         pass
     await on_endpoint_gone(host, network.id)
 
@@ -124,7 +124,7 @@ async def visits(ask, away):
     for number in range(away):
         id_ = number.to_bytes(16, "big")
         host.endpoints[id_] = Endpoint(network.id, AWAY, f"e{number}", 4096 + number, (), bytes(6), "eth0")
-    await hostaccess.keep_all(host.features.endpoints.ctx)
+    await hostaccess.reconcile_all_endpoints(host.features.endpoints.ctx)
     host.endpoints.visited = 0
     await ask(host, network)
     return host.endpoints.visited

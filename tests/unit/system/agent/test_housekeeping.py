@@ -11,7 +11,7 @@ from meshd.config import VANISHED_GRACE_S
 from meshd.core.node.sync_status import ALONE_S
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
-from meshd.features.endpoints.abandoned import Abandoned
+from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.health import DISK, blocked_forwarding_alarm
@@ -82,7 +82,7 @@ async def attached(host):
 async def test_a_device_that_nobody_takes_into_the_container_is_given_time_whoever_had_its_address_before():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
+    found, abandoned = await attached(host), UnfinishedAttachTracker(host.features.endpoints.ctx)
     assert await abandoned.find() == []
     host.world.time += VANISHED_GRACE_S
     for _ in range(2):  # its release may fail
@@ -104,13 +104,13 @@ def test_a_forward_chain_that_takes_no_accepts_is_named_with_what_opens_it():
 
 @pytest.mark.parametrize("used, rest", [(0.0, 5.0), (0.005, 5.0), (0.02, 20.0), (3.0, 30.0)])
 def test_a_round_that_takes_long_is_followed_by_a_longer_rest(used, rest):
-    assert housekeeping.rest_after(used) == rest
+    assert housekeeping.pause_after_round(used) == rest
 
 
 async def test_a_device_that_was_seen_to_be_moved_is_not_asked_for_until_a_runtime_puts_it_back():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
+    found, abandoned = await attached(host), UnfinishedAttachTracker(host.features.endpoints.ctx)
     host.kernel.moved.add(host.attachments[found.id].peer_if)
     for _ in range(2):
         assert await abandoned.find() == []
@@ -129,7 +129,7 @@ async def test_of_several_devices_each_is_followed_by_itself():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     ids = [(await attach(host, AttachRequest("blue", Netns(n, BOOT, f"/ns{n}")))).id for n in range(1, 5)]
-    abandoned = Abandoned(host.features.endpoints.ctx)
+    abandoned = UnfinishedAttachTracker(host.features.endpoints.ctx)
     host.locks.callers.update(dict.fromkeys(ids, 77))
     host.kernel.moved.update(host.attachments[id_].peer_if for id_ in ids[:2])
     await abandoned.find()
@@ -146,7 +146,7 @@ async def test_of_several_devices_each_is_followed_by_itself():
 async def test_the_hosts_own_device_and_one_without_an_endpoint_are_not_asked_for():
     (host,) = World().hosts
     await networks.create_network(host, NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
-    found, abandoned = await attached(host), Abandoned(host.features.endpoints.ctx)
+    found, abandoned = await attached(host), UnfinishedAttachTracker(host.features.endpoints.ctx)
     host.attachments[b"x" * 16] = host.attachments[found.id]
     host.attachments[found.id] = msgspec.structs.replace(host.attachments[found.id], netns_cookie=0)
     host.kernel.links_exist = None
@@ -221,7 +221,7 @@ async def test_a_record_an_event_or_an_alarm_ends_the_quiet(cause):
     host.world.time += 60
     assert host.activity.is_quiet
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(host.activity.while_quiet)
+        nursery.start_soon(host.activity.wait_for_activity)
         await trio.testing.wait_all_tasks_blocked()
         assert nursery.child_tasks
         if cause == "record":

@@ -10,7 +10,7 @@ import trio
 
 from meshd.api.server import open_api
 from meshd.errors import Unavailable
-from meshd.system.http.activation import PassedSockets, passed
+from meshd.system.http.activation import PassedSockets, inherit_systemd_sockets
 from tests.support.world import World
 
 FIRST_FD = 1000  # far above the descriptors that earlier tests in this process have left open
@@ -42,7 +42,7 @@ def give(*sockets: socket.socket) -> None:
 def test_sockets_are_found_by_name_and_the_variables_go(unit):
     give(unit, unit)
     environ = variables("api:cni", 2)
-    with passed(environ, FIRST_FD) as found:
+    with inherit_systemd_sockets(environ, FIRST_FD) as found:
         (api,) = found.take("api")
         assert (api.getsockname(), api.getblocking(), os.get_inheritable(api.fileno())) == (
             unit.getsockname(),
@@ -60,7 +60,7 @@ def test_sockets_are_found_by_name_and_the_variables_go(unit):
 )
 def test_what_is_not_passed_to_this_process_is_not_touched(environ, unit):
     give(unit)
-    with passed(dict(environ), FIRST_FD) as found:
+    with inherit_systemd_sockets(dict(environ), FIRST_FD) as found:
         assert found.take("api") == []
     os.close(FIRST_FD)  # still open
 
@@ -76,7 +76,10 @@ def test_what_is_not_passed_to_this_process_is_not_touched(environ, unit):
 def test_a_socket_that_cannot_be_served_is_refused_by_name(family, kind, why):
     with socket.socket(family, kind) as sock:
         give(sock)
-        with pytest.raises(Unavailable, match=f"'api'.*{why}"), passed(variables("api", 1), FIRST_FD):
+        with (
+            pytest.raises(Unavailable, match=f"'api'.*{why}"),
+            inherit_systemd_sockets(variables("api", 1), FIRST_FD),
+        ):
             raise AssertionError("unreachable")
     with pytest.raises(OSError, match="Bad file"):
         os.fstat(FIRST_FD)
@@ -88,7 +91,7 @@ async def test_a_client_that_comes_while_the_daemon_restarts_is_answered_by_the_
 
     async def daemon(during):
         give(unit)
-        with passed(variables("api", 1), FIRST_FD) as found:
+        with inherit_systemd_sockets(variables("api", 1), FIRST_FD) as found:
             api = await open_api(host.api.served, tmp_path, found.take("api"))
             async with trio.open_nursery() as nursery:
                 await nursery.start(api.serve)
@@ -115,7 +118,7 @@ def test_the_name_server_takes_udp_and_tcp_and_what_nobody_takes_is_closed(unit)
         socket.create_server(("127.0.0.1", 0)) as tcp,
     ):
         give(udp, tcp, unit)
-    with passed(variables("dns:dns", 3), FIRST_FD) as found:
+    with inherit_systemd_sockets(variables("dns:dns", 3), FIRST_FD) as found:
         first, second = found.take("dns")
         with first, second:
             assert (first.type, second.type) == (socket.SOCK_DGRAM, socket.SOCK_STREAM)
@@ -127,14 +130,14 @@ def test_the_name_server_takes_udp_and_tcp_and_what_nobody_takes_is_closed(unit)
 def test_a_socket_without_a_name_is_unknown_and_a_count_that_is_none_passes_nothing(unit):
     give(unit)
     for count, names in (("x", []), (1, ["unknown"])):
-        with passed(variables("", count), FIRST_FD) as found:
+        with inherit_systemd_sockets(variables("", count), FIRST_FD) as found:
             assert found.close() == names
 
 
 def test_a_unix_socket_for_names_and_a_closed_descriptor_are_refused(unit):
     give(unit)
     for why in ("not a UDP or TCP socket", "Bad file descriptor"):
-        with pytest.raises(Unavailable, match=why), passed(variables("dns", 1), FIRST_FD):
+        with pytest.raises(Unavailable, match=why), inherit_systemd_sockets(variables("dns", 1), FIRST_FD):
             raise AssertionError("unreachable")
 
 

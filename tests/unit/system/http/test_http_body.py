@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadRequest
-from meshd.system.http.body import JSON_DEPTH, convert, decode, depth
+from meshd.system.http.body import JSON_DEPTH, convert, decode, json_nesting_depth
 
 
 class Inner(msgspec.Struct, forbid_unknown_fields=True):
@@ -39,7 +39,7 @@ json_values = st.recursive(
 
 @given(json_values, st.booleans())
 def test_depth_of_text_is_depth_of_the_value(value, ascii_only):
-    assert depth(json.dumps(value, ensure_ascii=ascii_only).encode(), 1000) == nesting(value)
+    assert json_nesting_depth(json.dumps(value, ensure_ascii=ascii_only).encode(), 1000) == nesting(value)
 
 
 @pytest.mark.parametrize(
@@ -134,9 +134,9 @@ def test_a_wrong_part_of_a_request_is_named_by_its_place(where, field):
 
 
 def test_counting_stops_at_the_first_depth_that_is_too_much():
-    assert depth(b"[" * 100, 16) == 17
-    assert depth(b"[" + b"{}," * 100 + b"[]]", 16) == 2
-    assert (depth(b"[[[],[[]]]]", 16), depth(b"[][]", 16)) == (4, 1)
+    assert json_nesting_depth(b"[" * 100, 16) == 17
+    assert json_nesting_depth(b"[" + b"{}," * 100 + b"[]]", 16) == 2
+    assert (json_nesting_depth(b"[[[],[[]]]]", 16), json_nesting_depth(b"[][]", 16)) == (4, 1)
 
 
 def test_a_part_that_is_wrong_as_a_whole_is_named_too():

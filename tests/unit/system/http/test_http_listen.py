@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from meshd.errors import Conflict, Unavailable
-from meshd.system.http.credentials import Access, Peer, credentials
+from meshd.system.http.credentials import AccessPolicy, Peer, credentials
 from meshd.system.http.listen import listen, open_listeners, remove
 
 
@@ -97,7 +97,7 @@ def test_a_peer_whose_groups_are_not_told_is_in_its_primary_group_alone():
     ("gid", "groups", "reads"), [(9, (), True), (1, (1, 9, 2), True), (1, (1, 2), False)]
 )
 def test_a_reader_is_one_by_any_of_its_groups(gid, groups, reads):
-    peer, access = Peer(7, gid, 1, groups), Access(1, 9)
+    peer, access = Peer(7, gid, 1, groups), AccessPolicy(1, 9)
     assert (access.may_read(peer), access.may_change(peer)) == (reads, False)
 
 

@@ -267,7 +267,7 @@ async def test_a_thousand_connections_are_bounded_and_root_still_gets_in(tmp_pat
 
 
 async def test_docker_is_told_of_a_busy_daemon_in_its_own_words(tmp_path, autojump_clock):
-    async with serving(tmp_path, refuse=plugin.refuse, connections=1) as site:
+    async with serving(tmp_path, refuse=plugin.response_for_error, connections=1) as site:
         async with await site.connect():
             await trio.testing.wait_all_tasks_blocked()
             [(_, headers, body)] = parse(await site.say(LAST % b"Plugin.Activate"))

@@ -33,7 +33,7 @@ def fields(datagram: bytes) -> dict[str, str]:
 
 
 def test_an_entry_has_the_values_as_fields_and_in_its_line() -> None:
-    made = journald.entry(
+    made = journald.entry_from_event(
         {"event": "audit", "level": "warning", "timestamp": "t", "verb": "attach", "error": "", "what-now": "a b"}
     )  # fmt: skip
     assert made.line == "audit verb=attach what-now='a b'"
@@ -44,7 +44,7 @@ def test_an_entry_has_the_values_as_fields_and_in_its_line() -> None:
 
 
 def test_a_value_of_many_lines_stays_one_value() -> None:
-    made = journald.entry({"event": "e", "exception": "one\nPRIORITY=0\n", "level": "error"})
+    made = journald.entry_from_event({"event": "e", "exception": "one\nPRIORITY=0\n", "level": "error"})
     assert fields(made)["MESHD_EXCEPTION"] == "one\nPRIORITY=0\n"
     assert fields(made)["PRIORITY"] == "3"
 
@@ -65,7 +65,7 @@ def test_what_fails_again_and_again_is_told_once_and_then_seldom(monkeypatch: py
 
     def said(error: str, **more: bool) -> bool:
         try:
-            return output.hold_back(output, "warning", {"event": "e", "error": error, **more}) == {
+            return output.rate_limit_line(output, "warning", {"event": "e", "error": error, **more}) == {
                 "event": "e",
                 "error": error,
             }

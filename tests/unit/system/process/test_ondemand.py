@@ -11,9 +11,9 @@ import trio
 import trio.testing
 
 import meshd
-from meshd.api.dispatch import resource_of
+from meshd.api.dispatch import resource_path_prefix
 from meshd.assembly import FEATURES
-from meshd.system.process.ondemand import Deferred, on_demand
+from meshd.system.process.ondemand import DeferredHandlers, on_demand
 from tests.support.world import World
 
 SLOW_MODULE = """
@@ -77,14 +77,16 @@ def test_no_async_function_imports_on_the_event_loop():
 
 
 async def test_deferred_routes_are_listed_under_exactly_their_resources():
-    deferred = [each for feature in FEATURES for each in feature.routes if isinstance(each, Deferred)]
+    deferred = [each for feature in FEATURES for each in feature.routes if isinstance(each, DeferredHandlers)]
     assert deferred
     for each in deferred:
-        assert {resource_of(route.path) for route in await each.load()} == {*each.names}
+        assert {resource_path_prefix(route.path) for route in await each.load()} == {*each.names}
 
 
 async def test_deferred_queries_are_listed_under_exactly_their_names():
-    deferred = {each for each in World().hosts[0].hooks.queries.values() if isinstance(each, Deferred)}
+    deferred = {
+        each for each in World().hosts[0].hooks.queries.values() if isinstance(each, DeferredHandlers)
+    }
     assert deferred
     for each in deferred:
         assert {handler.query.name for handler in await each.load()} == {*each.names}

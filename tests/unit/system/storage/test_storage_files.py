@@ -110,9 +110,9 @@ def test_an_operators_file_may_have_256_kib(tmp_path):
 
 def test_the_operators_keyring_seeds_the_live_one_once(tmp_path):
     (tmp_path / "etc").write_text(KEY)
-    seeded = startup.load_ring(tmp_path / "etc", tmp_path)
+    seeded = startup.load_keyring(tmp_path / "etc", tmp_path)
     (tmp_path / "etc").unlink()
-    assert startup.load_ring(tmp_path / "etc", tmp_path) == seeded
+    assert startup.load_keyring(tmp_path / "etc", tmp_path) == seeded
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\xfe\0", b"hello", b"0a0b:AAAA"])
@@ -120,7 +120,7 @@ def test_a_damaged_live_keyring_is_left_as_it_is(tmp_path, content):
     (tmp_path / "etc").write_text(KEY)
     (tmp_path / "keyring").write_bytes(content)
     with pytest.raises(StateError, match=r"keyring: .*; nothing was changed"):
-        startup.load_ring(tmp_path / "etc", tmp_path)
+        startup.load_keyring(tmp_path / "etc", tmp_path)
     assert (tmp_path / "keyring").read_bytes() == content
 
 

@@ -4,7 +4,7 @@ import copy
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.kernelcache import KernelCache
-from meshd.core.plan.desired import desired, desired_parts
+from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import (
     blue_on_two_hosts,
@@ -43,14 +43,14 @@ class Bench:
 
 def inspect(bench):
     view = bench.world.view()
-    return bench.cache.inspect(view, desired_parts(view), bench.kernel.dump(""))
+    return bench.cache.inspect(view, desired_state_by_network(view), bench.kernel.dump(""))
 
 
 def running():
     bench = Bench(blue_on_two_hosts())
     bench.plug("web")
     bench.compare()
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     return bench
 
 
@@ -59,5 +59,5 @@ def counts(bench):
 
 
 def assert_settled(bench):
-    assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
+    assert bench.cache.have == bench.kernel.state == desired_kernel_state(bench.world.view())
     assert (counts(bench), bench.cache.deletions_withheld) == ((0, 0), False)

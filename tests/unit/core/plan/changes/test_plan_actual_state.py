@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops
 from meshd.core.plan.changes.rowevents import EntryEvent, recreate_ops
-from meshd.core.plan.desired import desired, desired_parts
+from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import (
     Addr,
@@ -71,7 +71,7 @@ def attach_to_lan(bench, name, ip):
     bench.world.attachments[id_] = Attachment(
         "boot", 7, "/ns", "eth0", device, device, parent="eth0", parent_index=2
     )
-    bench.kernel.state.links[device] = desired(bench.world.view()).links[device]
+    bench.kernel.state.links[device] = desired_kernel_state(bench.world.view()).links[device]
     changed(bench, name, "nobody", network=RED)
     return device
 
@@ -193,7 +193,11 @@ def test_full_reconcile_caches_the_entries_found_in_the_kernel(harm):
 def test_discarded_entry_tables_are_cleared_before_being_freed():
     bench = running()
     view = bench.world.view()
-    found, dump, parts = desired(view), Dump(desired(view)), desired_parts(view)
+    found, dump, parts = (
+        desired_kernel_state(view),
+        Dump(desired_kernel_state(view)),
+        desired_state_by_network(view),
+    )
     dump.ours.neigh[STRAY] = MAC
     tables = [bench.cache.have.fdb, found.fdb, dump.ours.neigh, parts[BLUE].kernel.fdb]
     bench.cache.compare(view, found, 0.0, deletions=True)
@@ -220,7 +224,7 @@ def test_detach_deletes_its_veth_but_not_a_later_device_of_the_same_name():
     attach(bench)
     bench.world.release("web")
     changed(bench, "web", deletions=False)
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     bench.compare(deletions=False)
     assert_settled(bench)
     bench.plug("web")
@@ -232,7 +236,7 @@ def test_disabled_deletions_keep_an_old_gateway_address_but_not_an_old_local_mac
     bench.world.endpoints[id_of("web")] = replace(bench.world.endpoints[id_of("web")], mac=b"\2" * 6)
     bench.world.networks[BLUE] = replace(OVERLAY, subnets=(Subnet("10.1.0.0/20", "10.1.0.254"),))
     bench.change(BLUE, deletions=False)
-    want = desired(bench.world.view())
+    want = desired_kernel_state(bench.world.view())
     want.addrs[Addr(BR, ip4("10.1.0.1"), 20)] = None
     assert bench.kernel.state == want
 
@@ -292,7 +296,7 @@ def test_only_a_recorded_endpoints_deleted_veth_counts_as_vanished():
     assert (bench.cache.local.vanished, counts(bench)[0]) == ({id_of("web"): 5.0}, 1)
     bench.world.release("web")
     changed(bench, "web")
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_endpoint_that_lost_its_parent_interface_is_orphaned_until_reattached():
@@ -320,7 +324,7 @@ def test_host_access_routes_follow_lan_endpoints_even_with_deletions_disabled():
         bench.world.endpoints[id_of("self")], ips=(ip4("10.9.0.8"),)
     )
     changed(bench, "one", "self", network=RED, deletions=False)
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 @pytest.mark.parametrize("host", [False, True])
@@ -355,7 +359,7 @@ def test_endpoint_update_waits_for_missing_network_or_host_records(records, key)
     assert counts(bench)[0] == 1
     getattr(bench.world, records)[key] = record
     changed(bench, "new")
-    assert (bench.kernel.state, counts(bench)) == (desired(bench.world.view()), (0, 0))
+    assert (bench.kernel.state, counts(bench)) == (desired_kernel_state(bench.world.view()), (0, 0))
 
 
 @pytest.mark.parametrize(("name", "network"), [("db", RED), ("web", BLUE)])
@@ -374,7 +378,7 @@ def test_detaching_the_last_local_endpoint_removes_the_network_devices():
     for name in ("self", "web", "second"):
         bench.world.release(name)
         changed(bench, name)
-        assert bench.kernel.state.addrs == desired(bench.world.view()).addrs
+        assert bench.kernel.state.addrs == desired_kernel_state(bench.world.view()).addrs
         row = FdbKey(names.veth(id_of(name)), names.endpoint_mac(id_of(name)), "master")
         assert bench.cache.handle_entry_events({row: EntryEvent(gone=True)}, 0.0) == ([], True), (
             "it is not wanted any more"

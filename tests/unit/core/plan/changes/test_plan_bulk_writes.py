@@ -25,7 +25,7 @@ def bench(monkeypatch):
 
 
 def kinds_of_rows(todo):
-    return {type(op) for op in todo} & {ops.PutRows, ops.PutFdb, ops.PutNeigh}
+    return {type(op) for op in todo} & {ops.PutFdbNeighBatch, ops.PutFdb, ops.PutNeigh}
 
 
 def test_bulk_write_comes_last_and_orders_fdb_before_neighbour_entries(bench):
@@ -53,7 +53,7 @@ def test_full_reconcile_writes_entries_individually(bench):
 def test_only_the_refused_entry_of_a_bulk_write_counts_as_missing(bench):
     row = ops.PutFdb(FdbKey(VXLAN, names.endpoint_mac(id_of("db")), "master"), FdbTarget())
     bench.kernel.refuse[row] = refused(errno.ENOMEM)
-    assert kinds_of_rows(bench.change(BLUE)) == {ops.PutRows}
+    assert kinds_of_rows(bench.change(BLUE)) == {ops.PutFdbNeighBatch}
     assert ([*bench.cache.failed], counts(bench), bench.cache.have) == ([row], (1, 0), bench.kernel.state)
 
 

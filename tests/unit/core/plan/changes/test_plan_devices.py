@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan.changes.devices import describe_differences, differing_fields, why_recreate
-from meshd.core.plan.objects import Link, Port, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
 from tests.plan_world import ip4
 
 PLAIN = Link("mo1", "bridge", "a", 1450)
@@ -26,7 +26,7 @@ TUNNEL = Vxlan(5, ip4("192.0.2.1"), 4789)
         ("parent", "eth0", "eth1", "parent is eth1, should be eth0", True),
         ("parent", None, "eth1", "parent is eth1, should be none", False),
         ("mode", None, "vepa", "mode is vepa, should be none", False),
-        ("port", Port(locked=True), Port(flood=True), "flood is on, should be off; locked is off, should be on", False),
+        ("port", BridgePortFlags(locked=True), BridgePortFlags(flood=True), "flood is on, should be off; locked is off, should be on", False),
         ("vxlan", TUNNEL, None, "vxlan is none, should be set", False),
         ("vxlan", None, TUNNEL, "vxlan is set, should be none", False),
         ("vxlan", TUNNEL, replace(TUNNEL, vni=6), "vni is 6, should be 5", True),
@@ -41,7 +41,7 @@ def test_differing_device_attribute_is_reported_with_both_values(field, wanted, 
 
 
 def test_unspecified_optional_device_attributes_are_not_compared():
-    have = replace(PLAIN, mac=MAC, port=Port(), narrow=True)
+    have = replace(PLAIN, mac=MAC, port=BridgePortFlags(), narrow=True)
     assert describe_differences(replace(PLAIN, mtu=0), have) == ""
 
 

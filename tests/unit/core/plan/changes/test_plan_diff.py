@@ -11,11 +11,12 @@ from meshd.core.plan import names
 from meshd.core.plan.changes import ops
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.findings import findings
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.elements import element
 from meshd.core.plan.objects import (
     BROADCAST,
     Addr,
+    BridgePortFlags,
     Dump,
     FdbKey,
     FdbTarget,
@@ -23,7 +24,6 @@ from meshd.core.plan.objects import (
     Kernel,
     Link,
     NeighKey,
-    Port,
     Route,
     Vxlan,
 )
@@ -35,7 +35,7 @@ VETH = "mh" + id_of("web").hex()[:8]
 
 
 def wanted():
-    return desired(blue_on_two_hosts().view())
+    return desired_kernel_state(blue_on_two_hosts().view())
 
 
 def plugged(kernel=None):
@@ -93,7 +93,7 @@ def test_bridge_is_created_first_and_container_devices_are_skipped():
 def test_remote_endpoints_neighbour_entry_is_deleted_before_its_fdb_entries():
     full, left = wanted(), blue_on_two_hosts()
     left.release("db")
-    todo = diff(desired(left.view()), full, deletions=True)
+    todo = diff(desired_kernel_state(left.view()), full, deletions=True)
     assert kinds(todo) == ["DelNeigh", "DelFdb", "DelFdb"]
     assert [op.key.where for op in todo[1:3]] == ["master", "self"]
 
@@ -102,7 +102,7 @@ def test_kernel_additions_precede_deletions():
     other = blue_on_two_hosts()
     other.release("db")
     other.endpoint("cache", next(iter(other.networks)), bytes([0xC3]) * 16, "10.1.0.130")
-    done = kinds(diff(desired(other.view()), wanted(), deletions=True))
+    done = kinds(diff(desired_kernel_state(other.view()), wanted(), deletions=True))
     assert max(i for i, name in enumerate(done) if name.startswith("Put")) < min(
         i for i, name in enumerate(done) if name.startswith("Del")
     )
@@ -120,7 +120,7 @@ def test_entries_of_a_deleted_device_are_not_deleted_individually():
 def test_firewall_elements_are_added_before_a_port_and_deleted_after_it():
     before, world = wanted(), blue_on_two_hosts()
     new = names.veth(world.endpoint("new", BLUE, A, "10.1.0.3"))
-    after = desired(world.view())
+    after = desired_kernel_state(world.view())
     fake = plugged(copy.deepcopy(before))
     fake.plug(new)
     coming = diff(after, fake.state, deletions=True)
@@ -210,7 +210,7 @@ def spoiled(name, **fields):
         (BRIDGE, {"mtu": 1500}),
         (BRIDGE, {"alias": ""}),
         (BRIDGE, {"up": False}),
-        (VXLAN, {"port": Port()}),
+        (VXLAN, {"port": BridgePortFlags()}),
         (VXLAN, {"port": None}),
         (VETH, {"mtu": 9000}),
     ],
@@ -379,11 +379,11 @@ def kernels(draw, right=False):
             mtu,
             mac=mac,
             master=draw(masters),
-            port=Port(neigh_suppress=draw(st.booleans())),
+            port=BridgePortFlags(neigh_suppress=draw(st.booleans())),
             vxlan=Vxlan(vni, IPS[0], 4789),
         )
         if draw(st.booleans()):
-            kernel.links[veth] = Link(veth, "veth", net, mtu, master=draw(masters), port=Port())
+            kernel.links[veth] = Link(veth, "veth", net, mtu, master=draw(masters), port=BridgePortFlags())
         if draw(st.booleans()):
             shim, parents = f"ms{net}", st.just("eth0") if right else st.sampled_from(["eth0", "eth1"])
             kernel.links[shim] = Link(shim, "macvlan", net, mtu, parent=draw(parents), mode="bridge")

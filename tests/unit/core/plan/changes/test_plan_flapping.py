@@ -14,12 +14,12 @@ from meshd.core.plan.changes.flapping import (
     FIGHT_WINDOW_S,
     FlapDetector,
 )
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import NeighKey
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import blue_on_two_hosts, ip4
 
-WHOLE = desired(blue_on_two_hosts().view())
+WHOLE = desired_kernel_state(blue_on_two_hosts().view())
 ROW = NeighKey("mo11111111", ip4("10.1.0.66"))
 PUT = ops.PutNeigh(ROW, WHOLE.neigh[ROW])
 NAMED = ("neigh", "10.1.0.66 dev mo11111111")
@@ -58,14 +58,14 @@ def test_only_the_flapping_objects_repair_is_postponed():
     now = FIGHT_REPAIRS_PER_MIN - 1.0
     other = ops.PutNeigh(NeighKey("mo11111111", ip4("10.1.0.67")), bytes(6))
     for op in (PUT, ops.DelNeigh(ROW)):
-        assert fights.postponed([op, other], WHOLE, now + 10) == {op: FIGHT_BACKOFF_S - 10}
-    assert fights.postponed([PUT, other], WHOLE, now + FIGHT_BACKOFF_S) == {}
+        assert fights.postponed_ops([op, other], WHOLE, now + 10) == {op: FIGHT_BACKOFF_S - 10}
+    assert fights.postponed_ops([PUT, other], WHOLE, now + FIGHT_BACKOFF_S) == {}
 
 
 def test_flapping_backoff_doubles_up_to_fifteen_minutes():
     fights, now, waits = fought(FIGHT_REPAIRS_PER_MIN), FIGHT_REPAIRS_PER_MIN - 1.0, []
     for _ in range(1100):
-        waits.append(fights.postponed([PUT], WHOLE, now)[PUT])
+        waits.append(fights.postponed_ops([PUT], WHOLE, now)[PUT])
         now += waits[-1]
         fights.note([PUT], WHOLE, now)  # it was written and undone at once
     assert waits == [60, 120, 240, 480] + [900] * 1096
@@ -92,7 +92,7 @@ def test_entries_lost_with_their_device_do_not_count_as_flapping(lost, counted):
     found, todo = without(*lost)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
     assert fights.contested.keys() == counted
-    held = fights.postponed(todo, found, FIGHT_REPAIRS_PER_MIN)
+    held = fights.postponed_ops(todo, found, FIGHT_REPAIRS_PER_MIN)
     assert {op.link.name for op in held if isinstance(op, ops.PutLink)} >= set(lost)
     assert held.keys() >= {op for op in todo if op.device in lost}
 
@@ -121,7 +121,7 @@ def test_repeatedly_flushed_firewall_is_reported_but_always_restored():
     times = 20 * FIGHT_REPAIRS_PER_MIN
     fights = fought(times, todo=todo, found=flushed)
     assert [*fights.contested] == [kinds.FIREWALL]
-    assert fights.postponed(todo, flushed, times) == {}
+    assert fights.postponed_ops(todo, flushed, times) == {}
     fights.note([], flushed, times + FIGHT_WINDOW_S)
     assert fights.contested == {}, "a minute after the last time"
 
@@ -135,7 +135,7 @@ def test_flapping_nftables_set_elements_are_always_repaired():
     assert {*todo} == {ops.PutElement(lost, b""), ops.DelElement(foreign)}
     fights = fought(20 * FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)
     assert fights.contested.keys() == {op.named for op in todo}
-    assert fights.postponed(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
+    assert fights.postponed_ops(todo, found, 20.0 * FIGHT_REPAIRS_PER_MIN) == {}
 
 
 def test_set_elements_flap_independently_of_their_device():
@@ -150,7 +150,7 @@ def test_set_elements_flap_independently_of_their_device():
     only_device = FlapDetector()
     for n in range(FIGHT_REPAIRS_PER_MIN):
         only_device.note([op for op in todo if isinstance(op, ops.PutLink)], found, n)
-    held = only_device.postponed(todo, found, FIGHT_REPAIRS_PER_MIN)
+    held = only_device.postponed_ops(todo, found, FIGHT_REPAIRS_PER_MIN)
     assert held
     assert ops.PutElement(lost, b"") not in held
 
@@ -180,13 +180,13 @@ BRIDGE, VXLAN = WHOLE.links["mo11111111"], WHOLE.links["mv11111111"]
     ],
 )
 def test_port_does_not_count_as_flapping_if_it_only_lost_its_bridge(todo, counted):
-    assert [*fought(5, todo=todo).postponed(todo, WHOLE, 5.0)] == todo[:counted]
+    assert [*fought(5, todo=todo).postponed_ops(todo, WHOLE, 5.0)] == todo[:counted]
 
 
 def test_port_of_a_flapping_bridge_still_gets_its_self_fdb_entries():
     found, todo = without(BRIDGE.name)
     (row,) = (ops.PutFdb(key, target) for key, target in WHOLE.fdb.items() if key.where == "self")
-    held = fought(5, todo=todo, found=found).postponed([*todo, row], found, 5.0)
+    held = fought(5, todo=todo, found=found).postponed_ops([*todo, row], found, 5.0)
     assert (ops.PutLink(VXLAN) in held, row in held) == (True, False)
 
 
@@ -196,4 +196,4 @@ def test_each_flapping_bridge_postpones_the_repair_of_its_ports():
     fights = fought(5, todo=bridges + ports)
     fights.note([], WHOLE, 5.0)
     assert [*fights.contested] == [op.named for op in bridges]
-    assert [*fights.postponed(bridges + ports, WHOLE, 5.0)] == bridges + ports
+    assert [*fights.postponed_ops(bridges + ports, WHOLE, 5.0)] == bridges + ports

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshd.core.plan import elements, names
 from meshd.core.plan.changes import ops
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey, Route
 from meshd.model import HOST_NETNS, Attachment, Network, Subnet
 from tests.fake_kernel import FakeKernel, refused
@@ -57,7 +57,7 @@ def test_remote_endpoint_change_touches_only_its_fdb_and_neighbour_entries():
         ops.PutFdb,
         ops.PutNeigh,
     ]
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     bench.world.release("cache")
     todo = bench.change(endpoints={BLUE: {id_}})
     assert [type(op) for op in todo] == [
@@ -65,7 +65,7 @@ def test_remote_endpoint_change_touches_only_its_fdb_and_neighbour_entries():
         ops.DelFdb,
         ops.DelFdb,
     ]
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_long_failed_hosts_entries_are_deleted_when_allowed_and_restored_on_return():
@@ -76,7 +76,7 @@ def test_long_failed_hosts_entries_are_deleted_when_allowed_and_restored_on_retu
     assert bench.kernel.state == whole
     assert bench.cache.deletions_withheld
     assert bench.compare() == []  # no repair: it was still owed
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     assert not bench.kernel.state.neigh
     assert bench.cache.counts() == {"missing": 0, "stale": 0}
     bench.change(endpoints={BLUE: {id_of("db")}})  # its record is told anew meanwhile
@@ -93,7 +93,7 @@ def test_renamed_device_is_renamed_back_and_keeps_its_entries(device):
     (finding,) = inspect(bench)["missing"]
     assert (finding.what, finding.why) == (f"dev {device}", "is named mine0")
     assert bench.compare() == [ops.RenameLink("mine0", device)]
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     assert bench.cache.have == bench.kernel.state
     assert bench.cache.local.vanished == {}
 
@@ -131,7 +131,7 @@ def test_two_renamed_devices_both_regain_their_names():
     bench.kernel.rename("mo11111111", "mine0")
     bench.kernel.rename("mv11111111", "mine1")
     bench.compare()
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
@@ -140,7 +140,7 @@ def test_lan_network_needs_only_the_devices_of_local_endpoints(driver):
     bench.world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     id_ = bench.world.endpoint("job", RED, A, "10.9.0.2")
     name = bench.world.attachments[id_].host_if
-    bench.kernel.state.links[name] = desired(bench.world.view()).links[name]
+    bench.kernel.state.links[name] = desired_kernel_state(bench.world.view()).links[name]
     assert bench.change(RED, endpoints={RED: {id_}}) == [], (
         "attach made the device; nothing else is to be done"
     )
@@ -156,12 +156,12 @@ def test_renamed_macvlan_device_is_renamed_back_not_treated_as_vanished():
     id_ = bench.world.endpoint("job", RED, A, "10.9.0.2")
     name = names.container_device(id_)
     bench.world.attachments[id_] = Attachment("boot", 7, "/ns", "eth0", name, name)
-    bench.kernel.state.links[name] = desired(bench.world.view()).links[name]
+    bench.kernel.state.links[name] = desired_kernel_state(bench.world.view()).links[name]
     bench.compare()
     bench.kernel.rename(name, "mine0")
     assert bench.compare() == [ops.RenameLink("mine0", name)]
     assert bench.cache.local.vanished == {}
-    assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
+    assert bench.cache.have == bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_remote_endpoint_of_a_locally_unused_network_needs_no_kernel_change():
@@ -189,7 +189,7 @@ def test_network_devices_exist_from_the_first_local_endpoint_to_the_last():
     id_ = bench.world.endpoint("web", BLUE, A, "10.1.0.2")
     bench.plug("web")
     bench.change(endpoints={BLUE: {id_}}, deletions=False)
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     bench.world.release("web")
     bench.change(endpoints={BLUE: {id_}}, deletions=False)
     assert not bench.kernel.state.links
@@ -209,7 +209,7 @@ def test_removed_remote_endpoints_entries_stay_until_deletions_are_enabled():
     assert bench.kernel.state == before
     assert bench.cache.counts()["stale"] == 3
     bench.compare(deletions=True)
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     assert not bench.cache.deletions_withheld
 
 
@@ -263,7 +263,7 @@ def test_external_damage_counts_as_a_repair_but_a_missed_update_does_not():
     del bench.kernel.state.neigh[gone]
     bench.world.endpoint("cache", BLUE, C, "10.1.0.130")  # its ``changed`` got lost
     assert bench.compare() == [ops.PutNeigh(gone, names.endpoint_mac(id_of("db")))]
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_unexpected_neighbour_entry_with_our_mark_is_deleted():
@@ -289,7 +289,7 @@ def test_refused_operation_is_reported_and_retried_only_by_a_full_reconcile():
     bench.kernel.refuse = {}
     assert bench.compare() == []
     assert bench.cache.failed == {}
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_vanished_veth_is_timestamped_until_it_is_recreated():
@@ -302,7 +302,7 @@ def test_vanished_veth_is_timestamped_until_it_is_recreated():
     bench.plug("web")
     bench.change(endpoints={BLUE: {id_of("web")}})  # attach says: the link is made anew
     assert bench.cache.local.vanished == {}
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_missing_veth_fails_once_and_is_configured_when_it_appears():
@@ -313,7 +313,7 @@ def test_missing_veth_fails_once_and_is_configured_when_it_appears():
     assert bench.change(BLUE) == []
     bench.plug("new")
     bench.change(endpoints={BLUE: {id_}})
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     assert bench.cache.failed == {}
 
 
@@ -325,13 +325,13 @@ def test_removing_an_endpoint_clears_its_failed_operations():
     bench.world.release("new")
     bench.change(endpoints={BLUE: {id_}})
     assert bench.cache.counts() == {"missing": 0, "stale": 0}
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_attach_retries_the_failed_operations_of_its_network():
     bench = Bench(blue_on_two_hosts())
     bench.plug("web")
-    vxlan = desired(bench.world.view()).links["mv11111111"]
+    vxlan = desired_kernel_state(bench.world.view()).links["mv11111111"]
     bench.kernel.refuse = {ops.PutLink(vxlan): refused(98)}
     bench.compare()
     assert ops.PutLink(vxlan) in bench.cache.failed
@@ -341,7 +341,7 @@ def test_attach_retries_the_failed_operations_of_its_network():
     bench.plug("second")
     bench.change(endpoints={BLUE: {id_}})
     assert bench.cache.failed == {}
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_endpoint_on_an_unknown_host_is_reported_as_missing():
@@ -358,11 +358,11 @@ def test_remaining_endpoint_gets_the_entries_when_an_address_conflict_ends(goes)
     bench = running()
     rival = bench.world.endpoint("rival", BLUE, C, "10.1.0.66")
     bench.change(endpoints={BLUE: {rival}})
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     names_ = sorted(["db", "rival"], key=id_of)
     bench.world.release(names_[goes])
     bench.change(endpoints={BLUE: {id_of(names_[goes])}})
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     left = names.endpoint_mac(id_of(names_[1 - goes]))
     assert bench.kernel.state.neigh == {NeighKey("mo11111111", ip4("10.1.0.66")): left}
 
@@ -392,7 +392,7 @@ def test_host_access_veth_pair_is_created_and_deleted_with_its_endpoint():
     world.attachments[own] = Attachment("boot", HOST_NETNS, "", far, names.veth(own), far)
     bench.change(endpoints={BLUE: {own}})
     state = bench.kernel.state
-    assert state == desired(world.view())
+    assert state == desired_kernel_state(world.view())
     assert {addr for addr in state.addrs if addr.dev == far} == {Addr(far, ip4("10.1.0.9"), 20)}
     assert {addr for addr in state.addrs if addr.dev != far} == {
         Addr(names.bridge(BLUE), ip4("10.1.0.1"), 32)
@@ -409,23 +409,23 @@ def test_host_access_veth_pair_is_created_and_deleted_with_its_endpoint():
     state.fdb = {key: target for key, target in state.fdb.items() if key.dev != names.veth(own)}
     assert bench.compare()
     assert bench.cache.local.vanished == {}
-    assert state == desired(world.view())
+    assert state == desired_kernel_state(world.view())
     world.release("self")
     bench.change(endpoints={BLUE: {own}}, deletions=False)
     assert not {far, names.veth(own)} & state.links.keys()
     world.release("web")
     bench.change(BLUE, deletions=True)
-    assert state == desired(world.view())
+    assert state == desired_kernel_state(world.view())
 
 
 def test_loopback_port_enables_route_localnet_on_bridge_and_host_access_device():
     world = blue_on_two_hosts()
     web = id_of("web")
     world.endpoints[web] = msgspec.structs.replace(world.endpoints[web], published=("127.0.0.1:8080:80/tcp",))
-    assert desired(world.view()).links[names.bridge(BLUE)].localnet
+    assert desired_kernel_state(world.view()).links[names.bridge(BLUE)].localnet
     own, far = world.endpoint("self", BLUE, A, "10.1.0.9"), names.host(BLUE)
     world.attachments[own] = Attachment("boot", HOST_NETNS, "", far, names.veth(own), far)
-    links = desired(world.view()).links
+    links = desired_kernel_state(world.view()).links
     assert {name for name, link in links.items() if link.localnet} == {far, names.bridge(BLUE)}
 
 
@@ -449,7 +449,9 @@ def test_host_access_device_gets_a_route_to_an_added_subnet():
     assert bench.kernel.state.routes == {}
     bench.world.attachments[bench.world.endpoint("self", BLUE, A, "10.1.0.9")] = plugged
     bench.change(endpoints={BLUE: {own}})
-    assert bench.kernel.state == desired(bench.world.view()), "a device made anew gets all that was on it"
+    assert bench.kernel.state == desired_kernel_state(bench.world.view()), (
+        "a device made anew gets all that was on it"
+    )
 
 
 def test_new_hosts_first_endpoint_also_adds_the_host_to_the_firewall():
@@ -459,7 +461,7 @@ def test_new_hosts_first_endpoint_also_adds_the_host_to_the_firewall():
     bench.world.endpoint("new", BLUE, host, "10.1.0.77")
     todo = bench.change(endpoints={BLUE: {id_of("new")}})
     assert ops.PutElement(elements.element("members4", ip4("192.0.2.77")), b"") in todo
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_stray_set_element_counts_as_stale_until_deletions_are_enabled():
@@ -568,11 +570,11 @@ def test_random_incremental_updates_match_a_full_recomputation(steps):
             bench.change(*networks, endpoints=endpoints)
             networks, endpoints = set(), {}
             assert bench.cache.failed == {}
-            assert compared(bench.kernel.state) == compared(desired(world.view()))
+            assert compared(bench.kernel.state) == compared(desired_kernel_state(world.view()))
             if step[0] == "compare":
                 assert bench.compare() == []  # the kernel cache was right about everything
     assert bench.compare() == []
-    assert compared(bench.kernel.state) == compared(desired(world.view()))
+    assert compared(bench.kernel.state) == compared(desired_kernel_state(world.view()))
     assert all(
         target != FdbTarget() or key.where == "master" for key, target in bench.kernel.state.fdb.items()
     )
@@ -657,7 +659,7 @@ def test_veth_recreated_between_updates_is_fully_reconfigured():
     for key in [key for key in bench.kernel.state.fdb if key.dev == names.veth(id_of("web"))]:
         del bench.kernel.state.fdb[key]
     bench.change(endpoints={BLUE: {id_of("web")}})
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 @pytest.mark.parametrize("here", [A, C])
@@ -669,7 +671,7 @@ def test_only_one_of_two_new_endpoints_with_the_same_address_is_programmed(here)
         if here == A:
             bench.plug(first)
         bench.change(endpoints={BLUE: {id_of(first), id_of(second)}})
-        assert bench.kernel.state == desired(bench.world.view())
+        assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def cost_of_one_here(remotes, locals_):
@@ -681,7 +683,7 @@ def cost_of_one_here(remotes, locals_):
         bench.world.endpoint(f"local{number}", BLUE, A, bytes((10, 1, 12 + number // 250, 1 + number % 250)))
         bench.plug(f"local{number}")
     bench.compare()
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     have, part = bench.cache.have, bench.cache.desired.parts[BLUE]
     for kernel in (have, part.kernel):
         for of in ("links", "fdb", "neigh", "elements"):
@@ -719,7 +721,7 @@ def cost_of_one_here(remotes, locals_):
         bench.cache.done(todo, bench.kernel.apply(todo))
         costs.append((len(todo), [m.visited for m in counted]))
         assert bench.cache.desired.parts[BLUE] is part, "the network was not worked out anew"
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())
     return costs
 
 
@@ -751,4 +753,4 @@ def test_partial_snapshot_suffices_to_resolve_an_address_conflict():
     id_ = id_of("rival")
     todo = bench.cache.change(bench.world.view().narrow({id_}), set(), {BLUE: {id_}}, deletions=True)
     bench.cache.done(todo, bench.kernel.apply(todo))
-    assert bench.kernel.state == desired(bench.world.view())
+    assert bench.kernel.state == desired_kernel_state(bench.world.view())

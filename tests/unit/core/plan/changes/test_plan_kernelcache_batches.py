@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops
 from meshd.core.plan.changes.rowevents import EntryEvent, recreate_ops
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import FdbKey, FdbTarget, Link
 from meshd.model import HOST_NETNS, Subnet
 from tests.plan_world import BLUE, BRIDGE, LAN, OVERLAY, RED, A, B, World, id_of
@@ -79,7 +79,7 @@ def test_reconcile_deletes_locally_removed_objects_even_with_deletions_disabled(
     for id_ in every(4, 5):
         bench.world.endpoints[id_] = replace(bench.world.endpoints[id_], mac=b"\2" + id_[:5])
     bench.compare(deletions=False)
-    assert bench.cache.have == bench.kernel.state == desired(bench.world.view())
+    assert bench.cache.have == bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_batch_detach_after_a_reconcile_removes_each_ports_fdb_entry(bench):

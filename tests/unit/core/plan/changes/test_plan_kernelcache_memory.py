@@ -7,7 +7,7 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.kernelcache import KernelCache
-from meshd.core.plan.desired import desired
+from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import FdbKey, FdbTarget, NeighKey
 from tests.plan_world import BLUE, blue_on_two_hosts, id_of, ip4
 
@@ -17,7 +17,7 @@ STRANGER = bytes.fromhex("020000000099")
 
 
 def test_dumped_entries_are_freed_even_when_a_device_needs_repair():
-    found, cache = desired(VIEW), KernelCache()
+    found, cache = desired_kernel_state(VIEW), KernelCache()
     found.links[BRIDGE] = msgspec.structs.replace(found.links[BRIDGE], mtu=1300)
     was, read = copy.deepcopy(found), (found.fdb, found.neigh)
     cache.compare(VIEW, found, 0.0, deletions=True)
@@ -49,7 +49,7 @@ def mislead_a_neighbour(kernel):
     [[lose_a_port], [lose_a_port, add_a_row], [mislead_a_row], [add_a_neighbour], [mislead_a_neighbour]],
 )
 def test_cache_keeps_differing_entries_as_dumped_even_while_flapping(changes):
-    cache, there = KernelCache(), desired(VIEW)
+    cache, there = KernelCache(), desired_kernel_state(VIEW)
     for change in changes:
         change(there)
     for _ in range(12):

@@ -12,7 +12,7 @@ from meshd.core.plan.changes.rowevents import (
     put_op,
     repair_ops,
 )
-from meshd.core.plan.desired import desired_parts
+from meshd.core.plan.desired import desired_state_by_network
 from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, NeighKey
 from tests.plan_world import BLUE, blue_on_two_hosts, id_of, ip4
 
@@ -24,7 +24,7 @@ FAR, NEAR = FdbKey(VXLAN, REMOTE, "master"), FdbKey(VETH, LOCAL, "master")
 
 @pytest.fixture
 def parts():
-    return desired_parts(blue_on_two_hosts().view()).values()
+    return desired_state_by_network(blue_on_two_hosts().view()).values()
 
 
 def test_desired_fdb_or_neighbour_entry_is_found_by_key(parts):

@@ -35,7 +35,7 @@ def networks(*numbers, bridge="mo", port="mv", **more):
 
 def test_state_union_and_subtraction_leave_the_firewall_rules_unchanged():
     kernel = networks(1, firewall="a")
-    set_operations.join(kernel, networks(2, firewall="b", nexthops={7: None}))
+    set_operations.merge_into(kernel, networks(2, firewall="b", nexthops={7: None}))
     assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
     set_operations.subtract(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
     assert kernel == networks(2, firewall="a")
@@ -51,12 +51,12 @@ def test_state_intersection_and_difference_compare_keys_and_keep_values(text, wi
 
 def test_firewall_tables_count_as_one_kernel_object():
     some = (networks(1), networks(1, firewall="ab", nexthops={7: None}))
-    assert [*map(set_operations.size, some)] == [8, 10]
+    assert [*map(set_operations.count_objects, some)] == [8, 10]
 
 
 def test_kernel_objects_of_a_network_are_selected_by_device_alias():
-    assert set_operations.of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
-    assert set_operations.of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
+    assert set_operations.objects_of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
+    assert set_operations.objects_of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
 
 
 @pytest.mark.parametrize(

@@ -8,12 +8,12 @@ from meshd.core.plan import elements, names
 from meshd.core.plan.changes.stale_flows import (
     ConntrackEntry,
     FlowChanges,
-    Published,
-    after_element_changes,
-    after_table_recreation,
+    PublishedPort,
+    flow_changes_after_recreation,
+    flow_changes_for_elements,
     is_stale,
 )
-from meshd.core.plan.firewall import own_port_elements
+from meshd.core.plan.firewall import host_access_port_elements
 from meshd.model import Endpoint
 
 TCP, UDP = 6, 17
@@ -31,7 +31,7 @@ def port(number):
 HOST = {ip("192.0.2.1"), ip("2001:db8::1")}
 WEB, OLD, CLIENT = ip("10.0.0.2"), ip("10.0.0.3"), ip("198.51.100.9")
 SUBNETS = ((ip("10.0.0.1"), 24),)
-NOW = FlowChanges((Published(None, TCP, 80, WEB, 80), Published(None, UDP, 53, WEB, 5353)))
+NOW = FlowChanges((PublishedPort(None, TCP, 80, WEB, 80), PublishedPort(None, UDP, 53, WEB, 5353)))
 
 
 def connection(dst, answered_from, *, protocol=UDP, dport=53, from_port=5353, src=CLIENT):
@@ -57,7 +57,7 @@ def test_flow_to_a_published_port_is_stale_if_it_has_another_target(tracked, sta
 
 
 def test_port_published_on_one_address_affects_only_flows_to_that_address():
-    now = FlowChanges((Published(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
+    now = FlowChanges((PublishedPort(ip("192.0.2.1"), UDP, 53, WEB, 5353),))
     assert is_stale(connection("192.0.2.1", OLD), now, set())
     assert not is_stale(connection("127.0.0.1", OLD), now, HOST)
 
@@ -71,7 +71,7 @@ def test_flows_from_or_to_a_released_address_are_stale():
 
 def test_flow_that_missed_masquerading_during_a_firewall_flush_is_stale():
     internal = ip("10.7.0.2")
-    changed = after_table_recreation(
+    changed = flow_changes_after_recreation(
         {elements.element("targets4", b"mhaaaaaaaa", each): b"" for each in (WEB, OLD, internal)}, SUBNETS
     )
     there, here = ip("203.0.113.7"), ip("192.0.2.1")
@@ -110,7 +110,7 @@ def test_restored_tables_leave_another_programs_dnat_alone():
 def test_a_published_port_does_not_claim_queries_to_the_name_server_or_flows_to_the_ipv6_loopback():
     server = names.NAME_SERVERS[0]
     assert not is_stale(connection(server, ip(server), from_port=names.NAME_PORT), NOW, {ip(server)})
-    now = FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),))
+    now = FlowChanges((PublishedPort(None, UDP, 53, ip("fd00::2"), 53),))
     assert not is_stale(connection("::1", ip("::1")), now, {ip("::1")})
 
 
@@ -120,7 +120,7 @@ def test_routed_address_keeps_its_flows_when_firewall_tables_are_recreated():
         elements.element("targets4", b"mhbbbbbbbb", OLD): b"",
         elements.element("routed4", WEB): b"",
     }
-    assert after_table_recreation(whole, ()) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
+    assert flow_changes_after_recreation(whole, ()) == FlowChanges(unmasqueraded_ips=frozenset({OLD}))
 
 
 def test_set_element_changes_determine_which_flows_to_check():
@@ -139,11 +139,11 @@ def test_set_element_changes_determine_which_flows_to_check():
         elements.element("targets4", b"mhdddddddd", WEB),  # the address is another port's now
         elements.element("macs", b"mhcccccccc", MAC),
     ]
-    assert after_element_changes(puts, gone) == FlowChanges(
-        (Published(None, UDP, 53, WEB, 5353), Published(ip("::2"), TCP, 80, ip("fd00::2"), 81)),
+    assert flow_changes_for_elements(puts, gone) == FlowChanges(
+        (PublishedPort(None, UDP, 53, WEB, 5353), PublishedPort(ip("::2"), TCP, 80, ip("fd00::2"), 81)),
         frozenset({OLD, ip("fd00::3")}),
     )
-    assert after_element_changes({}, []) == FlowChanges()
+    assert flow_changes_for_elements({}, []) == FlowChanges()
 
 
 def test_virtual_ip_flows_expire_with_the_network_not_with_an_endpoint():
@@ -151,17 +151,17 @@ def test_virtual_ip_flows_expire_with_the_network_not_with_an_endpoint():
     vips = {ip("10.0.0.240"): 4, ip("fd00::f0"): 6}
     gone = [elements.element(f"targets{version}", b"mhcccccccc", vip) for vip, version in vips.items()]
     assert (
-        after_element_changes(
+        flow_changes_for_elements(
             {}, gone, {elements.element(f"vips{version}", vip) for vip, version in vips.items()}
         )
         == FlowChanges()
     )
-    assert after_element_changes({}, gone, ()) == FlowChanges(released_ips=frozenset(vips))
+    assert flow_changes_for_elements({}, gone, ()) == FlowChanges(released_ips=frozenset(vips))
 
 
 def test_removing_the_host_access_port_expires_its_flows():
     mine = Endpoint(bytes(16), bytes(16), "host1", 2, (WEB, ip("fd00::2")), MAC, "mox11111111")
-    assert after_element_changes({}, own_port_elements("mh11111111", mine)) == FlowChanges(
+    assert flow_changes_for_elements({}, host_access_port_elements("mh11111111", mine)) == FlowChanges(
         released_ips=frozenset(mine.ips)
     )
 
@@ -176,11 +176,11 @@ def test_recreated_tables_recheck_published_and_masqueraded_flows_of_both_famili
         elements.element("routed6", routed): b"",
         elements.element("vips6", web): b"",
     }
-    ports = (Published(None, UDP, 53, web, 54), Published(OLD, TCP, 80, WEB, 81))
-    assert after_table_recreation(whole, ()) == FlowChanges(ports, unmasqueraded_ips={web})
+    ports = (PublishedPort(None, UDP, 53, web, 54), PublishedPort(OLD, TCP, 80, WEB, 81))
+    assert flow_changes_after_recreation(whole, ()) == FlowChanges(ports, unmasqueraded_ips={web})
 
 
 def test_ipv6_address_starting_with_byte_127_is_not_loopback():
     assert not is_stale(
-        connection("7f00::1", OLD), FlowChanges((Published(None, UDP, 53, ip("fd00::2"), 53),)), HOST
+        connection("7f00::1", OLD), FlowChanges((PublishedPort(None, UDP, 53, ip("fd00::2"), 53),)), HOST
     )

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.core.plan.host import managers
 from meshd.core.plan.host.bridges import Nic
-from meshd.core.plan.host.managers import IFUPDOWN, NETPLAN, NETWORK_MANAGER, NETWORKD, Owner
+from meshd.core.plan.host.managers import IFUPDOWN, NETPLAN, NETWORK_MANAGER, NETWORKD, InterfaceManager
 from meshd.features.bridges import managers as files
 
 CONFIGURED = (
@@ -22,14 +22,14 @@ MAC = "02:00:00:00:00:01"
     [
         (
             CONFIGURED.format("/etc/systemd/network/10-a.network"),
-            Owner(NETWORKD, "/etc/systemd/network/10-a.network"),
+            InterfaceManager(NETWORKD, "/etc/systemd/network/10-a.network"),
         ),
         (
             CONFIGURED.format("/run/systemd/network/10-netplan-eth0.network"),
-            Owner(NETPLAN, "/run/systemd/network/10-netplan-eth0.network"),
+            InterfaceManager(NETPLAN, "/run/systemd/network/10-netplan-eth0.network"),
         ),
         *(
-            (f"ADMIN_STATE={state}\nNETWORK_FILE=f", Owner(NETWORKD, "f"))
+            (f"ADMIN_STATE={state}\nNETWORK_FILE=f", InterfaceManager(NETWORKD, "f"))
             for state in ("configuring", "failed", "linger")
         ),
         (CONFIGURED.format(""), None),
@@ -45,10 +45,13 @@ def test_networkd_state_file_identifies_the_nics_manager(text, owner):
 @pytest.mark.parametrize(
     "text, owner",
     [
-        ("[device]\nmanaged=true\nconnection-uuid=af3c\nnm-owned=false\n", Owner(NETWORK_MANAGER, "af3c")),
+        (
+            "[device]\nmanaged=true\nconnection-uuid=af3c\nnm-owned=false\n",
+            InterfaceManager(NETWORK_MANAGER, "af3c"),
+        ),
         (
             "[device]\nmanaged=true\nconnection-uuid=u\nroute-metric-default-effective=101\n",
-            Owner(NETWORK_MANAGER, "u", metric=101),
+            InterfaceManager(NETWORK_MANAGER, "u", metric=101),
         ),
         ("[device]\nmanaged=true\n", None),
         ("[device]\nmanaged=false\nconnection-uuid=u\n", None),
@@ -56,7 +59,7 @@ def test_networkd_state_file_identifies_the_nics_manager(text, owner):
     ],
 )
 def test_network_manager_state_file_identifies_the_nics_manager(text, owner):
-    assert managers.network_manager(text) == owner
+    assert managers.parse_network_manager_state(text) == owner
 
 
 INTERFACES = """
@@ -74,19 +77,19 @@ source-directory more.d
 
 
 def test_ifupdown_manages_only_the_devices_in_its_interfaces_file():
-    assert managers.ifupdown(INTERFACES, "F", "eth0") == Owner(IFUPDOWN, "F", dhcp=True)
-    assert managers.ifupdown(INTERFACES, "F", "br7") == Owner(IFUPDOWN, "F")
+    assert managers.ifupdown(INTERFACES, "F", "eth0") == InterfaceManager(IFUPDOWN, "F", dhcp=True)
+    assert managers.ifupdown(INTERFACES, "F", "br7") == InterfaceManager(IFUPDOWN, "F")
     for other in ("eth", "eth1", "eth9"):
         assert managers.ifupdown(INTERFACES, "F", other) is None
-    assert managers.ifupdown_ports(INTERFACES, "br7")
-    assert not managers.ifupdown_ports(INTERFACES, "eth0")
-    assert managers.ifupdown_ports("iface br7 inet manual\n  bridge-ports none", "br7")
-    assert not managers.ifupdown_ports("iface\niface br7 inet manual\n  mtu 9000", "br7")
+    assert managers.ifupdown_creates_bridge(INTERFACES, "br7")
+    assert not managers.ifupdown_creates_bridge(INTERFACES, "eth0")
+    assert managers.ifupdown_creates_bridge("iface br7 inet manual\n  bridge-ports none", "br7")
+    assert not managers.ifupdown_creates_bridge("iface\niface br7 inet manual\n  mtu 9000", "br7")
 
 
 def test_ifupdown_source_lines_include_each_matching_file_once():
     present = ["/etc/network/interfaces.d/a", "/etc/network/more.d/b", "/etc/network/if-up.d/c"]
-    assert managers.sources(INTERFACES * 2, "/etc/network", present) == present[:2]
+    assert managers.ifupdown_included_files(INTERFACES * 2, "/etc/network", present) == present[:2]
 
 
 def test_manager_files_are_found_by_ifindex_and_by_name(tmp_path):
@@ -98,27 +101,31 @@ def test_manager_files_are_found_by_ifindex_and_by_name(tmp_path):
     assert (files.owner(nic, tmp_path), files.bridge_creator("br0", tmp_path)) == (None, None)
     put("etc/network/interfaces", "source interfaces.d/*\n")
     put("etc/network/interfaces.d/x", "iface eth0 inet dhcp\niface br7 inet manual\n  bridge_ports none\n")
-    assert files.owner(nic, tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
-    assert files.bridge_creator("br7", tmp_path) == Owner(IFUPDOWN, "/etc/network/interfaces.d/x")
+    assert files.owner(nic, tmp_path) == InterfaceManager(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
+    assert files.bridge_creator("br7", tmp_path) == InterfaceManager(IFUPDOWN, "/etc/network/interfaces.d/x")
     put("run/systemd/netif/links/2", CONFIGURED.format("/etc/systemd/network/a.network"))
     assert files.owner(nic, tmp_path).program == NETWORKD
     assert files.owner(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
     put("run/NetworkManager/devices/2", "[device]\nmanaged=true\nconnection-uuid=u\n")
-    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    assert files.owner(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
     put("run/NetworkManager/devices/4", "[device]\nmanaged=true\nconnection-uuid=u\n")
     put("run/NetworkManager/system-connections/Wired connection 1.nmconnection", "")
-    assert files.owner(nic, tmp_path) == Owner(NETWORK_MANAGER, "u")
+    assert files.owner(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
     for watched in ("eth0.nmconnection", "eth0-u.nmconnection"):
         put(f"run/NetworkManager/system-connections/{watched}", "")
         assert files.owner(nic, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
-        assert files.owner(Nic("eth0", index=4), tmp_path) == Owner(NETWORK_MANAGER, "u", watches=True)
+        assert files.owner(Nic("eth0", index=4), tmp_path) == InterfaceManager(
+            NETWORK_MANAGER, "u", watches=True
+        )
         (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
     put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
     put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")
-    assert files.bridge_creator("br0", tmp_path) == Owner(NETWORKD, "/etc/systemd/network/5-br0.netdev")
+    assert files.bridge_creator("br0", tmp_path) == InterfaceManager(
+        NETWORKD, "/etc/systemd/network/5-br0.netdev"
+    )
     assert files.bridge_creator("br1", tmp_path) is None
     put("run/systemd/network/10-netplan-br1.netdev", "[NetDev]\nName=br1\nKind=bridge\n")
-    assert files.bridge_creator("br1", tmp_path) == Owner(
+    assert files.bridge_creator("br1", tmp_path) == InterfaceManager(
         NETPLAN, "/run/systemd/network/10-netplan-br1.netdev"
     )
     (tmp_path / "run/NetworkManager/devices/2").write_bytes(b"\xff\xfe[device]\n")
@@ -130,11 +137,11 @@ def test_manager_files_are_found_by_ifindex_and_by_name(tmp_path):
     [("50-all.network", "10-"), ("05-eth.network", "00-"), ("10-br0.network", "00-"), ("00-a.network", "0-")],
 )
 def test_networkd_bridge_files_take_precedence_and_copy_the_nics_settings(file, first, tmp_path):
-    owner = Owner(NETWORKD, str(tmp_path / file))
+    owner = InterfaceManager(NETWORKD, str(tmp_path / file))
     (tmp_path / file).write_text(
         "[Match]\nName=*\n\n[Address]\nAddress=192.0.2.1/24\n[Link]\nMTUBytes=9000\n[Network]\nDHCP=no\n"
     )
-    told = "\n".join(managers.have_it_make(owner, "br0", "eth0", MAC))
+    told = "\n".join(managers.create_bridge_instructions(owner, "br0", "eth0", MAC))
     assert f">/etc/systemd/network/{first}br0.network" in told
     assert f">/etc/systemd/network/{first}br0-eth0.network" in told
     assert f"{first}br0-eth0.network" < file
@@ -143,14 +150,14 @@ def test_networkd_bridge_files_take_precedence_and_copy_the_nics_settings(file, 
     assert done.stdout == "[Match]\nName=br0\n\n[Address]\nAddress=192.0.2.1/24\n[Network]\nDHCP=no\n"
 
 
-OWNERS = [Owner(program, "/etc/x") for program in (NETWORKD, NETWORK_MANAGER, NETPLAN, IFUPDOWN)]
+OWNERS = [InterfaceManager(program, "/etc/x") for program in (NETWORKD, NETWORK_MANAGER, NETPLAN, IFUPDOWN)]
 
 
 @pytest.mark.parametrize("owner", OWNERS, ids=lambda owner: owner.program)
 def test_advice_for_every_manager_is_valid_shell(owner):
-    told = [*managers.add_port_there(owner, "br0", "eth0"), *managers.unmanage_commands(owner, "br0")]
+    told = [*managers.add_port_instructions(owner, "br0", "eth0"), *managers.unmanage_commands(owner, "br0")]
     if owner.program != IFUPDOWN:
-        told += managers.have_it_make(owner, "br0", "eth0", MAC)
+        told += managers.create_bridge_instructions(owner, "br0", "eth0", MAC)
     assert all("\n" not in line for line in told)
     commands = [line for line in told if line.startswith(("printf", "{", "nmcli", "netplan", "networkctl"))]
     assert commands
@@ -159,7 +166,7 @@ def test_advice_for_every_manager_is_valid_shell(owner):
 
 
 def test_advice_for_unmanaged_bridge_adds_the_port_with_ip_link():
-    assert managers.add_port_there(None, "virbr0", "eth0")[0].startswith(
+    assert managers.add_port_instructions(None, "virbr0", "eth0")[0].startswith(
         "add the port with: ip link set eth0 master virbr0"
     )
 
@@ -174,12 +181,14 @@ def test_advice_for_unmanaged_bridge_adds_the_port_with_ip_link():
     ],
 )
 def test_advice_for_managed_bridge_adds_the_port_through_its_manager(program, last):
-    assert managers.add_port_there(Owner(program, "f"), "br0", "eth0")[-1] == last
+    assert managers.add_port_instructions(InterfaceManager(program, "f"), "br0", "eth0")[-1] == last
 
 
 @pytest.mark.parametrize("program", [NETWORKD, NETWORK_MANAGER, NETPLAN])
 def test_managed_bridge_replaces_meshds_bridge_and_keeps_the_nics_mac_and_metric(program):
-    _, first, *others = managers.have_it_make(Owner(program, "f", metric=101), "br0", "eth0", MAC)
+    _, first, *others = managers.create_bridge_instructions(
+        InterfaceManager(program, "f", metric=101), "br0", "eth0", MAC
+    )
     assert (first, MAC in others[0], "metric:101" in others[1]) == (
         "meshctl bridge rm br0",
         True,
@@ -188,18 +197,22 @@ def test_managed_bridge_replaces_meshds_bridge_and_keeps_the_nics_mac_and_metric
 
 
 def test_advice_mentions_file_nic_and_dhcp_lease_only_if_they_exist():
-    assert [managers.describe_owner(owner, "eth0") for owner in (Owner(NETPLAN), Owner(NETPLAN, "f"), Owner(NETWORK_MANAGER, "u"))] == [
+    assert [managers.describe_owner(owner, "eth0") for owner in (InterfaceManager(NETPLAN), InterfaceManager(NETPLAN, "f"), InterfaceManager(NETWORK_MANAGER, "u"))] == [
         "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
     ]  # fmt: skip
-    assert managers.unmanage_commands(Owner(NETWORK_MANAGER), "br0")[0] == (
+    assert managers.unmanage_commands(InterfaceManager(NETWORK_MANAGER), "br0")[0] == (
         r"printf '[keyfile]\nunmanaged-devices+=interface-name:br0\n' >/etc/NetworkManager/conf.d/meshd-br0.conf"
     )
     for dhcp in (False, True):
-        assert ("DHCP lease" in managers.boot_advice(Owner(IFUPDOWN, "f", dhcp), "br0", "eth0")) == dhcp
+        assert (
+            "DHCP lease" in managers.boot_advice(InterfaceManager(IFUPDOWN, "f", dhcp), "br0", "eth0")
+        ) == dhcp
 
 
 def test_networkd_bridge_and_port_files_sort_before_the_nics_file():
-    told = managers.have_it_make(Owner(NETWORKD, "/etc/10-br0-port.network"), "br0", "eth0", MAC)
+    told = managers.create_bridge_instructions(
+        InterfaceManager(NETWORKD, "/etc/10-br0-port.network"), "br0", "eth0", MAC
+    )
     assert [line.rpartition("/")[2] for line in told[2:]] == [
         "00-br0.netdev",
         "00-br0.network",
@@ -209,13 +222,15 @@ def test_networkd_bridge_and_port_files_sort_before_the_nics_file():
 
 
 def test_advice_moves_the_nic_before_it_activates_the_bridge():
-    assert managers.have_it_make(Owner(NETWORK_MANAGER, "u"), "br0", "eth0", MAC)[4:] == [
+    assert managers.create_bridge_instructions(InterfaceManager(NETWORK_MANAGER, "u"), "br0", "eth0", MAC)[
+        4:
+    ] == [
         "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0",
         "nmcli connection modify u connection.autoconnect no",
         "nmcli connection up br0-eth0",
         "nmcli connection modify br0 connection.autoconnect yes",
     ]
-    assert managers.have_it_make(Owner(NETPLAN), "br0", "eth0", MAC)[3:] == [
+    assert managers.create_bridge_instructions(InterfaceManager(NETPLAN), "br0", "eth0", MAC)[3:] == [
         "move addresses, dhcp4, dhcp6, routes and nameservers of eth0 below bridges: br0: in /etc/netplan",
         "netplan try",
     ]
@@ -225,7 +240,7 @@ def test_advice_moves_the_nic_before_it_activates_the_bridge():
     ("advice", "program", "lines"),
     [
         (
-            managers.add_port_there,
+            managers.add_port_instructions,
             NETWORKD,
             [
                 r"printf '[Match]\nName=eth0\n\n[Network]\nBridge=br0\n' >/etc/systemd/network/00-br0-eth0.network",
@@ -233,7 +248,7 @@ def test_advice_moves_the_nic_before_it_activates_the_bridge():
             ],
         ),
         (
-            managers.add_port_there,
+            managers.add_port_instructions,
             NETWORK_MANAGER,
             [
                 "nmcli connection add type ethernet con-name br0-eth0 ifname eth0 master br0 connection.autoconnect-priority 1",
@@ -259,7 +274,7 @@ def test_advice_moves_the_nic_before_it_activates_the_bridge():
     ],
 )
 def test_advice_writes_a_setting_and_then_applies_it(advice, program, lines):
-    assert advice(Owner(program), "br0", "eth0") == lines
+    assert advice(InterfaceManager(program), "br0", "eth0") == lines
 
 
 ODD_BRIDGE, ODD_CARD = "b'r;$x\\n", 'e"&(%s)*'
@@ -277,7 +292,9 @@ def run_recipe(lines, folder):
 
 
 def test_dot_in_bridge_name_is_escaped_in_netplan_keys(tmp_path):
-    words = run_recipe(managers.have_it_make(Owner(NETPLAN), "br0.10", "eth0.10", MAC), tmp_path)
+    words = run_recipe(
+        managers.create_bridge_instructions(InterfaceManager(NETPLAN), "br0.10", "eth0.10", MAC), tmp_path
+    )
     assert words == [
         *("bridge", "rm", "br0.10"),
         *("set", r"bridges.br0\.10.interfaces=[eth0.10]"),
@@ -286,31 +303,33 @@ def test_dot_in_bridge_name_is_escaped_in_netplan_keys(tmp_path):
 
 
 def test_names_with_shell_characters_reach_netplan_and_nmcli_as_single_arguments(tmp_path):
-    words = run_recipe(managers.have_it_make(Owner(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path)
+    words = run_recipe(
+        managers.create_bridge_instructions(InterfaceManager(NETPLAN), ODD_BRIDGE, ODD_CARD, MAC), tmp_path
+    )
     assert words == [
         *("bridge", "rm", ODD_BRIDGE),
         *("set", f"bridges.{ODD_BRIDGE}.interfaces=[{ODD_CARD}]"),
         *("set", f"bridges.{ODD_BRIDGE}.macaddress={MAC}", "try"),
     ]
-    owner = Owner(NETWORK_MANAGER, "Wired connection 1")
+    owner = InterfaceManager(NETWORK_MANAGER, "Wired connection 1")
     for recipe in (
-        lambda *names: managers.have_it_make(owner, *names, MAC),
-        partial(managers.add_port_there, owner),
+        lambda *names: managers.create_bridge_instructions(owner, *names, MAC),
+        partial(managers.add_port_instructions, owner),
     ):
         plain = run_recipe(recipe("BR", "NIC"), tmp_path)
         expected = [word.replace("BR", ODD_BRIDGE).replace("NIC", ODD_CARD) for word in plain]
         assert run_recipe(recipe(ODD_BRIDGE, ODD_CARD), tmp_path) == expected
-    assert owner.file in run_recipe(managers.have_it_make(owner, "BR", "NIC", MAC), tmp_path)
+    assert owner.file in run_recipe(managers.create_bridge_instructions(owner, "BR", "NIC", MAC), tmp_path)
 
 
 def test_names_with_shell_characters_are_written_to_manager_files_unchanged(tmp_path):
     (tmp_path / "my lan.network").write_text("[Network]\nDHCP=yes\n")
-    owner, names = Owner(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
-    run_recipe(managers.have_it_make(owner, *names, MAC), tmp_path)
+    owner, names = InterfaceManager(NETWORKD, "my lan.network"), (ODD_BRIDGE, ODD_CARD)
+    run_recipe(managers.create_bridge_instructions(owner, *names, MAC), tmp_path)
     run_recipe(
         [
             *managers.unmanage_commands(owner, *names),
-            *managers.unmanage_commands(Owner(NETWORK_MANAGER), ODD_BRIDGE),
+            *managers.unmanage_commands(InterfaceManager(NETWORK_MANAGER), ODD_BRIDGE),
         ],
         tmp_path,
     )

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan.host import parents
-from meshd.core.plan.host.parents import OtherNetwork, Parent, ParentRequest
+from meshd.core.plan.host.parents import NetworkSharingParent, Parent, ParentRequest
 from meshd.errors import Conflict
 from meshd.model import Network, Subnet
 
@@ -26,7 +26,7 @@ BROKEN = {
     "_port": (ParentRequest(yard(), parent(master="br0", master_kind="bridge"), (), False), "is a port of bridge br0"),
     "_down": (ParentRequest(yard(), parent(up=False), (), False), "is down"),
     "_other_mode": (
-        ParentRequest(yard(), ETH, (OtherNetwork("red", "macvlan", "vepa"),), False),
+        ParentRequest(yard(), ETH, (NetworkSharingParent("red", "macvlan", "vepa"),), False),
         "is used in macvlan mode vepa by network red",
     ),
     "_passthru": (
@@ -57,7 +57,7 @@ def test_unsuitable_parent_is_refused_with_its_name_and_the_networks(asked, word
     [
         ParentRequest(yard(), ETH, (), False),
         ParentRequest(yard(), parent(addresses=("10.9.0.1/24", "192.0.2.1/25")), (), False),
-        ParentRequest(yard(), ETH, (OtherNetwork("red", "macvlan", "bridge"),), True),
+        ParentRequest(yard(), ETH, (NetworkSharingParent("red", "macvlan", "bridge"),), True),
         ParentRequest(yard(mtu=0), parent(mtu=1400), (), False),
         ParentRequest(yard(subnets=("10.9.0.0/24",)), parent(addresses=()), (), False),
         ParentRequest(yard(subnets=("10.9.0.0/24",), **{"check-subnet": "no"}), ETH, (), False),
@@ -75,7 +75,9 @@ def test_suitable_parent_is_accepted(asked):
 def test_parent_of_a_passthru_network_refuses_a_second_network(driver, mode):
     with pytest.raises(Conflict):
         parents.check(
-            ParentRequest(yard(driver, mode), ETH, (OtherNetwork("red", "macvlan", "passthru"),), False)
+            ParentRequest(
+                yard(driver, mode), ETH, (NetworkSharingParent("red", "macvlan", "passthru"),), False
+            )
         )
 
 
@@ -99,13 +101,13 @@ def test_parent_without_link_local_address_gets_a_warning_only_for_ipv6_networks
 @pytest.mark.parametrize("carrier", [Parent("eth9", missing=True), parent(up=False), parent(loopback=True)])
 def test_vlan_on_an_unsuitable_device_is_refused(carrier):
     with pytest.raises(Conflict, match="cannot be created"):
-        parents.check_carrier(carrier, "yard", "eth9.10")
-    parents.check_carrier(ETH, "yard", "eth0.10")
+        parents.check_vlan_parent(carrier, "yard", "eth9.10")
+    parents.check_vlan_parent(ETH, "yard", "eth0.10")
 
 
 @pytest.mark.parametrize("kind", ["macvlan", "ipvlan", "vlan"])
 def test_missing_kernel_feature_error_names_the_feature_and_its_module(kind):
-    error = parents.missing_feature(kind)
+    error = parents.unsupported_device_error(kind)
     assert parents.FEATURES[kind] in error.what
     assert parents.MODULES[kind] in error.what
     assert ("-d macvlan" in error.hint) == (kind == "ipvlan")
@@ -113,11 +115,14 @@ def test_missing_kernel_feature_error_names_the_feature_and_its_module(kind):
 
 def test_missing_vlan_parent_is_reported_as_missing_instead_of_down():
     with pytest.raises(Conflict, match="created: eth9 does not exist"):
-        parents.check_carrier(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
+        parents.check_vlan_parent(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
 
 
 def test_parent_is_checked_against_all_other_networks_and_subnets():
-    others = OtherNetwork("red", "macvlan", "bridge"), OtherNetwork("green", "macvlan", "vepa")
+    others = (
+        NetworkSharingParent("red", "macvlan", "bridge"),
+        NetworkSharingParent("green", "macvlan", "vepa"),
+    )
     asked = ParentRequest(
         yard(subnets=("192.0.2.0/24", "fd00::/64")),
         parent(addresses=("192.0.2.1/16", "fd01::1/64")),

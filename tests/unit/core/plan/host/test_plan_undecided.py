@@ -27,8 +27,8 @@ def test_unsupported_prefix_or_range_is_undecidable(left, right, policy, action)
         [{"vmap": {"key": left, "data": {"set": [[right, action]]}}}],
     ):
         rules_of = {"forward": [{"expr": parts}]}.__getitem__
-        assert verdicts.judge(rules_of, base, PACKET, skip_undecidable=True).rule is None
-        assert verdicts.judge(rules_of, base, PACKET, skip_undecidable=False).accepted
+        assert verdicts.predict_verdict(rules_of, base, PACKET, skip_undecidable=True).rule is None
+        assert verdicts.predict_verdict(rules_of, base, PACKET, skip_undecidable=False).accepted
 
 
 def test_set_matches_if_one_element_matches_and_another_is_undecidable():
@@ -52,5 +52,11 @@ def test_undecidable_rule_before_a_drop_may_accept_unless_it_is_skipped(
 ):
     rules_of = {"forward": [{"expr": parts}, {"expr": [{"drop": None}]}]}.__getitem__
     base = {"name": "forward", "policy": "accept"}
-    assert verdicts.judge(rules_of, base, PACKET, skip_undecidable=True).accepted == accepted_if_skipped
-    assert verdicts.judge(rules_of, base, PACKET, skip_undecidable=False).accepted == accepted_otherwise
+    assert (
+        verdicts.predict_verdict(rules_of, base, PACKET, skip_undecidable=True).accepted
+        == accepted_if_skipped
+    )
+    assert (
+        verdicts.predict_verdict(rules_of, base, PACKET, skip_undecidable=False).accepted
+        == accepted_otherwise
+    )

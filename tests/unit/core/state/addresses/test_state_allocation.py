@@ -12,7 +12,7 @@ from meshd.core.state.addresses.allocation import (
     free_space_by_owner,
     is_running_low,
 )
-from meshd.core.state.addresses.blocks import genesis
+from meshd.core.state.addresses.blocks import create_root_grant
 from meshd.core.state.addresses.grants import GrantBook, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.singles import pseudo_network_id
@@ -33,7 +33,7 @@ class World:
             NET, Network("blue", "overlay", (Subnet(cidr, "10.1.0.1"),), **fields)
         ).spaces[0]
         self.book, self.usage = GrantBook(), Usage()
-        self.genesis = genesis(NET, self.space.size, A, [])
+        self.genesis = create_root_grant(NET, self.space.size, A, [])
         self.book.add(self.genesis)
         for start, size, owner in grants:
             self.hand(start, size, owner, A, self.genesis.id)

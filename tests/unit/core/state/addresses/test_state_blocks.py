@@ -6,7 +6,12 @@ from hypothesis import strategies as st
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.allocation import choose
-from meshd.core.state.addresses.blocks import block_size, distribute_initial_blocks, genesis, transfer
+from meshd.core.state.addresses.blocks import (
+    block_size,
+    create_root_grant,
+    distribute_initial_blocks,
+    transfer,
+)
 from meshd.core.state.addresses.grants import GrantBook, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
@@ -38,19 +43,19 @@ def hosts(count):
 
 
 def test_root_grant_gives_the_creator_all_addresses_and_names_two_successors():
-    grant = genesis(NET, 256, A, [A, B, C, D]).body
+    grant = create_root_grant(NET, 256, A, [A, B, C, D]).body
     assert (grant.start, grant.size, grant.owner, grant.donor, grant.parent) == (0, 256, A, A, NO_PARENT)
     assert len(set(grant.successors)) == 2
     assert A not in grant.successors
-    assert grant.successors == genesis(NET, 256, A, [D, C, B, A, B]).body.successors
+    assert grant.successors == create_root_grant(NET, 256, A, [D, C, B, A, B]).body.successors
 
 
 def test_network_created_on_the_only_host_has_no_successors():
-    assert genesis(NET, 256, A, [A]).body.successors == ()
+    assert create_root_grant(NET, 256, A, [A]).body.successors == ()
 
 
 def test_successor_hosts_differ_between_networks():
-    drawn = {genesis(bytes([n]) * 16, 256, A, hosts(20)).body.successors for n in range(20)}
+    drawn = {create_root_grant(bytes([n]) * 16, 256, A, hosts(20)).body.successors for n in range(20)}
     assert len(drawn) > 10
 
 
@@ -68,7 +73,7 @@ def test_successor_hosts_differ_between_networks():
     ],
 )
 def test_half_of_a_new_subnet_is_distributed_in_equal_aligned_blocks(cidr, fields, others, expected):
-    first = genesis(NET, space(cidr).size, A, [A])
+    first = create_root_grant(NET, space(cidr).size, A, [A])
     dealt = distribute_initial_blocks(first, space(cidr, **fields), [A, *hosts(others)])
     assert [(start, size) for _, start, size in spans(dealt)] == expected
     assert [host for host, _, _ in spans(dealt)] == hosts(others)[: len(expected)]
@@ -81,7 +86,7 @@ def test_half_of_a_new_subnet_is_distributed_in_equal_aligned_blocks(cidr, field
 @given(st.integers(2, 16), st.integers(0, 300))
 def test_initial_blocks_never_overlap_or_exceed_half_the_subnet(bits, count):
     subnet = space(f"10.1.0.0/{32 - bits}")
-    first = genesis(NET, subnet.size, A, [])
+    first = create_root_grant(NET, subnet.size, A, [])
     dealt = distribute_initial_blocks(first, subnet, hosts(min(count, 256)))
     book = book_of(first, *dealt)
     assert not book.quarantined(NET)
@@ -98,7 +103,7 @@ def test_first_block_size_scales_with_the_subnet_up_to_64_addresses(cidr, live, 
 
 
 def test_block_size_doubles_with_each_request_ignoring_single_address_transfers():
-    subnet, book = space("10.1.0.0/16"), book_of(genesis(NET, 65536, A, []))
+    subnet, book = space("10.1.0.0/16"), book_of(create_root_grant(NET, 65536, A, []))
     given_ = []
     busy = set()
     for _ in range(4):
@@ -111,8 +116,8 @@ def test_block_size_doubles_with_each_request_ignoring_single_address_transfers(
 
 
 def test_transferred_block_size_is_limited_by_free_addresses_and_requested_size():
-    subnet, book = space("10.1.0.0/28"), book_of(genesis(NET, 16, A, []))
-    book.add(grant_item(Grant(NET, 8, 8, B, A, genesis(NET, 16, A, []).id)))
+    subnet, book = space("10.1.0.0/28"), book_of(create_root_grant(NET, 16, A, []))
+    book.add(grant_item(Grant(NET, 8, 8, B, A, create_root_grant(NET, 16, A, []).id)))
     (item,) = transfer(book, subnet, B, C, size=8, busy=(), live=1)
     assert item.body.size == 2
     (item,) = transfer(book, subnet, B, C, size=1, busy=(), live=1)
@@ -120,7 +125,7 @@ def test_transferred_block_size_is_limited_by_free_addresses_and_requested_size(
 
 
 def test_donor_with_few_addresses_transfers_only_half_of_them():
-    subnet, root = space("10.1.0.0/20"), genesis(NET, 4096, A, [])
+    subnet, root = space("10.1.0.0/20"), create_root_grant(NET, 4096, A, [])
     book = book_of(root, grant_item(Grant(NET, 1024, 16, B, A, root.id)))
     assert block_size(book, subnet, C, 1) > 16
     (item,) = transfer(book, subnet, B, C, busy=(), live=1)
@@ -128,20 +133,23 @@ def test_donor_with_few_addresses_transfers_only_half_of_them():
 
 
 def test_donor_transfers_even_its_last_free_address():
-    subnet, book = space("10.1.0.0/29"), book_of(genesis(NET, 8, A, []))
+    subnet, book = space("10.1.0.0/29"), book_of(create_root_grant(NET, 8, A, []))
     (item,) = transfer(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
     assert spans([item]) == [(B, 5, 1)]
 
 
 def test_transferred_block_comes_from_the_smallest_gap_between_used_addresses():
-    subnet, book = space("10.1.0.0/24"), book_of(genesis(NET, 256, A, []))
+    subnet, book = space("10.1.0.0/24"), book_of(create_root_grant(NET, 256, A, []))
     busy = {index for index in range(256) if not (32 <= index < 42 or 128 <= index < 200)}
     (item,) = transfer(book, subnet, A, B, busy=busy, live=4)
     assert spans([item]) == [(B, 32, 8)]
 
 
 def test_transferred_block_lies_within_the_ip_range():
-    subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
+    subnet, book = (
+        space("10.1.0.0/24", ip_range=("10.1.0.64/26",)),
+        book_of(create_root_grant(NET, 256, A, [])),
+    )
     (item,) = transfer(book, subnet, A, B, busy=(), live=1)
     assert spans([item]) == [(B, 120, 8)]
     with pytest.raises(Unavailable):
@@ -150,7 +158,7 @@ def test_transferred_block_lies_within_the_ip_range():
 
 @given(st.sets(st.integers(0, 63)), st.integers(1, 9), st.integers(0, 64))
 def test_transferred_block_is_aligned_and_has_no_used_or_reserved_address(busy, live, size):
-    subnet, book = space("10.1.0.0/26"), book_of(genesis(NET, 64, A, []))
+    subnet, book = space("10.1.0.0/26"), book_of(create_root_grant(NET, 64, A, []))
     free = set(range(64)) - busy - set(subnet.reserved)
     try:
         (item,) = transfer(book, subnet, A, B, size=size, busy=busy, live=live)
@@ -168,7 +176,7 @@ def test_transferred_block_is_aligned_and_has_no_used_or_reserved_address(busy, 
 
 
 def test_repeated_block_request_returns_the_same_unused_block():
-    subnet, book = space(), book_of(genesis(NET, 4096, A, []))
+    subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
     first = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first[0])
     assert transfer(book, subnet, A, B, busy=(), live=3) == first
@@ -177,7 +185,7 @@ def test_repeated_block_request_returns_the_same_unused_block():
 
 
 def test_repeated_block_request_skips_a_block_that_was_partly_transferred_again():
-    subnet, book = space(), book_of(genesis(NET, 4096, A, []))
+    subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
     (first,) = transfer(book, subnet, A, B, busy=(), live=3)
     book.add(first)
     (second,) = transfer(book, subnet, B, C, busy=(), live=3)
@@ -186,7 +194,7 @@ def test_repeated_block_request_skips_a_block_that_was_partly_transferred_again(
 
 
 def test_single_address_transfer_is_idempotent():
-    subnet, book = space(), book_of(genesis(NET, 4096, A, []))
+    subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
     (item,) = transfer(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
     assert spans([item]) == [(B, 77, 1)]
     book.add(item)
@@ -207,7 +215,7 @@ def moved(book, me, to, alive):
 
 
 def test_grant_chain_stays_short_however_often_an_address_moves():
-    book = book_of(genesis(NET, 4096, A, []))
+    book = book_of(create_root_grant(NET, 4096, A, []))
     book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     at, took = B, []
     for to in [C, D, C, B, A, D, B, *([C, D] * 100)]:
@@ -220,7 +228,7 @@ def test_grant_chain_stays_short_however_often_an_address_moves():
 
 
 def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chain():
-    book = book_of(genesis(NET, 4096, A, []))
+    book = book_of(create_root_grant(NET, 4096, A, []))
     book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     moved(book, B, C, alive={A, B, C})
     (back,) = transfer(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
@@ -232,7 +240,7 @@ def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chai
 
 
 def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
-    book = book_of(genesis(NET, 4096, A, []))
+    book = book_of(create_root_grant(NET, 4096, A, []))
     at = A
     for number in range(GRANT_DEPTH_MAX_ONE):
         to = bytes([1, number]) * 8
@@ -246,12 +254,15 @@ def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
 
 
 def test_explicitly_requested_block_may_lie_outside_the_ip_range():
-    subnet, book = space("10.1.0.0/24", ip_range=("10.1.0.64/26",)), book_of(genesis(NET, 256, A, []))
+    subnet, book = (
+        space("10.1.0.0/24", ip_range=("10.1.0.64/26",)),
+        book_of(create_root_grant(NET, 256, A, [])),
+    )
     assert spans(transfer(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
 
 
 def deep_book():
-    first = genesis(NET, 4096, A, [])
+    first = create_root_grant(NET, 4096, A, [])
     to_b = grant_item(Grant(NET, 1024, 1024, B, A, first.id))
     to_c = grant_item(Grant(NET, 1024, 512, C, B, to_b.id))
     return book_of(first, to_b, to_c)
@@ -295,7 +306,7 @@ def test_received_address_block_can_be_transferred_a_second_time():
 
 def handed(*steps, successors=()):
     """A book of A's /20 after each (start, size, owner) was handed on in turn."""
-    book = book_of(genesis(NET, 4096, A, successors))
+    book = book_of(create_root_grant(NET, 4096, A, successors))
     for start, size, owner in steps:
         donor, leaf = book.block_of(NET, start)
         book.add(grant_item(Grant(NET, start, size, owner, donor, leaf.grant)))

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.core.state.addresses.grants import Block, GrantBook, Quarantine, grant_id, grant_item
+from meshd.core.state.addresses.grants import Block, GrantBook, QuarantinedRange, grant_id, grant_item
 from meshd.model import NO_PARENT, Grant, Item, Kind, Version
 from tests.support.layout import book_of
 
@@ -289,7 +289,7 @@ def test_overlapping_grants_conflict_but_adjacent_grants_do_not():
     first, second = sorted((wide, inner), key=grant_id)
     book = book_of(GENESIS, inner, *beside, wide)
     assert book.quarantined(NET) == [
-        Quarantine(8, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
+        QuarantinedRange(8, 2, A, (grant_id(first), grant_id(second)), (first.owner, second.owner))
     ]
     assert book.uncontested_grants(NET) == [*map(grant_id, beside)]
     assert [block.start for block in book.owned(NET, D)] == [4, 16]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
 from meshd.core.state.addresses.allocation import NeedBlock, choose
-from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis, transfer
+from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks, transfer
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
@@ -62,7 +62,7 @@ class Cluster(RuleBasedStateMachine):
 
     @initialize(dealt=st.booleans())
     def create(self, dealt):
-        first = genesis(NET, SPACE.size, HOSTS[0], HOSTS)
+        first = create_root_grant(NET, SPACE.size, HOSTS[0], HOSTS)
         for item in [first, *(distribute_initial_blocks(first, SPACE, HOSTS[:3]) if dealt else ())]:
             self.hosts[HOSTS[0]].commit(item, self.now)
 
@@ -110,7 +110,7 @@ class Cluster(RuleBasedStateMachine):
                 me,
                 size=size,
                 exact=exact,
-                busy=giver.usage.of(NET).busy(self.now),
+                busy=giver.usage.of(NET).unavailable_indices(self.now),
                 live=len(HOSTS),
                 alive=[host for host in HOSTS if self.sides[host] == self.sides[owner]],
             )
@@ -227,7 +227,7 @@ TestCluster.settings = settings(stateful_step_count=50, suppress_health_check=li
 
 def test_block_granted_twice_after_a_disk_restore_is_quarantined():
     """Both receivers stop allocating in the contested block as soon as they have heard of each other's grant."""
-    first = genesis(NET, SPACE.size, HOSTS[0], ())
+    first = create_root_grant(NET, SPACE.size, HOSTS[0], ())
     donor, one, two = (Host(me) for me in HOSTS[:3])
     for host in (donor, one, two):
         host.commit(first, 0.0)

@@ -156,7 +156,7 @@ def test_gateway_beyond_the_allocatable_range_reserves_no_index():
 def test_ip_range_of_either_family_limits_automatic_allocation(ip_range, auto):
     dual = space(V4, V6, ip_range=ip_range)
     assert dual.auto == auto
-    assert set(range(*dual.auto_part(100, 110))) == set(range(*auto)) & set(range(100, 110))
+    assert set(range(*dual.clip_to_auto_range(100, 110))) == set(range(*auto)) & set(range(100, 110))
     assert laid(V4, V6, ip_range=ip_range).index_of("10.1.0.9") == 9
 
 
@@ -222,7 +222,7 @@ def test_ipv6_range_anywhere_in_the_subnet_maps_to_the_first_indices(subnets, ip
 )
 def test_addresses_ending_in_zero_are_not_allocated_automatically(subnets, fields, like):
     one = space(*subnets, **fields)
-    assert [index for index in range(one.start, one.end) if one.looks_like_network(index)] == like
+    assert [index for index in range(one.start, one.end) if one.ends_in_zero(index)] == like
     for start in (one.start, one.start + 1, one.start + 200, one.start + 256):
         for end in {min(one.end, end) for end in (start, start + 1, start + 56, start + 57, one.end)}:
             free = [i for i in range(start, end) if i not in like and one.why_reserved(i) is None]
@@ -246,7 +246,7 @@ def test_one_large_ipv6_subnet_pairs_with_several_ipv4_subnets():
     }
     assert 7 not in first.reserved
     assert layout.shared_index(layout.parse_requested(["10.2.0.44", "fd00:1::12c"])) == 300
-    assert [layout.length_of(packed(ip)) for ip in ("10.1.0.9", "10.2.0.9", "fd00:1::7", "10.9.0.0")] == [
+    assert [layout.prefix_length_of(packed(ip)) for ip in ("10.1.0.9", "10.2.0.9", "fd00:1::7", "10.9.0.0")] == [
         24, 25, 64, 32
     ]  # fmt: skip
     assert (layout.space_at(300), layout.space_at(255), layout.space_at(384)) == (second, first, None)
@@ -315,7 +315,7 @@ def test_shifted_ipv6_range_starts_in_the_first_subnet_and_skips_its_zero_addres
         V4, V6, SECOND, ip_range=("10.1.0.64/26", "fd00:1::8:0/112"), options={RANGE_FIRST: "yes"}
     ).spaces
     assert (texts(first, 64)[1], texts(second, 256)[1]) == ("fd00:1::8:0/64", "fd00:1::8:c0/64")
-    assert [index for index in range(256) if first.looks_like_network(index)] == [0, 64]
+    assert [index for index in range(256) if first.ends_in_zero(index)] == [0, 64]
     assert (first.reserved, first.usable(2, 128), first.usable(65, 128)) == ((0, 1, 255), 125, 63)
 
 

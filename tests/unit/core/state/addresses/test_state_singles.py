@@ -8,14 +8,14 @@ from meshd.core.state.addresses.grants import GrantBook, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.singles import (
     BEYOND,
+    create_pair_split_grant,
+    find_pair_split_grant,
     grant_index_of,
     index_or_hash,
     occupied_indices,
     pseudo_network_id,
     reuse_index,
     root_grant,
-    split,
-    split_grant,
     tombstone_index,
 )
 from meshd.core.state.networks import added_subnets
@@ -66,7 +66,7 @@ def test_unpaired_addresses_initially_belong_to_the_network_creator():
     book = GrantBook()
     assert root_grant(book, NET) is None
     with pytest.raises(ValueError, match="only the owner"):
-        split(book, NET, 16, A)
+        create_pair_split_grant(book, NET, 16, A)
     first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
     found = root_grant(book, NET)
@@ -79,15 +79,15 @@ def test_index_split_into_separate_addresses_is_never_owned_again():
     book = GrantBook()
     first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
-    assert split_grant(book, NET, 16) is None
-    grant = split(book, NET, 16, A)
+    assert find_pair_split_grant(book, NET, 16) is None
+    grant = create_pair_split_grant(book, NET, 16, A)
     assert book.add(grant)
-    assert split_grant(book, NET, 16) == grant.id
-    assert split_grant(book, NET, 17) is None
+    assert find_pair_split_grant(book, NET, 16) == grant.id
+    assert find_pair_split_grant(book, NET, 17) is None
     assert all(not block.start <= 16 < block.end for block in book.owned(NET, A))
     for host in (A, B):
         with pytest.raises(ValueError, match="only the owner"):
-            split(book, NET, 16, host)
+            create_pair_split_grant(book, NET, 16, host)
 
 
 def test_identifiers_of_unpaired_addresses_are_stable_across_releases():

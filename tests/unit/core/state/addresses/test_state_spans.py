@@ -9,10 +9,10 @@ from meshd.core.state.addresses.spans import (
     SPACE_END,
     SpanMap,
     aligned_blocks,
-    count,
+    count_in_range,
     floor_power_of_two,
     gaps,
-    highest_aligned,
+    largest_aligned_block,
 )
 
 N = 40
@@ -60,7 +60,7 @@ def test_aligned_block_search_prefers_the_largest_then_the_highest_block(window,
         for at in range(0, N, size)
         if size <= most and start <= at and at + size <= end
     ]
-    assert highest_aligned(start, end, most) == (max(options)[::-1] if options else None)
+    assert largest_aligned_block(start, end, most) == (max(options)[::-1] if options else None)
 
 
 @given(RANGES)
@@ -83,4 +83,4 @@ def test_number_is_rounded_down_to_a_power_of_two(number):
 
 @given(st.lists(st.integers(0, N)).map(sorted), RANGES)
 def test_count_returns_how_many_numbers_lie_in_a_range(numbers, window):
-    assert count(numbers, *window) == sum(number in range(*window) for number in numbers)
+    assert count_in_range(numbers, *window) == sum(number in range(*window) for number in numbers)

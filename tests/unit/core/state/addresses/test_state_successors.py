@@ -8,7 +8,7 @@ from meshd.core.state.addresses.successors import (
     line_of_succession,
     successor_of_forgotten,
     successor_of_leaving,
-    transfers,
+    transfer_grants,
 )
 from meshd.model import NO_PARENT, Grant
 
@@ -53,7 +53,7 @@ def test_forgotten_hosts_blocks_pass_to_the_nearest_heir_not_forgotten():
 
 def test_inheritance_excludes_blocks_that_the_host_had_already_transferred():
     grants = book()
-    found = transfers(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {B}))
+    found = transfer_grants(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {B}))
     assert spans(found) == [(A, 144, 48)]
     assert found[0].body.donor == B
     for item in found:
@@ -61,14 +61,14 @@ def test_inheritance_excludes_blocks_that_the_host_had_already_transferred():
     assert grants.owned(NET, B) == []
     assert grants.owner_of(NET, 150) == A
     assert grants.owner_of(NET, 130) == C
-    assert transfers(grants, [NET], B, lambda _: A) == [], "a second time there is nothing left"
+    assert transfer_grants(grants, [NET], B, lambda _: A) == [], "a second time there is nothing left"
     assert grants.quarantined(NET) == []
 
 
 def test_block_taken_over_by_two_successors_is_quarantined():
     grants = book()
     for successor in (A, D):
-        for item in transfers(book(), [NET], B, lambda _, successor=successor: successor):
+        for item in transfer_grants(book(), [NET], B, lambda _, successor=successor: successor):
             grants.add(item)
     assert grants.owner_of(NET, 150) is None
     assert [pair.holders for pair in grants.quarantined(NET)] in ([(A, D)], [(D, A)])
@@ -85,7 +85,7 @@ def test_leaving_host_gives_blocks_to_a_live_heir_or_else_any_live_host():
 
 
 def test_blocks_are_not_transferred_without_a_successor():
-    assert transfers(book(), [NET], A, lambda _: None) == []
+    assert transfer_grants(book(), [NET], A, lambda _: None) == []
 
 
 def test_owner_appoints_two_successors_and_replaces_a_departed_successor():
@@ -128,7 +128,7 @@ def test_successor_appoints_its_own_replacement_after_a_takeover():
 
 
 def test_host_never_inherits_from_itself_and_an_orphan_grant_has_no_heirs():
-    assert transfers(book(), [NET], A, lambda _: A) == []
+    assert transfer_grants(book(), [NET], A, lambda _: A) == []
     assert successor_of_leaving(book(), grant_id(GENESIS), D, {D, E}, []) == E
     orphan = Grant(NET, 0, 1, B, C, b"?" * 16)
     assert [*line_of_succession(book(orphan), grant_id(orphan))] == []

@@ -4,10 +4,10 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from meshd.core.state.addresses.blocks import genesis, transfer
+from meshd.core.state.addresses.blocks import create_root_grant, transfer
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.successors import appointment_grant, successor_of_forgotten, transfers
+from meshd.core.state.addresses.successors import appointment_grant, successor_of_forgotten, transfer_grants
 from meshd.errors import Unavailable
 from meshd.model import Network, Subnet
 
@@ -44,7 +44,7 @@ class Successions(RuleBasedStateMachine):
 
     @initialize()
     def create(self):
-        self.hosts[0].commit(genesis(NET, 16, A, [A]))
+        self.hosts[0].commit(create_root_grant(NET, 16, A, [A]))
 
     def reached(self, of):
         side = self.sides.get(of.me, 0)
@@ -118,7 +118,7 @@ class Successions(RuleBasedStateMachine):
             )
 
         for gone in self.forgotten:
-            for item in transfers(successor.book, [NET], gone, to):
+            for item in transfer_grants(successor.book, [NET], gone, to):
                 successor.commit(item)
 
     @invariant()
@@ -132,4 +132,4 @@ TestSuccessions.settings = settings(stateful_step_count=40, suppress_health_chec
 
 
 def test_a_genesis_grant_names_its_successors():
-    assert {*genesis(NET, 16, A, HOSTS).body.successors} < {B, C, D, E}
+    assert {*create_root_grant(NET, 16, A, HOSTS).body.successors} < {B, C, D, E}

@@ -26,7 +26,7 @@ def dead(endpoint, index, network=NET, kind=Kind.ENDPOINT):
 
 def view(usage, now, network=NET):
     use = usage.of(network)
-    return list(use.used), sorted(use.busy(now) - set(use.used))
+    return list(use.used), sorted(use.unavailable_indices(now) - set(use.used))
 
 
 @pytest.mark.parametrize("kind", [Kind.ENDPOINT, Kind.LOCAL_ENDPOINT])
@@ -166,7 +166,11 @@ def test_address_reservations_can_be_rolled_back_or_moved_to_another_endpoint():
     usage.transfer_reservation(E1, E2)
     assert (usage.indices_of(E1), usage.indices_of(E2)) == ((), ((NET, 9), (OTHER, 7)))
     assert (usage.of(NET).holders, usage.of(NET).released) == ({9: (E2,)}, {})
-    assert [usage.uses(E2, network) for network in (NET, OTHER, b"?" * 16)] == [True, True, False]
+    assert [usage.has_index_in_network(E2, network) for network in (NET, OTHER, b"?" * 16)] == [
+        True,
+        True,
+        False,
+    ]
 
 
 def test_address_cooldown_starts_only_when_the_last_holder_is_deleted():

@@ -6,7 +6,7 @@ import itertools
 import msgspec
 import pytest
 
-from meshd.core.state.addresses.blocks import distribute_initial_blocks, genesis
+from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks
 from meshd.core.state.addresses.grants import grant_id, grant_item
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.networks.added_subnets import V4_START, plan_addition, space_size, with_added_subnets
@@ -99,9 +99,9 @@ def test_order_of_added_subnets_is_independent_of_grant_arrival_order():
     for order in itertools.permutations((GENESIS, first, second, third)):
         book = book_of(*order)
         assert book.opened(NET) == [first, second, third]
-        assert book.last_root(NET) == (grant_id(third), third)
+        assert book.latest_subnet_grant(NET) == (grant_id(third), third)
     assert book_of(first, second).opened(NET) == []
-    assert book_of(first).last_root(NET) is None
+    assert book_of(first).latest_subnet_grant(NET) is None
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_id_of_a_grant_without_subnets_is_stable_across_releases():
 def test_root_grant_covers_all_initial_subnets_of_a_network():
     network = blue(V4, Subnet("10.2.0.0/25", "10.2.0.1", 256))
     layout = Layout.build(NET, network)
-    root = genesis(NET, layout.end, A, [A, B])
+    root = create_root_grant(NET, layout.end, A, [A, B])
     dealt = [item for space in layout.spaces for item in distribute_initial_blocks(root, space, [A, B])]
     book = book_of(root.body, *(item.body for item in dealt))
     assert [owner(book, ip, network) for ip in ("10.1.0.9", "10.1.0.209", "10.2.0.9", "10.2.0.109")] == [

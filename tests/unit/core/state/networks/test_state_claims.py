@@ -2,10 +2,10 @@
 
 import msgspec
 
-from meshd.core.state.addresses.blocks import genesis
+from meshd.core.state.addresses.blocks import create_root_grant
 from meshd.core.state.addresses.grants import grant_item
 from meshd.core.state.networks.added_subnets import plan_addition, space_size
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.prefixes import find_overlap
 from meshd.core.state.networks.subnets import parse_subnets
 from meshd.model import Grant, Item, Kind, Network, Subnet, Version
@@ -18,7 +18,7 @@ NET = b"n" * 16
 
 async def test_added_subnet_stays_claimed_when_the_network_record_changes(cluster):
     network = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), 7, 1450, creator=PEER)
-    root = genesis(NET, 256, PEER, ())
+    root = create_root_grant(NET, 256, PEER, ())
     opens = plan_addition(NET, network, parse_subnets(["10.2.0.0/24"], "add-subnet"), ())
     opening = Grant(NET, opens[0].start, space_size(opens), PEER, PEER, root.id, opens=opens)
     labelled = msgspec.structs.replace(network, labels={"a": "b"})
@@ -35,7 +35,7 @@ async def test_added_subnet_stays_claimed_when_the_network_record_changes(cluste
 def test_subnets_stay_claimed_until_removal_even_if_networks_share_a_name():
     cidrs, other = ["10.1.0.0/24", "fd00::/64"], b"o" * 16
     network = Network("blue", "overlay", tuple(Subnet(cidr, "") for cidr in cidrs))
-    claims = Claims([(NET, network), (other, Network("blue", "overlay", ()))])
+    claims = NetworkResourceIndex([(NET, network), (other, Network("blue", "overlay", ()))])
     assert [id_ for id_, _ in claims.named("blue")] == [NET, other]
     assert all(find_overlap(prefix, claims.prefixes()) for prefix in parse_subnets(cidrs))
     del claims[NET]

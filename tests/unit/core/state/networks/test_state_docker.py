@@ -3,7 +3,13 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.state.networks.docker import CreateArguments, check_kind, check_matches, read, record_id
+from meshd.core.state.networks.docker import (
+    CreateArguments,
+    check_driver_and_options,
+    check_matches,
+    read,
+    record_id,
+)
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Network, Subnet
@@ -30,7 +36,7 @@ YARD = Network("yard", "macvlan", (V4,), options={"parent": "eth0", "mode": "vep
 )
 def test_docker_request_with_different_settings_is_refused_showing_both_values(network, asked, words):
     with pytest.raises(Conflict) as caught:
-        check_kind(network, NetworkRequest("n", **asked))
+        check_driver_and_options(network, NetworkRequest("n", **asked))
     assert caught.value.what == f"network {network.name} already has subnet 10.1.0.0/24; its {words}"
     assert ("another LAN" in caught.value.hint) == words.startswith("parent")
 
@@ -39,7 +45,7 @@ def test_docker_request_with_different_settings_is_refused_showing_both_values(n
 def test_disabled_docker_option_conflicts_with_a_network_that_enables_it(option):
     network = replace(BLUE, host_access=True, broadcast=True, options={"encrypted": "yes"})
     with pytest.raises(Conflict, match=f"its {option} is yes, not no"):
-        check_kind(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
+        check_driver_and_options(network, read(CreateArguments("id", {option: "false"}, (V4,))), [option])
 
 
 V6 = Subnet("fd00:1::/64", "fd00:1::1")
@@ -49,11 +55,11 @@ def test_omitted_or_equal_docker_options_match_the_existing_network():
     rich = replace(
         BLUE, subnets=(V4, V6), internal=True, host_access=True, broadcast=True, options={"vip": "x"}
     )
-    check_kind(rich, NetworkRequest("n"))
-    check_kind(
+    check_driver_and_options(rich, NetworkRequest("n"))
+    check_driver_and_options(
         rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
     )
-    check_kind(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
+    check_driver_and_options(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
     check_matches(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
     for network in (rich, BLUE):
         check_matches(network, CreateArguments("id", {}, (V4,)))
@@ -121,4 +127,4 @@ def test_each_subnet_keeps_dockers_gateway():
 
 
 def test_network_record_without_a_mode_matches_the_drivers_default_mode():
-    check_kind(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))
+    check_driver_and_options(replace(YARD, options={}), NetworkRequest("n", "macvlan", mode="bridge"))

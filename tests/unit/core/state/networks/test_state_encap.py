@@ -4,7 +4,7 @@ import pytest
 
 from meshd import config
 from meshd.config import VNI_MAX
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encap import VNI_MIN, plan_mtu, plan_vni
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import HostFacts, Network, Subnet
@@ -22,28 +22,31 @@ def host(name, mtu, v6=False):
 
 
 def test_automatic_vni_derives_from_the_network_id_and_avoids_low_numbers():
-    drawn = [plan_vni(bytes([n]) * 16, None, Claims()) for n in range(100)]
-    assert drawn == [plan_vni(bytes([n]) * 16, None, Claims()) for n in range(100)]
+    drawn = [plan_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
+    assert drawn == [plan_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
     assert len(set(drawn)) > 95
     assert all(VNI_MIN <= vni <= VNI_MAX for vni in drawn)
 
 
 def test_automatic_vni_skips_numbers_in_use():
-    first = plan_vni(A, None, Claims())
-    assert plan_vni(A, None, Claims([network("blue", first), network("red", first + 1)])) == first + 2
+    first = plan_vni(A, None, NetworkResourceIndex())
+    assert (
+        plan_vni(A, None, NetworkResourceIndex([network("blue", first), network("red", first + 1)]))
+        == first + 2
+    )
 
 
 def test_vni_of_a_foreign_device_is_skipped_or_refused_naming_the_device():
-    first = plan_vni(A, None, Claims())
+    first = plan_vni(A, None, NetworkResourceIndex())
     taken = {first: "device vx0 of this host", 42: "device vx1 of this host"}
-    assert plan_vni(A, None, Claims(), taken) == first + 1
+    assert plan_vni(A, None, NetworkResourceIndex(), taken) == first + 1
     with pytest.raises(Conflict, match="vni 42 is used by device vx1 of this host"):
-        plan_vni(A, 42, Claims(), taken)
+        plan_vni(A, 42, NetworkResourceIndex(), taken)
 
 
 def test_explicit_vni_may_be_below_the_automatic_range():
-    assert plan_vni(A, 1, Claims([network("blue", 2)])) == 1
-    assert plan_vni(A, VNI_MAX, Claims()) == VNI_MAX
+    assert plan_vni(A, 1, NetworkResourceIndex([network("blue", 2)])) == 1
+    assert plan_vni(A, VNI_MAX, NetworkResourceIndex()) == VNI_MAX
 
 
 @pytest.mark.parametrize(
@@ -57,7 +60,7 @@ def test_explicit_vni_may_be_below_the_automatic_range():
 )
 def test_out_of_range_or_used_vni_is_refused(vni, error, line):
     with pytest.raises(error) as caught:
-        plan_vni(A, vni, Claims([network("blue", 77)]))
+        plan_vni(A, vni, NetworkResourceIndex([network("blue", 77)]))
     assert caught.value.what == line
 
 
@@ -147,9 +150,9 @@ def test_automatic_vnis_wrap_around_until_all_are_in_use(monkeypatch):
     monkeypatch.setattr(config, "VNI_MAX", 4099)
     numbers = {4096, 4097, 4098, 4099}
     for free in numbers:
-        assert plan_vni(A, None, Claims(), dict.fromkeys(numbers - {free}, "a device")) == free
+        assert plan_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers - {free}, "a device")) == free
     with pytest.raises(Unavailable, match="every vni is in use"):
-        plan_vni(A, None, Claims(), dict.fromkeys(numbers, "a device"))
+        plan_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers, "a device"))
 
 
 def test_mtu_exactly_at_the_limit_is_accepted():

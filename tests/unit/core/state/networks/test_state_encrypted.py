@@ -3,8 +3,12 @@
 import pytest
 
 from meshd.core.state.networks.encap import plan_mtu
-from meshd.core.state.networks.encrypted import overlay_needs, overlay_overhead, tunnel_room
-from meshd.core.state.networks.request import normalise_switches
+from meshd.core.state.networks.encrypted import (
+    max_tunnel_packet_size,
+    overlay_overhead,
+    required_underlay_mtu,
+)
+from meshd.core.state.networks.request import normalise_bool_options
 from meshd.model import HostFacts
 
 V4, V6 = bytes(4), bytes(16)
@@ -19,13 +23,13 @@ def test_encrypted_network_mtu_fits_the_underlay_without_fragmentation(underlay,
     in_tunnel = mtu + 70
     assert in_tunnel % 16 == 0, "a host with a wider underlay fills packets up to 16 bytes"
     assert in_tunnel + (60 if address == V4 else 80) <= underlay
-    assert tunnel_room(underlay, address) == in_tunnel
-    assert underlay - 16 < overlay_needs(mtu, address, encrypted=True) <= underlay
+    assert max_tunnel_packet_size(underlay, address) == in_tunnel
+    assert underlay - 16 < required_underlay_mtu(mtu, address, encrypted=True) <= underlay
 
 
 def test_unencrypted_network_has_only_vxlan_overhead():
     assert [overlay_overhead(1500, address, encrypted=False) for address in (V4, V6)] == [50, 70]
-    assert [overlay_needs(1450, address, encrypted=False) for address in (V4, V6)] == [1500, 1520]
+    assert [required_underlay_mtu(1450, address, encrypted=False) for address in (V4, V6)] == [1500, 1520]
 
 
 @pytest.mark.parametrize(
@@ -33,14 +37,18 @@ def test_unencrypted_network_has_only_vxlan_overhead():
     [("", "yes"), ("yes", "yes"), ("true", "yes"), ("no", None), ("false", None), ("aes", "aes")],
 )
 def test_encrypted_option_is_normalised_before_it_is_stored(said, meant):
-    assert normalise_switches({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
+    assert normalise_bool_options({"encrypted": said, "vip": "x"}) == {"vip": "x"} | (
         {"encrypted": meant} if meant else {}
     )
-    assert normalise_switches({}) == {}
+    assert normalise_bool_options({}) == {}
 
 
 def test_required_underlay_mtu_includes_wireguard_padding():
-    assert [overlay_needs(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [1484, 1500, 1500]
+    assert [required_underlay_mtu(mtu, V4, encrypted=True) for mtu in (1354, 1355, 1370)] == [
+        1484,
+        1500,
+        1500,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.config import PoolSettings
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.matching import differences
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.errors import BadRequest
@@ -20,7 +20,7 @@ def made(**asked):
         b"n" * 16,
         creator=ME,
         created_ms=0,
-        networks=Claims(),
+        networks=NetworkResourceIndex(),
         hosts=hosts,
         pools=PoolSettings(),
         secret=b"s" * 32,

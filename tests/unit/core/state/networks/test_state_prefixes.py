@@ -10,7 +10,7 @@ from meshd.core.state.networks.prefixes import (
     Prefixes,
     UsedPrefix,
     find_overlap,
-    free_from,
+    next_address_if_taken,
     parse_used_prefix,
 )
 
@@ -89,9 +89,9 @@ def test_free_prefix_search_skips_contiguous_used_prefixes():
         prefixes("10.0.0.0/25"),
         prefixes("10.0.0.0/24", "10.0.2.0/24", "10.0.1.0/24", "10.0.0.64/26", "10.0.4.0/24"),
     ]
-    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
+    assert net(next_address_if_taken(net("10.0.0.0/24"), taken)) == net("10.0.3.0")
     taken[1].remove(UsedPrefix(net("10.0.1.0/24"), "10.0.1.0/24"))
-    assert net(free_from(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
+    assert net(next_address_if_taken(net("10.0.0.0/24"), taken)) == net("10.0.1.0")
     assert taken[1].overlapping(net("10.0.1.128/25")) is None
     assert taken[1].overlapping(net("10.0.2.128/25")).what == "10.0.2.0/24"
 

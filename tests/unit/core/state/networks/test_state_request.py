@@ -7,14 +7,14 @@ import pytest
 
 from meshd.config import PoolSettings
 from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.networks.claims import Claims
+from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.lan import MODES, OWN_MAC_MODES, ROUTED_MODES, vlan_of
 from meshd.core.state.networks.pools import ula48
 from meshd.core.state.networks.prefixes import find_overlap
 from meshd.core.state.networks.request import (
     KIND_OF_DRIVER,
     NetworkRequest,
-    check_addable,
+    check_added_subnets,
     plan_network,
     taken_prefixes,
     why_unusable,
@@ -46,7 +46,7 @@ GONE = Item(Kind.NETWORK, b"G" * 16, Version(9, 0, A), Removed("grey"), dead=Tru
 
 
 def claims(items):
-    return Claims((each.id, each.body) for each in items if isinstance(each.body, Network))
+    return NetworkResourceIndex((each.id, each.body) for each in items if isinstance(each.body, Network))
 
 
 def plan(name="green", builtin=False, networks=(BLUE, LOCAL, GONE), pools=None, hosts=HOSTS, **request):
@@ -319,9 +319,9 @@ def test_routed_subnet_may_be_part_of_a_hosts_lan():
     with pytest.raises(Conflict, match="of host2"):
         plan(subnets=("192.168.5.0/24",), options=public)
     more = [ipaddress.ip_network("192.168.0.128/26")]
-    check_addable(network, more, claims([]), HOSTS, A)
+    check_added_subnets(network, more, claims([]), HOSTS, A)
     with pytest.raises(Conflict, match="overlaps route"):
-        check_addable(msgspec.structs.replace(network, options={}), more, claims([]), HOSTS, A)
+        check_added_subnets(msgspec.structs.replace(network, options={}), more, claims([]), HOSTS, A)
     with pytest.raises(BadRequest, match="unknown option 'routed' of a macvlan network"):
         plan(options=public, **LAN)
 
@@ -428,18 +428,18 @@ def test_encoded_network_request_omits_unset_fields():
 def test_adding_an_ipv6_subnet_requires_an_mtu_of_1280():
     both = [ipaddress.ip_network(cidr) for cidr in ("10.45.0.0/24", "fd00::/64")]
     for mtu, prefixes in ((0, both), (1280, both), (1279, both[:1])):
-        check_addable(msgspec.structs.replace(BLUE.body, mtu=mtu), prefixes, claims([]), HOSTS, A)
+        check_added_subnets(msgspec.structs.replace(BLUE.body, mtu=mtu), prefixes, claims([]), HOSTS, A)
     with pytest.raises(BadRequest, match="has an mtu of 1279"):
-        check_addable(msgspec.structs.replace(BLUE.body, mtu=1279), both, claims([]), HOSTS, A)
+        check_added_subnets(msgspec.structs.replace(BLUE.body, mtu=1279), both, claims([]), HOSTS, A)
 
 
 def test_another_lans_subnet_may_be_added_unless_either_has_host_access():
     other, same = plan(parent="eth8", **LAN), [ipaddress.ip_network("10.44.0.0/24")]
-    check_addable(other, same, claims([YARD]), HOSTS, A)
+    check_added_subnets(other, same, claims([YARD]), HOSTS, A)
     for mine in (True, False):
-        there = Claims([(YARD.id, msgspec.structs.replace(YARD.body, host_access=not mine))])
+        there = NetworkResourceIndex([(YARD.id, msgspec.structs.replace(YARD.body, host_access=not mine))])
         with pytest.raises(Conflict, match="overlaps network yard"):
-            check_addable(msgspec.structs.replace(other, host_access=mine), same, there, HOSTS, A)
+            check_added_subnets(msgspec.structs.replace(other, host_access=mine), same, there, HOSTS, A)
 
 
 def test_network_with_an_unknown_driver_claims_its_subnet_but_not_its_parent():

@@ -4,15 +4,15 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.addresses.allocation import Full, choose
-from meshd.core.state.addresses.blocks import genesis
+from meshd.core.state.addresses.allocation import AddressesExhausted, choose
+from meshd.core.state.addresses.blocks import create_root_grant
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.layout import Layout
 from meshd.core.state.addresses.usage import Usage
 from meshd.core.state.networks.lan import user_options
 from meshd.core.state.networks.prefixes import Prefixes, UsedPrefix
 from meshd.core.state.networks.request import why_unusable
-from meshd.core.state.networks.subnets import check_free, lay_out, parse_subnets
+from meshd.core.state.networks.subnets import check_no_overlap, parse_subnets, with_address_plan
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Network
 from tests.support.layout import texts
@@ -23,12 +23,12 @@ ID, HOST = b"N" * 16, b"H" * 16
 def all_of(space):
     """A book in which all of a space is one host's."""
     book = GrantBook()
-    book.add(genesis(ID, space.end, HOST, ()))
+    book.add(create_root_grant(ID, space.end, HOST, ()))
     return book
 
 
 def plan(*subnets, **wanted):
-    return lay_out(ID, Network("blue", "overlay", ()), parse_subnets(subnets), **wanted)
+    return with_address_plan(ID, Network("blue", "overlay", ()), parse_subnets(subnets), **wanted)
 
 
 ELSEWHERE = "choose another subnet, or omit --subnet"
@@ -210,9 +210,9 @@ def test_invalid_gateway_exclusion_or_ip_range_is_refused(subnets, wanted, line)
 
 def test_subnet_overlap_error_names_the_conflicting_route():
     taken = [Prefixes([UsedPrefix(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
-    check_free(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
+    check_no_overlap(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
     with pytest.raises(Conflict) as caught:
-        check_free(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
+        check_no_overlap(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
     assert caught.value.what == "subnet 10.1.0.0/24 overlaps route 10.0.0.0/8 of host2"
     assert caught.value.hint == "choose another subnet, or omit --subnet"
 
@@ -248,7 +248,7 @@ def test_address_ending_in_zero_is_allocated_only_on_request():
         found.add(space.text(index))
     assert len(found) == 1024 - 2 - 1 - 3
     assert not any(text.endswith(".0") for text in found)
-    with pytest.raises(Full):
+    with pytest.raises(AddressesExhausted):
         choose(space, book, usage, HOST, 0.0)
     assert choose(space, book, usage, HOST, 0.0, want=256) == 256, "who asks for one gets it"
 

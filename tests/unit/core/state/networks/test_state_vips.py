@@ -5,8 +5,8 @@ import ipaddress
 import pytest
 
 from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.networks.subnets import lay_out, parse_subnets
-from meshd.core.state.networks.vips import packed, parse
+from meshd.core.state.networks.subnets import parse_subnets, with_address_plan
+from meshd.core.state.networks.vips import packed_vips, parse
 from meshd.errors import BadRequest
 from meshd.model import Network, Subnet
 
@@ -15,12 +15,12 @@ ID = b"N" * 16
 
 def plan(vip, *subnets, **wanted):
     network = Network("blue", "overlay", (), options={"vip": vip})
-    return lay_out(ID, network, parse_subnets(subnets), **wanted)
+    return with_address_plan(ID, network, parse_subnets(subnets), **wanted)
 
 
 def test_vip_option_reserves_addresses_and_prefixes_of_both_families():
     network = plan("10.1.0.9 , 10.1.0.240/30,fd00::99", "10.1.0.0/24", "fd00::/64")
-    named = [str(ipaddress.ip_address(ip)) for ip in packed(network)]
+    named = [str(ipaddress.ip_address(ip)) for ip in packed_vips(network)]
     assert named == ["10.1.0.9", "10.1.0.240", "10.1.0.241", "10.1.0.242", "10.1.0.243", "fd00::99"]
     space = Layout.build(ID, network).spaces[0]
     assert [index for index in space.reserved if "virtual" in (space.why_reserved(index) or "")] == [
@@ -55,10 +55,12 @@ def test_first_address_may_be_a_virtual_ip_if_the_gateway_is_elsewhere():
 
 def test_malformed_or_missing_vip_option_yields_no_virtual_ips():
     assert (
-        packed(Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), options={"vip": "rubbish"}))
+        packed_vips(
+            Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), options={"vip": "rubbish"})
+        )
         == ()
     )
-    assert packed(Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),))) == ()
+    assert packed_vips(Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),))) == ()
     assert len(parse("10.1.0.0/26")) == 64
 
 

@@ -11,7 +11,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Usage
+from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.compose import PROJECT, SERVICE
 from meshd.features.endpoints.detach import detach
 from meshd.features.policy.audit import history, recorder
@@ -51,7 +51,7 @@ class Audit(PolicySite):
     def _fake_kernel(self, host, found):
         async def learned(tables, name):
             age = {key: self.world.time - last for key, (_, last) in found.items() if key.set == name}
-            return {key: Usage(found[key][0], DENIED_S - idle) for key, idle in age.items()}
+            return {key: DynamicElementStats(found[key][0], DENIED_S - idle) for key, idle in age.items()}
 
         async def unlearn(tables, elements):
             for each in elements:
@@ -71,7 +71,7 @@ class Audit(PolicySite):
         ports = parse_port(port)
         ips = [packed(end) if isinstance(end, str) else end.endpoint.ips[0] for end in (source, destination)]
         service = ports.protocol_number(4), ports.first
-        if groups.is_group(self.cluster.networks[self.id], ips[1]):
+        if groups.is_multicast_or_broadcast(self.cluster.networks[self.id], ips[1]):
             for id_, each in self.cluster.endpoints.items():
                 if id_ != source.id:
                     self._count(id_, each.host, "audited_group4", source.endpoint.mac, ips[1], *service)
@@ -95,8 +95,8 @@ class Audit(PolicySite):
             else endpoint_peer(end.endpoint, end.endpoint.ips[0])
             for end in (source, destination)
         ]
-        if groups.is_group(network, ends[1].ip):
-            return groups.allows(policy, ends[0], ends[1].ip, *parse_port(port)[:2])
+        if groups.is_multicast_or_broadcast(network, ends[1].ip):
+            return groups.may_send_to_group(policy, ends[0], ends[1].ip, *parse_port(port)[:2])
         return bool(decide(policy, *ends, *parse_port(port)[:2]).rules)
 
     async def denied(self):

@@ -3,13 +3,13 @@
 import msgspec
 
 from meshd.features.policy.enforce import connections
-from meshd.features.policy.enforce.connections import Period
+from meshd.features.policy.enforce.connections import DumpWithLog
 
 CHUNKS = [b"+ open_in4 in %4d" % number * 400 for number in range(100)]
 
 
 def test_the_log_keeps_its_order_in_a_fraction_of_its_size():
-    period = Period()
+    period = DumpWithLog()
     for chunks in (CHUNKS[:60], [], CHUNKS[60:]):
         period.record(chunks)
     assert b"".join(period.whole_log()) == b"".join(CHUNKS)
@@ -17,19 +17,19 @@ def test_the_log_keeps_its_order_in_a_fraction_of_its_size():
 
 
 def test_a_log_from_the_previous_release_is_continued():
-    period = msgspec.convert([{}, [b"old"]], Period)
+    period = msgspec.convert([{}, [b"old"]], DumpWithLog)
     period.record([b"new"])
     assert ([*period.whole_log()], period.log_bytes) == ([b"old", b"new"], 6)
 
 
 def test_a_full_log_stops_growing_but_still_empties_the_socket(monkeypatch):
     monkeypatch.setattr(connections, "LOG_BYTES", len(CHUNKS[0]))
-    period, waiting = Period(), iter(CHUNKS)
+    period, waiting = DumpWithLog(), iter(CHUNKS)
     period.record(waiting)
     assert ([*period.whole_log()], [*waiting]) == ([b"".join(CHUNKS[:3])], [])
 
 
 def test_a_damaged_part_of_the_log_is_skipped():
-    period = Period(compressed=[b"damaged"])
+    period = DumpWithLog(compressed=[b"damaged"])
     period.record([b"new"])
     assert [*period.whole_log()] == [b"new"]

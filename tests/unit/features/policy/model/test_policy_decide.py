@@ -12,8 +12,8 @@ from meshd.core.state.store import Store
 from meshd.errors import BadRequest
 from meshd.features.policy.model import records
 from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, decide
-from meshd.features.policy.model.peers import Peer, Role, address_peer, endpoint_peer
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
+from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import SelectorIndex, matches, parse_port, parse_selector
 from meshd.model import Endpoint, Isolation, Network, Rule, Subnet
 from tests.lab.labtools import long_except
@@ -26,9 +26,9 @@ def ip(text):
     return ipaddress.ip_address(text).packed
 
 
-WEB = Peer(Role.ENDPOINT, ip("10.0.0.2"), ("web1",), ("app=web", "tier=front"))
-DB = Peer(Role.ENDPOINT, ip("10.0.0.3"), ("db1", "db"), ("app=db",))
-CACHE = Peer(Role.ENDPOINT, ip("fd00::4"), ("cache",))
+WEB = Peer(PeerRole.ENDPOINT, ip("10.0.0.2"), ("web1",), ("app=web", "tier=front"))
+DB = Peer(PeerRole.ENDPOINT, ip("10.0.0.3"), ("db1", "db"), ("app=db",))
+CACHE = Peer(PeerRole.ENDPOINT, ip("fd00::4"), ("cache",))
 HOST, OUTSIDE, UNKNOWN, DAEMON = (
     address_peer(BLUE, ip(text)) for text in ("10.0.0.1", "192.0.2.9", "10.0.0.99", "169.254.53.53")
 )
@@ -124,7 +124,7 @@ def test_a_hosts_own_endpoint_is_the_host_and_is_never_isolated():
 
 
 def test_a_rule_that_names_a_service_means_its_backends_and_their_port():
-    shop = Served(parse_selector("app=web"), {("tcp", 80): 8000})
+    shop = PolicyService(parse_selector("app=web"), {("tcp", 80): 8000})
     closed = policy(
         Isolation(NET, "*"),
         Isolation(NET, "*", egress=True),
@@ -226,7 +226,9 @@ def test_the_deltas_add_up_to_the_permits_of_a_policy_built_at_once(seed):
             rule = Rule(NET, rng.choice(ends), rng.choice(ends), rng.choice([(), ("80/tcp",), ("8000/tcp",)]))
             delta = changing.put_rule(records.id_of(rule), rng.choice([rule, None]))
         else:
-            served = Served(parse_selector(rng.choice(ends[2:])), {("tcp", 80): rng.choice([80, 8000])})
+            served = PolicyService(
+                parse_selector(rng.choice(ends[2:])), {("tcp", 80): rng.choice([80, 8000])}
+            )
             delta = changing.put_service(rng.choice(ends[:2]), rng.choice([served, None]))
         assert not seen & set(delta.added)
         assert seen >= set(delta.removed)

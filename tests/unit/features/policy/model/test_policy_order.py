@@ -9,17 +9,17 @@ from hypothesis import strategies as st
 from meshd.features.policy.model import records
 from meshd.features.policy.model.decide import decide
 from meshd.features.policy.model.order import State, order
-from meshd.features.policy.model.peers import Peer, Role
-from meshd.features.policy.model.rules import Served
+from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import parse_selector
 from meshd.model import Isolation, Rule
 
 NET = b"n" * 16
 PEERS = [
-    Peer(Role.ENDPOINT, names=("one",), labels=("app=a",)),
-    Peer(Role.ENDPOINT, names=("two",), labels=("app=b",)),
-    Peer(Role.ENDPOINT, names=("front",), labels=("app=a", "tier=x")),
-    Peer(Role.OUTSIDE),
+    Peer(PeerRole.ENDPOINT, names=("one",), labels=("app=a",)),
+    Peer(PeerRole.ENDPOINT, names=("two",), labels=("app=b",)),
+    Peer(PeerRole.ENDPOINT, names=("front",), labels=("app=a", "tier=x")),
+    Peer(PeerRole.OUTSIDE),
 ]
 FLOWS = [(*ends, "tcp", port) for ends in itertools.permutations(PEERS, 2) for port in (80, 8000)]
 GROUPS = ["app=a", "app=b", "tier=x"]
@@ -39,7 +39,7 @@ ISOLATIONS = st.builds(
 )
 RULES = st.builds(Rule, st.just(NET), ENDS, ENDS, st.sampled_from([(), ("80/tcp",), ("8000/tcp",)]))
 SERVICES = st.builds(
-    Served,
+    PolicyService,
     st.sampled_from(GROUPS).map(parse_selector),
     st.sampled_from([{("tcp", 80): 80}, {("tcp", 80): 8000}]),
 )
@@ -91,7 +91,10 @@ def test_a_rule_does_not_join_one_services_old_backends_to_anothers_new_ones():
         State(
             closed,
             rule,
-            {"front": Served(parse_selector(front), {}), "back": Served(parse_selector(back), {})},
+            {
+                "front": PolicyService(parse_selector(front), {}),
+                "back": PolicyService(parse_selector(back), {}),
+            },
         )
         for front, back in (("name:one", "name:two"), ("name:two", "tier=x"))
     )

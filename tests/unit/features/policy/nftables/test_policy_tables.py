@@ -74,10 +74,10 @@ def test_the_tables_grow_with_their_first_use_and_shrink_with_the_isolation_and_
         model.remove_endpoint(number)
     model.tables.take_changes()
     model.tables.port_deleted(port(3))
-    model.tables.shrink()
+    model.tables.remove_unneeded_parts()
     assert model.form() == "full", "the next isolated container would have to wait for the rules"
     model.remove(isolation)
-    model.tables.shrink()
+    model.tables.remove_unneeded_parts()
     assert model.form() == "ipv4"
     del model.networks[NET]
     model.tables.network_changed(NET)
@@ -95,7 +95,7 @@ def test_ipv6_is_tracked_once_a_container_can_send_it(why):
     if why == "no record":
         model.tables.unadopted = lambda: {port(4): b"?" * 16}
         model.tables.keep_inherited({})
-    model.tables.shrink()
+    model.tables.remove_unneeded_parts()
     assert model.form() == "dual"
 
 

@@ -11,7 +11,7 @@ from meshd.errors import BadRequest, Conflict
 from meshd.features.networks import networks
 from meshd.features.services import manage
 from meshd.features.services.balancing import flows, pins, poolrules
-from meshd.features.services.balancing.pools import Choices
+from meshd.features.services.balancing.pools import AffinityBackends
 from meshd.features.services.model import labelspec, spec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.system.kernel.host.sockets import Listener
@@ -234,6 +234,11 @@ def test_udp_flows_of_a_shared_port_are_judged_by_the_service_on_their_address()
     ],
 )
 def test_hosts_settle_on_the_displaced_pin_that_was_used_last(own, theirs, adopted):
-    choices = Choices(dict.fromkeys((1, 2, 3), b""), [1] * poolrules.AFFINITY_SLOTS)
+    choices = AffinityBackends(dict.fromkeys((1, 2, 3), b""), [1] * poolrules.AFFINITY_SLOTS)
     known = {(4, number): choices for number in choices.members}
-    assert pins.adopts(own and pins.Pin(4, 7, 8, *own), pins.Pin(4, 7, 8, *theirs), known) is adopted
+    assert (
+        pins.should_adopt_pin(
+            own and pins.AffinityPin(4, 7, 8, *own), pins.AffinityPin(4, 7, 8, *theirs), known
+        )
+        is adopted
+    )

@@ -20,10 +20,10 @@ from meshd.features.services import manage
 from meshd.features.services.compose.declared import NOT_APPLIED
 from meshd.features.services.compose.projects import SHARED_NAME
 from meshd.features.services.compose.volumes import SPLIT_DATA
-from meshd.features.services.model.records import Source
+from meshd.features.services.model.records import SettingsSource
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
 from meshd.model import UNKNOWN_NETNS
-from meshd.runtimes.docker.describe import Describer
+from meshd.runtimes.docker.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.system.kernel.host.lanaddresses import Survey
 from tests.support.applying import apply, export
@@ -64,7 +64,7 @@ class Site:
         ).id
         labels = {compose.PROJECT: project, compose.SERVICE: service, compose.ONE_OFF: str(one_off)}
         labels |= {"meshd.service": label} if label else {}
-        await Describer(host).apply(
+        await EndpointMetadataWriter(host).apply(
             [
                 ContainerFacts(
                     str(number),
@@ -167,7 +167,7 @@ async def test_a_label_with_a_taken_lan_address_leaves_the_working_one(site):
 async def test_trace_does_not_blame_the_alias_of_a_container_that_declares_nothing(site):
     await site.down(await site.up(site.one, "80"))
     await site.up(site.one, "", "blog/web")
-    step = backends.missing(site.one, site.service(), "refused")
+    step = backends.no_backends_fault(site.one, site.service(), "refused")
     assert step.detail.endswith("has a label meshd.service that declares web")
 
 
@@ -269,7 +269,9 @@ async def test_a_label_never_takes_over_a_service_that_was_created_by_hand(site)
 async def earlier_service(site):
     """Create the service of the label PUBLIC as an earlier version does: without a source."""
     await manage.create(
-        site.one.features.services.ctx, ServiceRequest("front", "web", ("80",), published=OPEN), Source()
+        site.one.features.services.ctx,
+        ServiceRequest("front", "web", ("80",), published=OPEN),
+        SettingsSource(),
     )
 
 
@@ -469,6 +471,6 @@ async def test_only_mounts_for_data_are_reported(site, path, kind, reported):
 async def test_a_service_created_by_hand_skips_one_off_containers(site, selector):
     await manage.create(site.one.features.services.ctx, ServiceRequest("front", "web", ("80",), selector))
     await site.up(site.one, "", one_off=True)
-    assert "mistyped" not in backends.missing(site.one, site.service(), "refused").remedy
+    assert "mistyped" not in backends.no_backends_fault(site.one, site.service(), "refused").remedy
     web = await site.up(site.two, "")
     assert site.backends() == {web}

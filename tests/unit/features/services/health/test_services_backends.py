@@ -8,10 +8,10 @@ import trio
 from msgspec.structs import replace
 
 from meshd.core.state.names import Names
-from meshd.core.state.readiness import Reach
+from meshd.core.state.readiness import RemoteReachability
 from meshd.errors import Unavailable
 from meshd.features.diagnose import collect
-from meshd.features.diagnose.facts import Facts, Reply, Silence
+from meshd.features.diagnose.facts import HostEvidence, NoAnswerReason, Reply
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.dns import message
 from meshd.features.dns.zone import Client, Zone
@@ -107,7 +107,7 @@ async def test_a_single_failure_or_a_check_that_cannot_run_changes_nothing(autoj
         await trio.sleep(0.6)  # until just after its next check
         site.fails(site.web2, "")
         await trio.sleep(5)
-        site.fails(site.web2, probe.NotRun("too many open files"))
+        site.fails(site.web2, probe.CheckNotStarted("too many open files"))
         await trio.sleep(5)
         assert len(site.two.disk.batches) == written
 
@@ -244,7 +244,12 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
         namesake = await attach(host, ask(cookie=8, name="web"))
         names.put(namesake.id, None, namesake.endpoint)
         zone = Zone(
-            names, host.endpoints, host.networks, {}, Reach(), DnsNames(host.features.services.service_table)
+            names,
+            host.endpoints,
+            host.networks,
+            {},
+            RemoteReachability(),
+            DnsNames(host.features.services.service_table),
         )
         client, (address,) = (
             Client((site.network.id,)),
@@ -263,14 +268,14 @@ def hosts_answer(monkeypatch, facts):
     """Make the hosts of a traced path report ``facts``. With None, their daemons do not answer."""
 
     async def with_evidence(_cluster, path, _network):
-        found = facts or Silence("no daemon runs", "start it")
+        found = facts or NoAnswerReason("no daemon runs", "start it")
         return replace(path, facts={end.host: found for end in (path.source, path.target)})
 
     monkeypatch.setattr(collect, "with_evidence", with_evidence)
 
 
 async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):
-    hosts_answer(monkeypatch, Facts(answer="refused"))
+    hosts_answer(monkeypatch, HostEvidence(answer="refused"))
     async with running(monkeypatch) as site:
         await attach(site.one, ask(cookie=8, name="client"))
         await manage.update(
@@ -323,7 +328,7 @@ async def test_trace_does_not_blame_a_backends_stopped_daemon(autojump_clock, mo
 
 
 async def test_trace_checks_only_the_port_of_a_backend_that_is_also_the_client(autojump_clock, monkeypatch):
-    hosts_answer(monkeypatch, Facts(answer="refused"))
+    hosts_answer(monkeypatch, HostEvidence(answer="refused"))
     async with running(monkeypatch) as site:
         await set_draining(site.two, site.web2.id, draining=True)
         found = await trace(site.one, TraceRequest("web1", "web", reply=Reply("refused")))

@@ -126,9 +126,11 @@ async def test_dns_and_trace_treat_a_busy_backend_as_unhealthy(autojump_clock, m
         shop.set(0, HANGS)
         await trio.sleep(3)
         host, table = shop.host, shop.host.features.services.service_table
-        chosen = readiness.replicas(host.endpoints.values(), host.networks, readiness.Reach())
+        chosen = readiness.select_dns_replicas(
+            host.endpoints.values(), host.networks, readiness.RemoteReachability()
+        )
         assert [each.name for each in chosen] == ["shop1"]
-        found = await required.failures(host, table[shop.id], table.backends(shop.id))
+        found = await required.fetch_failure_reasons(host, table[shop.id], table.backends(shop.id))
         assert found == {shop.backends[0].id: "no answer"}
 
 
@@ -163,7 +165,7 @@ async def test_an_application_that_listens_only_on_ipv4_raises_no_alarm(autojump
 
 async def test_an_address_that_cannot_be_checked_follows_the_first(autojump_clock, monkeypatch):
     async with running(monkeypatch, 1, ipv6=True) as shop:
-        shop.set(0, probe.NotRun("no such address"), family=1)
+        shop.set(0, probe.CheckNotStarted("no such address"), family=1)
         for behaviour, expected in ((REFUSES, Result.FAILING), ("", Result.PASSING)):
             shop.set(0, behaviour)
             await trio.sleep(3)

@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, TcpConnection
-from meshd.core.plan.elements import Usage
+from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.readiness import Flows
 from meshd.core.swim.events import MemberRestarting
 from meshd.errors import KernelError
@@ -48,7 +48,7 @@ class Site:
         self.frames += self.answers
 
     async def learned(self, ruleset, name):
-        return {ruleset.key(name, self.web2.endpoint.mac): Usage(self.frames, 1)}
+        return {ruleset.key(name, self.web2.endpoint.mac): DynamicElementStats(self.frames, 1)}
 
     def left(self):
         return [each.name.decode() for each in self.tracked]
@@ -115,7 +115,7 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
 ):
     async with running(monkeypatch) as site:
         assert site.probes == 0
-        site.one.features.services.service_table.set_failed({site.two.me})
+        site.one.features.services.service_table.set_failed_hosts({site.two.me})
         await trio.sleep(LONG_S)
         assert len(site.left()) == 4
         site.answers = False
@@ -123,7 +123,7 @@ async def test_connections_to_a_failed_host_end_only_when_its_backend_falls_sile
         assert (site.left(), site.refused()) == (["web1 attempt", "web1 open", "web2 open"], 0)
         await trio.sleep(LONG_S)
         assert (site.left(), site.refused()) == (["web1 attempt", "web1 open"], 1)
-        site.one.features.services.service_table.set_failed(set())
+        site.one.features.services.service_table.set_failed_hosts(set())
         await trio.sleep(LONG_S)
         assert site.one.features.services.liveness.ruleset.wanted() == {}
 
@@ -135,11 +135,11 @@ async def test_under_overload_backends_are_probed_only_if_the_failure_lasts(
     async with running(monkeypatch) as site:
         services, site.answers = site.one.features.services, False
         site.one.node.swim.overload.slowdown = 4
-        services.service_table.set_failed({site.two.me})
+        services.service_table.set_failed_hosts({site.two.me})
         await trio.sleep(5)
         assert (site.states()["web2"], services.liveness.ruleset.wanted()) == ("failed", {})
         if refuted:
-            services.service_table.set_failed(set())
+            services.service_table.set_failed_hosts(set())
         await trio.sleep(LONG_S)
         assert (bool(site.probes), site.refused()) == ((False, 0) if refuted else (True, 1))
 
@@ -183,7 +183,7 @@ async def test_a_flush_of_the_counting_rule_is_not_taken_for_silence(autojump_cl
 
     async with running(monkeypatch) as site:
         site.one.reconciler.learned = site.one.reconciler.read_elements = nothing
-        site.one.features.services.service_table.set_failed({site.two.me})
+        site.one.features.services.service_table.set_failed_hosts({site.two.me})
         await trio.sleep(LONG_S)
         assert len(site.left()) == 4
 
@@ -216,7 +216,7 @@ async def test_a_probe_that_cannot_be_sent_counts_only_if_the_path_is_to_blame(
 ):
     async with running(monkeypatch) as site:
         site.error = OSError(errno, "refused")
-        site.one.features.services.service_table.set_failed({site.two.me})
+        site.one.features.services.service_table.set_failed_hosts({site.two.me})
         await trio.sleep(LONG_S)
         assert ("web2 open" in site.left()) == stays
 

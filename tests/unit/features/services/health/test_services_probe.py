@@ -109,7 +109,7 @@ async def test_a_closed_port_fails():
 
 
 async def test_a_missing_bridge_says_nothing_about_the_backend():
-    with pytest.raises(probe.NotRun, match="No such device"):
+    with pytest.raises(probe.CheckNotStarted, match="No such device"):
         await probe.probe(LOOPBACK._replace(device="mo-missing"), Check(1, ""))
 
 

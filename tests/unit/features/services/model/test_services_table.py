@@ -8,12 +8,12 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.stale_flows import ConntrackEntry
-from meshd.core.plan.service_devices import Served
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.balancing.balancer import Balancer
 from meshd.features.services.balancing.flows import StaleFlows
-from meshd.features.services.model.table import Backend, ServiceTable, selects, service_id
+from meshd.features.services.model.table import Backend, ServiceTable, is_backend_of, service_id
 from meshd.model import Endpoint, Network, Service
 from tests.lab.labtools import long_except
 
@@ -38,7 +38,7 @@ class Site:
         self.networks = {id_: Network("blue", "overlay", ()) for id_ in (NET, OTHER_NET)}
         self.endpoints = EndpointIndex()
         self.table = ServiceTable(self.networks, self.endpoints)
-        self.balancer = Balancer(ME, self.table, Served(), self.networks, self.endpoints)
+        self.balancer = Balancer(ME, self.table, ServiceIndex(), self.networks, self.endpoints)
         self.dirty = {}
         self.table.listeners.append(self.dirty.setdefault)
 
@@ -87,7 +87,7 @@ def test_backends_that_probably_work_are_used_only_while_none_is_ready(site):
     site.put(4, endpoint(4, failing=("web",)))
     site.put(5, endpoint(5, passing=("web",), draining=True))
     site.put(6, endpoint(6, PEER, draining=True))
-    site.table.set_failed({PEER})
+    site.table.set_failed_hosts({PEER})
     states = [each.state for each in site.table.backends(WEB_ID)]
     assert states == ["ready", "unhealthy", "failed", "unhealthy", "draining", "failed"]
     for number in (1, 2, 3):
@@ -101,7 +101,7 @@ def test_a_change_concerns_only_the_services_that_select_the_endpoint(site):
         site.serve(replace(WEB, name=f"s{number}", selector=(f"app={number}",)))
     site.flush()
     site.put(1, endpoint(1, PEER, labels=("app=7",)))
-    site.table.set_failed({PEER})
+    site.table.set_failed_hosts({PEER})
     assert [*site.dirty] == [service_id(NET, "s7")]
 
 
@@ -110,7 +110,8 @@ def test_services_that_share_their_first_label_do_not_slow_each_other(site, monk
         site.serve(replace(WEB, name=f"s{number}", selector=("a=prod", f"app={number}")))
     asked = []
     monkeypatch.setattr(
-        "meshd.features.services.model.table.selects", lambda *pair: asked.append(pair) or selects(*pair)
+        "meshd.features.services.model.table.is_backend_of",
+        lambda *pair: asked.append(pair) or is_backend_of(*pair),
     )
     site.put(1, endpoint(1, labels=("a=prod", "app=7")))
     assert len(asked) <= 2
@@ -135,7 +136,7 @@ def test_any_order_of_changes_selects_the_right_backends_and_leaves_nothing_behi
         if rng.random() < 0.5:
             site.flush()
         for id_, service in site.table.items():
-            expected = sorted(key for key, each in site.endpoints.items() if selects(service, each))
+            expected = sorted(key for key, each in site.endpoints.items() if is_backend_of(service, each))
             assert [each.id for each in site.table.backends(id_)] == expected
     for service in made.values():
         site.serve(service, remove=True)
@@ -148,8 +149,8 @@ def ready(count):
 
 
 def test_with_affinity_only_the_clients_of_a_lost_backend_move():
-    members, before = pools.choices(WEB, ready(10), 4)
-    _, after = pools.choices(WEB, ready(9), 4)
+    members, before = pools.assign_affinity_slots(WEB, ready(10), 4)
+    _, after = pools.assign_affinity_slots(WEB, ready(9), 4)
     assert {members[old] for old, new in zip(before, after, strict=True) if old != new} == {
         endpoint(9).ips[0]
     }
@@ -158,7 +159,7 @@ def test_with_affinity_only_the_clients_of_a_lost_backend_move():
 
 @pytest.mark.parametrize("count", [1, 64, 65, 1024])
 def test_every_backend_gets_its_share_of_the_slots(count):
-    size, slots = elements.slots(ready(count), 4)
+    size, slots = elements.assign_hash_slots(ready(count), 4)
     shares = Counter(slots).values()
     assert (size, len(shares)) == (len(slots), count)
     assert max(shares) - min(shares) <= 1
@@ -166,8 +167,8 @@ def test_every_backend_gets_its_share_of_the_slots(count):
 
 def test_hosts_whose_ids_collide_get_different_zones():
     hosts = [bytes([number]) + bytes(15) for number in range(5)]
-    assert len(set(elements.zones(hosts).values())) == 5
-    assert elements.zones(hosts) == elements.zones(reversed(hosts))
+    assert len(set(elements.assign_stable_numbers(hosts).values())) == 5
+    assert elements.assign_stable_numbers(hosts) == elements.assign_stable_numbers(reversed(hosts))
 
 
 def flow(to, port, target, target_port=5353):
