@@ -4,7 +4,7 @@ import hashlib
 
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import Netns
-from meshd.features.hosts import leave
+from meshd.features.hosts import forget
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
 from meshd.features.services import manage
@@ -61,4 +61,4 @@ async def host(world, number):
     world.spread(one, Item(Kind.MEMBER, id_, Version(1, Rank.ALIVE, id_), facts))
     world.spread(one, Item(Kind.HOST, id_, Version(0, 0, id_), HostFacts(name, address, 4789, 1500)))
     world.spread(one, Item(Kind.MEMBER, id_, Version(1, Rank.FAILED, id_), facts))
-    await leave.forget(one, leave.ForgetRequest(name, fenced=True))
+    await forget.forget(one, forget.ForgetRequest(name, fenced=True))

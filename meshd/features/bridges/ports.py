@@ -433,7 +433,7 @@ async def roll_back_with_retry(cluster: Cluster, bridge_id: bytes, port: BridgeP
 
 
 async def roll_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: str) -> None:
-    """Roll back a bridge port unless it was confirmed or removed. Call with ``locks.bridging`` held.
+    """Roll back a bridge port unless it was confirmed or removed. Hold ``locks.lan_bridge_lock``.
 
     Raises Unavailable or KernelError, after which the call can be retried.
     """

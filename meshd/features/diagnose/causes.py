@@ -1,6 +1,6 @@
 """Describes faults of routes, neighbour entries and devices, with the commands that fix them. No I/O.
 
-The checks of a trace (checks.py, path.py) and of `meshctl doctor` (hostsurvey.py) share these functions.
+The checks of a trace (see path.py) and of `meshctl doctor` (hostsurvey.py) share these functions.
 """
 
 from collections.abc import Iterable, Iterator

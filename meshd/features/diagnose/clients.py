@@ -17,7 +17,7 @@ from meshd.features.diagnose import collect, evidence
 from meshd.features.diagnose.facts import End, Step
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, PassedCheck, most_likely_fault
 from meshd.features.diagnose.legs import DNS_PORT
-from meshd.features.diagnose.path import LOSS_REMEDY
+from meshd.features.diagnose.loss_checks import LOSS_REMEDY
 from meshd.features.diagnose.targets import Trace
 from meshd.features.dns.zone import network_contains_ip
 from meshd.features.hosts import queries

@@ -6,7 +6,7 @@ from ipaddress import ip_address, ip_network
 from msgspec.structs import replace
 
 from meshd.core.state.networks.encrypted import is_encrypted, required_underlay_mtu
-from meshd.features.diagnose import evidence, relay
+from meshd.features.diagnose import evidence, evidence_request, relay
 from meshd.features.diagnose.facts import End, Path, Underlay
 from meshd.features.diagnose.targets import Trace, meshd_assigns_all_addresses, same_container
 from meshd.features.networks import networks
@@ -65,14 +65,14 @@ def describe_probe_path(trace: Trace) -> Path:
 def with_dnat_target(path: Path, ips: Iterable[str], port: int) -> Path:
     """Return a path whose target is DNATed to a port at those ``ips`` that are in the source's family."""
     alike = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
-    return replace(path, translated=tuple(alike[: evidence.TRANSLATED_MAX]))
+    return replace(path, translated=tuple(alike[: evidence_request.TRANSLATED_MAX]))
 
 
 def build_evidence_request(
     cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool
-) -> evidence.EvidenceRequest:
+) -> evidence_request.EvidenceRequest:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
-    return evidence.EvidenceRequest(
+    return evidence_request.EvidenceRequest(
         (path.source, path.target),
         (network or b"").hex(),
         cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
@@ -98,7 +98,7 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
         for host, seen in (await hosts.ask(evidence.END, asked)).items():
             found[host] = replace(found[host], seen=seen)
     questions = {
-        host: evidence.with_observed_fwmarks(asked, host, facts.seen) for host, facts in found.items()
+        host: evidence_request.with_observed_fwmarks(asked, host, facts.seen) for host, facts in found.items()
     }
     measure_loss = cluster.me.hex() in found and (path.reply is None or path.reply.lossy)
     for host, survey in (await hosts.ask(evidence.EXAMINE, questions, measure_loss=measure_loss)).items():

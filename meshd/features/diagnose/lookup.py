@@ -14,7 +14,7 @@ from meshd import shell
 from meshd.core.plan.names import DOCKER_RESOLVER, NAME_PORT, NAME_SERVERS
 from meshd.features.diagnose import causes, collect, kubeservices
 from meshd.features.diagnose.checks import follow
-from meshd.features.diagnose.evidence import TRANSLATED_MAX
+from meshd.features.diagnose.evidence_request import TRANSLATED_MAX
 from meshd.features.diagnose.facts import End, Path, Seen
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, most_likely_fault
 from meshd.features.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, PathSegmentKind, Traffic, Way

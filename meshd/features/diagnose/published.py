@@ -17,7 +17,16 @@ from meshd import shell
 from meshd.core.plan import portranges
 from meshd.core.plan.publish import Publication, parse_known
 from meshd.errors import NotFound
-from meshd.features.diagnose import backends, causes, collect, evidence, ownrules, policy, relay
+from meshd.features.diagnose import (
+    backends,
+    causes,
+    collect,
+    evidence,
+    evidence_request,
+    ownrules,
+    policy,
+    relay,
+)
 from meshd.features.diagnose.checks import TRACE_AGAIN, follow
 from meshd.features.diagnose.facts import End, HostEvidence, NoAnswerReason, Path, Seen, State, Step, Survey
 from meshd.features.diagnose.faults import (
@@ -46,7 +55,7 @@ from meshd.model import EndpointId, HostId, Service, text_first
 from meshd.system.agent.tables import Tables
 
 LISTED_MAX = 10  # limit on the published ports that a verdict lists
-WATCH_S = 15  # for an outside client; less than evidence.WATCHED_S, after which a host discards its trace
+WATCH_S = 15  # for an outside client; less than packet_trace.WATCHED_S, after which a host discards its trace
 PAUSE_S = 0.02  # between two readings of the host's drop counters
 
 
@@ -259,7 +268,9 @@ async def _trace_external_client(trace: Trace, path: Path, server: End) -> Path:
     hosts = relay.Hosts(trace.cluster, [path.target.host])
     inward = replace(collect.build_evidence_request(cluster, path, None, watch=True), handshake=True)
     network = cluster.endpoints[bytes.fromhex(server.id)].network
-    back = evidence.EvidenceRequest((replace(server, host=host), path.source), network.hex(), inward.watch)
+    back = evidence_request.EvidenceRequest(
+        (replace(server, host=host), path.source), network.hex(), inward.watch
+    )
 
     counted = Survey()
     deadline = trio.current_time() + WATCH_S
@@ -275,7 +286,9 @@ async def _trace_external_client(trace: Trace, path: Path, server: End) -> Path:
         return replace(
             path, facts={host: NoAnswerReason("it cannot trace packets", TRACE_AGAIN)} | hosts.silent
         )
-    marks = evidence.with_observed_fwmarks(back, host, {"out_bare": seen.get("back_bare", Seen())}).marks
+    marks = evidence_request.with_observed_fwmarks(
+        back, host, {"out_bare": seen.get("back_bare", Seen())}
+    ).marks
     survey = (await hosts.ask(evidence.EXAMINE, replace(back, watch="", marks=marks))).get(host)
     survey = replace(survey or counted, counters=counted.counters, legacy=counted.legacy)
     return replace(path, facts={host: HostEvidence(seen=seen, survey=survey)})

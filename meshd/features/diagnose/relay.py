@@ -15,10 +15,10 @@ from meshd import shell
 from meshd.core.plan.tunnel import SITE
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, MeshdError
-from meshd.features.diagnose.evidence import EvidenceRequest, validate_request
+from meshd.features.diagnose.evidence_request import EvidenceRequest, validate_request
 from meshd.features.diagnose.facts import LOSS_MIN, Answer, HexId, NoAnswerReason
+from meshd.features.diagnose.host_checks import AWAY, hung_daemon_advice
 from meshd.features.diagnose.known import CONNECT_S, connect
-from meshd.features.diagnose.path import AWAY, hung_daemon_advice
 from meshd.features.diagnose.sites import lost_relay, stream_address
 from meshd.features.hosts import queries
 from meshd.model import HostId

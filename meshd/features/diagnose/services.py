@@ -9,6 +9,7 @@ from meshd import shell
 from meshd.core.state.readiness import Health
 from meshd.errors import BadRequest
 from meshd.features.diagnose import backends, collect, paused, sites
+from meshd.features.diagnose.container_checks import describe_open_ports
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import (
     Cause,
@@ -19,12 +20,8 @@ from meshd.features.diagnose.faults import (
     Summary,
     most_likely_fault,
 )
-from meshd.features.diagnose.path import (
-    check_container_path,
-    describe_open_ports,
-    no_probe_sent_step,
-    slight_loss_warnings,
-)
+from meshd.features.diagnose.loss_checks import slight_loss_warnings
+from meshd.features.diagnose.path import check_container_path, no_probe_sent_step
 from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
 from meshd.features.services.health import probe, required
 from meshd.features.services.model import spec

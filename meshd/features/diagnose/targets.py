@@ -22,7 +22,7 @@ from meshd.features.diagnose import absent
 from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.facts import End, Seen, Survey
 from meshd.features.diagnose.faults import Cause, Fault
-from meshd.features.diagnose.path import AWAY
+from meshd.features.diagnose.host_checks import AWAY
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.dns.zone import network_contains_ip
 from meshd.features.services import lancheck

@@ -20,7 +20,8 @@ from meshd.core.wire.errors import WireError
 from meshd.core.wire.hostkeys import expulsion_text, verify_signature
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.hosts import ringkeys
-from meshd.features.hosts.leave import Handed, commit_removal, transferred
+from meshd.features.hosts.block_transfers import Handed
+from meshd.features.hosts.forget import commit_removal, transferred
 from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.system.agent.cluster import Cluster

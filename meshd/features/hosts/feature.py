@@ -20,6 +20,7 @@ from meshd.features.hosts import (
     paths,
     reinstalled,
     ringkeys,
+    succession,
 )
 from meshd.features.hosts.address_checks import AddressChecks
 from meshd.features.hosts.checksums import ChecksumOffloadTester
@@ -103,7 +104,7 @@ class HostsFeature(Feature):
                     leave.stop_after_removal, cluster, self.endpoint_ctx.adoption, change.body
                 )
             elif change.body is not None and cluster.node.in_sync(cluster.clock.now()):
-                cluster.tasks.background(leave.take_over_inherited_blocks, cluster)
+                cluster.tasks.background(succession.take_over_inherited_blocks, cluster)
 
         def host_changed(update: RecordUpdate) -> None:
             if update.sender is not None and update.key.id == cluster.me:
@@ -194,11 +195,13 @@ class HostsFeature(Feature):
                 ),
                 Job(partial(operators.drop_former_keys, cluster, self.own_record)),
                 Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
-                Job(partial(leave.take_over_inherited_blocks, cluster), needs_sync=True),
-                Job(partial(leave.return_inherited_blocks, cluster), needs_sync=True),
+                Job(partial(succession.take_over_inherited_blocks, cluster), needs_sync=True),
+                Job(partial(succession.return_inherited_blocks, cluster), needs_sync=True),
                 Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 Job(
-                    partial(leave.appoint_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests),
+                    partial(
+                        succession.appoint_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests
+                    ),
                     needs_sync=True,
                 ),
                 Job(expiry.check, polls=lambda: expiry.failed_since),

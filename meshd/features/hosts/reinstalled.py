@@ -2,7 +2,7 @@
 
 The old identity stays in the records as a failed host and still owns its addresses. A new host with the same
 address, name and NIC is the same machine, so the old one cannot be running. The new host then runs `forget`
-on the old identity (leave.py), once all containers left on the machine have been adopted or disconnected.
+on the old identity (forget.py), once all containers left on the machine have been adopted or disconnected.
 
 If the NIC is different or unknown, a copy of the old disk may still be running elsewhere with the same
 addresses. An operator must then confirm that it is not, and ``status`` shows the command.
@@ -18,7 +18,7 @@ from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import names
 from meshd.core.plan.changes.kinds import LINK
 from meshd.core.swim.members import PARTICIPATES, Member, State
-from meshd.features.hosts import leave
+from meshd.features.hosts import forget
 from meshd.features.hosts.address_checks import HEARD_S, SHARED
 from meshd.model import Address, text_first, text_id
 from meshd.system.agent.cluster import Cluster
@@ -69,7 +69,7 @@ async def forget_former_identities(cluster: Cluster) -> None:
         return
     for before in found:
         log.warning("this host was reinstalled: forgetting its previous identity", id=text_id(before.id))
-        await leave.forget(cluster, leave.ForgetRequest(text_id(before.id), fenced=True))
+        await forget.forget(cluster, forget.ForgetRequest(text_id(before.id), fenced=True))
 
 
 async def _has_stale_endpoint_device(cluster: Cluster) -> bool:

@@ -5,7 +5,16 @@ from typing import Annotated
 from meshd.errors import ConfigError
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.hosts import effective_config, expel, invitations, leave, operators, ringkeys, views
+from meshd.features.hosts import (
+    effective_config,
+    expel,
+    forget,
+    invitations,
+    leave,
+    operators,
+    ringkeys,
+    views,
+)
 from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.own_record import OwnRecord
 from meshd.features.hosts.ownaddress import OwnAddressWatch
@@ -90,10 +99,10 @@ async def _list_members(cluster: Cluster, call: RequestContext) -> list[MemberSh
     return views.members(cluster, gone=call.switch("all", default=True))
 
 
-async def _forget_host(cluster: Cluster, call: RequestContext, body: leave.ForgetRequest) -> ForgottenShape:
+async def _forget_host(cluster: Cluster, call: RequestContext, body: forget.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
-    member, blocks = await leave.forget(cluster, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks, leave.awaited_members(cluster))
+    member, blocks = await forget.forget(cluster, body)
+    return ForgottenShape(text_id(member.id), member.facts.name, blocks, forget.awaited_members(cluster))
 
 
 async def _draft_expulsion(cluster: Cluster, call: RequestContext) -> expel.Draft:
@@ -110,7 +119,7 @@ async def _expel_host(
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = leave.awaited_members(cluster)
+    waiting = forget.awaited_members(cluster)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 

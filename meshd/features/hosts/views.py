@@ -7,8 +7,8 @@ import msgspec
 from meshd.core.node import Node
 from meshd.core.swim.members import PARTICIPATES, Member
 from meshd.core.wire.keys import RingKey, cluster_secret, format_key
+from meshd.features.hosts.block_transfers import Handed
 from meshd.features.hosts.expel import Staying
-from meshd.features.hosts.leave import Handed
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostId, text_id, text_ip
 from meshd.system.agent.cluster import Cluster

@@ -8,7 +8,7 @@ from meshd.features.networks import networks
 from meshd.features.policy.audit import denied
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor, EditResult
-from meshd.features.policy.explain import judging
+from meshd.features.policy.explain import arguments, judging, summary
 from meshd.features.policy.model import records, spelling
 from meshd.features.policy.model.decide import EGRESS
 from meshd.features.policy.model.records import Entry
@@ -115,7 +115,7 @@ def _to_policy_entry(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
 
 
 def _creation_response(policy_ctx: PolicyContext, edited: EditResult) -> CreateResult[PolicyChange]:
-    notes = judging.unmatched_selector_notes(policy_ctx.cluster, policy_ctx.policies, edited.entries)
+    notes = arguments.unmatched_selector_notes(policy_ctx.cluster, policy_ctx.policies, edited.entries)
     shown = [_to_policy_entry(policy_ctx, each) for each in edited.entries]
     return CreateResult(PolicyChange(shown, edited.warnings, notes), edited.changed)
 
@@ -168,7 +168,7 @@ async def _remove_policy_entry(editor: Editor, call: RequestContext) -> PolicyRe
     return PolicyRemoval(True, (await editor.remove(call.path_value)).warnings)
 
 
-async def _test_policy(policy_ctx: PolicyContext, call: RequestContext) -> judging.Judgement:
+async def _test_policy(policy_ctx: PolicyContext, call: RequestContext) -> summary.Judgement:
     """Judge a flow by the policy, without sending a packet."""
     source, destination, port, network = (call.request.query.get(each.name, "") for each in TEST)
     return await judging.judge_with_lookups(

@@ -1,5 +1,6 @@
 """Explains verdicts for `policy test` and `trace`.
 
-judging.py is the entry point. kubeservices.py and kubecalls.py follow a ClusterIP to its backends, and
-published.py does the same for published ports.
+judging.py is the entry point. It parses the question (arguments.py), judges sample flows (snapshots.py,
+examine.py) and words the answer (summary.py). kubeservices.py and kubecalls.py follow a ClusterIP to its
+backends, and published.py does the same for published ports.
 """

@@ -17,7 +17,7 @@ from meshd.features.policy import twins
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import enforceable
-from meshd.features.policy.explain import judging
+from meshd.features.policy.explain import snapshots
 from meshd.features.policy.manifest import checks, document
 from meshd.features.policy.manifest.document import DeclaredPolicy
 from meshd.features.policy.model import records, requests, spelling
@@ -87,7 +87,7 @@ class PolicySection(Section):
         cluster = self._ctx.cluster
         changes = self._services.changes
         networks = [(wanted, changes[name], self._after[name]) for name, wanted in self._wanted.items()]
-        resolvers = judging.resolvers(self._ctx.resolver)
+        resolvers = snapshots.resolvers(self._ctx.resolver)
         hosts = host_addresses(cluster.hosts.values())
         checked = await trio.to_thread.run_sync(checks.check, source, networks, resolvers, hosts)
         self._run.tests_passed += checked.passed

@@ -19,12 +19,9 @@ from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.addresses.per_family import allocate_in_range
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.hosts.leave import (
-    ForgetRequest,
-    forget,
-    take_over_inherited_blocks,
-    transfer_address_blocks,
-)
+from meshd.features.hosts.forget import ForgetRequest, forget
+from meshd.features.hosts.leave import transfer_address_blocks
+from meshd.features.hosts.succession import take_over_inherited_blocks
 from meshd.features.networks import networks
 from meshd.model import Endpoint, Item, Kind, Rank, Version, text_ip
 from tests.support.cluster import BOOT

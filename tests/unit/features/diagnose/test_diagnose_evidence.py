@@ -12,8 +12,9 @@ from meshd.alarms import AlarmKind
 from meshd.core.plan.objects import BlockingChainFinding, Finding
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
-from meshd.features.diagnose import evidence
-from meshd.features.diagnose.evidence import BEGIN, END, LOOK, EvidenceRequest
+from meshd.features.diagnose import evidence, host_probes, packet_trace
+from meshd.features.diagnose.evidence import BEGIN, END, LOOK
+from meshd.features.diagnose.evidence_request import EvidenceRequest
 from meshd.features.diagnose.facts import End, HostEvidence, Interface, Seen
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -79,7 +80,7 @@ def probes(monkeypatch):
         times.append(trio.current_time())
         raise PermissionError
 
-    monkeypatch.setattr(evidence, "socket", SimpleNamespace(**vars(socket) | {"socket": refused}))
+    monkeypatch.setattr(host_probes, "socket", SimpleNamespace(**vars(socket) | {"socket": refused}))
     return times
 
 
@@ -112,7 +113,7 @@ async def test_a_watch_that_nobody_ends_goes_in_time_or_with_the_daemon(autojump
     (host,) = World().hosts
     host.kernel.packets = Packets()
     async with trio.open_nursery() as host.world.nursery:
-        await evidence.start_packet_trace(host, EvidenceRequest(ENDS, "", WATCH))
+        await packet_trace.start_packet_trace(host, EvidenceRequest(ENDS, "", WATCH))
         await trio.sleep(after_s)
         assert len(host.kernel.packets) == watches
         host.world.nursery.cancel_scope.cancel()
@@ -150,13 +151,13 @@ async def test_packets_between_hosts_are_watched_at_their_receivers_port():
     def between_hosts(asked):
         return {
             name: flow
-            for name, flow in evidence.nft_matches_by_flow(one, asked).items()
+            for name, flow in packet_trace.nft_matches_by_flow(one, asked).items()
             if name.startswith(("gossip", "sealed"))
         }
 
     assert between_hosts(asked) == gossip | sealed
     assert between_hosts(replace(asked, network="")) == gossip
-    assert evidence.nft_matches_by_flow(one, replace(asked, ends=(asked.ends[0], web))) == {}
+    assert packet_trace.nft_matches_by_flow(one, replace(asked, ends=(asked.ends[0], web))) == {}
     for host, facts in both.items():
         one.hosts = {host: facts}
         assert between_hosts(asked) == gossip
@@ -223,7 +224,7 @@ async def test_probes_go_only_from_an_endpoint_here_to_one_on_another_host(autoj
     await evidence.collect_host_facts(one, replace(asked, ends=(replace(web, ip="10.1.0.9"), db)))
     assert probes == []
     await evidence.collect_host_facts(one, asked)
-    assert len(probes) == evidence.PROBES
+    assert len(probes) == host_probes.PROBES
 
 
 async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojump_clock):
@@ -259,5 +260,11 @@ async def test_of_what_the_kernel_lacks_only_what_the_path_needs_is_told(autojum
 )
 async def test_without_a_port_any_sign_of_life_is_an_answer(autojump_clock, tcp, outcome, at_port, at_any):
     tcp.outcome = outcome
-    assert (await evidence.answered("127.0.0.1", 80), await evidence.answered("::1", 0)) == (at_port, at_any)
+    assert (
+        await host_probes.probe_local_container("127.0.0.1", 80),
+        await host_probes.probe_local_container("::1", 0),
+    ) == (
+        at_port,
+        at_any,
+    )
     assert tcp.tried == [("127.0.0.1", 80), ("::1", 9)]

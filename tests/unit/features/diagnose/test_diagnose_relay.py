@@ -1,7 +1,8 @@
 """A third host passes a trace's queries on to a host that cannot be reached directly."""
 
 from meshd.features.diagnose import relay
-from meshd.features.diagnose.evidence import LOOK, EvidenceRequest
+from meshd.features.diagnose.evidence import LOOK
+from meshd.features.diagnose.evidence_request import EvidenceRequest
 from meshd.features.diagnose.facts import End, HostEvidence
 from tests.unit.features.diagnose.asking import Tcp, connected
 

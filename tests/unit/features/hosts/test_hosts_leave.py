@@ -14,19 +14,19 @@ from meshd.core.swim.suspicion import Suspicion
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.addresses.answers import grant_or_refuse
 from meshd.features.endpoints.request import AttachRequest
+from meshd.features.hosts.block_transfers import Handed
+from meshd.features.hosts.forget import ForgetRequest, find_member, forget
 from meshd.features.hosts.leave import (
     Farewell,
-    ForgetRequest,
-    Handed,
-    appoint_successors,
-    find_member,
-    forget,
     leave,
     removal_message,
-    return_inherited_blocks,
     stop_after_removal,
-    take_over_inherited_blocks,
     transfer_address_blocks,
+)
+from meshd.features.hosts.succession import (
+    appoint_successors,
+    return_inherited_blocks,
+    take_over_inherited_blocks,
 )
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.update import NetworkUpdate
@@ -561,7 +561,7 @@ def test_a_name_of_a_living_host_and_of_one_that_left_means_neither():
 
 
 async def test_successors_confirm_all_grants_bit_by_bit_and_count_before_the_record_is_written(monkeypatch):
-    monkeypatch.setattr("meshd.features.hosts.leave.GRANTS_ASKED", 2)
+    monkeypatch.setattr("meshd.features.hosts.succession.GRANTS_ASKED", 2)
     world, network = await made_alone(2)
     (one, two), steps = world.hosts, []
     for start in (8, 16):

@@ -4,7 +4,7 @@ import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
-from meshd.features.hosts import leave
+from meshd.features.hosts import forget, leave, succession
 from meshd.features.networks.networks import create_network, grant_recipients
 from meshd.model import Rank
 from tests.support.attaching import ask
@@ -21,8 +21,8 @@ async def cluster(hosts, subnet="10.1.0.0/24"):
     return world, network.id
 
 
-async def forget(by, name):
-    await leave.forget(by, leave.ForgetRequest(name, fenced=True))
+async def forget_host(by, name):
+    await forget.forget(by, forget.ForgetRequest(name, fenced=True))
 
 
 async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_the_host_to_wait_for():
@@ -31,9 +31,9 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     world.down = {off.me, dead.me}
     for cookie in (1, 2):
         await attach(heir, ask(cookie=cookie))
-    await forget(heir, "host3")
-    await leave.take_over_inherited_blocks(heir)
-    assert leave.awaited_members(heir) == ["host2"]
+    await forget_host(heir, "host3")
+    await succession.take_over_inherited_blocks(heir)
+    assert forget.awaited_members(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
         Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
@@ -41,10 +41,10 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=3))
     assert caught.value.hint.endswith("meshctl forget host2 --fenced")
 
-    await forget(heir, "host2")
-    await leave.take_over_inherited_blocks(heir)
+    await forget_host(heir, "host2")
+    await succession.take_over_inherited_blocks(heir)
     await attach(heir, ask(cookie=3))
-    assert (leave.awaited_members(heir), heir.alarms.active(), heir.grants.provisional) == (
+    assert (forget.awaited_members(heir), heir.alarms.active(), heir.grants.provisional) == (
         [],
         [],
         set(),
@@ -55,11 +55,11 @@ async def test_the_heir_compares_again_if_another_host_is_forgotten_meanwhile(au
     world, network = await cluster(4)
     heir, peer, first, second = world.hosts
     world.down = {first.me, second.me}
-    await forget(heir, "host3")
-    await leave.take_over_inherited_blocks(heir)
+    await forget_host(heir, "host3")
+    await succession.take_over_inherited_blocks(heir)
     world.down.add(peer.me)
-    await forget(heir, "host4")
-    await leave.take_over_inherited_blocks(heir)
+    await forget_host(heir, "host4")
+    await succession.take_over_inherited_blocks(heir)
     assert heir.grants.owned(network, first.me)
 
 
@@ -80,7 +80,7 @@ async def test_a_rebooted_owners_refusal_reaches_the_operator_and_its_remedy_wor
     with pytest.raises(Unavailable, match=r"host1 has not reached host3 .* meshctl forget host3 --fenced"):
         await attach(new, ask())
     await attach(owner, ask())
-    await forget(new, "host3")
+    await forget_host(new, "host3")
     await attach(new, ask())
 
 
@@ -97,6 +97,6 @@ async def test_a_forgotten_host_that_is_running_again_gets_no_share_of_a_new_net
     world, _ = await cluster(3)
     one, two, three = world.hosts
     world.down.add(three.me)
-    await forget(one, "host3")
+    await forget_host(one, "host3")
     one.sees(three, Rank.ALIVE)
     assert {*grant_recipients(one)} == {one.me, two.me}

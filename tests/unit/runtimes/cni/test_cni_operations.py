@@ -445,7 +445,7 @@ async def test_nothing_is_left_where_the_answer_cannot_be_made(host, runtime, mo
     def broken(*_):
         raise ValueError("a fault")
 
-    monkeypatch.setattr("meshd.runtimes.cni.operations.result", broken)
+    monkeypatch.setattr("meshd.runtimes.cni.add.result", broken)
     assert (await runtime.code("ADD"))[0] == 102
     assert (mine(host), host.kernel.links) == ([], {})
 
@@ -454,7 +454,7 @@ async def test_a_fault_is_no_success_in_the_audit(runtime, monkeypatch):
     results = []
     monkeypatch.setattr("meshd.runtimes.cni.operations.audit", lambda *said: results.append(said[-2]))
     await runtime.call("ADD")
-    monkeypatch.setattr("meshd.runtimes.cni.operations.result", lambda *_: 1 / 0)
+    monkeypatch.setattr("meshd.runtimes.cni.add.result", lambda *_: 1 / 0)
     await runtime.code("ADD")
     assert results == ["ok", 102]
 
@@ -467,7 +467,7 @@ async def test_an_endpoint_that_was_there_stays_where_the_answer_to_a_repeated_a
 
     await runtime.call("ADD")
     before = dict(host.attachments)
-    monkeypatch.setattr("meshd.runtimes.cni.operations.result", broken)
+    monkeypatch.setattr("meshd.runtimes.cni.add.result", broken)
     assert (await runtime.code("ADD"))[0] == 102
     assert host.attachments == before
 
@@ -672,6 +672,6 @@ async def test_an_attachment_without_an_endpoint_is_unknown_and_publishes_nothin
 async def test_an_add_that_fails_as_its_caller_goes_leaves_no_link(host, runtime, monkeypatch):
     runtime.cni.log = CapturingLogger()
     with trio.CancelScope() as caller:
-        monkeypatch.setattr("meshd.runtimes.cni.operations.result", lambda *_: caller.cancel() or 1 / 0)
+        monkeypatch.setattr("meshd.runtimes.cni.add.result", lambda *_: caller.cancel() or 1 / 0)
         await runtime.code("ADD")
     assert (mine(host), host.kernel.links) == ([], {})

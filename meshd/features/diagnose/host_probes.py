@@ -1,0 +1,70 @@
+"""Sends the daemon's own probes: through the tunnel to the other host, and to a local container."""
+
+import socket
+from contextlib import suppress
+
+import trio
+
+from meshd.core.plan import names
+from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
+from meshd.features.diagnose import known
+from meshd.features.diagnose.evidence_request import EvidenceRequest, is_local_bridged_container
+from meshd.features.diagnose.facts import Answer
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.firewall import packetwatch
+
+# The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
+# they span more than 1 s, so that the kernel retries ARP meanwhile.
+PROBES, PROBE_EVERY_S = 32, 0.033
+ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
+IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
+SO_BINDTODEVICE = 25  # asm-generic/socket.h
+_WITHOUT_PORT: dict[Answer, Answer] = {"refused": "answered", "silent": ""}
+
+
+async def send_probes(cluster: Cluster, asked: EvidenceRequest) -> None:
+    """Send UDP probes through the tunnel, using the local container's address as their source.
+
+    They take the same path as the container's own packets, so tracing them shows where packets are lost. They
+    never reach the remote container, because the remote bridge does not know this bridge's MAC.
+
+    Also connect to the other daemon, so that the trace shows where TCP is dropped.
+    """
+    other = bytes.fromhex(asked.other(cluster.me).host)
+    if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
+        cluster.tasks.background(cluster.peers.streams.check, other, address)
+    source, target = (
+        asked.ends if is_local_bridged_container(cluster, asked.ends[0]) else reversed(asked.ends)
+    )
+    crosses = is_local_bridged_container(cluster, source) and target.host not in ("", source.host)
+    for _ in range(PROBES):
+        if crosses:
+            with (
+                suppress(OSError),
+                _socket_with_container_source(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock,
+            ):
+                sock.sendto(b"", (target.ip, packetwatch.PROBE_PORT))
+        await trio.sleep(PROBE_EVERY_S)
+
+
+def _socket_with_container_source(ip: str, device: str) -> socket.socket:
+    """Open a UDP socket that sends through ``device`` from a container's address. Raises OSError."""
+    v6 = ":" in ip
+    sock = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    try:
+        level, option = (socket.IPPROTO_IPV6, IPV6_TRANSPARENT) if v6 else (socket.IPPROTO_IP, IP_TRANSPARENT)
+        sock.setsockopt(level, option, 1)
+        sock.setsockopt(socket.SOL_SOCKET, SO_BINDTODEVICE, device.encode())
+        sock.bind((ip, 0))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+async def probe_local_container(ip: str, port: int) -> Answer:
+    """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
+    # Mark the probe as a health check, so that network policy lets it reach an isolated container.
+    answer = await known.connect(ip, port or packetwatch.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
+    # If no port was requested, a timeout proves nothing: a firewall may block our default port.
+    return answer if port else _WITHOUT_PORT.get(answer, answer)

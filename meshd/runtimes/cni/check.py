@@ -1,0 +1,106 @@
+"""CNI's CHECK and STATUS: report whether an endpoint, or a whole network, works on this host."""
+
+import ipaddress
+
+from meshd.core.state.networks.lan import shares_parents_mac
+from meshd.errors import MeshdError
+from meshd.features.dns.server import Resolver
+from meshd.features.endpoints.kernel_errors import failures_of
+from meshd.features.endpoints.views import EndpointView
+from meshd.features.networks import networks
+from meshd.model import Attachment, EndpointId, text_id, text_ip, text_mac
+from meshd.runtimes.cni import records
+from meshd.runtimes.cni.config import CniErrorCode, CniRefusal, Config
+from meshd.runtimes.cni.context import CniContext
+from meshd.runtimes.cni.owners import cni_endpoints, find_or_claim_endpoint, owner_of
+from meshd.runtimes.cni.records import CniCall
+from meshd.runtimes.cni.result import parse_result, previous_result
+from meshd.system.agent.cluster import Cluster
+from meshd.system.kernel.devices import inside
+
+
+async def handle_check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
+    """Compare the container's interface with its endpoint. Raises CniRefusal if they differ."""
+    cluster = ctx.cluster
+    owner = owner_of(call, config)
+    await cluster.reconciler.settled()
+    id_ = await find_or_claim_endpoint(cluster, call, config)
+    if id_ is None or id_ not in cluster.endpoints:
+        place = owner.container, owner.ifname
+        other = next(
+            (one.network for one in cni_endpoints(cluster) if (one.container, one.ifname) == place), None
+        )
+        what = f"container {owner.container} has no endpoint {owner.ifname}"
+        hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
+        raise CniRefusal(CniErrorCode.UNKNOWN_CONTAINER, what, hint)
+    if not previous_result(config):
+        raise CniRefusal(CniErrorCode.INVALID, "prevResult: missing; CHECK needs the result of ADD")
+    attachment = cluster.attachments[id_]
+    wrong = _endpoint_mismatches(cluster, ctx.resolver, call, config, id_)
+    if attachment.host_if != attachment.peer_if:
+        exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
+        wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
+    network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
+    wrong += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
+    if wrong:
+        raise CniRefusal(CniErrorCode.DIFFERENT, "; ".join(wrong), "reattach the container")
+    return records.success_response()
+
+
+def _endpoint_mismatches(
+    cluster: Cluster, resolver: Resolver, call: CniCall, config: Config, id_: EndpointId
+) -> list[str]:
+    """List the differences between an endpoint's record, its namespace and the result of ADD."""
+    endpoint = cluster.endpoints[id_]
+    shown = EndpointView(cluster, resolver).show(id_, endpoint)
+    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    ifname = call.environment["CNI_IFNAME"]
+    mac, ips, defaults = parse_result(previous_result(config), call.environment.get("CNI_NETNS", ""), ifname)
+    network = cluster.networks.get(endpoint.network)
+    # A MAC shared with the parent interface is not checked, because it may change at any time.
+    own_mac = network is None or not shares_parents_mac(network)
+    wrong: list[str] = []
+    if cluster.attachments[id_].netns_cookie != call.cookie:
+        wrong.append("it is attached in another namespace")
+    if not seen.ifindex:
+        wrong.append(f"there is no interface {ifname}")
+    elif own_mac and seen.mac != endpoint.mac:
+        has = f"{ifname} has MAC {text_mac(seen.mac)}, not {shown.mac}"
+        wrong.append(f"{has}, and the firewall drops what it sends")
+    elif not seen.up:
+        wrong.append(f"{ifname} is down")
+    if own_mac and mac and mac != shown.mac:
+        wrong.append(f"prevResult says MAC {mac}, not {shown.mac}")
+    for text in shown.ips:
+        address = ipaddress.ip_interface(text)
+        if text not in ips:
+            wrong.append(f"prevResult does not list {text}")
+        if seen.ifindex and (address.ip.packed, address.network.prefixlen) not in seen.addresses:
+            wrong.append(f"{ifname} does not have {text}")
+    there = {(text_ip(default.via) if default.via else "") for default in seen.defaults}
+    return wrong + [f"the default route via {via} is missing" for _, via in defaults if via not in there]
+
+
+ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
+"""A dummy attachment without devices, with which STATUS finds kernel errors that affect a whole network."""
+
+
+async def handle_status(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
+    """Report whether the network works on this host.
+
+    On any error, kubelet marks the whole node as not ready, and its pods are evicted after five minutes. So
+    conditions that only block new containers (a draining host, a full network) are left for ADD to report.
+    """
+    cluster = ctx.cluster
+    if not cluster.ready:
+        raise CniRefusal(CniErrorCode.UNAVAILABLE, "meshd is starting", "try again in a second")
+    try:
+        network = networks.resolve(cluster, config.network)
+    except MeshdError as error:
+        raise CniRefusal(CniErrorCode.UNAVAILABLE, error.what, error.hint) from None
+    if cluster.reconciler.failures():
+        await cluster.reconciler.settled()
+    for _, refused in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
+        what = f"the kernel refused a change: {refused.what}"
+        raise CniRefusal(CniErrorCode.LIMITED, what, "meshctl diff lists what is missing")
+    return records.success_response()
