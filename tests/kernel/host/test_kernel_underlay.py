@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import ConfigError
 from meshd.model import Address
@@ -58,12 +59,16 @@ def test_a_given_address_decides_the_device(host, bind, device, mtu):
 
 
 @pytest.mark.parametrize("device", ["eth0", "far0"])
-def test_a_card_that_is_down_or_has_no_carrier_is_told(host, device):
-    assert underlay(host, "192.0.2.10").up
+def test_nic_that_is_down_or_has_no_carrier_is_reported_as_down(host, device):
+    def is_up():
+        return underlay(host, "192.0.2.10").up
+
+    # The kernel updates a device's operational state a moment after its carrier.
+    wait_for("the carrier", SETTLE_S, is_up)
     host.run("ip", "link", "set", device, "down")
-    assert not underlay(host, "192.0.2.10").up
+    wait_for("the loss of the carrier", SETTLE_S, lambda: not is_up())
     host.run("ip", "link", "set", device, "up")
-    assert underlay(host, "192.0.2.10").up
+    wait_for("the carrier", SETTLE_S, is_up)
 
 
 def test_a_given_address_is_known_however_it_is_written(host):
