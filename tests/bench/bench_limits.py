@@ -151,7 +151,7 @@ def first(count: int) -> None:
         for _ in range(2):
             step(host, "meshctl endpoint ls", command, host, "endpoint", "ls", goal="to reach: 3")
             step(host, "GET /v1/endpoints", api.call, "GET", "/v1/endpoints")
-            step(host, "meshctl diff", command, host, "diff", goal="to reach: 3")
+            step(host, "meshctl diff", command, host, "diff")
             line("bridge fdb show", timed(kernels_list, host), "s")
         line("memory at most so far", peak_mb(host), "MB")
         host.run(

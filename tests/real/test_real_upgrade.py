@@ -20,13 +20,11 @@ from bootedmesh import VERSION, ask, form, install, pinged, released_deb, wait_a
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from tests.lab.cnitools import Runtime
-from tests.lab.labtools import Attached, no_ping_is_lost, pings_between, released_package
+from tests.lab.labtools import PREVIOUS, Attached, no_ping_is_lost, pings_between, released_package
 from tests.support.advice import NOTICED_S
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-PREVIOUS = "5d646a5f"
-"""CI tests the upgrade from this release and the rollback to it, without the Debian package."""
 RELEASES = ("564cdd5", "a2fc07c", "a8b0113", "ffeedbf2", PREVIOUS)
 BLUE = "blue"
 NETWORKS = {

@@ -9,7 +9,7 @@ from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.lab import podtools
-from tests.lab.labtools import released_package
+from tests.lab.labtools import PREVIOUS, released_package
 from tests.support.lab_services import set_br_netfilter
 from tests.support.sockets import Server, ask
 from tests.support.uplinks import sh
@@ -29,7 +29,6 @@ STRICT_FIREWALL = """table inet site {
 }"""
 
 
-PREVIOUS = "5d646a5f"
 OTHER_MARKS = "ffeedbf2"  # the last release with other packet marks
 OTHER_MASKS = ("/0x800ffff", "/0x89001fff")  # of its routing rules, which PREVIOUS also adds when it stops
 
