@@ -266,7 +266,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: LoadedHostState) ->
     # ruled out.
     if not journal.had_copy or journal.lost:
         cluster.node.freshness.require_comparison(now)
-    if not journal.found and not cluster.node.established:
+    if not journal.found and not cluster.node.is_established():
         cluster.node.freshness.start_empty(now)
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)

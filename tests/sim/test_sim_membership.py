@@ -5,7 +5,7 @@ import statistics
 import pytest
 from world import cluster, size
 
-from meshd.core.node import Node
+from meshd.core.node.scheduler import Scheduler
 from meshd.core.swim.events import Cloned, MemberDegraded, MemberFailed, MemberSuspect, Paused
 from meshd.daemon import RESTART_ANNOUNCED_S
 from meshd.model import Kind, Rank
@@ -209,17 +209,19 @@ def test_ten_percent_packet_loss_is_not_reported_as_blocked_udp(seed):
 
 
 def test_probe_fast_path_has_the_same_effect_as_a_full_flush(seed, monkeypatch):
-    flush_messages, taken = Node._flush_messages, []
+    flush_messages = Scheduler.flush_messages
+    taken = []
 
-    def checked(node, now):
-        flush_messages(node, now)
-        if now < node._settled_until:
+    def checked(scheduler, now):
+        flush_messages(scheduler, now)
+        pending = scheduler._pending
+        if now < pending.settled_until:
             taken.append(now)
-            before = node.deadline(), [*node._events], [*node._sender.datagrams]
-            node._flush(now)
-            assert (node.deadline(), node._events, node._sender.datagrams) == before
+            before = scheduler.deadline(), [*pending.events], [*scheduler._sender.datagrams]
+            scheduler.flush(now)
+            assert (scheduler.deadline(), pending.events, scheduler._sender.datagrams) == before
 
-    monkeypatch.setattr(Node, "_flush_messages", checked)
+    monkeypatch.setattr(Scheduler, "flush_messages", checked)
     world = cluster(seed, 5, loss=0.1)
     for change in (world.write, world.rotate, world.crash, world.boot):
         change(world.hosts[1])

@@ -2,6 +2,7 @@
 
 core.py has ``Node``, which takes datagrams and the time, and returns datagrams and events (events.py).
 
+* Receiving: receiver.py opens datagrams, dispatch.py hands out their messages, and records.py merges records.
 * Spreading records: broadcast.py forwards them; anti_entropy.py and sync.py repair missed updates.
 * Trust: gate.py decides who gets the ring key, and ringkeys.py when it changes. authority.py decides which
   hosts and records count after an expulsion, and membership_guard.py enforces that.

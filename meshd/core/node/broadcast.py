@@ -10,10 +10,10 @@ from meshd.model import HostId, Item, Key, Rng
 class Broadcaster:
     """Collects the records that one batch of inputs has brought, and forwards them together."""
 
-    def __init__(self, me: HostId, sender: Sender, rng: Rng) -> None:
+    def __init__(self, neighbours: GossipRings, sender: Sender, rng: Rng) -> None:
         self._sender = sender
         self._rng = rng
-        self.neighbours = GossipRings(me)
+        self._neighbours = neighbours
         # The records to forward, each with the peers that sent it to this host and so do not need it.
         self._queued: dict[Key, tuple[Item, set[HostId]]] = {}
 
@@ -29,7 +29,7 @@ class Broadcaster:
     def flood(self, claim: Message, exclude: HostId | None) -> None:
         """Send a message to the neighbours other than ``exclude``, without pacing."""
         encoded = encode_message(claim)
-        for host in self.neighbours.targets(self._rng, exclude):
+        for host in self._neighbours.targets(self._rng, exclude):
             self._sender.outbox.urgent(host, encoded)
 
     def flush(self) -> None:
@@ -41,7 +41,7 @@ class Broadcaster:
             return
         queued = self._queued
         self._queued = {}
-        know_all = set.intersection(*(sources for _, sources in queued.values()))
-        targets = [host for host in self.neighbours.targets(self._rng, None) if host not in know_all]
+        informed_hosts = set.intersection(*(sources for _, sources in queued.values()))
+        targets = [host for host in self._neighbours.targets(self._rng, None) if host not in informed_hosts]
         for item, sources in queued.values():
             self._sender.send_record(targets, item, own=not sources)

@@ -71,7 +71,7 @@ class KeyringChanged(msgspec.Struct, frozen=True):
 
 
 class JoinRequested(msgspec.Struct, frozen=True):
-    """A host asks to join with a token. Commit Gate.admission_records, then call Node.admit."""
+    """A host asks to join with a token. Commit AdmissionGate.admission_records, then call Node.admit."""
 
     datagram: bytes
     source: Address

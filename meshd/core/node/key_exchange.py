@@ -57,9 +57,10 @@ class _PendingRequest(NamedTuple):
 class KeyExchange:
     """Requests the ring key for this host, and answers other hosts' requests for it.
 
-    ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``brief`` is called with
-    each member that was given the key, and the key version that it had before. ``confirms`` returns whether
-    this host can confirm to a forgotten host that its removal is valid (Dismissal.can_confirm_removal).
+    ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``send_records`` is called
+    with each member that was given the key, and the key version that it had before. ``confirms`` returns
+    whether this host can confirm to a forgotten host that its removal is valid
+    (Dismissal.can_confirm_removal).
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class KeyExchange:
         rng: Rng,
         send: Callable[[bytes, Address], None],
         addresses: Callable[[], Mapping[HostId, Address]],
-        brief: Callable[[HostId, Version], None],
+        send_records: Callable[[HostId, Version], None],
         confirms: Callable[[HostId, float], bool],
     ) -> None:
         self._keys = keys
@@ -81,7 +82,7 @@ class KeyExchange:
         self._rng = rng
         self._send = send
         self._addresses = addresses
-        self._send_records = brief
+        self._send_records = send_records
         self._confirms = confirms
         self._request_limit = TokenBucket(QUESTIONS_PER_S)
         self._unknown_key_limit = TokenBucket(UNREADABLE_PER_S)

@@ -5,17 +5,20 @@ hosts that are not members.
 """
 
 from collections import Counter
-from typing import Protocol
+from collections.abc import Callable
 
 import msgspec
 
 from meshd.core.node.authority import MembershipAuthority
 from meshd.core.node.dismissal import RemovalConfirmation
-from meshd.core.node.events import AdmissionChanged, Changed, NodeEvent, RecordWithdrawn
+from meshd.core.node.events import AdmissionChanged, Changed, RecordWithdrawn
 from meshd.core.node.gate import AdmissionGate
+from meshd.core.node.peers import PeerTracker
+from meshd.core.node.pending import PendingWork
 from meshd.core.node.ringkeys import RingKeys
 from meshd.core.node.sender import Sender
 from meshd.core.node.sync_status import SyncStatus
+from meshd.core.node.wallclock import WallClock
 from meshd.core.state.networks.revert import revert_invalid_updates
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
@@ -41,26 +44,16 @@ from meshd.model import (
 NEWCOMERS_MAX = 1024
 
 
-class _Node(Protocol):
-    """The methods of core.Node that Warden calls."""
-
-    counters: Counter[str]
-
-    @property
-    def established(self) -> bool: ...
-    def wall_ms(self, now: float) -> int: ...
-    def emit(self, *events: NodeEvent) -> None: ...
-    def merge(self, item: Item, source: HostId | None, now: float) -> None: ...
-    def update_peer(self, item: Item, now: float) -> None: ...
-    def follow_member(self, host: HostId, now: float) -> None: ...
-
-
 class MembershipGuard:
-    """The part of a Node that decides which records may enter its store, and which must leave it."""
+    """The part of a Node that decides which records may enter its store, and which must leave it.
+
+    ``merge`` stores a record that this class has written. ``is_established`` returns whether this host has
+    joined its cluster.
+    """
 
     def __init__(
         self,
-        node: _Node,
+        *,
         store: Store,
         authority: MembershipAuthority,
         gate: AdmissionGate,
@@ -70,8 +63,13 @@ class MembershipGuard:
         dismissal: RemovalConfirmation,
         sender: Sender,
         sync_status: SyncStatus,
+        peers: PeerTracker,
+        pending: PendingWork,
+        clock: WallClock,
+        counters: Counter[str],
+        merge: Callable[[Item, HostId | None, float], None],
+        is_established: Callable[[], bool],
     ) -> None:
-        self._node = node
         self._store = store
         self._authority = authority
         self._gate = gate
@@ -81,6 +79,12 @@ class MembershipGuard:
         self._dismissal = dismissal
         self._sender = sender
         self._sync_status = sync_status
+        self._peers = peers
+        self._pending = pending
+        self._clock = clock
+        self._counters = counters
+        self._merge = merge
+        self._is_established = is_established
         self._me = swim.me
         # The session of each host that has used the current ring key but is not admitted yet.
         self._newcomers: dict[HostId, bytes] = {}
@@ -110,7 +114,7 @@ class MembershipGuard:
             # Before the first roll, a new host needs no admission. An admission is still recorded, so that
             # `meshctl expel` can show how the host joined. While this host is still joining it admits nobody,
             # because all hosts are new to it.
-            new = member is None and isinstance(opened, HandshakeRequest) and self._node.established
+            new = member is None and isinstance(opened, HandshakeRequest) and self._is_established()
         if not new or host == self._me or not self._gate.current:
             return
         session = self._sealer.session_of(host) if isinstance(opened, DecryptedPayload) else opened.session
@@ -128,7 +132,7 @@ class MembershipGuard:
         if not self._gate.current or self._authority.has_other_key(host, facts.key):
             return
         by = self._me
-        at_ms = self._node.wall_ms(now)
+        at_ms = self._clock.unix_ms(now)
         token = ""
         earlier = self._store.body(Kind.ADMISSION, host)
         if isinstance(earlier, Admission):
@@ -140,7 +144,7 @@ class MembershipGuard:
         admission = self._authority.build_admission_record(
             host, HostPublicKeys(facts.key, facts.signer), by, at_ms, token
         )
-        self._node.merge(admission, None, now)
+        self._merge(admission, None, now)
 
     def effective_member_record(self, item: Item) -> Item:
         """Return a MEMBER record as this host interprets it.
@@ -159,20 +163,20 @@ class MembershipGuard:
             return
         if admitted:
             self._store.excluded_hosts.discard(host)
-            self._node.update_peer(self.effective_member_record(record), now)
+            self._peers.update_peer(self.effective_member_record(record), now)
             self._swim.readmit(self.effective_member_record(record), now)
-            self._node.follow_member(host, now)
+            self._peers.follow_member(host, now)
         else:
-            self._node.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
+            self._pending.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
             self._mark_left(host, now)
-        self._node.emit(AdmissionChanged(host))
+        self._pending.emit(AdmissionChanged(host))
 
     def _mark_left(self, host: HostId, now: float) -> None:
         if (member := self._swim.members.get(host)) is not None:
             left = member.item(Rank.LEFT)
             self._swim.observe(left, now)
-            self._node.update_peer(left, now)
-            self._node.follow_member(host, now)
+            self._peers.update_peer(left, now)
+            self._peers.follow_member(host, now)
 
     def _disconnect_expelled_host(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""
@@ -195,8 +199,8 @@ class MembershipGuard:
         if not body.roll:
             return item
         roll = self._authority.rolls.get(body.roll)
-        told = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
-        return Item(item.kind, item.id, item.version._replace(incarnation=0), told)
+        notice = msgspec.structs.replace(body, signature=b"" if roll is None else roll.signature, proof=b"")
+        return Item(item.kind, item.id, item.version._replace(incarnation=0), notice)
 
     # --- records --------------------------------------------------------------------------------------------
     @staticmethod
@@ -209,9 +213,9 @@ class MembershipGuard:
         body = item.body
         authority = self._authority
         if isinstance(body, MemberFacts):
-            return (
-                self._count_refused_record("host key") if authority.has_other_key(item.id, body.key) else item
-            )
+            if authority.has_other_key(item.id, body.key):
+                return self._count_refused_record("host key")
+            return item
         if isinstance(body, RingKeyFacts) and not self._ring.is_version_signed(
             item.version, body.expelled, body.signature
         ):
@@ -233,7 +237,7 @@ class MembershipGuard:
         return item
 
     def _count_refused_record(self, what: str) -> Item | None:
-        self._node.counters[f"refused {what}"] += 1
+        self._counters[f"refused {what}"] += 1
         return None
 
     def apply_stored_record(self, item: Item, now: float) -> None:
@@ -274,7 +278,7 @@ class MembershipGuard:
 
     def _withdraw_record(self, item: Item, now: float) -> None:
         change = self._store.withdraw(item, self._authority.is_valid)
-        self._node.emit(Changed(change, None), RecordWithdrawn(item))
+        self._pending.emit(Changed(change, None), RecordWithdrawn(item))
         # The withdrawn record may have replaced a valid one that only peers still have. So delete no kernel
         # objects until this host has synced with them.
         if item.kind != Kind.ADMISSION:
@@ -284,7 +288,7 @@ class MembershipGuard:
             # The invalid FORGOTTEN record had made the host count as "left". Mark the host as failed instead,
             # which it can refute if it is running.
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
-            self._node.merge(msgspec.structs.replace(left, version=failed), None, now)
+            self._merge(msgspec.structs.replace(left, version=failed), None, now)
 
     def _revert_updates(self, item: Item, now: float) -> None:
         """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
@@ -292,5 +296,5 @@ class MembershipGuard:
         known = [at for at, each in enumerate(versions) if self._authority.is_operator_listed(each)]
         since = versions[known[-1] :] if known else versions
         if (corrected := revert_invalid_updates(since, self._authority.is_valid, self._me)) is not None:
-            self._node.merge(self._authority.sign(corrected), None, now)
+            self._merge(self._authority.sign(corrected), None, now)
             self._store.forget_history(item.key)

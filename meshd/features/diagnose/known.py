@@ -140,7 +140,7 @@ async def _check_advertised_address(
     The difference alone proves nothing, because a host may be reachable at several addresses. With
     ``must_answer``, the host is reported only if it accepts connections at the address that it sends from.
     """
-    source = cluster.node.heard_from.get(other.id)
+    source = cluster.node.peers.heard_from.get(other.id)
     advertised = other.address
     if source is None or source.packed == advertised.packed:
         return []

@@ -50,5 +50,7 @@ async def _wait_after_reboot(cluster: Cluster) -> None:
     with trio.move_on_after(AFTER_REBOOT_S):
         while cluster.node.agreed_at == -math.inf:
             awaited = await peer_waits.members_to_confirm_state(cluster)
-            if cluster.node.heard_at == -math.inf or all(member.state != State.ALIVE for member in awaited):
+            if cluster.node.peers.heard_at == -math.inf or all(
+                member.state != State.ALIVE for member in awaited
+            ):
                 return

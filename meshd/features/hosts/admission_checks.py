@@ -84,7 +84,7 @@ def join_refusal(cluster: Cluster) -> JoinRefusal | None:
 def _refusal_alarm(cluster: Cluster) -> Alarm | None:
     """Return an alarm about the latest refusal to admit this host, unless a member has answered since."""
     refusal = cluster.node.key_exchange.refusal
-    if refusal is None or refusal.at < cluster.node.heard_at:
+    if refusal is None or refusal.at < cluster.node.peers.heard_at:
         return None
     answer, host = refusal.reply
     if answer is None:
@@ -118,7 +118,7 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
     node = cluster.node
     now = cluster.clock.now()
     # A peer's records arrive over TCP, and can precede its first datagram.
-    silent_s = now - max(node.heard_at, node.records_read_at, cluster.started_at)
+    silent_s = now - max(node.peers.heard_at, node.records_read_at, cluster.started_at)
     if silent_s < UNANSWERED_S or cluster.alarms.is_active(NAT_REFUSED):
         return None
     knows_nobody = len(cluster.members) == 1

@@ -140,7 +140,7 @@ class HostsFeature(Feature):
 
         def check_addresses() -> None:
             settled = cluster.node.in_sync(cluster.clock.now())
-            address_checks.check(cluster, cluster.node.heard_from, settled=settled)
+            address_checks.check(cluster, cluster.node.peers.heard_from, settled=settled)
 
         yield Hooks(
             on_record={Kind.FORGOTTEN: forgotten, Kind.HOST: host_changed},

@@ -39,7 +39,7 @@ async def may_join(cluster: Cluster, peer: HostId, address: Address) -> bool:
 
 
 def _is_newcomer(cluster: Cluster) -> bool:
-    alone = len(cluster.members) == 1 and not cluster.node.established
+    alone = len(cluster.members) == 1 and not cluster.node.is_established()
     return alone and cluster.settings.gossip.advertise is None
 
 

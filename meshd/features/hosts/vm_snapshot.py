@@ -3,8 +3,8 @@
 A restored daemon would reuse encryption nonces, so it needs a new session. After a restore the wall clock is
 corrected, and so jumps relative to the time since boot. meshd starts a new session at every such jump. Most
 jumps come from a time server instead, but a needless new session only costs a few datagrams. If the clock is
-not corrected, node/core.py notices that peers reject this host's datagrams. The hypervisor's own signal
-(vmgenid) cannot be used, because the kernel does not expose it.
+not corrected, node/swim_output.py notices that peers reject this host's datagrams. The hypervisor's own
+signal (vmgenid) cannot be used, because the kernel does not expose it.
 """
 
 import math

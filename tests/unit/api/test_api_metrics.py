@@ -65,7 +65,7 @@ async def test_each_figure_comes_from_its_own_source():
         here.alarms.report(AlarmKind(code)("broken", subject=subject))
     here.gossip.send_errors, here.features.events.event_log.flapping_objects, here.disk.bytes = 11, 12, 0
     here.node.counters.update({"Ping": 5, "refused tag": 14, "refused replay": 15})
-    here.node.alone_until, here.node.anti_entropy.agreed_at = 900, 987
+    here.node.peers.alone_until, here.node.anti_entropy.agreed_at = 900, 987
     samples = page(here)[1]
     del samples["meshd_networks",]
     assert {key: value for key, value in samples.items() if value} == {

@@ -225,7 +225,7 @@ def test_unknown_sender_must_handshake_and_is_then_answered_at_its_source_addres
 def test_member_is_answered_at_its_recorded_address_not_the_source_address():
     here = Among(1)
     assert here.receive(9, here.sealed(1, MtuProbe(8, b""))) == [(1, MtuAck(8))]
-    assert here.node.heard_from == {host(1): address(9)}
+    assert here.node.peers.heard_from == {host(1): address(9)}
 
 
 def test_peer_that_lacks_our_session_gets_hellos_until_it_answers():
@@ -266,7 +266,7 @@ def test_hello_reply_from_a_clone_of_this_host_is_ignored():
     with pytest.raises(WireError) as caught:
         twin.open(here.node.sealer.hello(here.now), address(0), here.now)
     assert here.receive(9, caught.value.answer) == []
-    assert (here.events(), here.node.heard_from, here.refused()) == ([], {}, {})
+    assert (here.events(), here.node.peers.heard_from, here.refused()) == ([], {}, {})
 
 
 def test_unsendable_message_is_counted_and_a_missing_session_triggers_a_hello():

@@ -22,7 +22,7 @@ def test_two_tcp_only_peers_trigger_session_renewal_unless_another_answers_over_
     world = cluster(1, 4)
     node, (first, second, third) = world.hosts[0].node, [host.id for host in world.hosts[1:]]
     node.take_events()
-    node._note_tcp_only(first, world.now)
-    node._dispatch(third, between, world.now)
-    node._note_tcp_only(second, world.now)
+    node._swim_output._note_tcp_only(first, world.now)
+    node._receiver._dispatcher._dispatch_message(third, between, world.now)
+    node._swim_output._note_tcp_only(second, world.now)
     assert any(isinstance(event, SessionRenewed) for event in node.take_events()) == renewed

@@ -39,7 +39,7 @@ async def test_a_second_address_is_blamed_only_if_the_host_runs_and_the_first_is
             raise error
 
     one, two = site.one, site.two
-    one.node.heard_from[two.me], site.tcp.connect = Address(ELSEWHERE, 7947), connect
+    one.node.peers.heard_from[two.me], site.tcp.connect = Address(ELSEWHERE, 7947), connect
     one.members[two.me].last_seen = one.clock.now() - age
     steps = await known.known_connectivity_problems(one, two.me)
     assert [f'advertise = "{ELSEWHERE}"' in step.remedy for step in steps] == [True] * blamed

@@ -37,7 +37,7 @@ def test_a_refusal_is_explained_until_a_member_is_heard(tmp_path, answer, words,
     host.node.key_exchange.refusal = KeyRefusal(Reply(answer, other.me), host.clock.now())
     assert said(host).startswith(words)
     assert said(host).endswith(command)
-    host.node.heard_at = host.clock.now() + 1
+    host.node.peers.heard_at = host.clock.now() + 1
     assert said(host) == ""
 
 

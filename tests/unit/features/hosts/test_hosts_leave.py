@@ -177,7 +177,7 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     await return_inherited_blocks(one)
     assert free_at(one, network) == sum(before)
     assert len(one.grants.provisional) == 1
-    one.node._warden._withdraw_record(record, one.clock.now())
+    one.node._membership_guard._withdraw_record(record, one.clock.now())
     one.gossip.pump()
     for _ in range(2):
         await return_inherited_blocks(one)
@@ -424,7 +424,7 @@ async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoi
     written = Item(Kind.ENDPOINT, b"e" * 16, version, endpoint, origin=ME, seq=cluster.writer.next_seq())
     await cluster.writer.commit([written, Item(Kind.ATTACHMENT, written.id, version, plugged)])
     gone = Item(Kind.FORGOTTEN, ME, Version(0, 1, PEER), Forgotten("h", "p", 0))
-    cluster.node._accept_record(gone, PEER, cluster.clock.now())
+    cluster.node.records.accept(gone, PEER, cluster.clock.now())
     for later in (0, 1):
         cluster.node.tick(cluster.clock.now() + later)
     cluster.gossip.pump()

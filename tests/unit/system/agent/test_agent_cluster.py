@@ -94,7 +94,7 @@ async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_lea
 async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
     odd = Item(31, ME, Version(0, 1, PEER), Opaque(b"\xa3new"))
     views = [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)]
-    cluster.node._accept_record(odd, PEER, cluster.clock.now())
+    cluster.node.records.accept(odd, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(31, ME) == odd
     assert [dict(view) for view in (cluster.networks, cluster.hosts, cluster.attachments)] == views
@@ -122,7 +122,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     root = create_root_grant(id_, 256, PEER, ())
     twice = [grant_item(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
     for each in (item, root, *twice):
-        cluster.node._accept_record(decode_item(encode_item(each)), PEER, cluster.clock.now())
+        cluster.node.records.accept(decode_item(encode_item(each)), PEER, cluster.clock.now())
         cluster.gossip.pump()
     assert unsigned_content(cluster.store.get(Kind.NETWORK, id_)) == unsigned_content(item)
     assert id_ not in cluster.networks
@@ -145,7 +145,7 @@ async def test_a_network_that_comes_with_its_grant_is_told_of_once_as_created(cl
         root,
         Item(Kind.NETWORK, id_, Version(0, 0, PEER), network),
     ):  # both are merged before either is seen
-        cluster.node._accept_record(item, PEER, cluster.clock.now())
+        cluster.node.records.accept(item, PEER, cluster.clock.now())
     cluster.gossip.pump()
     told = [event["kind"] for event in cluster.events.recent() if event.get("network") == "blue"]
     assert told == ["network-created"]
@@ -214,7 +214,7 @@ async def test_a_disk_that_refuses_does_not_end_the_daemon_when_a_peer_holds_new
     newer = Item(Kind.HOST, ME, Version(1, 0, OTHER), FACTS)
     with monkeypatch.context() as patched:
         patched.setattr(cluster.journal, "append", full)
-        cluster.node._accept_record(newer, PEER, cluster.clock.now())
+        cluster.node.records.accept(newer, PEER, cluster.clock.now())
         cluster.gossip.pump()
         await trio.sleep(1)
     await cluster.features.hosts.own_record.publish(FACTS)
@@ -238,7 +238,7 @@ async def test_two_clones_do_not_contradict_each_other_for_ever(cluster):
     def twin(counter):
         facts = HostFacts("h", bytes((192, 0, 2, 9)), 4789, 1500)
         item = Item(Kind.HOST, ME, Version(0, 2 * cluster.clock.wall_ms() + counter, ME), facts)
-        cluster.node._accept_record(item, PEER, cluster.clock.now())
+        cluster.node.records.accept(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
         return item
 
@@ -281,7 +281,7 @@ async def test_a_host_that_lost_its_disk_does_not_take_its_floor_back(cluster):
     (raised,) = peer.collect(ME)
     peer.merge(raised)
     assert peer.merge(cluster.store.get(Kind.HOST, ME)) == []
-    cluster.node._accept_record(raised, PEER, cluster.clock.now())
+    cluster.node.records.accept(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     await trio.testing.wait_all_tasks_blocked()
     await cluster.disk.flush()
@@ -301,7 +301,7 @@ async def attached_below_the_floor(cluster):
     raised = msgspec.structs.replace(
         facts, version=facts.version._replace(incarnation=500), body=msgspec.structs.replace(FACTS, floor=500)
     )
-    cluster.node._accept_record(raised, PEER, cluster.clock.now())
+    cluster.node.records.accept(raised, PEER, cluster.clock.now())
     cluster.gossip.pump()
     assert cluster.store.get(Kind.ENDPOINT, id_) is None
     assert cluster.endpoints[id_] == endpoint, "until it is written anew, it stays in the kernel"
@@ -315,7 +315,7 @@ async def test_what_a_rolled_back_host_attached_before_it_heard_of_its_floor_liv
     written = await attached_below_the_floor(cluster)
     later = msgspec.structs.replace(written, version=written.version._replace(counter=1), seq=501)
     if known:
-        cluster.node._accept_record(later, PEER, cluster.clock.now())
+        cluster.node.records.accept(later, PEER, cluster.clock.now())
         cluster.gossip.pump()
     await cluster.features.endpoints.voided.rewrite_records()
     assert not cluster.features.endpoints.voided.records
@@ -351,7 +351,7 @@ async def test_a_port_is_taken_by_an_endpoint_of_this_host_and_not_by_anothers(c
 async def test_a_host_is_called_by_its_id_once_another_has_its_name(cluster):
     for host, shown in ((PEER, "p"), (OTHER, PEER.hex()[:8])):
         facts = MemberFacts("p", Address("192.0.2.2", host[0]).packed, 7947, host)
-        cluster.node._accept_record(
+        cluster.node.records.accept(
             Item(Kind.MEMBER, host, Version(1, 0, host), facts), None, cluster.clock.now()
         )
         cluster.gossip.pump()

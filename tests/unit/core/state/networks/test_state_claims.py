@@ -25,7 +25,7 @@ async def test_added_subnet_stays_claimed_when_the_network_record_changes(cluste
     for counter, item in enumerate((root, network, grant_item(opening), labelled)):
         if isinstance(item, Network):
             item = Item(Kind.NETWORK, NET, Version(0, counter, PEER), item)
-        cluster.node._accept_record(item, PEER, cluster.clock.now())
+        cluster.node.records.accept(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
     both = ["10.1.0.0/24", "10.2.0.0/24"]
     assert [subnet.cidr for subnet in cluster.claims[NET].subnets] == both
