@@ -8,7 +8,8 @@ import sys
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import PutAddr, PutFdb, PutLink, PutNeigh, SetFirewall
-from meshd.core.plan.firewall import member_vtep_elements, render
+from meshd.core.plan.firewall import render
+from meshd.core.plan.firewall_elements import member_vtep_elements
 from meshd.core.plan.objects import (
     Addr,
     BridgePortFlags,

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 
 import pytest
 
-from meshd.core.plan import firewall
+from meshd.core.plan import firewall, firewall_elements
 from meshd.model import Endpoint, Network
 from tests.kernel import handmade as frames
 from tests.kernel.onehost import WAIT_S, token
@@ -143,14 +143,14 @@ class Router:
         def endpoint(name, *published):
             return Endpoint(b"", b"", name, 2, (self.ips[name],), MAC, "eth0", published=published)
 
-        found = firewall.member_vtep_elements([self.ips["lan3"]])
+        found = firewall_elements.member_vtep_elements([self.ips["lan3"]])
         for name, more in NETWORKS.items():
-            found |= firewall.network_elements(DEVICES[name], Network(name, "bridge", (), **more))
+            found |= firewall_elements.network_elements(DEVICES[name], Network(name, "bridge", (), **more))
         for name, port in PUBLISHED.items():
-            found |= firewall.published_elements(endpoint(name, f"{port}:80/udp", f"{port}:80/tcp"))
+            found |= firewall_elements.published_elements(endpoint(name, f"{port}:80/udp", f"{port}:80/tcp"))
         lan1 = self.texts["lan1"] if self.v4 else f"[{self.texts['lan1']}]"
-        found |= firewall.published_elements(endpoint("red2", f"{lan1}:8005:80/udp"))
-        return found | firewall.no_masquerade_elements(endpoint("routed2", "8002:80/udp"), {4, 16})
+        found |= firewall_elements.published_elements(endpoint("red2", f"{lan1}:8005:80/udp"))
+        return found | firewall_elements.no_masquerade_elements(endpoint("routed2", "8002:80/udp"), {4, 16})
 
     def send(self, way):
         word, source, sport, target, dport = way.replace(":", " ").split()

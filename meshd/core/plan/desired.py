@@ -18,7 +18,7 @@ from typing import cast
 import msgspec
 
 from meshd import config
-from meshd.core.plan import firewall, lanroutes, names, objects, tunnel
+from meshd.core.plan import firewall, firewall_elements, lanroutes, names, objects, tunnel
 from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.host.bridges import desired_bridge_link
@@ -144,7 +144,7 @@ def member_vtep_elements(view: View) -> Elements:
     Hosts beyond NAT or a relay are left out, because any machine on this host's LAN may have their address.
     """
     indirect = view.topology.indirect
-    return firewall.member_vtep_elements(
+    return firewall_elements.member_vtep_elements(
         facts.vtep for host, facts in view.hosts.items() if host not in indirect
     )
 
@@ -237,7 +237,9 @@ def _state_without_record(
     for id_ in local:
         attachment = view.attachments.get(id_)
         if attachment is not None and attachment.netns_cookie != HOST_NETNS:
-            part.kernel.elements |= firewall.allowed_source_elements(attachment.host_if, view.endpoints[id_])
+            part.kernel.elements |= firewall_elements.allowed_source_elements(
+                attachment.host_if, view.endpoints[id_]
+            )
     return part
 
 
@@ -302,7 +304,7 @@ def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objec
     """
     found = {objects.Addr(device, ip, bits): None for ip, bits in held.items()}
     if any(len(ip) == 16 for ip in held):
-        found[objects.Addr(device, firewall.link_local(mac), LINK_LOCAL_PREFIX)] = None
+        found[objects.Addr(device, firewall_elements.link_local(mac), LINK_LOCAL_PREFIX)] = None
     return found
 
 
@@ -336,11 +338,11 @@ def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.
     )
     if is_kubernetes(network):
         kernel.elements.update(
-            firewall.kubernetes_node_elements(names.host(network_id), bridge_netfilter=netfilter)
+            firewall_elements.kubernetes_node_elements(names.host(network_id), bridge_netfilter=netfilter)
         )
     also = (names.host(network_id),) if host else ()
-    kernel.elements.update(firewall.network_elements(bridge, network, also))
-    kernel.elements.update(firewall.vip_elements(vips.packed_vips(network)))
+    kernel.elements.update(firewall_elements.network_elements(bridge, network, also))
+    kernel.elements.update(firewall_elements.vip_elements(vips.packed_vips(network)))
     for subnet in network.subnets:
         prefix = ipaddress.ip_network(subnet.cidr)
         if not has_default_route(network):
@@ -407,23 +409,25 @@ def host_veth_objects(view: View, id_: EndpointId, endpoint: Endpoint, network: 
         names.alias(view.cluster, endpoint.network, id_),
         mtu,
         master=names.bridge(endpoint.network),
-        port=objects.BridgePortFlags(isolated=firewall.isolates_ports(network), hairpin=hairpin),
+        port=objects.BridgePortFlags(isolated=firewall_elements.isolates_ports(network), hairpin=hairpin),
         peer=far if is_host else None,
     )
     if is_host:
         kernel.links[far] = objects.Link(far, "veth", alias, mtu, mac=endpoint.mac, peer=port, narrow=True)
         _add_host_access_addresses(kernel, far, endpoint, network)
-        kernel.elements |= firewall.host_access_port_elements(port, endpoint)
+        kernel.elements |= firewall_elements.host_access_port_elements(port, endpoint)
     else:
         permissions = allowed(network.options, attachment.allow)
-        kernel.elements |= firewall.allowed_source_elements(
+        kernel.elements |= firewall_elements.allowed_source_elements(
             port, endpoint, vips.packed_vips(network), permissions
         )
     kernel.fdb[objects.FdbKey(port, endpoint.mac, "master")] = objects.FdbTarget(local=True)
-    kernel.elements.update(firewall.no_masquerade_elements(endpoint, routed.families(network.options)))
-    kernel.elements.update(firewall.published_elements(endpoint))
+    kernel.elements.update(
+        firewall_elements.no_masquerade_elements(endpoint, routed.families(network.options))
+    )
+    kernel.elements.update(firewall_elements.published_elements(endpoint))
     if hairpin:
-        kernel.elements.update(firewall.hairpin_elements(port, endpoint))
+        kernel.elements.update(firewall_elements.hairpin_elements(port, endpoint))
     return kernel
 
 

@@ -1,8 +1,9 @@
 """The rules of the nftables tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd``.
 
 With a non-default VXLAN port, the tables have other names (names.table). The text is constant: networks,
-endpoints, members and published ports are set elements (elements.py). A host loads only the rules in use
-(pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts without an isolation.
+endpoints, members and published ports are set elements (firewall_elements.py). A host loads only the rules in
+use (pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts without an
+isolation.
 
 Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted below. The reasons, by chain:
 
@@ -97,47 +98,20 @@ Never test two adjacent fields with ``!=`` in one rule: nft 1.0.6 merges them in
 """
 
 import functools
-import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Mapping, Set
 
 from meshd import config
 from meshd.core.plan import clientaddress, linklocal, marks, names
-from meshd.core.plan.elements import (
-    FIELD_BYTES,
-    SETS,
-    Element,
-    Elements,
-    SetSpec,
-    add_element_commands,
-    data,
-    element,
-    set_declarations,
-    set_name_for_ip,
-    virtual_ip_element,
-)
-from meshd.core.plan.objects import Link
-from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.elements import SETS, Elements, SetSpec, add_element_commands, set_declarations
 from meshd.core.plan.reserved_numbers import FEED_LABEL, FORWARDED_QUERY, PATH_PROBE, UPLINK_LABEL
 from meshd.core.plan.tunnel import SITE
-from meshd.core.state.families import has_ipv6
-from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
-from meshd.core.state.networks.encrypted import is_encrypted
-from meshd.model import Endpoint, Network, text_ip
-
-VNI_BYTES = 3
-LINK_LOCAL = bytes.fromhex("fe80000000000000")
-
-_PORT = struct.Struct("!H2x")
-"""Packs a TCP or UDP port as the last field of an nftables set element's key or data.
-
-For a range of ports, the preceding fields then have to be packed only once.
-"""
+from meshd.model import text_ip
 
 # The policy's mark bits that a packet still has when it leaves its network. UNMARK clears them.
 _SENDER_BITS = marks.JUDGED_OUT | marks.POD_OUT
 _USUAL_PORTS = (config.GOSSIP_PORT, config.VXLAN_PORT)
 _BRIDGES = f'"{names.BRIDGE}*"'
-_ANYBODYS = f"iifname {_BRIDGES}"
+_FROM_ANY_CLUSTER = f"iifname {_BRIDGES}"
 """An nft condition that matches packets from the containers of any meshd cluster on this host.
 
 With a non-default VXLAN port, there may be a second cluster on this host. Neither cluster's containers may
@@ -444,15 +418,12 @@ Chain ``target`` checks the target address of neighbour discovery. The check has
 refuse their own listing: a saved ruleset would not load.
 """
 
-FRAME_TYPE = {4: b"\x08\x00", 16: b"\x86\xdd"}
-"""Maps an IP address's length in bytes to its EtherType, which the rules match along with the source MAC."""
-
 
 @functools.cache
 def render(*, gossip_port: int, vxlan_port: int) -> str:
     """Return meshd's nftables tables in nft's syntax, with empty sets, for these gossip and VXLAN ports."""
     usual = vxlan_port == config.VXLAN_PORT
-    says = {
+    placeholders = {
         "TUNNEL_SITE": f"{text_ip(SITE.ljust(16, bytes(1)))}/{8 * len(SITE)}",
         "CLOSED_UDP": _format_port_set({gossip_port, vxlan_port, *(() if usual else _USUAL_PORTS)}),
         "CLOSED_TCP": _format_port_set({gossip_port, *(() if usual else _USUAL_PORTS[:1])}),
@@ -476,18 +447,24 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "PATH_PROBE": PATH_PROBE,
         "PORTS": names.VETH,
         "VXLANS": names.VXLAN,
-        "FROM_CONTAINERS OUTWARD": "iifname @m_bridges" if usual else f"{_ANYBODYS} oifname != {_BRIDGES}",
-        "FROM_CONTAINERS": "iifname @m_bridges" if usual else _ANYBODYS,
+        "FROM_CONTAINERS OUTWARD": "iifname @m_bridges"
+        if usual
+        else f"{_FROM_ANY_CLUSTER} oifname != {_BRIDGES}",
+        "FROM_CONTAINERS": "iifname @m_bridges" if usual else _FROM_ANY_CLUSTER,
     }
-    inet, bridge, ip6 = (
-        functools.reduce(lambda text, word: text.replace(word, says[word]), says, rules)
-        for rules in (f"{_INET}\n{clientaddress.RULES}", f"{_BRIDGE}\n{linklocal.RULES}", _IP6)
-    )
+    rules_by_family = {
+        "inet": f"{_INET}\n{clientaddress.RULES}",
+        "bridge": f"{_BRIDGE}\n{linklocal.RULES}",
+        "ip6": _IP6,
+    }
     table = names.table(vxlan_port)
-    return "\n".join(
-        f"table {family} {table} {{\n" + "\n".join(set_declarations(family)) + "\n" + text + "}"
-        for family, text in (("inet", inet), ("bridge", bridge), ("ip6", ip6))
-    ) + "\n"  # fmt: skip
+    text = ""
+    for family, rules in rules_by_family.items():
+        for placeholder, value in placeholders.items():
+            rules = rules.replace(placeholder, value)
+        sets = "\n".join(set_declarations(family))
+        text += f"table {family} {table} {{\n{sets}\n{rules}}}\n"
+    return text
 
 
 def _format_port_set(numbers: Set[int]) -> str:
@@ -498,165 +475,3 @@ def _format_port_set(numbers: Set[int]) -> str:
 def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS) -> str:
     """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
     return text + add_element_commands(elements, table, sets) if text else ""
-
-
-def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) -> Elements:
-    """Return the nftables set elements of a network that has a bridge on this host.
-
-    ``also`` names the network's --host-access device, if any. The host routes packets into the network
-    through that device instead of the bridge.
-    """
-    devices = [name.encode() for name in (bridge, *also)]
-    found = {element(name, device): b"" for name in ("bridges", "ways") for device in devices}
-    within = "apart" if isolates_ports(network) else "same"
-    found |= {element(within, one, other): b"" for one in devices for other in devices}
-    if network.internal:
-        found |= {element("internal", name): b"" for name in devices}
-    if network.driver == "overlay":
-        vni = network.vni.to_bytes(VNI_BYTES, "big")
-        found[element("vnis", vni)] = b""
-        if has_ipv6(network):
-            found |= linklocal.address_claim_elements(names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge)
-        if is_encrypted(network):
-            found[element("encrypted", vni)] = b""
-    return found
-
-
-def kubernetes_node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
-    """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
-    sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
-    bridge = element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
-    return dict.fromkeys([bridge, *(element(name, host_device.encode()) for name in sets)], b"")
-
-
-def unknown_network_isolation_elements(links: Iterable[Link]) -> Elements:
-    """Return nftables set elements that isolate a network with unknown settings, like an internal one."""
-    found: Elements = {}
-    for link in links:
-        if link.kind == "bridge":
-            found |= network_elements(link.name, _CLOSED)
-        elif link.vxlan is not None:
-            found[element("vnis", link.vxlan.vni.to_bytes(VNI_BYTES, "big"))] = b""
-    return found
-
-
-_CLOSED = Network("closed", "bridge", (), internal=True)
-
-
-def isolates_ports(network: Network) -> bool:
-    """Return whether a network's endpoints may reach only the gateway and beyond, and not each other.
-
-    The bridge forwards nothing between isolated ports. Packets that the gateway would route back into the
-    network are dropped (set ``apart``), unless they go to a published port. With br_netfilter, even a
-    neighbour's published port is unreachable, because the bridge does the translation.
-    """
-    return network.driver == "bridge" and network.options.get("isolate-ports") == "yes"
-
-
-def allowed_source_elements(
-    host_if: str, endpoint: Endpoint, also: Sequence[bytes] = (), allowed: Set[str] = frozenset()
-) -> Elements:
-    """Return the nftables set elements that let a local endpoint send from its MAC and IP addresses.
-
-    Those include the IPv6 link-local address that is derived from the MAC.
-
-    ``also`` holds the network's virtual addresses, which any endpoint may use. ``allowed`` holds the
-    endpoint's extra permissions (state/networks/allowed.py).
-    """
-    name = host_if.encode()
-    mac = endpoint.mac
-    found = {element("ports", name): b"", element("macs", name, mac): b""}
-    ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
-    if any(len(ip) == 16 for ip in endpoint.ips):
-        found |= linklocal.address_claim_elements(host_if, names.bridge(endpoint.network))
-        ips += [ip for ip in (*endpoint.ips, *also, link_local(mac)) if len(ip) == 16]
-    for ip in ips:
-        found[element(set_name_for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
-        found[element(set_name_for_ip("targets", ip), name, ip)] = b""
-    if FORWARDING in allowed:
-        found[element("forwarding", name, mac)] = b""
-    for word, which in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
-        if word in allowed:
-            found[element(which, name)] = b""
-    return found
-
-
-def hairpin_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return the nftables set elements that let an endpoint reach its own published ports under br_netfilter.
-
-    The bridge translates such packets and sends them back out of the same bridge port (Port.hairpin). The
-    endpoint would reject packets from its own address, so postrouting masquerades those whose source equals
-    their destination (``selves4``). Broadcast and multicast frames are not sent back (``loops``), because
-    duplicate address detection would receive its own probes.
-    """
-    name = host_if.encode()
-    selves = {element(set_name_for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
-    return {element("loops", name, name): b"", **selves}
-
-
-def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
-    """Return the nftables set elements for the bridge port of this host's --host-access endpoint.
-
-    The port's source addresses are not filtered, because the host also forwards packets through it. Conntrack
-    has already seen those packets in the host's stack, so br_netfilter must not track them again. The
-    elements with the host's addresses serve only to tell stale_flows.py that the addresses are in use.
-    """
-    name = host_if.encode()
-    own = {element(set_name_for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
-    return {element("own", name): b"", **own}
-
-
-def vip_elements(vips: Iterable[bytes]) -> Elements:
-    """Return the nftables set elements that mark packed addresses as virtual: no endpoint owns them."""
-    return {virtual_ip_element(ip): b"" for ip in vips}
-
-
-def link_local(mac: bytes) -> bytes:
-    """Return the packed link-local address that an interface derives from this MAC (RFC 4291, appendix A)."""
-    return LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:]
-
-
-def published_elements(endpoint: Endpoint) -> Elements:
-    """Return the DNAT map elements for an endpoint's published ports."""
-    publications = parse_known(endpoint.published)
-    return dict(each for one in publications for ip in endpoint.ips for each in _dnat_elements(one, ip))
-
-
-def _dnat_elements(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
-    family = 4 if len(ip) == 4 else 6
-    if publication.family not in (0, family):
-        return
-    protocol = bytes((publication.protocol,))
-    port_0 = bytes(2)
-    if publication.address is None:
-        of = element(f"everywhere{family}", protocol, port_0)
-    else:
-        of = element(f"publish{family}", publication.address, protocol, port_0)
-    key = of.key[:-FIELD_BYTES]
-    value = data(of.set, ip, port_0)[:-FIELD_BYTES]
-    for host_port, port in publication.ports():
-        yield Element(of.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
-
-
-def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
-    """Return the nftables set elements that exempt an endpoint from masquerading (``--opt routed``).
-
-    ``families`` holds the lengths, in bytes, of the addresses that are routed. The endpoint's published ports
-    are also opened on those addresses, except for ports published on one specific host address.
-    """
-    ips = [ip for ip in endpoint.ips if len(ip) in families]
-    found: Elements = {element(set_name_for_ip("routed", ip), ip): b"" for ip in ips}
-    for publication in parse_known(endpoint.published) if ips else ():
-        for ip in ips:
-            if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
-                name = set_name_for_ip("open", ip)
-                protocol = bytes((publication.protocol,))
-                key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
-                for _, port in publication.ports():
-                    found[Element(name, key + _PORT.pack(port))] = b""
-    return found
-
-
-def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:
-    """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
-    return {element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.core.plan.desired import BRIDGED_DRIVERS
-from meshd.core.plan.firewall import isolates_ports
+from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import compose
 from meshd.core.state.labels import Labels
 from meshd.core.state.lookup import ID_PREFIX_MIN_CHARS

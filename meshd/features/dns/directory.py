@@ -6,7 +6,7 @@ from typing import Protocol
 import msgspec
 import trio
 
-from meshd.core.plan.firewall import isolates_ports
+from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.state import compose, pods
 from meshd.core.state.compose import ShortNameMatches

@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from meshd.core.plan.firewall import link_local
+from meshd.core.plan.firewall_elements import link_local
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.source_routing import Way, has_default_route
 from meshd.core.state.addresses.layout import network_cache

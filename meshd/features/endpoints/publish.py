@@ -3,7 +3,7 @@
 Publishing fails if the network does not support it, if the address is another host's, or if the port is taken
 by another endpoint, a socket on this host or another cluster's daemon.
 
-plan/publish.py parses publications, and plan/firewall.py turns them into rules.
+plan/publish.py parses publications, and plan/firewall_elements.py turns them into DNAT entries.
 """
 
 import ipaddress

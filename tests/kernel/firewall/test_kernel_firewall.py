@@ -11,7 +11,7 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.firewall import link_local
+from meshd.core.plan.firewall_elements import link_local
 from meshd.core.plan.objects import FdbKey
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket

@@ -10,7 +10,8 @@ import pytest
 
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.core.plan.elements import element, set_declarations
-from meshd.core.plan.firewall import member_vtep_elements, render, script
+from meshd.core.plan.firewall import render, script
+from meshd.core.plan.firewall_elements import member_vtep_elements
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nfttool, packetwatch
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort

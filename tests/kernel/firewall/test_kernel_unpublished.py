@@ -9,7 +9,8 @@ import pytest
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelElement, SetFirewall
 from meshd.core.plan.elements import element
-from meshd.core.plan.firewall import published_elements, render
+from meshd.core.plan.firewall import render
+from meshd.core.plan.firewall_elements import published_elements
 from meshd.model import Endpoint
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.system.kernel.namespace import Namespace

@@ -14,7 +14,7 @@ import pytest
 from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.core.plan.firewall import link_local
+from meshd.core.plan.firewall_elements import link_local
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.runtimes.kubernetes import saved
 from meshd.runtimes.kubernetes.protocol import (

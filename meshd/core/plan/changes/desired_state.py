@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.core.plan import desired, elements, firewall, names, objects
+from meshd.core.plan import desired, elements, firewall_elements, names, objects
 from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.network_state import (
@@ -262,7 +262,7 @@ def keep_existing(part: DesiredNetworkState, found: Kernel, mark: str) -> None:
     """
     guards = part.kernel.elements
     part.kernel = set_operations.objects_of_network(found, mark, part.id)
-    guards |= firewall.unknown_network_isolation_elements(part.kernel.links.values())
+    guards |= firewall_elements.unknown_network_isolation_elements(part.kernel.links.values())
     if part.kernel.elements:
         guards = {element: data for element, data in guards.items() if element in found.elements}
     part.kernel.elements |= guards

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from meshd.core.plan.firewall import isolates_ports
+from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import labels
 from meshd.features.policy.audit.otherpolicy import OtherPolicyVerdict
 from meshd.features.policy.audit.suggest import Suggester

@@ -15,7 +15,7 @@ import trio
 
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.firewall import FRAME_TYPE, link_local
+from meshd.core.plan.firewall_elements import FRAME_TYPE, link_local
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.state.networks.encrypted import is_encrypted

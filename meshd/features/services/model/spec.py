@@ -10,7 +10,7 @@ import msgspec
 
 from meshd.config import PUBLISHED_PORTS_MAX
 from meshd.core.plan import portranges
-from meshd.core.plan.firewall import isolates_ports
+from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.plan.portranges import PortRange
 from meshd.core.state import labels
 from meshd.core.state.networks import switches, vips

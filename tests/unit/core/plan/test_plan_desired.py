@@ -16,7 +16,7 @@ from meshd.core.plan.desired import (
     networks_with_egress,
 )
 from meshd.core.plan.elements import element
-from meshd.core.plan.firewall import link_local
+from meshd.core.plan.firewall_elements import link_local
 from meshd.core.plan.objects import (
     Addr,
     BridgePortFlags,

@@ -6,7 +6,7 @@ import subprocess
 import msgspec
 import pytest
 
-from meshd.core.plan import elements, firewall, names
+from meshd.core.plan import elements, firewall, firewall_elements, names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
 from meshd.core.plan.desired import desired_kernel_state
@@ -98,8 +98,11 @@ def test_an_endpoint_with_v6_may_use_its_own_link_local_address():
 
 def test_internal_network_is_in_the_internal_set_and_a_bridge_has_no_vni():
     inside = Network("dark", "overlay", (Subnet("10.1.16.0/20", ""),), vni=5002, internal=True)
-    assert said(firewall.network_elements("mo2", inside, ["mox2"]))["internal"] == ['"mo2"', '"mox2"']
-    assert set(said(firewall.network_elements("mo33333333", BRIDGE))) == {"bridges", "ways", "same"}
+    assert said(firewall_elements.network_elements("mo2", inside, ["mox2"]))["internal"] == [
+        '"mo2"',
+        '"mox2"',
+    ]
+    assert set(said(firewall_elements.network_elements("mo33333333", BRIDGE))) == {"bridges", "ways", "same"}
 
 
 @pytest.mark.parametrize("name", ["bridges", "ways"])
@@ -254,7 +257,9 @@ def test_publishing_endpoint_gets_hairpin_elements_in_both_families():
 
 
 def test_only_a_bridge_network_isolates_its_ports():
-    assert not firewall.isolates_ports(Network("blue", "overlay", (), options={"isolate-ports": "yes"}))
+    assert not firewall_elements.isolates_ports(
+        Network("blue", "overlay", (), options={"isolate-ports": "yes"})
+    )
 
 
 def test_only_concatenated_set_keys_are_padded():
@@ -265,7 +270,7 @@ def test_only_concatenated_set_keys_are_padded():
 
 def test_port_published_for_one_family_is_open_only_in_that_family():
     world = published("0.0.0.0:53:53/udp", "[::]:64-65:54-55/udp", ips=("10.1.0.2", ROUTED_V6))
-    assert said(firewall.no_masquerade_elements(world.endpoints[id_of("web")], {4, 16})) == {
+    assert said(firewall_elements.no_masquerade_elements(world.endpoints[id_of("web")], {4, 16})) == {
         "routed4": ["10.1.0.2"],
         "routed6": ["2001:db8:77::2"],
         "open4": ["10.1.0.2 . udp . 53"],
@@ -276,7 +281,7 @@ def test_port_published_for_one_family_is_open_only_in_that_family():
 def test_unknown_network_is_firewalled_regardless_of_device_order():
     links = [*desired_kernel_state(blue_on_two_hosts().view()).links.values()]
     for order in (links, links[::-1]):
-        assert said(firewall.unknown_network_isolation_elements(order)).keys() == {
+        assert said(firewall_elements.unknown_network_isolation_elements(order)).keys() == {
             "bridges",
             "ways",
             "same",
@@ -289,10 +294,12 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
     web = published(ips=("10.1.0.2", ROUTED_V6)).endpoints[id_of("web")]
     vips = ip4("10.1.0.9"), b"\xfd" * 16
     more = (
-        firewall.allowed_source_elements("mh1", web, vips).keys()
-        - firewall.allowed_source_elements("mh1", web).keys()
+        firewall_elements.allowed_source_elements("mh1", web, vips).keys()
+        - firewall_elements.allowed_source_elements("mh1", web).keys()
     )
-    assert {(of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall.vip_elements(vips)]} == {
+    assert {
+        (of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall_elements.vip_elements(vips)]
+    } == {
         (name + family, vip)
         for name in ("ips", "targets", "vips")
         for family, vip in zip("46", vips, strict=True)
@@ -301,7 +308,7 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
 
 def test_set_elements_are_written_in_sorted_order():
     assert elements.add_element_commands(
-        firewall.member_vtep_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
+        firewall_elements.member_vtep_elements([bytes(16), ip4("192.0.2.2"), ip4("192.0.2.1")]), "t"
     ) == ("add element inet t m_members4 { 192.0.2.1, 192.0.2.2 }\nadd element inet t m_members6 { :: }\n")
 
 

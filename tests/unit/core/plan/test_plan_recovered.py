@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd import config
-from meshd.core.plan import firewall, names, recovered
+from meshd.core.plan import firewall_elements, names, recovered
 from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import (
     BridgePortFlags,
@@ -320,5 +320,5 @@ def test_network_is_not_recovered_if_its_virtual_ips_exceed_the_option_length(sh
     """26 addresses: 255 characters with their commas, or 256."""
     ips = [f"10.1.0.{n}" for n in (*range(1, 2 * short + 2, 2), *range(11, 99, 2))][:26]
     kernel = desired_kernel_state(world_of(gateways=("10.1.0.254",), options={"routed": "ipv4"}).view())
-    kernel.elements |= firewall.vip_elements(packed(*ips))
+    kernel.elements |= firewall_elements.vip_elements(packed(*ips))
     assert (len(",".join(ips)), BLUE in recovered.rebuild_networks(kernel, MARK, A, 1)) == (256 - fits, fits)

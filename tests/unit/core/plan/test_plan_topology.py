@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.plan import desired, firewall, lanroutes, tunnel
+from meshd.core.plan import desired, firewall_elements, lanroutes, tunnel
 from meshd.core.plan.topology import Topology
 from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelChanges, TunnelState
 from meshd.model import HostFacts, text_ip
@@ -108,7 +108,7 @@ def test_tunnel_address_for_a_former_relay_is_deleted():
 
 def test_peer_behind_nat_gets_no_plain_vxlan_entry_or_firewall_access():
     world = blue_on_two_hosts(hosts=HOSTS)
-    (member,) = firewall.member_vtep_elements([HOSTS[B].vtep])
+    (member,) = firewall_elements.member_vtep_elements([HOSTS[B].vtep])
     direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
     assert member in desired.desired_kernel_state(direct).elements
     assert HOSTS[B].vtep in {target.dst for target in desired.desired_kernel_state(direct).fdb.values()}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from structlog.testing import CapturingLogger
 
 from meshcni import plugin
-from meshd.core.plan.firewall import link_local
+from meshd.core.plan.firewall_elements import link_local
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.features.endpoints.request import AttachRequest, Netns

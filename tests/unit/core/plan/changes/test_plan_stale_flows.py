@@ -13,7 +13,7 @@ from meshd.core.plan.changes.stale_flows import (
     flow_changes_for_elements,
     is_stale,
 )
-from meshd.core.plan.firewall import host_access_port_elements
+from meshd.core.plan.firewall_elements import host_access_port_elements
 from meshd.model import Endpoint
 
 TCP, UDP = 6, 17
