@@ -126,7 +126,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         nursery.start_soon(cluster.peers.streams.serve)
         await _run_tolerating_disk_error(features.hosts.own_record.publish, facts)
         await _run_tolerating_disk_error(invitations.bind_old_tokens, cluster)
-        cluster.gossip.underlay(facts.underlay_mtu)
+        cluster.gossip.set_underlay_mtu(facts.underlay_mtu)
         await _run_tolerating_disk_error(adopt.adopt_at_startup, features.endpoints.ctx)
         await _run_tolerating_disk_error(
             ledger.remove_restored_rules, cluster, features.policy.enforcer, features.policy.ledger

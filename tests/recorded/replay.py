@@ -34,7 +34,7 @@ def _context(recording):
     items = [decode_item(bytes.fromhex(each), local=True) for each in recording["records"]]
     own = {item.kind: item for item in items if item.id.hex() == recording["me"]}
     host = World(0)._host(own[Kind.MEMBER], own[Kind.HOST], items)
-    host.own_vtep(bytes.fromhex(recording["vtep"]))
+    host.set_own_vtep(bytes.fromhex(recording["vtep"]))
     vxlan = msgspec.structs.replace(host.settings.vxlan, port=recording["vxlan_port"])
     host.settings = msgspec.structs.replace(host.settings, vxlan=vxlan)
 

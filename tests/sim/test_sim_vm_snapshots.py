@@ -18,7 +18,7 @@ NOTICED_S = 15  # two of its pings in vain, each with a stream after it
 def snapshot(host):
     """Keep the state of a running host. What cannot be copied are ciphers and a keyed hash, and these never change."""
     sealer = host.node.sealer
-    fixed = [sealer._send_cipher, *sealer._aeads.values(), host.store.digests._hasher]
+    fixed = [sealer._send_cipher, *sealer._receive_ciphers.values(), host.store.digests._hasher]
     return copy.deepcopy(host.node, {id(each): each for each in fixed})
 
 

@@ -37,7 +37,7 @@ class Rig:
             events,
             self.world.view,
             deletions_allowed=lambda: self.allowed,
-            used=lambda: self.used,
+            cpu_time=lambda: self.used,
             tunnels=NoTunnels(),
             report=reporting(
                 KernelRepaired=lambda done: self.repairs.append(list(done)),

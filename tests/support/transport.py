@@ -25,7 +25,7 @@ class Unplugged:
     def bound(self):
         return self.node.swim.members[self.node.me].address
 
-    def trouble(self):
+    def recent_send_error(self):
         return ""
 
     def pump(self):

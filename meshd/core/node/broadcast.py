@@ -19,18 +19,20 @@ class Broadcaster:
 
     def queue(self, item: Item, source: HostId | None) -> None:
         """Queue a new record for the next ``flush``. ``source`` is the peer that sent it, if any."""
-        self._queued[item.key] = item, {source} if source is not None else set()
+        sources = set() if source is None else {source}
+        self._queued[item.key] = (item, sources)
 
     def note_duplicate(self, item: Item, source: HostId) -> None:
         """Note that ``source`` also has the stored version of a record, and so does not need it."""
         if item.key in self._queued:
-            self._queued[item.key][1].add(source)
+            _, sources = self._queued[item.key]
+            sources.add(source)
 
     def flood(self, claim: Message, exclude: HostId | None) -> None:
         """Send a message to the neighbours other than ``exclude``, without pacing."""
         encoded = encode_message(claim)
         for host in self._neighbours.targets(self._rng, exclude):
-            self._sender.outbox.urgent(host, encoded)
+            self._sender.outbox.queue_urgent(host, encoded)
 
     def flush(self) -> None:
         """Forward the queued records in as few datagrams as possible.

@@ -38,21 +38,24 @@ class Outbox:
         self._queues: defaultdict[HostId, _Queue] = defaultdict(_Queue)
         self._tokens = float(NEWS_BURST_BYTES)
         self._filled_at = now
-        self._blocked = False
+        self._is_rate_limited = False
 
-    def urgent(self, to: HostId, message: bytes) -> None:
+    def queue_urgent(self, to: HostId, message: bytes) -> None:
         """Queue an encoded message that is not paced, such as a probe, an answer or a suspicion."""
         self._queues[to].urgent.append(message)
 
-    def news(self, to: Iterable[HostId], item: bytes, *, own: bool) -> None:
+    def queue_record(self, to: Iterable[HostId], item: bytes, *, own: bool) -> None:
         """Queue one encoded record for several hosts. ``own`` gives this host's updates priority."""
         for host in to:
             queue = self._queues[host]
-            (queue.own if own else queue.relayed).append(item)
+            if own:
+                queue.own.append(item)
+            else:
+                queue.relayed.append(item)
 
     def deadline(self) -> float:
         """When ``pack`` can send more, inf when nothing waits."""
-        if not self._blocked:
+        if not self._is_rate_limited:
             return float("inf")
         return self._filled_at + max(0.0, 1.0 - self._tokens) / NEWS_BYTES_PER_S + 0.001
 
@@ -60,35 +63,35 @@ class Outbox:
         """Return the plaintexts to send now. Updates beyond the rate limit stay queued."""
         self._tokens = min(NEWS_BURST_BYTES, self._tokens + (now - self._filled_at) * NEWS_BYTES_PER_S)
         self._filled_at = now
-        sent: list[tuple[HostId, bytes]] = []
+        plaintexts: list[tuple[HostId, bytes]] = []
         if not self._queues:
-            return sent
-        for kind in ("own", "relayed"):  # this host's updates go to all hosts before any forwarded updates do
-            for host, queue in self._queues.items():
-                while queue.urgent or (self._tokens > 0 and getattr(queue, kind)):
-                    sent.append((host, self._fill_datagram(queue, getattr(queue, kind))))
-        for host in [h for h, q in self._queues.items() if not (q.urgent or q.own or q.relayed)]:
-            del self._queues[host]
-        self._blocked = bool(self._queues)
-        return sent
+            return plaintexts
+        # This host's updates go to all hosts before any forwarded updates do.
+        for host, queue in self._queues.items():
+            while queue.urgent or (self._tokens > 0 and queue.own):
+                plaintexts.append((host, self._fill_datagram(queue, queue.own)))
+        for host, queue in list(self._queues.items()):
+            while self._tokens > 0 and queue.relayed:
+                plaintexts.append((host, self._fill_datagram(queue, queue.relayed)))
+            if not (queue.own or queue.relayed):
+                del self._queues[host]
+        self._is_rate_limited = bool(self._queues)
+        return plaintexts
 
     def _fill_datagram(self, queue: _Queue, items: deque[bytes]) -> bytes:
         """Fill one datagram from ``queue``: urgent messages first, then records within the rate limit."""
-        parts: list[bytes] = []
+        messages: list[bytes] = []
         room = PLAINTEXT_MAX_BYTES - _OVERHEAD
-        while queue.urgent and (not parts or len(queue.urgent[0]) <= room):
-            parts.append(queue.urgent.popleft())
-            room -= len(parts[-1])
-        news: list[bytes] = []
-        while (
-            items
-            and len(news) < MAX_ITEMS_PER_MESSAGE
-            and self._tokens > 0
-            and (len(items[0]) <= room or not (parts or news))
-        ):
-            news.append(items.popleft())
-            room -= len(news[-1])
-            self._tokens -= len(news[-1])
-        if news:
-            parts.append(encode_news(news))
-        return join_messages(parts)
+        while queue.urgent and (not messages or len(queue.urgent[0]) <= room):
+            messages.append(queue.urgent.popleft())
+            room -= len(messages[-1])
+        records: list[bytes] = []
+        while items and len(records) < MAX_ITEMS_PER_MESSAGE and self._tokens > 0:
+            if len(items[0]) > room and (messages or records):  # an empty datagram takes any record
+                break
+            records.append(items.popleft())
+            room -= len(records[-1])
+            self._tokens -= len(records[-1])
+        if records:
+            messages.append(encode_news(records))
+        return join_messages(messages)

@@ -238,7 +238,8 @@ class Routes:
 
     def seen_before_joining(self, peer: HostId, seen: bytes) -> None:
         """Note the translated address at which a host whose record has not arrived yet sees this one."""
-        self._early_seen[peer], self._stale = seen, True
+        self._early_seen[peer] = seen
+        self._stale = True
 
     def member_changed(self, peer: HostId, now: float) -> None:
         """Follow a change to a peer's membership record."""
@@ -369,12 +370,14 @@ class Routes:
         # A server does not call private addresses, which its provider may take for a scan. If it does have a
         # direct path to a hidden host, that host's own checks reveal it.
         recorded = [member.address] if self._own_member_facts.hidden or not member.facts.hidden else []
-        found = [*recorded, self.address_of(member), *link.sources]
+        candidates = [*recorded, self.address_of(member), *link.sources]
         relays = sorted(self.topology.relays if link.lost_at is not None else {link.nearer} - {b""})
-        found += [Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays]
+        candidates += [
+            Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays
+        ]
         return [
             address
-            for address in dict.fromkeys(found)
+            for address in dict.fromkeys(candidates)
             if self._route_for_address(member, address) is not None
         ]
 
@@ -425,7 +428,7 @@ class Routes:
 
     def _relay_round_trip_times(self, current: HostId) -> dict[HostId, int]:
         """Return the round-trip time to each possible relay in milliseconds, the most useful relays first."""
-        found = sorted(
+        candidates = sorted(
             (
                 member.id != current,
                 self.reach(member.id).kind == "lan",
@@ -437,7 +440,7 @@ class Routes:
             # Servers do not move their traffic to a home's line, however near it is.
             and (member.id == current or self._own_member_facts.hidden or not member.facts.hidden)
         )
-        return {relay: ms for *_, ms, relay in found}
+        return {relay: ms for *_, ms, relay in candidates}
 
     def _adopt_working_path(self, member: Member, link: _PeerPathState, path: Route, now: float) -> None:
         """End a check, because ``path`` works."""
@@ -451,7 +454,10 @@ class Routes:
         if path.kind == RELAYED:
             worked = self._heard.get(member.id) == member.address
             path = replace(path, worked=member.facts.address if worked else link.route.worked)
-        link.answered, link.lost_at, link.search_at, link.tries = True, None, math.inf, 0
+        link.answered = True
+        link.lost_at = None
+        link.search_at = math.inf
+        link.tries = 0
         self._set_peer_route(member, replace(path, seen=link.route.seen), now)
         link.due = now + CHECK_S if self._needs_regular_checks(member) else math.inf
         address = self.address_of(member)
@@ -469,9 +475,13 @@ class Routes:
         if link.fallback is not None:
             self._adopt_working_path(member, link, link.fallback, now)
             return
-        link.tries, link.sources, link.due, self._stale = 0, [], math.inf, True
+        link.tries = 0
+        link.sources = []
+        link.due = math.inf
+        self._stale = True
         if not self._needs_regular_checks(member):
-            link.lost_at, link.search_at = None, math.inf
+            link.lost_at = None
+            link.search_at = math.inf
             return
         if link.lost_at is None:
             link.lost_at = now
@@ -517,14 +527,16 @@ class Routes:
         routes = [link.route for link in self._links.values()]
         hidden = bool(self._early_seen) or any(route.seen for route in routes)
         was_hidden = self._own_member_facts.hidden
-        hidden = self._was_hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
+        hidden = hidden or (self._was_hidden and self._has_only_hidden_peers())
+        self._was_hidden = hidden
         used = {route.relay for route in routes if route.relay}
         nearer = {link.nearer for link in self._links.values() if link.nearer}
         relays = self._requests.update(used, self._relays_on_trial(now) | nearer, now)
         if (hidden, relays) != (was_hidden, self._own_member_facts.relays):
             self._swim.describe(replace(self._own_member_facts, hidden=hidden, relays=relays), now)
-        for peer in self._members if hidden != was_hidden else ():
-            self.check(peer, now)
+        if hidden != was_hidden:
+            for peer in self._members:
+                self.check(peer, now)
         before = self.topology
         self.topology = self._topology()
         self._stale = False

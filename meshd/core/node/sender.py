@@ -45,17 +45,17 @@ class Sender:
     def send_messages(self, to: HostId, messages: Iterable[msg.Message]) -> None:
         """Queue messages, which are not paced."""
         for message in messages:
-            self.outbox.urgent(to, encode_message(message))
+            self.outbox.queue_urgent(to, encode_message(message))
 
     def send_record(self, targets: Iterable[HostId], item: Item, *, own: bool = False) -> None:
         """Queue a record, or an announcement of it if it is large. ``own`` gives the record priority."""
         encoded = encode_item(item)
         if len(encoded) <= ANNOUNCE_ABOVE_BYTES:
-            self.outbox.news(targets, encoded, own=own)
+            self.outbox.queue_record(targets, encoded, own=own)
             return
         announce = encode_message(msg.Announce(stamps=(msg.Stamp(item.kind, item.id, item.version),)))
         for host in targets:
-            self.outbox.urgent(host, announce)
+            self.outbox.queue_urgent(host, announce)
 
     def send_record_at_once(self, host: HostId, item: Item, now: float) -> None:
         """Send one record to a host without pacing, if that host's session is known."""

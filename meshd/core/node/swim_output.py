@@ -63,7 +63,7 @@ class SwimOutput:
                     # Start a handshake too. If both hosts have restarted, neither knows the other's session,
                     # so the ping cannot be encrypted.
                     self._hello_schedule.start_handshake(self._routes.address_of(member), now)
-                self._sender.outbox.urgent(host, encode_message(message))
+                self._sender.outbox.queue_urgent(host, encode_message(message))
             for event in events:
                 self._handle_event(event, now)
 

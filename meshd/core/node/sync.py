@@ -25,78 +25,80 @@ _PAGE_BYTES = 2 * STREAM_RECORD_BYTES
 _ITEMS_PER_PAGE = 256
 _ORDER: dict[int, int] = {Kind.ROLL: 0, Kind.ADMISSION: 1, Kind.FORGOTTEN: 2}
 
-Take = Callable[[Iterable[Item], HostId], None]
+MergeRecords = Callable[[Iterable[Item], HostId], None]
 """Merges the records of one received message into the node."""
 
 
 class SyncSession:
     """One host's side of an anti-entropy exchange over TCP. ``finished`` is set once it is complete."""
 
-    def __init__(self, store: Store, peer: HostId, take: Take) -> None:
+    def __init__(self, store: Store, peer: HostId, merge_records: MergeRecords) -> None:
         self._store = store
         self._peer = peer
-        self._take = take
-        self._opener = False
+        self._merge_records = merge_records
+        self._is_opener = False
         self._phase = "open"
         # The numbers of the digest buckets that differ; a dict, so that repeated numbers take no memory.
-        self._differing: dict[int, None] = {}
+        self._differing_buckets: dict[int, None] = {}
         # Remember how many digest buckets this host reports to the peer, because the number may grow during
         # the sync.
-        self._own_count = store.digests.count
-        self._count = 1
-        self._send: dict[Key, Item] = {}
-        self._want: dict[Key, None] = {}
+        self._own_bucket_count = store.digests.count
+        self._bucket_count = 1
+        self._records_to_send: dict[Key, Item] = {}
+        self._keys_to_request: dict[Key, None] = {}
         self.received = 0
         self.finished = False
 
     def open(self) -> list[Message]:
         """Return the first messages to send. Only the host that opened the connection calls this."""
-        self._opener = True
+        self._is_opener = True
         return [self._opening_message()]
 
     def _opening_message(self) -> SyncOpen:
-        return SyncOpen(buckets=self._own_count, digest=self._store.digest)
+        return SyncOpen(buckets=self._own_bucket_count, digest=self._store.digest)
 
     def receive(self, message: Message) -> Iterator[Message]:
         """Process one message and yield the answers. Raises WireError if it is out of order."""
         match self._phase, message:
             case "open", SyncOpen():
-                self._count = max(self._own_count, message.buckets)
-                if self._count & (self._count - 1):
+                self._bucket_count = max(self._own_bucket_count, message.buckets)
+                if self._bucket_count & (self._bucket_count - 1):  # not a power of two
                     raise WireError("bucket-count")
-                if self._opener:
+                if self._is_opener:
                     self._phase = "stamps"
-                    yield from repair.bucket_messages(self._store, self._count)
+                    yield from repair.bucket_messages(self._store, self._bucket_count)
                     yield Done()
                 else:
                     self._phase = "buckets"
                     yield self._opening_message()
-            case "buckets", Buckets() if message.count == self._count:
-                self._differing |= dict.fromkeys(repair.differing_buckets(self._store, message))
+            case "buckets", Buckets() if message.count == self._bucket_count:
+                self._differing_buckets |= dict.fromkeys(repair.differing_buckets(self._store, message))
             case "buckets", Done():
                 self._phase = "items"
                 yield from repair.record_version_messages(
-                    self._store, self._differing, self._count, _STAMPS_PER_PAGE
+                    self._store, self._differing_buckets, self._bucket_count, _STAMPS_PER_PAGE
                 )
                 yield Done()
-            case "stamps", Stamps() if message.count == self._count:
-                send, want = repair.compare(self._store, message)
-                self._send |= {item.key: item for item in send}
-                self._want |= dict.fromkeys(want)
+            case "stamps", Stamps() if message.count == self._bucket_count:
+                records, keys = repair.compare(self._store, message)
+                self._records_to_send |= {item.key: item for item in records}
+                self._keys_to_request |= dict.fromkeys(keys)
             case "stamps", Done():
                 self._phase = "items"
-                yield from paginate_records(self._send.values())
-                yield from record_request_messages(tuple(self._want))
+                yield from paginate_records(self._records_to_send.values())
+                yield from record_request_messages(tuple(self._keys_to_request))
                 yield Done()
             case "items", News():
                 self.received += len(message.items)
-                self._take(message.items, self._peer)
-            case "items", Want() if not self._opener:
-                self._send |= {item.key: item for item in repair.requested_records(self._store, message)}
+                self._merge_records(message.items, self._peer)
+            case "items", Want() if not self._is_opener:
+                self._records_to_send |= {
+                    item.key: item for item in repair.requested_records(self._store, message)
+                }
             case "items", Done():
                 self.finished = True
-                if not self._opener:
-                    yield from paginate_records(self._send.values())
+                if not self._is_opener:
+                    yield from paginate_records(self._records_to_send.values())
                     yield Done()
             case _:
                 raise WireError("out-of-turn")
@@ -121,7 +123,7 @@ def paginate_records(items: Iterable[Item]) -> Iterator[News]:
         yield News(items=tuple(page))
 
 
-def record_request_messages(keys: Sequence[Key], most: int = _KEYS_PER_WANT) -> Iterator[Want]:
-    """Ask for the records with these keys, at most ``most`` in each message."""
-    for start in range(0, len(keys), most):
-        yield Want(keys=tuple(keys[start : start + most]))
+def record_request_messages(keys: Sequence[Key], max_keys: int = _KEYS_PER_WANT) -> Iterator[Want]:
+    """Ask for the records with these keys, at most ``max_keys`` in each message."""
+    for start in range(0, len(keys), max_keys):
+        yield Want(keys=tuple(keys[start : start + max_keys]))

@@ -28,10 +28,13 @@ def bucket_messages(store: Store, count: int) -> list[Buckets]:
 def differing_buckets(store: Store, theirs: Buckets) -> list[int]:
     """Return the numbers of the buckets whose hash in a peer's message differs from this host's hash."""
     width = BUCKET_HASH_BYTES
-    mine = store.digests.hashes(theirs.count)[theirs.first * width :]
-    most = min(len(mine), len(theirs.hashes)) // width
-    both = ((number, slice(number * width, (number + 1) * width)) for number in range(most))
-    return [theirs.first + number for number, at in both if theirs.hashes[at] != mine[at]]
+    own_hashes = store.digests.hashes(theirs.count)[theirs.first * width :]
+    differing = []
+    for number in range(min(len(own_hashes), len(theirs.hashes)) // width):
+        span = slice(number * width, (number + 1) * width)
+        if theirs.hashes[span] != own_hashes[span]:
+            differing.append(theirs.first + number)
+    return differing
 
 
 def _stored_records(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
@@ -49,18 +52,18 @@ def record_version_messages(store: Store, buckets: Iterable[int], count: int, li
 
     A message lists at most ``limit`` records, unless a single bucket has more.
     """
-    held: list[int] = []
-    page: list[Stamp] = []
+    page_buckets: list[int] = []
+    page_stamps: list[Stamp] = []
     for bucket in buckets:
-        more = record_versions_in_buckets(store, [bucket], count)
-        if held and (len(page) + len(more) > limit or len(held) >= limit):
-            yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
-            held = []
-            page = []
-        held.append(bucket)
-        page += more
-    if held:
-        yield Stamps(count=count, buckets=tuple(held), stamps=tuple(page))
+        stamps = record_versions_in_buckets(store, [bucket], count)
+        if page_buckets and (len(page_stamps) + len(stamps) > limit or len(page_buckets) >= limit):
+            yield Stamps(count=count, buckets=tuple(page_buckets), stamps=tuple(page_stamps))
+            page_buckets = []
+            page_stamps = []
+        page_buckets.append(bucket)
+        page_stamps += stamps
+    if page_buckets:
+        yield Stamps(count=count, buckets=tuple(page_buckets), stamps=tuple(page_stamps))
 
 
 def stamp_messages_if_few(
@@ -73,7 +76,8 @@ def stamp_messages_if_few(
     if len(buckets) > most_buckets:
         return None
     for bucket in buckets:
-        if sum(1 for _ in islice(store.digests.keys_in([bucket], count), limit + 1)) > limit:
+        first_keys = list(islice(store.digests.keys_in([bucket], count), limit + 1))
+        if len(first_keys) > limit:
             return None
     return list(record_version_messages(store, buckets, count, limit))
 
@@ -83,22 +87,21 @@ def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
 
     A host needs a record if it lacks it or has an older version.
     """
-    send: list[Item] = []
-    want: list[Key] = []
-    named: set[Key] = set()
+    records_to_send: list[Item] = []
+    keys_to_request: list[Key] = []
+    listed_keys: set[Key] = set()
     for stamp in theirs.stamps:
         key = Key(stamp.kind, stamp.id)
-        named.add(key)
-        mine = store.lookup(key)
-        if mine is None or mine.version < stamp.version:
-            want.append(key)
-        elif mine.version > stamp.version:
-            send.append(mine)
+        listed_keys.add(key)
+        stored = store.lookup(key)
+        if stored is None or stored.version < stamp.version:
+            keys_to_request.append(key)
+        elif stored.version > stamp.version:
+            records_to_send.append(stored)
     buckets = dict.fromkeys(bucket for bucket in theirs.buckets if bucket < theirs.count)
-    send += _stored_records(
-        store, (key for key in store.digests.keys_in(buckets, theirs.count) if key not in named)
-    )
-    return send, want
+    unlisted_keys = (key for key in store.digests.keys_in(buckets, theirs.count) if key not in listed_keys)
+    records_to_send += _stored_records(store, unlisted_keys)
+    return records_to_send, keys_to_request
 
 
 def requested_records(store: Store, want: Want) -> list[Item]:

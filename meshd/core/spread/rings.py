@@ -28,8 +28,9 @@ class GossipRings:
         self._rings: list[list[tuple[bytes, HostId]]] = [[] for _ in range(RINGS)]
         self._hosts: set[HostId] = set()
         self._sorted: list[HostId] = []  # ``_hosts`` in order, because sorting thousands per change is slow
+        # These two are computed on demand, and reset when a host is added or removed.
         self._neighbours: tuple[HostId, ...] | None = None
-        self._others: list[HostId] | None = None
+        self._non_neighbours: list[HostId] | None = None
         self.add(me)
 
     def __len__(self) -> int:
@@ -43,7 +44,8 @@ class GossipRings:
         bisect.insort(self._sorted, host)
         for number, ring in enumerate(self._rings):
             bisect.insort(ring, (_ring_position(number, host), host))
-        self._neighbours = self._others = None
+        self._neighbours = None
+        self._non_neighbours = None
 
     def remove(self, host: HostId) -> None:
         """Remove a host from the candidates for gossip neighbours, if it is among them."""
@@ -53,28 +55,32 @@ class GossipRings:
         del self._sorted[bisect.bisect_left(self._sorted, host)]
         for number, ring in enumerate(self._rings):
             del ring[bisect.bisect_left(ring, (_ring_position(number, host), host))]
-        self._neighbours = self._others = None
+        self._neighbours = None
+        self._non_neighbours = None
 
     def neighbours(self) -> tuple[HostId, ...]:
         """Return this host's up to 2 * RINGS distinct neighbours, in a fixed order."""
         if self._neighbours is None:
-            found: dict[HostId, None] = {}
+            neighbours: dict[HostId, None] = {}
             for number, ring in enumerate(self._rings):
-                here = bisect.bisect_left(ring, (_ring_position(number, self._me), self._me))
+                own_index = bisect.bisect_left(ring, (_ring_position(number, self._me), self._me))
                 for step in (1, -1):
-                    found[ring[(here + step) % len(ring)][1]] = None
-            found.pop(self._me, None)
-            self._neighbours = tuple(found)
+                    _, neighbour = ring[(own_index + step) % len(ring)]
+                    neighbours[neighbour] = None
+            neighbours.pop(self._me, None)
+            self._neighbours = tuple(neighbours)
         return self._neighbours
 
     def targets(self, rng: Rng, exclude: HostId | None) -> tuple[HostId, ...]:
         """Return the recipients of one record: the neighbours and some random hosts, except ``exclude``."""
-        if self._others is None:
-            self._others = self._sorted.copy()
+        if self._non_neighbours is None:
+            self._non_neighbours = self._sorted.copy()
             for host in (self._me, *self.neighbours()):
-                del self._others[bisect.bisect_left(self._others, host)]
-        extra = rng.sample(self._others, min(RANDOM_NEIGHBOURS, len(self._others))) if self._others else ()
-        return tuple(host for host in (*self.neighbours(), *extra) if host != exclude)
+                del self._non_neighbours[bisect.bisect_left(self._non_neighbours, host)]
+        random_hosts = []
+        if self._non_neighbours:
+            random_hosts = rng.sample(self._non_neighbours, min(RANDOM_NEIGHBOURS, len(self._non_neighbours)))
+        return tuple(host for host in (*self.neighbours(), *random_hosts) if host != exclude)
 
 
 def _ring_position(ring: int, host: HostId) -> bytes:

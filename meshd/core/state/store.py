@@ -53,12 +53,12 @@ class Store:
 
     def __init__(self, secret: bytes) -> None:
         """Create an empty store. ``secret`` is the cluster-wide hash key of the digest, and never changes."""
-        self._kinds: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
+        self._by_kind: defaultdict[int, dict[bytes, Item]] = defaultdict(dict, {kind: {} for kind in Kind})
+        # The ids of the endpoint records that each host has written.
         self._by_origin: dict[HostId, dict[bytes, None]] = {}
-        self._highest: dict[HostId, int] = {}  # the highest endpoint sequence number seen from each host
-        self._local_tombstones: dict[
-            bytes, None
-        ] = {}  # the ids of the tombstones of endpoints on host-local networks
+        self._highest_seq: dict[HostId, int] = {}  # of the endpoint records seen from each host
+        # The ids of the tombstones of endpoints on host-local networks.
+        self._local_tombstones: dict[bytes, None] = {}
         self._history: dict[Key, list[Item]] = {}  # replaced records, oldest first
         self.digests = DigestTable(secret)
         self.excluded_hosts: set[HostId] = set()
@@ -71,24 +71,24 @@ class Store:
 
     def get(self, kind: int, item_id: bytes) -> Item | None:
         """Return the record or tombstone, or None."""
-        return self._kinds[kind].get(item_id)
+        return self._by_kind[kind].get(item_id)
 
     def body(self, kind: int, item_id: bytes) -> Body:
         """Return the body of the record or tombstone, or None."""
-        item = self._kinds[kind].get(item_id)
+        item = self._by_kind[kind].get(item_id)
         return None if item is None else item.body
 
     def live(self, kind: int) -> Iterator[Item]:
         """Yield the records of a kind, except tombstones."""
-        return (item for item in self._kinds[kind].values() if not item.dead)
+        return (item for item in self._by_kind[kind].values() if not item.dead)
 
     def all(self, kind: int) -> Iterator[Item]:
         """Yield the records of a kind, including tombstones."""
-        return iter(self._kinds[kind].values())
+        return iter(self._by_kind[kind].values())
 
     def everything(self) -> Iterator[Item]:
         """Yield every record of every kind."""
-        for items in self._kinds.values():
+        for items in self._by_kind.values():
             yield from items.values()
 
     def snapshot(self) -> Iterator[Item]:
@@ -99,11 +99,11 @@ class Store:
 
     def lookup(self, key: Key) -> Item | None:
         """Return the record with this key, or None."""
-        return self._kinds.get(key.kind, {}).get(key.id)
+        return self._by_kind.get(key.kind, {}).get(key.id)
 
     def floor(self, origin: HostId) -> int:
         """Return the sequence number at or below which the endpoint records of host ``origin`` are void."""
-        item = self._kinds[Kind.HOST].get(origin)
+        item = self._by_kind[Kind.HOST].get(origin)
         return item.body.floor if item is not None and isinstance(item.body, HostFacts) else 0
 
     def is_void(self, item: Item) -> bool:
@@ -114,14 +114,14 @@ class Store:
         """
         return item.kind == Kind.ENDPOINT and (
             item.seq <= self.floor(item.origin)
-            or item.origin in self._kinds[Kind.FORGOTTEN]
+            or item.origin in self._by_kind[Kind.FORGOTTEN]
             or item.origin in self.excluded_hosts
         )
 
     def is_newer(self, item: Item) -> bool:
         """Return whether ``merge`` would accept this record."""
-        mine = self._kinds[item.kind].get(item.id)
-        return (mine is None or item.version > mine.version) and not self.is_void(item)
+        stored = self._by_kind[item.kind].get(item.id)
+        return (stored is None or item.version > stored.version) and not self.is_void(item)
 
     def merge(self, item: Item) -> list[Change]:
         """Store a record if it is newer than the stored version and not void. Return the resulting changes.
@@ -132,9 +132,9 @@ class Store:
         if not self.is_newer(item):
             return []
         key = item.key
-        kind = self._kinds[item.kind]
-        before = kind.get(item.id)
-        kind[item.id] = item
+        records = self._by_kind[item.kind]
+        before = records.get(item.id)
+        records[item.id] = item
         if item.kind < FIRST_LOCAL_KIND:
             self.digests.put(key, item.version)
         changes = [Change(key, item, before)]
@@ -142,7 +142,7 @@ class Store:
             if before is not None:
                 self._by_origin.get(before.origin, {}).pop(item.id, None)
             self._by_origin.setdefault(item.origin, {})[item.id] = None
-            self._highest[item.origin] = max(item.seq, self._highest.get(item.origin, 0))
+            self._highest_seq[item.origin] = max(item.seq, self._highest_seq.get(item.origin, 0))
         elif item.kind == Kind.LOCAL_ENDPOINT and item.dead:
             self._local_tombstones[item.id] = None
         elif item.kind == Kind.LOCAL_ENDPOINT:
@@ -159,7 +159,8 @@ class Store:
         # of them. So one host cannot push out the versions that other hosts wrote.
         if len(replaced) > HISTORY_DEPTH:
             writers = [each.version.writer for each in replaced]
-            del replaced[writers.index(max(writers, key=writers.count))]
+            busiest_writer = max(writers, key=writers.count)
+            del replaced[writers.index(busiest_writer)]
         self._history[item.key] = replaced
         if len(self._history) > HISTORY_KEYS:
             del self._history[next(iter(self._history))]
@@ -172,14 +173,15 @@ class Store:
         """Discard the remembered earlier versions of a record."""
         self._history.pop(key, None)
 
-    def withdraw(self, item: Item, stands: Callable[[Item], bool]) -> Change:
-        """Remove a stored record, and restore its latest earlier version that ``stands`` accepts, if any."""
-        replaced = [each for each in self._history.pop(item.key, ()) if stands(each)]
+    def withdraw(self, item: Item, is_valid: Callable[[Item], bool]) -> Change:
+        """Remove a stored record, and restore its latest earlier version that ``is_valid``, if any."""
+        replaced = [each for each in self._history.pop(item.key, ()) if is_valid(each)]
         if not replaced:
-            del self._kinds[item.kind][item.id]
+            del self._by_kind[item.kind][item.id]
             self.digests.remove(item.key)
             return Change(item.key, None, item)
-        restored = self._kinds[item.kind][item.id] = replaced.pop()
+        restored = replaced.pop()
+        self._by_kind[item.kind][item.id] = restored
         self._history[item.key] = replaced
         self.digests.put(item.key, restored.version)
         return Change(item.key, restored, item)
@@ -195,7 +197,7 @@ class Store:
             raise ValueError("only local items can be dropped")
         if key.kind == Kind.LOCAL_ENDPOINT:
             self._local_tombstones.pop(key.id, None)
-        return self._kinds[key.kind].pop(key.id, None)
+        return self._by_kind[key.kind].pop(key.id, None)
 
     def local_tombstones(self) -> Set[bytes]:
         """Return the ids of the tombstones of endpoints on host-local networks. Do not modify the result."""
@@ -203,17 +205,19 @@ class Store:
 
     def _drop_void_endpoints(self, origin: HostId) -> list[Change]:
         """Drop the endpoint records written by the host ``origin`` that have become void."""
-        endpoints = self._kinds[Kind.ENDPOINT]
-        gone = [endpoints[i] for i in self._by_origin.get(origin, ()) if self.is_void(endpoints[i])]
-        for item in gone:
+        endpoints = self._by_kind[Kind.ENDPOINT]
+        void_records = [
+            endpoints[id_] for id_ in self._by_origin.get(origin, ()) if self.is_void(endpoints[id_])
+        ]
+        for item in void_records:
             del endpoints[item.id]
             self._by_origin[origin].pop(item.id, None)
             self.digests.remove(item.key)
-        return [Change(item.key, None, item) for item in gone]
+        return [Change(item.key, None, item) for item in void_records]
 
     def own_sequence(self, me: HostId) -> int:
         """Return the highest sequence number that host ``me`` is known to have used for endpoints."""
-        return max(self._highest.get(me, 0), self.floor(me))
+        return max(self._highest_seq.get(me, 0), self.floor(me))
 
     def collect(self, me: HostId) -> list[Item]:
         """Return the records to write so that this host's tombstones can be dropped, or [] if few exist.
@@ -223,26 +227,27 @@ class Store:
         floor. In between, the caller must wait for the rewritten records to spread: a host that received the
         new floor first would briefly remove live endpoints.
         """
-        endpoints = self._kinds[Kind.ENDPOINT]
-        own = [endpoints[i] for i in sorted(self._by_origin.get(me, ()))]
-        stay = [item for item in own if not item.dead or item.version.counter >= MOVED]
-        dead = [item.seq for item in own if item.dead and item.version.counter < MOVED]
-        enough = max(TOMBSTONES_MIN, len(stay))
+        endpoints = self._by_kind[Kind.ENDPOINT]
+        own_records = [endpoints[id_] for id_ in sorted(self._by_origin.get(me, ()))]
+        kept_records = [item for item in own_records if not item.dead or item.version.counter >= MOVED]
+        tombstone_seqs = [item.seq for item in own_records if item.dead and item.version.counter < MOVED]
+        threshold = max(TOMBSTONES_MIN, len(kept_records))
         highest = self.own_sequence(me)
-        floor = min((item.seq for item in stay), default=highest + 1) - 1
-        if sum(seq <= floor for seq in dead) > enough:
+        floor = min((item.seq for item in kept_records), default=highest + 1) - 1
+        droppable = [seq for seq in tombstone_seqs if seq <= floor]
+        if len(droppable) > threshold:
             return self._host_record_with_floor(me, floor)
-        if len(dead) <= enough:
+        if len(tombstone_seqs) <= threshold:
             return []
-        last = max(dead)
-        low = [item for item in stay if item.seq < last]
+        last_tombstone_seq = max(tombstone_seqs)
+        records_to_renumber = [item for item in kept_records if item.seq < last_tombstone_seq]
         return [
             msgspec.structs.replace(item, version=_next_version(item.version), seq=highest + number)
-            for number, item in enumerate(low, start=1)
+            for number, item in enumerate(records_to_renumber, start=1)
         ]
 
     def _host_record_with_floor(self, me: HostId, floor: int) -> list[Item]:
-        host = self._kinds[Kind.HOST].get(me)
+        host = self._by_kind[Kind.HOST].get(me)
         if host is None or not isinstance(host.body, HostFacts):
             return []
         body = msgspec.structs.replace(host.body, floor=floor)

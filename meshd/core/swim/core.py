@@ -54,16 +54,18 @@ class Swim:
         self._digest = digest
         self._outbox = Outbox()
         self._own_claim = OwnMemberRecord(me, facts, incarnation)
-        self._roster = MemberTable(me)
-        self._roster.apply(self._own_claim.item)
-        self.overload = OverloadDetector(self._roster.addresses)
+        self._member_table = MemberTable(me)
+        self._member_table.apply(self._own_claim.item)
+        self.overload = OverloadDetector(self._member_table.addresses)
         self.health = health.Health(self.overload)
-        self._relays = IndirectProbeTable()
-        self._prober = Prober(self._roster, self.health, PeriodClock(me, wall_offset_s), self._outbox, rng)
-        self._others = PeerStates(self._roster, self._prober, self.health, self._outbox)
-        self.members = self._roster.members
+        self._indirect_probes = IndirectProbeTable()
+        self._prober = Prober(
+            self._member_table, self.health, PeriodClock(me, wall_offset_s), self._outbox, rng
+        )
+        self._peer_states = PeerStates(self._member_table, self._prober, self.health, self._outbox)
+        self.members = self._member_table.members
         """All known members, this host included. Read only."""
-        self.addresses: Mapping[HostId, Address] = self._roster.addresses
+        self.addresses: Mapping[HostId, Address] = self._member_table.addresses
         """The gossip address of every other member that has not left."""
         self.members[me].last_seen = now
 
@@ -81,7 +83,7 @@ class Swim:
 
     def alive_ids(self) -> list[HostId]:
         """Return the alive and suspect hosts, this one included, in an order that all hosts share."""
-        return self._roster.ring.ids()
+        return self._member_table.ring.ids()
 
     # --- inputs -------------------------------------------------------------------------------------------
     def load(self, item: Item, now: float) -> None:
@@ -90,9 +92,9 @@ class Swim:
             return
         if item.id == self.me:
             self._own_claim.restore_incarnation(item, now)
-            self._roster.apply(self._own_claim.item)
+            self._member_table.apply(self._own_claim.item)
         else:
-            self._others.apply_record(item, now, quiet=True)
+            self._peer_states.apply_record(item, now, quiet=True)
 
     def hold_if_doubtful(self, item: Item, now: float) -> bool:
         """Return whether a valid MEMBER record from a peer must not be stored yet (verdicts.py).
@@ -100,7 +102,7 @@ class Swim:
         If such a record turns out to be true, take_member_records returns it later.
         """
         self._handle_pause(now)
-        return self._others.hold_if_doubtful(item, now)
+        return self._peer_states.hold_if_doubtful(item, now)
 
     def observe(self, item: Item, now: float) -> None:
         """Process a MEMBER record about any host, which the store has just accepted."""
@@ -108,15 +110,15 @@ class Swim:
         if not is_valid_claim(item):
             self._outbox.events.append(events.WildClaim(item.id, item.version.incarnation))
         elif item.id != self.me:
-            self._others.apply_record(item, now)
+            self._peer_states.apply_record(item, now)
         else:
-            self._handle_own_claim_result(
-                self._own_claim.evaluate_record(item, now), item.version.incarnation, facts=item.body
-            )
+            result = self._own_claim.evaluate_record(item, now)
+            self._handle_own_claim_result(result, item.version.incarnation, facts=item.body)
 
     def readmit(self, item: Item, now: float) -> None:
         """Process the MEMBER record of a newly admitted host, which counted as "left" until now."""
-        if (member := self.members.get(item.id)) is not None and member.state is State.LEFT:
+        member = self.members.get(item.id)
+        if member is not None and member.state is State.LEFT:
             member.version = member.version._replace(incarnation=-1)
         self.observe(item, now)
 
@@ -138,13 +140,13 @@ class Swim:
             return
         match message:
             case Ping():
-                self._read(sender, message.digest, message.you, now)
-                ack = Ack(message.nonce, self._digest(), self._roster.view(sender))
+                self._handle_digest_and_view(sender, message.digest, message.you, now)
+                ack = Ack(message.nonce, self._digest(), self._member_table.view(sender))
                 self._outbox.sends.append((sender, ack))
             case Ack():
-                direct = self._prober.ack(sender, message.nonce, now)
-                if direct or self._relay_ack(sender, message.nonce, now):
-                    self._read(sender, message.digest, message.you, now)
+                is_direct = self._prober.ack(sender, message.nonce, now)
+                if is_direct or self._relay_ack(sender, message.nonce, now):
+                    self._handle_digest_and_view(sender, message.digest, message.you, now)
             case PingReq():
                 self._start_indirect_probe(sender, message, now)
             case IndirectAck():
@@ -152,12 +154,12 @@ class Swim:
             case Nack():
                 self._prober.nack(sender, message.nonce)
             case Suspect() if message.accused == self.me:
-                judged = self._own_claim.evaluate_accusation(message.incarnation, now)
-                self._handle_own_claim_result(judged, message.incarnation, message.accuser)
+                result = self._own_claim.evaluate_accusation(message.incarnation, now)
+                self._handle_own_claim_result(result, message.incarnation, message.accuser)
             case Suspect():
-                self._others.handle_suspicion(sender, message, now)
+                self._peer_states.handle_suspicion(sender, message, now)
             case Restarting():
-                self._others.handle_restart(sender, message, now)
+                self._peer_states.handle_restart(sender, message, now)
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
         """Report that ``target`` has answered the TCP ping that a StreamProbe event requested."""
@@ -170,13 +172,15 @@ class Swim:
             return
         self._handle_pause(now)
         self.overload.tick(now)
-        self._outbox.sends += self._relays.tick(now)
-        failed = self._prober.tick(now)
-        if failed is not None:
-            self._others.accuse(self.members[failed.target], self.me, failed.scale, None, now)
+        self._outbox.sends += self._indirect_probes.tick(now)
+        failed_probe = self._prober.tick(now)
+        if failed_probe is not None:
+            self._peer_states.accuse(
+                self.members[failed_probe.target], self.me, failed_probe.scale, None, now
+            )
         for target, nonce in self._prober.take_pings():
             self._ping(target, nonce)
-        self._others.tick(now)
+        self._peer_states.tick(now)
 
     def move(self, address: Address, now: float) -> None:
         """Announce ``address`` as this host's new gossip address, at a higher incarnation."""
@@ -187,7 +191,7 @@ class Swim:
         """Announce new facts about this host, at a higher incarnation."""
         self._handle_pause(now)
         self._own_claim.move(facts, now)
-        self._roster.apply(self._own_claim.item)
+        self._member_table.apply(self._own_claim.item)
 
     def excuse(self, target: HostId) -> None:
         """Draw no conclusion from a running probe of ``target``, because the path to it has just changed."""
@@ -197,13 +201,13 @@ class Swim:
         """Switch to a new session, at a higher incarnation."""
         self._handle_pause(now)
         self._own_claim.renew(session, now)
-        self._roster.apply(self._own_claim.item)
+        self._member_table.apply(self._own_claim.item)
 
     def leave(self, now: float) -> None:
         """Leave permanently. Queue the LEFT record, and stop all probing and answering."""
         self._handle_pause(now)
         self._own_claim.leave()
-        self._roster.apply(self._own_claim.item)
+        self._member_table.apply(self._own_claim.item)
 
     def restarting(self, now: float, duration_s: float) -> None:
         """Announce to all hosts that this host will be back within ``duration_s`` seconds."""
@@ -214,8 +218,8 @@ class Swim:
     # --- outputs ------------------------------------------------------------------------------------------
     def has_output(self) -> bool:
         """Return whether any of the ``take_`` methods would return something."""
-        out = self._outbox
-        return bool(out.sends or out.events or out.items or out.flood or self._own_claim.pending)
+        outbox = self._outbox
+        return bool(outbox.sends or outbox.events or outbox.items or outbox.flood or self._own_claim.pending)
 
     def take_sends(self) -> list[tuple[HostId, Message]]:
         """Drain the unicast messages, each with its recipient."""
@@ -239,7 +243,7 @@ class Swim:
         """Monotonic seconds when ``tick`` must be called next; inf if never."""
         if self._own_claim.left:
             return math.inf
-        return min(self._prober.deadline(), self._relays.deadline(), self._others.deadline())
+        return min(self._prober.deadline(), self._indirect_probes.deadline(), self._peer_states.deadline())
 
     @property
     def next_probe(self) -> float:
@@ -252,62 +256,60 @@ class Swim:
 
         It received nothing during the pause, so a missing answer proves nothing.
         """
-        late = now - self.deadline()
+        late_s = now - self.deadline()
         # A suspicion's deadline shows no delay, because a confirmation can move it into the past.
-        if late > LATE_S and now - self._prober.deadline() > LATE_S:
+        if late_s > LATE_S and now - self._prober.deadline() > LATE_S:
             self.overload.delayed(now)
-        if late <= PAUSE_S:
+        if late_s <= PAUSE_S:
             return
         self._prober.cancel(now)
-        self._relays.clear()
-        self._others.extend_suspicions(late)
+        self._indirect_probes.clear()
+        self._peer_states.extend_suspicions(late_s)
         self.health.adjust(health.PAUSED)
-        self._outbox.events.append(events.Paused(late))
+        self._outbox.events.append(events.Paused(late_s))
 
     def _handle_own_claim_result(
-        self, answer: ClaimResult, incarnation: int, accuser: HostId | None = None, facts: Body = None
+        self, result: ClaimResult, incarnation: int, accuser: HostId | None = None, facts: Body = None
     ) -> None:
         """Emit events and adjust the health score after evaluating another host's claim about this host."""
-        if answer is ClaimResult.WILD:
+        if result is ClaimResult.WILD:
             self._outbox.events.append(events.WildClaim(self.me, incarnation))
-        elif answer is ClaimResult.REFUTED:
+        elif result is ClaimResult.REFUTED:
             self.health.adjust(health.SELF_REFUTED)
             self._outbox.events.append(events.SelfAccused(incarnation, accuser))
-        elif answer in (ClaimResult.CLONED, ClaimResult.YIELDED) and isinstance(facts, MemberFacts):
+        elif result in (ClaimResult.CLONED, ClaimResult.YIELDED) and isinstance(facts, MemberFacts):
             self._outbox.events.append(
-                events.Cloned(facts.session, facts, yields=answer is ClaimResult.YIELDED)
+                events.Cloned(facts.session, facts, yields=result is ClaimResult.YIELDED)
             )
-        self._roster.apply(self._own_claim.item)
+        self._member_table.apply(self._own_claim.item)
 
-    def _read(self, peer: HostId, digest: bytes, you: View, now: float) -> None:
+    def _handle_digest_and_view(self, peer: HostId, digest: bytes, peer_view: View, now: float) -> None:
         """Process the peer's digest and its view of this host, which every ping and ack carries."""
         self._outbox.events.append(events.DigestSeen(peer, digest))
-        if you.state >= VIEW_ACCUSES:
-            self._handle_own_claim_result(
-                self._own_claim.evaluate_accusation(you.incarnation, now), you.incarnation, peer
-            )
-        elif you.state and you.incarnation > self._own_claim.incarnation:
-            self._handle_own_claim_result(
-                self._own_claim.evaluate_alive_claim(you.incarnation, now), you.incarnation, peer
-            )
+        if peer_view.state >= VIEW_ACCUSES:
+            result = self._own_claim.evaluate_accusation(peer_view.incarnation, now)
+            self._handle_own_claim_result(result, peer_view.incarnation, peer)
+        elif peer_view.state and peer_view.incarnation > self._own_claim.incarnation:
+            result = self._own_claim.evaluate_alive_claim(peer_view.incarnation, now)
+            self._handle_own_claim_result(result, peer_view.incarnation, peer)
 
     # --- pings --------------------------------------------------------------------------------------------
     def _ping(self, target: HostId, nonce: int) -> None:
-        self._outbox.sends.append((target, Ping(nonce, self._digest(), self._roster.view(target))))
+        self._outbox.sends.append((target, Ping(nonce, self._digest(), self._member_table.view(target))))
 
-    def _start_indirect_probe(self, accuser: HostId, ask: PingReq, now: float) -> None:
-        target = self.members.get(ask.target)
-        if ask.target == self.me:
-            self._outbox.sends.append((accuser, IndirectAck(ask.nonce)))
+    def _start_indirect_probe(self, accuser: HostId, request: PingReq, now: float) -> None:
+        target = self.members.get(request.target)
+        if request.target == self.me:
+            self._outbox.sends.append((accuser, IndirectAck(request.nonce)))
         elif target is None or target.state is State.LEFT:
-            self._outbox.sends.append((accuser, Nack(ask.nonce)))
+            self._outbox.sends.append((accuser, Nack(request.nonce)))
         else:
             nonce = self._prober.nonce()
-            self._relays.add(nonce, accuser, ask.nonce, ask.target, now)
-            self._ping(ask.target, nonce)
+            self._indirect_probes.add(nonce, accuser, request.nonce, request.target, now)
+            self._ping(request.target, nonce)
 
     def _relay_ack(self, sender: HostId, nonce: int, now: float) -> bool:
-        if (relay := self._relays.ack(sender, nonce)) is None:
+        if (relay := self._indirect_probes.ack(sender, nonce)) is None:
             return False
         self._prober.direct_ack(self.members[sender], relay.sent, now)
         self._outbox.sends.append((relay.accuser, IndirectAck(relay.asked_nonce)))

@@ -46,7 +46,7 @@ MAX_GRANTS_PER_MESSAGE = 16
 _VERSION_END = 1 << 63
 # Input up to this size skips the check of record sizes: no record in it can exceed ITEM_MAX_BYTES, even when
 # it is re-encoded with default fields added.
-_ROOMY_BYTES = ITEM_MAX_BYTES * 3 // 4
+_UNCHECKED_MAX_BYTES = ITEM_MAX_BYTES * 3 // 4
 
 
 class _BlockAnswerHeader(msgspec.Struct, frozen=True, array_like=True):
@@ -56,11 +56,11 @@ class _BlockAnswerHeader(msgspec.Struct, frozen=True, array_like=True):
     refusal: Annotated[str, msgspec.Meta(max_length=200)] = ""
 
 
-_TAGS: dict[type, int] = {shape: shape.__struct_config__.tag for shape in MESSAGE_TYPES}  # type: ignore[misc]
+_TAGS: dict[type, int] = {cls: cls.__struct_config__.tag for cls in MESSAGE_TYPES}  # type: ignore[misc]
 _PROBES = (Ping, Ack, PathAsk, PathAnswer)
 _unpack_probe = struct_unpacker(tuple[Ping | Ack | PathAsk | PathAnswer])
 _PROBE_TAGS = frozenset(bytes([_TAGS[each]]) for each in _PROBES)
-_SHAPES: dict[int, type] = {tag: shape for shape, tag in _TAGS.items()}
+_TYPES_BY_TAG: dict[int, type] = {tag: message_type for message_type, tag in _TAGS.items()}
 
 
 # --- encoding -----------------------------------------------------------------------------------------------
@@ -96,7 +96,8 @@ def encode_probe(nonce: int, size: int) -> bytes:
 
     Raises ValueError if the padding would be less than PROBE_PADDING_MIN_BYTES.
     """
-    padding = size - len(join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))]))
+    smallest = join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES)))])
+    padding = size - len(smallest)
     if padding < 0:
         raise ValueError(f"no padded probe has {size} bytes")
     return join_messages([encode_message(MtuProbe(nonce, bytes(PROBE_PADDING_MIN_BYTES + padding)))])
@@ -116,20 +117,25 @@ def is_probe(messages: Sequence[Message]) -> bool:
 # --- decoding -----------------------------------------------------------------------------------------------
 def decode_messages(data: bytes) -> list[Message]:
     """Decode a plaintext from a datagram or a stream. Raises WireError if any part is invalid."""
-    if data[2:3] in _PROBE_TAGS and (probe := _unpack_probe(data)):  # the tag follows two array headers
-        return [*probe]
+    if data[2:3] in _PROBE_TAGS:  # the first message's tag follows two array headers
+        probe = _unpack_probe(data)
+        if probe:
+            return [*probe]
     raw = unpack(data)
     if type(raw) is not tuple:
         raise WireError("not-messages")
     messages: list[Message] = []
-    for each in raw:
-        if type(each) is not tuple or not each or type(each[0]) is not int:
+    for fields in raw:
+        if type(fields) is not tuple or not fields or type(fields[0]) is not int:
             raise WireError("not-messages")
-        shape = _SHAPES.get(each[0])
-        if shape is not None:
-            messages.append(_DECODE.get(shape, _decode_struct)(each, shape))
-    if len(data) > _ROOMY_BYTES:
-        _check_sizes(item for message in messages if isinstance(message, News) for item in message.items)
+        message_type = _TYPES_BY_TAG.get(fields[0])
+        if message_type is not None:
+            decode = _DECODERS.get(message_type, _decode_struct)
+            messages.append(decode(fields, message_type))
+    if len(data) > _UNCHECKED_MAX_BYTES:
+        for message in messages:
+            if isinstance(message, News):
+                _check_sizes(message.items)
     return messages
 
 
@@ -142,54 +148,57 @@ def _check_sizes(items: Iterable[Item]) -> None:
         raise WireError("bad-item", "too large to be forwarded") from None
 
 
-def _decode_struct(raw: tuple[Any, ...], shape: type) -> Message:
-    message: Message = convert(raw, shape, "bad-message")
-    rule = _RULES.get(shape)
-    if rule is not None and not rule(message):
+def _decode_struct(raw: tuple[Any, ...], message_type: type) -> Message:
+    message: Message = convert(raw, message_type, "bad-message")
+    is_valid = _VALIDATORS.get(message_type)
+    if is_valid is not None and not is_valid(message):
         raise WireError("bad-message")
     return message
 
 
-def _decode_news(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_news(raw: tuple[Any, ...], message_type: type) -> Message:
     if len(raw) < 2:
         raise WireError("bad-message")
     return News(_decode_items(raw[1], MAX_ITEMS_PER_MESSAGE))
 
 
-def _decode_suspect(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_suspect(raw: tuple[Any, ...], message_type: type) -> Message:
     if len(raw) < 5:
         raise WireError("bad-message")
-    return _decode_struct((*raw[:4], collect_extra_fields(raw[4], MemberFacts)), shape)
+    return _decode_struct((*raw[:4], collect_extra_fields(raw[4], MemberFacts)), message_type)
 
 
-def _decode_block_answer(raw: tuple[Any, ...], shape: type) -> Message:
+def _decode_block_answer(raw: tuple[Any, ...], message_type: type) -> Message:
     if len(raw) < 3:
         raise WireError("bad-message")
     answer: _BlockAnswerHeader = convert((raw[1], *raw[3:]), _BlockAnswerHeader, "bad-message")
     return BlockAnswer(answer.request, _decode_items(raw[2], MAX_GRANTS_PER_MESSAGE), answer.refusal)
 
 
-def _decode_items(raw: Any, most: int) -> tuple[Item, ...]:
-    if type(raw) is not tuple or len(raw) > most:
+def _decode_items(raw: Any, max_items: int) -> tuple[Item, ...]:
+    if type(raw) is not tuple or len(raw) > max_items:
         raise WireError("bad-message", "items")
-    return tuple([item_from_msgpack(each, local=False) for each in raw])
+    return tuple([item_from_msgpack(fields, local=False) for fields in raw])
 
 
 def _are_versions_in_range(stamps: tuple[Stamp, ...]) -> bool:
-    return all(
-        0 <= incarnation < _VERSION_END and 0 <= counter < _VERSION_END and len(writer) <= WRITER_MAX_BYTES
-        for incarnation, counter, writer in (stamp.version for stamp in stamps)
-    )
+    for stamp in stamps:
+        incarnation, counter, writer = stamp.version
+        if not (0 <= incarnation < _VERSION_END and 0 <= counter < _VERSION_END):
+            return False
+        if len(writer) > WRITER_MAX_BYTES:
+            return False
+    return True
 
 
-_DECODE: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
+_DECODERS: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
     News: _decode_news,
     Suspect: _decode_suspect,
     BlockAnswer: _decode_block_answer,
 }
 """Decoders for the messages that contain records or record bodies. All others use _decode_struct."""
 
-_RULES: dict[type, Callable[[Any], bool]] = {
+_VALIDATORS: dict[type, Callable[[Any], bool]] = {
     Suspect: lambda suspect: is_ip(suspect.facts.address),
     Announce: lambda announce: _are_versions_in_range(announce.stamps),
     Stamps: lambda stamps: _are_versions_in_range(stamps.stamps),

@@ -20,8 +20,8 @@ _LD_BYTE = 0x30  # BPF_LD | BPF_B | BPF_ABS
 _JUMP_GE = 0x35  # BPF_JMP | BPF_JGE | BPF_K
 _JUMP_EQ = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
 _RETURN = 0x06  # BPF_RET | BPF_K
-_WHOLE = 0xFFFFFFFF  # the filter's return value that accepts the whole datagram
-_NOTHING = 0
+_ACCEPT = 0xFFFFFFFF  # the filter's return value that accepts the whole datagram
+_DROP = 0
 
 
 class Instruction(NamedTuple):
@@ -43,14 +43,14 @@ def program(tag: bytes) -> list[Instruction]:
         raise ValueError("a destination tag is 4 bytes")
     return [
         Instruction(_LD_WORD_LENGTH, 0, 0, 0),
-        Instruction(_JUMP_GE, 0, 6, UDP_HEADER_BYTES + HEADER_BYTES + TAG_BYTES),
+        Instruction(_JUMP_GE, 0, 6, UDP_HEADER_BYTES + HEADER_BYTES + TAG_BYTES),  # drop if shorter
         Instruction(_LD_BYTE, 0, 0, UDP_HEADER_BYTES),
-        Instruction(_JUMP_EQ, 0, 4, VERSION),
+        Instruction(_JUMP_EQ, 0, 4, VERSION),  # drop another version
         Instruction(_LD_WORD, 0, 0, UDP_HEADER_BYTES + DST_TAG_OFFSET),
-        Instruction(_JUMP_EQ, 1, 0, 0),
-        Instruction(_JUMP_EQ, 0, 1, int.from_bytes(tag, "big")),
-        Instruction(_RETURN, 0, 0, _WHOLE),
-        Instruction(_RETURN, 0, 0, _NOTHING),
+        Instruction(_JUMP_EQ, 1, 0, 0),  # accept tag 0
+        Instruction(_JUMP_EQ, 0, 1, int.from_bytes(tag, "big")),  # drop another session's tag
+        Instruction(_RETURN, 0, 0, _ACCEPT),
+        Instruction(_RETURN, 0, 0, _DROP),
     ]
 
 

@@ -38,8 +38,10 @@ SESSION_PACKETS_MAX = 2**48
 KEYS_CACHED = 1024  # cached AES-GCM ciphers (2.5 kB each); enough for all peers heard in one probe period
 
 _DATA = int(PayloadType.DATA)
-_SMALLEST = HEADER_BYTES + TAG_BYTES
-_PROBE_MAX_BYTES = MTU_PROBE_MAX_BYTES - _SMALLEST
+_KEY_ID = slice(2, 4)
+_DESTINATION_TAG = slice(4, 8)
+_DATAGRAM_MIN_BYTES = HEADER_BYTES + TAG_BYTES
+_PROBE_MAX_BYTES = MTU_PROBE_MAX_BYTES - _DATAGRAM_MIN_BYTES
 
 
 class Sealer:
@@ -61,7 +63,7 @@ class Sealer:
         self._host = host
         self._sessions = Sessions(host)
         self._hello_arguments = entropy, incarnation, known_incarnation
-        self._aeads: OrderedDict[tuple[bytes, PeerSession], AESGCM] = OrderedDict()
+        self._receive_ciphers: OrderedDict[tuple[bytes, PeerSession], AESGCM] = OrderedDict()
         self._keyring = keyring
         self.renew(session)
 
@@ -74,7 +76,7 @@ class Sealer:
     def keyring(self, keyring: Keyring) -> None:
         """Replace the keyring. This is allowed at any time."""
         self._keyring = keyring
-        self._aeads.clear()  # do not keep cached ciphers for ring keys that were dropped
+        self._receive_ciphers.clear()  # do not keep cached ciphers for ring keys that were dropped
         self._prefix = PREFIX.pack(VERSION, PayloadType.DATA, keyring.primary.id)
         self._send_cipher = AESGCM(data_key(keyring.primary, self.session, self._host))
 
@@ -82,9 +84,9 @@ class Sealer:
     def renew(self, session: SessionId) -> None:
         """Switch to a new session. The peers' replay windows are kept."""
         self.session = session
-        self._source = source_tags(session)
+        self._source_tags = source_tags(session)
         # Identifies this session as the destination in datagram headers; the socket filter matches on it.
-        self.tag = self._source[:TAG_SIZE]
+        self.tag = self._source_tags[:TAG_SIZE]
         self._binding = self._host + session
         self._counter = 0
         self._hello_exchange = HelloExchange(self._host, session, self._sessions, *self._hello_arguments)
@@ -128,14 +130,14 @@ class Sealer:
         peer = self._sessions.current(to)
         if peer is None:
             raise UnknownSession(to)
-        most = _PROBE_MAX_BYTES if probe else PLAINTEXT_MAX_BYTES
-        if len(plaintext) > most:
-            raise ValueError(f"{len(plaintext)} bytes do not fit a datagram; at most {most} do")
+        max_bytes = _PROBE_MAX_BYTES if probe else PLAINTEXT_MAX_BYTES
+        if len(plaintext) > max_bytes:
+            raise ValueError(f"{len(plaintext)} bytes do not fit a datagram; at most {max_bytes} do")
         counter = self._counter
         if counter >= SESSION_PACKETS_MAX:
             raise SessionExhausted
         self._counter = counter + 1
-        header = self._prefix + peer.destination + self._source + counter.to_bytes(COUNTER_BYTES, "big")
+        header = self._prefix + peer.destination + self._source_tags + counter.to_bytes(COUNTER_BYTES, "big")
         return header + self._send_cipher.encrypt(header[NONCE], plaintext, header + peer.binding)
 
     def hello(self, now: float) -> bytes:
@@ -151,16 +153,17 @@ class Sealer:
 
         Raises WireError. If the error has an ``answer``, the caller must send it to ``source``.
         """
-        if len(datagram) < _SMALLEST:
+        if len(datagram) < _DATAGRAM_MIN_BYTES:
             raise WireError("short")
         if datagram[0] != VERSION:
             raise WireError("version")
-        if len(datagram) > (MTU_PROBE_MAX_BYTES if datagram[1] == _DATA else DATAGRAM_MAX_BYTES):
-            # The limit is higher for DATA, which may be an MTU probe. The caller checks that it is one.
+        # The limit is higher for DATA, which may be an MTU probe. The caller checks that it is one.
+        max_bytes = MTU_PROBE_MAX_BYTES if datagram[1] == _DATA else DATAGRAM_MAX_BYTES
+        if len(datagram) > max_bytes:
             raise WireError("long")
         if datagram[1] != _DATA:
             return self._hello_exchange.open(self._keyring, datagram, source, now, self._counter)
-        if datagram[4:8] != self.tag:
+        if datagram[_DESTINATION_TAG] != self.tag:
             raise WireError("not-for-me")
         peer = self._sessions.find(datagram[SOURCE])
         if peer is None:
@@ -170,29 +173,33 @@ class Sealer:
             raise WireError("replayed")
         if counter >= SESSION_PACKETS_MAX:
             raise WireError("counter")
-        aead = self._aead(datagram, peer)
+        cipher = self._receive_cipher(datagram, peer)
         header = datagram[:HEADER_BYTES]
         try:
-            plaintext = aead.decrypt(header[NONCE], datagram[HEADER_BYTES:], header + self._binding)
+            plaintext = cipher.decrypt(header[NONCE], datagram[HEADER_BYTES:], header + self._binding)
         except InvalidTag:
             raise WireError("bad-tag") from None
         peer.window.mark(counter)
-        peer.ring_key = int.from_bytes(datagram[2:4], "big")
+        peer.ring_key = int.from_bytes(datagram[_KEY_ID], "big")
         # The datagram is bound to this host's current session, so it cannot be an old replay. It therefore
         # proves the sender's session, if that was known only from a handshake request.
-        first = not self._sessions.is_current(peer) and self._sessions.set_current(peer.host, peer.session)
-        return DecryptedPayload(peer.host, plaintext, first)
+        is_new_session = False
+        if not self._sessions.is_current(peer):
+            is_new_session = self._sessions.set_current(peer.host, peer.session)
+        return DecryptedPayload(peer.host, plaintext, is_new_session)
 
-    def _aead(self, datagram: bytes, peer: PeerSession) -> AESGCM:
+    def _receive_cipher(self, datagram: bytes, peer: PeerSession) -> AESGCM:
         """Return the cipher for ``peer``'s datagrams under this datagram's ring key."""
-        pair = datagram[2:4], peer
-        if pair in self._aeads:
-            self._aeads.move_to_end(pair)
+        cache_key = datagram[_KEY_ID], peer
+        if cache_key in self._receive_ciphers:
+            self._receive_ciphers.move_to_end(cache_key)
         else:
-            self._aeads[pair] = AESGCM(data_key(self._keyring.key_of(datagram), peer.session, peer.host))
-            if len(self._aeads) > KEYS_CACHED:
-                self._aeads.popitem(last=False)
-        return self._aeads[pair]
+            self._receive_ciphers[cache_key] = AESGCM(
+                data_key(self._keyring.key_of(datagram), peer.session, peer.host)
+            )
+            if len(self._receive_ciphers) > KEYS_CACHED:
+                self._receive_ciphers.popitem(last=False)
+        return self._receive_ciphers[cache_key]
 
     def _unknown_session_error(self, datagram: bytes, now: float) -> WireError:
         """Build the error for a datagram from an unknown session, with a reply that asks for a handshake."""

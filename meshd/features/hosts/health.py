@@ -37,7 +37,7 @@ def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
         found += advice(
             cluster.forwarding, *(desired.networks_with_egress(here, version) for version in (4, 6))
         )
-    if trouble := cluster.gossip.trouble():
+    if trouble := cluster.gossip.recent_send_error():
         found.append(_send_error_alarm(cluster, trouble))
     found += tcp_only_alarms(cluster.members[cluster.me], cluster.members.values(), cluster.node.seen_at)
     for error in _kernel_errors(cluster.reconciler):

@@ -197,7 +197,7 @@ class OwnAddressWatch:
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
             await self._own_record.publish(facts)
-            cluster.gossip.underlay(underlay.mtu)
+            cluster.gossip.set_underlay_mtu(underlay.mtu)
             self._offload.devices = await in_kernel_thread(cluster.kernel.offload, underlay.nics)
             cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
         except KernelError as error:
@@ -273,7 +273,7 @@ class OwnAddressWatch:
         cluster.peers.streams.rebind(trio.SocketListener(trio.socket.from_stdlib_socket(tcp)))
         log.warning("the underlay's address changed", before=str(self._bound), now=str(address))
         self._bound = address
-        cluster.own_vtep(address.packed)
+        cluster.set_own_vtep(address.packed)
 
     def _announce(self, address: Address) -> None:
         """Announce this host's address to the peers, if it has changed."""

@@ -1,8 +1,7 @@
 """The Cluster object, which connects the objects that features share, and routes events between them.
 
-A function should take only those of the objects that it uses. Every change to a record, local or remote,
-passes through ``on_event`` exactly once. That is the only place that updates the lookup tables, the journal
-and the reconciler, and it calls the features' hooks last.
+Every change to a record, local or remote, passes through ``on_event`` exactly once. That is the only place
+that updates the lookup tables, the journal and the reconciler, and it calls the features' hooks last.
 """
 
 import hashlib
@@ -147,7 +146,7 @@ class Cluster(LiveTables):
         self.gossip, streams, self.reconciler, self.wireguard = connect(self)
         self.peers = Peers(self, self.gossip, streams, self.hooks.queries, self.locks.query_streams)
         self.writer = RecordWriter(
-            me, store, disk, self.gossip, partial(self._follow, sender=None), self._report
+            me, store, disk, self.gossip, partial(self._apply_change, sender=None), self._report
         )
         self.started_at = self.clock.now()
 
@@ -166,7 +165,7 @@ class Cluster(LiveTables):
     def _load(self, items: Iterable[Item]) -> None:
         for item in items:
             change = Change(item.key, item, None)
-            self.derive(change, self.started_at)
+            self.update_tables(change, self.started_at)
             self._dormant.index(change)
 
     def free_removed_networks(self) -> None:
@@ -245,9 +244,9 @@ class Cluster(LiveTables):
 
     def deletions_allowed(self) -> bool:
         """Return whether the reconciler may delete the kernel objects that no record accounts for."""
-        return self.node.in_sync(self.clock.now()) and not any(
-            blocks() for blocks in self.hooks.blocks_deletions
-        )
+        if not self.node.in_sync(self.clock.now()):
+            return False
+        return not any(blocks() for blocks in self.hooks.blocks_deletions)
 
     def check_bridge_netfilter(self) -> None:
         """Reprogram the kernel if br_netfilter was loaded or unloaded. Call periodically."""
@@ -257,28 +256,33 @@ class Cluster(LiveTables):
 
     def networks_in_use(self) -> set[NetworkId]:
         """Return the networks on which this host has an endpoint, or which a feature needs here."""
-        return {*self.endpoints.networks_of(self.me)}.union(*(each() for each in self.hooks.networks_in_use))
+        networks = set(self.endpoints.networks_of(self.me))
+        for feature_networks in self.hooks.networks_in_use:
+            networks.update(feature_networks())
+        return networks
 
-    def tunnel(self, coming: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
+    def tunnel(self, attaching: Iterable[NetworkId] = ()) -> tunnel.Tunnel | None:
         """Return the desired state of the WireGuard tunnel, or None if this host does not need it.
 
-        ``coming`` lists networks that count as in use because an endpoint is being attached to them.
+        ``attaching`` lists networks that count as in use because an endpoint is being attached to them.
         """
-        here = {*self.networks_in_use(), *coming}
-        encrypted = [id_ for id_ in here if id_ in self.networks and is_encrypted(self.networks[id_])]
+        in_use = {*self.networks_in_use(), *attaching}
+        encrypted = [id_ for id_ in in_use if id_ in self.networks and is_encrypted(self.networks[id_])]
         topology = self.node.routes.topology
         if not (encrypted or topology.needs_tunnel or self._keeps_tunnel):
             return None
-        called = self._callers(encrypted) if self.settings.gossip.advertise is not None else ()
+        senders: set[HostId] = set()
+        if self.settings.gossip.advertise is not None:
+            senders = self._possible_senders(encrypted)
         port = self.settings.wireguard.port
-        wanted = tunnel.desired_tunnel(
-            self.me, self.tunnel_key, port, self.mark, self.hosts, called, topology
+        desired = tunnel.desired_tunnel(
+            self.me, self.tunnel_key, port, self.mark, self.hosts, senders, topology
         )
-        if wanted is not None and self._keeps_tunnel and not encrypted:
-            return msgspec.structs.replace(wanted, only_kept=True)
-        return wanted
+        if desired is not None and self._keeps_tunnel and not encrypted:
+            return msgspec.structs.replace(desired, only_kept=True)
+        return desired
 
-    def _callers(self, networks: list[NetworkId]) -> set[HostId]:
+    def _possible_senders(self, networks: list[NetworkId]) -> set[HostId]:
         """Return the hosts that may send to this one on ``networks``: all, if a service is published."""
         if any(map(self.view().served.get, networks)):
             return {*self.hosts}
@@ -306,7 +310,7 @@ class Cluster(LiveTables):
         """Handle one event from the gossip core, then pass it to the features."""
         match event:
             case Changed():
-                self._changed(event)
+                self._on_record_changed(event)
             case Alarm():
                 self.alarms.report(event)
             case RecordWithdrawn():
@@ -335,23 +339,23 @@ class Cluster(LiveTables):
                 return
         await self.peers.streams.sync(peer, address)
 
-    def _changed(self, event: Changed) -> None:
+    def _on_record_changed(self, event: Changed) -> None:
         change = event.change
         # Without an item, the record was dropped because its writer's floor rose. That floor is on disk.
         if change.item is not None:
             self.writer.journal(change.item)
         if change.key.kind != Kind.ENDPOINT:
-            self._follow(change, event.source)
-        elif screened := running.visible_change(self, self.held, change):
-            self._follow(screened, event.source)
+            self._apply_change(change, event.source)
+        elif visible_change := running.visible_change(self, self.held, change):
+            self._apply_change(visible_change, event.source)
 
     def release_held_endpoint(self, endpoint: EndpointId) -> None:
         """Remove a record in ``held`` from the lookup tables, because its endpoint is no longer attached."""
         held = self.held.pop(endpoint)
-        self._follow(Change(held.key, self.store.lookup(held.key), held), None)
+        self._apply_change(Change(held.key, self.store.lookup(held.key), held), None)
 
-    def _follow(self, change: Change, sender: HostId | None) -> None:
-        self.derive(change, self.clock.now())
+    def _apply_change(self, change: Change, sender: HostId | None) -> None:
+        self.update_tables(change, self.clock.now())
         self._dormant.index(change)
         self.hooks.on_record(change, sender)
 

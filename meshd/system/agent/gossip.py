@@ -31,9 +31,11 @@ log = structlog.get_logger()
 
 DRAIN_PACKETS = 64  # datagrams read per wake-up before yielding to other tasks
 UDP_BUFFER_BYTES = 4 * 1024 * 1024
-SEND_ERROR_TOLD_S = 60.0  # how long `status` shows a send error
+SEND_ERROR_SHOWN_S = 60.0  # how long `status` shows a send error
 
-_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER = 10, 23  # linux/in.h, in6.h; not in Python's socket module
+# From linux/in.h and in6.h; not in Python's socket module.
+_IP_MTU_DISCOVER = 10
+_IPV6_MTU_DISCOVER = 23
 _PMTUDISC_PROBE = 3  # set DF and ignore the kernel's own path MTU
 
 
@@ -49,12 +51,12 @@ def bind(address: Address, kind: socket.SocketKind) -> socket.socket:
                 f"stop that program (ss -lpn 'sport = :{address.port}' shows it) "
                 "or set another [gossip] port",
             ) from None
-        what = f"cannot use {proto} {address}: {error.strerror}; nothing was started"
+        problem = f"cannot use {proto} {address}: {error.strerror}; nothing was started"
         if error.errno == errno.EACCES:
             hint = "set [gossip] port to 1024 or higher: lower ports are privileged"
-            raise ConfigError(f"gossip.port: {what}", hint) from None
+            raise ConfigError(f"gossip.port: {problem}", hint) from None
         hint = "set [gossip] bind to an address that this host has"
-        raise ConfigError(f"gossip.bind: {what}", hint) from None
+        raise ConfigError(f"gossip.bind: {problem}", hint) from None
     if kind == socket.SOCK_DGRAM:
         enlarge_receive_buffer(sock, UDP_BUFFER_BYTES)
     return sock
@@ -93,36 +95,38 @@ class Gossip:
         loop: Heartbeat | None = None,
     ) -> None:
         self.node = node
-        self._loop = loop or Heartbeat()
-        self._every_s = self._loop.every_s
+        self._heartbeat = loop or Heartbeat()
+        self._wakeup_interval_s = self._heartbeat.every_s
         self._sock = sock
         self._on_event = on_event
         self._timer = trio.CancelScope()
         self._last_send_error = (-math.inf, "")  # time and text of the last send error
         self.unsent_to: Address | None = None  # the destination of the last datagram that could not be sent
-        self.sent = self.received = self.send_errors = 0
+        self.sent = 0
+        self.received = 0
+        self.send_errors = 0
         self._pumping = False
         # The tag of this host's session, which a datagram must carry to pass the socket filter.
-        self._tag = b""
+        self._filter_tag = b""
         self._receive_bytes = DATAGRAM_MAX_BYTES
-        self._realm = bytes([4 if sock.family == socket.AF_INET else 16])
-        self._others: dict[bytes, socket.socket] = {}  # the sockets of ``serve_extra_socket``, by realm
+        self._main_scope = bytes([4 if sock.family == socket.AF_INET else 16])
+        self._extra_sockets: dict[bytes, socket.socket] = {}  # by ``_reachability_scope``
 
     def now(self) -> float:
         """Return monotonic seconds. This is the only clock that the core sees."""
         return trio.current_time()
 
-    def trouble(self) -> str:
-        """Return the last send error if it happened within SEND_ERROR_TOLD_S, otherwise an empty string."""
-        when, what = self._last_send_error
-        return what if self.now() - when < SEND_ERROR_TOLD_S else ""
+    def recent_send_error(self) -> str:
+        """Return the last send error if it happened within SEND_ERROR_SHOWN_S, otherwise an empty string."""
+        failed_at, text = self._last_send_error
+        return text if self.now() - failed_at < SEND_ERROR_SHOWN_S else ""
 
     @property
     def bound(self) -> Address:
         """The local address of the main socket."""
         return Address(*self._sock.getsockname()[:2])
 
-    def underlay(self, mtu: int) -> None:
+    def set_underlay_mtu(self, mtu: int) -> None:
         """Set the underlay's MTU, which limits the size of the path MTU probes that are sent and received."""
         self._receive_bytes = max(DATAGRAM_MAX_BYTES, mtu)
         self.node.set_underlay_mtu(mtu, self.now())
@@ -130,24 +134,24 @@ class Gossip:
 
     def rebind(self, sock: socket.socket) -> None:
         """Switch to another bound socket and close the old one."""
-        before = self._sock
+        old_socket = self._sock
         self._sock = sock
-        trio.lowlevel.notify_closing(before)
-        before.close()
+        trio.lowlevel.notify_closing(old_socket)
+        old_socket.close()
 
     async def serve_extra_socket(self, sock: socket.socket) -> None:
         """Use a further socket until cancelled: one inside the tunnel, or one of the other IP version."""
-        realm = _reachability_scope(Address(*sock.getsockname()[:2]))
+        scope = _reachability_scope(Address(*sock.getsockname()[:2]))
         attach_session_filter(sock, self.node.sealer.tag)
-        self._others[realm] = sock
+        self._extra_sockets[scope] = sock
         try:
             while True:
                 await trio.lowlevel.wait_readable(sock)
                 self._read(sock)
                 self.pump()
         finally:
-            if self._others.get(realm) is sock:
-                del self._others[realm]
+            if self._extra_sockets.get(scope) is sock:
+                del self._extra_sockets[scope]
 
     def stream_addresses(self, peer: HostId, usual: Address) -> tuple[str, Address]:
         """Return the local and the remote address for a TCP stream to a peer. Raises OSError."""
@@ -157,8 +161,8 @@ class Gossip:
         return sock.getsockname()[0], address
 
     def _socket_for(self, address: Address) -> socket.socket | None:
-        realm = _reachability_scope(address)
-        return self._sock if realm == self._realm else self._others.get(realm)
+        scope = _reachability_scope(address)
+        return self._sock if scope == self._main_scope else self._extra_sockets.get(scope)
 
     def pump(self) -> None:
         """Send the gossip core's datagrams, dispatch its events and re-arm the timer.
@@ -178,10 +182,10 @@ class Gossip:
                     break
                 # If a new session has begun, update the socket filter before sending. The old filter would
                 # drop the replies.
-                if self._tag != self.node.sealer.tag:
-                    self._tag = self.node.sealer.tag
-                    for sock in (self._sock, *self._others.values()):
-                        attach_session_filter(sock, self._tag)
+                if self._filter_tag != self.node.sealer.tag:
+                    self._filter_tag = self.node.sealer.tag
+                    for sock in (self._sock, *self._extra_sockets.values()):
+                        attach_session_filter(sock, self._filter_tag)
                 if probes:
                     self._send_unfragmented(probes)
                 for datagram, address in datagrams:
@@ -206,11 +210,11 @@ class Gossip:
                 return  # such an address is only being tried
             self.send_errors += 1
             self.unsent_to = address
-            times = self.send_errors
-            words = error.strerror
-            self._last_send_error = self.now(), f"a datagram to {address} could not be sent: {words}"
-            if times & (times - 1) == 0:
-                log.warning("datagram not sent", to=str(address), error=words, times=times)
+            self._last_send_error = self.now(), f"a datagram to {address} could not be sent: {error.strerror}"
+            if self.send_errors.bit_count() == 1:  # log the 1st, 2nd, 4th, 8th, ... error
+                log.warning(
+                    "datagram not sent", to=str(address), error=error.strerror, times=self.send_errors
+                )
 
     def _send_unfragmented(self, probes: list[tuple[bytes, Address]]) -> None:
         """Send path MTU probes with DF set. A probe that the kernel rejects counts as lost.
@@ -221,26 +225,27 @@ class Gossip:
             if (sock := self._socket_for(address)) is None:
                 continue
             options = _dont_fragment(sock)
-            before = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
+            saved_options = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
             for option in options:
                 sock.setsockopt(*option)
             with contextlib.suppress(OSError):
                 sock.sendto(datagram, tuple(address))
-            for option in before:
+            for option in saved_options:
                 sock.setsockopt(*option)
 
     async def run(
-        self, woken: Callable[[float], None] = lambda late: None, every_s: float = math.inf
+        self, on_wakeup: Callable[[float], None] = lambda late: None, every_s: float = math.inf
     ) -> None:
         """Receive datagrams and run the timer until cancelled.
 
-        The timer fires at least once in ``every_s`` seconds, and calls ``woken`` with the seconds by which it
-        was late. ``woken`` can run small periodic checks, for which a separate timer would be too costly.
+        The timer fires at least once in ``every_s`` seconds, and calls ``on_wakeup`` with the seconds by
+        which it was late. ``on_wakeup`` can run small periodic checks, for which a separate timer would be
+        too costly.
         """
-        self._every_s = min(every_s, self._loop.every_s)
+        self._wakeup_interval_s = min(every_s, self._heartbeat.every_s)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._receive)
-            nursery.start_soon(self._run_timer, woken)
+            nursery.start_soon(self._run_timer, on_wakeup)
 
     async def _receive(self) -> None:
         while True:
@@ -266,17 +271,17 @@ class Gossip:
             self.received += len(datagrams)
             self.node.receive_all(datagrams, self.now())
 
-    async def _run_timer(self, woken: Callable[[float], None]) -> None:
+    async def _run_timer(self, on_wakeup: Callable[[float], None]) -> None:
         self.pump()
         while True:
-            self._loop.beat()
+            self._heartbeat.beat()
             self._timer = trio.CancelScope()
             self._reschedule_timer()
             with self._timer:  # ``pump`` can move the deadline during the sleep
                 await trio.sleep_forever()
-            woken(self.now() - self._timer.deadline)
+            on_wakeup(self.now() - self._timer.deadline)
             # An answer that has arrived must not time out because the timer's task ran first.
-            for sock in (self._sock, *self._others.values()):
+            for sock in (self._sock, *self._extra_sockets.values()):
                 self._read(sock)
             self.node.tick(self.now())
             self.pump()
@@ -288,8 +293,8 @@ class Gossip:
         A timer that has already expired is left alone, so that it still fires.
         """
         now = self.now()
-        armed = self._timer.deadline
-        if armed > now:
-            due = max(now, min(self.node.deadline(), self._loop.last + self._every_s))
-            if due != armed:
+        current_deadline = self._timer.deadline
+        if current_deadline > now:
+            due = max(now, min(self.node.deadline(), self._heartbeat.last + self._wakeup_interval_s))
+            if due != current_deadline:
                 self._timer.deadline = due

@@ -46,7 +46,7 @@ class LiveTables(Tables):
     def _report(self, event: object) -> None:
         """Pass an event to the features."""
 
-    def own_vtep(self, packed: bytes) -> None:
+    def set_own_vtep(self, packed: bytes) -> None:
         """Set the local address from which this host sends VXLAN packets.
 
         Behind NAT, this address differs from the one in this host's record, to which peers send their
@@ -59,7 +59,7 @@ class LiveTables(Tables):
             self.hosts[self.me] = msgspec.structs.replace(facts, vtep=packed)
             self.reprogram(None)
 
-    def derive(self, change: Change, now: float) -> None:
+    def update_tables(self, change: Change, now: float) -> None:
         """Update the lookup tables after one record in the store has changed."""
         kind, item_id = change.key
         item = change.item
@@ -71,7 +71,7 @@ class LiveTables(Tables):
         match kind:
             # Endpoints are matched first for speed, because there may be 100,000 of them.
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
-                self._derive_endpoint(item_id, body if isinstance(body, Endpoint) else None)
+                self._update_endpoint(item_id, body if isinstance(body, Endpoint) else None)
             case Kind.GRANT if item is not None:
                 self.grants.add(item)
                 if isinstance(item.body, Grant) and (item.body.opens or item.body.parent == NO_PARENT):
@@ -87,11 +87,7 @@ class LiveTables(Tables):
             case Kind.HOST:
                 self.follow_host(item_id, item)
             case Kind.NETWORK | Kind.LOCAL_NETWORK:
-                recorded = body if isinstance(body, Network) else None
-                known = None if recorded is None else self._known(item_id, recorded)
-                _set_or_remove(self.claims, item_id, known or recorded)
-                _set_or_remove(self.networks, item_id, known)
-                self.reprogram(item_id)
+                self._update_network(item_id, body if isinstance(body, Network) else None)
             case Kind.ATTACHMENT:
                 _set_or_remove(self.attachments, item_id, body if isinstance(body, Attachment) else None)
             case Kind.LOCAL_BRIDGE:
@@ -104,8 +100,10 @@ class LiveTables(Tables):
         ``item`` is the host's HOST record, and defaults to the one in the store.
         """
         item = item or self.store.get(Kind.HOST, host)
-        out = host != self.me and (host in self.forgotten or host in self.store.excluded_hosts)
-        facts = item.body if not out and item is not None and isinstance(item.body, HostFacts) else None
+        is_removed = host != self.me and (host in self.forgotten or host in self.store.excluded_hosts)
+        facts = None
+        if not is_removed and item is not None and isinstance(item.body, HostFacts):
+            facts = item.body
         before = self.hosts.get(host)
         if host == self.me and facts is not None:
             facts = msgspec.structs.replace(facts, vtep=self._own_vtep)
@@ -113,7 +111,7 @@ class LiveTables(Tables):
         if _kernel_relevant_fields(before) != _kernel_relevant_fields(facts):
             self.reprogram(None)
 
-    def _derive_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
+    def _update_endpoint(self, id_: EndpointId, endpoint: Endpoint | None) -> None:
         before = self.endpoints.get(id_)
         _set_or_remove(self.endpoints, id_, endpoint)
         if endpoint is not None and endpoint.host == self.me:
@@ -125,42 +123,50 @@ class LiveTables(Tables):
         if endpoint is not None and (before is None or before.network != endpoint.network):
             self.reprogram(endpoint.network, id_)
 
-    def _known(self, network_id: NetworkId, network: Network) -> Network | None:
+    def _update_network(self, network_id: NetworkId, recorded: Network | None) -> None:
+        usable = None
+        if recorded is not None:
+            usable = self._usable_network(network_id, recorded)
+        _set_or_remove(self.claims, network_id, usable or recorded)
+        _set_or_remove(self.networks, network_id, usable)
+        self.reprogram(network_id)
+
+    def _usable_network(self, network_id: NetworkId, network: Network) -> Network | None:
         """Return the network including the subnets that grants have added.
 
         Returns None if this version of meshd does not understand the network's record. The record is still
         stored and forwarded.
         """
-        known = with_added_subnets(network, self.grants.opened(network_id))
-        why = why_unusable(network_id, known)
-        if why:
+        extended = with_added_subnets(network, self.grants.opened(network_id))
+        reason = why_unusable(network_id, extended)
+        if reason:
             log.warning(
                 "network ignored: this version cannot read its record",
                 network=network.name,
                 id=text_id(network_id),
-                why=why,
+                why=reason,
             )
-        return None if why else known
+            return None
+        return extended
 
     def _update_subnets(self, network_id: NetworkId) -> None:
         """Recompute a network's subnets after a change to a grant that adds subnets to it."""
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
             return  # the network's record has not been processed yet; its subnets are computed when it is
-        network = self._known(network_id, item.body)
+        network = self._usable_network(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
-            self.networks[network_id] = self.claims[network_id] = network
+            self.networks[network_id] = network
+            self.claims[network_id] = network
             self.reprogram(network_id)
             self._report(SubnetsChanged(network_id, network))
 
 
 def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[bytes, int, bytes, int, str] | None:
     """Return the fields of a host's record that affect the kernel's desired state."""
-    return (
-        None
-        if facts is None
-        else (facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic)
-    )
+    if facts is None:
+        return None
+    return facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic
 
 
 def _set_or_remove(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]

@@ -15,7 +15,7 @@ from meshd.system.agent.reports import RecordSuperseded
 class RecordWriter:
     """Writes this host's changes to the records.
 
-    ``dropped`` is called for each host-local record that a commit deletes, and ``report`` for each record
+    ``on_dropped`` is called for each host-local record that a commit deletes, and ``report`` for each record
     that loses against a newer version.
     """
 
@@ -25,23 +25,23 @@ class RecordWriter:
         store: Store,
         disk: DiskWriter,
         gossip: Gossip,
-        dropped: Callable[[Change], None],
+        on_dropped: Callable[[Change], None],
         report: Callable[[RecordSuperseded], None],
     ) -> None:
         self._me = me
         self._store = store
         self._disk = disk
         self._gossip = gossip
-        self._dropped = dropped
+        self._on_dropped = on_dropped
         self._report = report
         # The records that ``commit`` has just written, so that ``journal`` does not write them again.
-        self._durable: set[tuple[Key, Version]] = set()
+        self._already_journaled: set[tuple[Key, Version]] = set()
         self._sequence = store.own_sequence(me)
 
     def journal(self, item: Item) -> None:
         """Queue a record that the store has accepted for the journal, unless ``commit`` has written it."""
-        if (item.key, item.version) in self._durable:
-            self._durable.discard((item.key, item.version))
+        if (item.key, item.version) in self._already_journaled:
+            self._already_journaled.discard((item.key, item.version))
         else:
             self._disk.write_later(item)
 
@@ -59,20 +59,21 @@ class RecordWriter:
             # Raises if a field is out of range, since peers would reject such a record.
             decode_item(encode_item(item), local=True)
 
-        def put() -> None:
+        def publish() -> None:
             for key in forget:
-                self._dropped(Change(key, None, self._store.drop(key)))
-            self._durable = {(item.key, item.version) for item in items}
+                self._on_dropped(Change(key, None, self._store.drop(key)))
+            self._already_journaled = {(item.key, item.version) for item in items}
             node.put(items, self._gossip.now())
             self._gossip.pump()
             # Drop leftovers: records that the store rejected as not newer caused no event.
-            self._durable.clear()
+            self._already_journaled.clear()
             for item in items:
-                if (stored := self._store.lookup(item.key)) is not None and stored.version > item.version:
+                stored = self._store.lookup(item.key)
+                if stored is not None and stored.version > item.version:
                     self._report(RecordSuperseded(item))
 
         with trio.CancelScope(shield=True):
-            await self._disk.commit([*items, *forget], put)
+            await self._disk.commit([*items, *forget], publish)
 
     async def on_disk(self) -> None:
         """Wait until all queued journal entries are on disk. Raises Unavailable."""

@@ -84,7 +84,7 @@ class Applier:
         self._firewall = firewall
         self._own_events = own_events
         self._conntrack = conntrack
-        self._local = functools.partial(addresses.local, link)
+        self._local_addresses = functools.partial(addresses.local, link)
 
     def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return each failed op with its error.
@@ -99,34 +99,34 @@ class Applier:
 
     def _apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None) -> Failures:
         failures: Failures = []
-        together: Groups = []
-        there: set[str] = set()
+        batched_groups: Groups = []
+        existing_devices: set[str] = set()
         # The names of devices that could not be deleted. The nftables set elements that restrict their
         # traffic must stay.
-        kept: set[str] = set()
+        undeleted_devices: set[str] = set()
         for kind, group in itertools.groupby(ops, type):
-            same = list(group)
+            group_ops = list(group)
             if kind in MESSAGES:
-                together.append((kind, same))
+                batched_groups.append((kind, group_ops))
                 continue
-            self._rows(together, failures, there)
-            together = []
+            self._apply_batched(batched_groups, failures, existing_devices)
+            batched_groups = []
             if kind is PutFdbNeighBatch:
-                self._write_bulk(same, failures, there)
+                self._write_bulk(group_ops, failures, existing_devices)
                 continue
-            if kept:
-                guards = [op for op in same if _removes_device_restrictions(op, kept)]
-                words = "the object that it protects still exists"
-                failures += [(op, KernelError(kinds.text(op.named), words=words)) for op in guards]
-                same = [op for op in same if op not in guards]
-            for op, error in zip(same, self._apply_singly(kind, same, peers), strict=True):
+            if undeleted_devices:
+                withheld_ops = [op for op in group_ops if _removes_device_restrictions(op, undeleted_devices)]
+                reason = "the object that it protects still exists"
+                failures += [(op, KernelError(kinds.text(op.named), words=reason)) for op in withheld_ops]
+                group_ops = [op for op in group_ops if op not in withheld_ops]
+            for op, error in zip(group_ops, self._apply_singly(kind, group_ops, peers), strict=True):
                 if error is not None:
                     failures.append((op, error))
                     if isinstance(op, DelLink):
-                        kept.add(op.key)
+                        undeleted_devices.add(op.key)
                 elif isinstance(op, PutLink):
-                    there.add(op.key)
-        self._rows(together, failures, there)
+                    existing_devices.add(op.key)
+        self._apply_batched(batched_groups, failures, existing_devices)
         self._catch_kernel_error(self._release_link_local, ops)
         return failures
 
@@ -134,7 +134,10 @@ class Applier:
         """Release the link-local addresses of the endpoints and networks that ``ops`` removed."""
         elements = [op.key for op in ops if type(op) is DelElement]
         macs = [op.key.mac for op in ops if type(op) is DelFdb]
-        if (elements or macs) and (claimants := self._firewall.learned("claimants")):
+        if not (elements or macs):
+            return
+        claimants = self._firewall.learned("claimants")
+        if claimants:
             self._firewall.unlearn(linklocal.stale_address_reservations(claimants, elements, macs))
 
     def _apply_singly(
@@ -149,8 +152,8 @@ class Applier:
             return [self._links.rename(op.old, op.new) for op in ops]
         if kind is RemakeLink:
             outcome = self._links.delete([op.key for op in ops])
-            clear = [i for i, error in enumerate(outcome) if error is None]
-            for i, error in zip(clear, self._links.ensure([ops[i].link for i in clear]), strict=True):
+            deleted = [i for i, error in enumerate(outcome) if error is None]
+            for i, error in zip(deleted, self._links.ensure([ops[i].link for i in deleted]), strict=True):
                 outcome[i] = error
             return outcome
         if kind in (PutElement, DelElement):
@@ -167,63 +170,75 @@ class Applier:
 
     def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
         """Add or delete nftables set elements atomically, then delete outdated conntrack entries."""
-        puts = {op.key: op.value for op in ops} if kind is PutElement else {}
-        have = self._firewall.elements
-        gone = {} if puts else {op.key: have.get(op.key, b"") for op in ops}
+        current = self._firewall.elements
+        puts = {}
+        deletes = {}
+        if kind is PutElement:
+            puts = {op.key: op.value for op in ops}
+        else:
+            deletes = {op.key: current.get(op.key, b"") for op in ops}
         # A saved ruleset brings back the elements of former endpoints, whose addresses may be in use again.
-        ended = {of: value for of, value in gone.items() if of not in self._firewall.foreign}
-        ports = unpublished_udp_ports({of: value for of, value in ended.items() if of in have})
-        self._firewall.change(puts, gone)
-        self._conntrack.forget(flow_changes_for_elements(puts, ended, self._firewall.elements), self._local)
+        own_deletes = {key: value for key, value in deletes.items() if key not in self._firewall.foreign}
+        ports = unpublished_udp_ports({key: value for key, value in own_deletes.items() if key in current})
+        self._firewall.change(puts, deletes)
+        self._conntrack.forget(
+            flow_changes_for_elements(puts, own_deletes, self._firewall.elements), self._local_addresses
+        )
         if ports:
             self._conntrack.delete_stale_udp_flows(
                 {port for port, *_ in ports}, functools.partial(is_forwarded, ports)
             )
 
     def _set_firewall(self, op: SetFirewall) -> None:
-        whole = dict(op.elements)
-        if self._firewall.set(op.text, whole):
-            ours = {*self._links.indices(bridges(whole), set()).values()}
-            subnets = {(at.ip, at.prefix) for at in addresses.read(self._netlink) if at.ifindex in ours}
-            self._conntrack.forget(flow_changes_after_recreation(whole, sorted(subnets)), self._local)
+        elements = dict(op.elements)
+        if self._firewall.set(op.text, elements):
+            bridge_indices = {*self._links.indices(bridges(elements), set()).values()}
+            subnets = {
+                (address.ip, address.prefix)
+                for address in addresses.read(self._netlink)
+                if address.ifindex in bridge_indices
+            }
+            self._conntrack.forget(
+                flow_changes_after_recreation(elements, sorted(subnets)), self._local_addresses
+            )
 
-    def _rows(self, groups: Groups, failures: Failures, there: Set[str]) -> None:
-        """Apply FDB, neighbour, address and route ops in batches. ``there`` names devices known to exist."""
+    def _apply_batched(self, groups: Groups, failures: Failures, existing_devices: Set[str]) -> None:
+        """Apply FDB, neighbour, address and route ops in batches."""
         if not groups:
             return
-        devices = [[] if kind is DelNexthop else [op.key.dev for op in group] for kind, group in groups]
-        index = self._links.indices([*set().union(*devices)], there)
+        devices = [_device_names(kind, group) for kind, group in groups]
+        index = self._links.indices([*set().union(*devices)], existing_devices)
         messages: list[bytes] = []
-        sent: list[Op] = []
-        answers: list[KernelError | None] = []
-        for (kind, group), on in zip(groups, devices, strict=True):
-            known: list[Any] = (
-                group if index.keys() >= set(on) else _with_existing_device(group, index, failures)
-            )
-            sent += known
+        sent_ops: list[Op] = []
+        errors: list[KernelError | None] = []
+        for (kind, group), group_devices in zip(groups, devices, strict=True):
+            sendable_ops: list[Any] = group
+            if not index.keys() >= group_devices:
+                sendable_ops = _with_existing_device(group, index, failures)
+            sent_ops += sendable_ops
             if kind is PutAddr:
-                self._delete_foreign_addresses([op.key for op in known], index)
-            if MESSAGES[kind].run is not None and len(known) >= RUN_ROWS:
-                answers += self._netlink.transact(messages)
+                self._delete_foreign_addresses([op.key for op in sendable_ops], index)
+            if MESSAGES[kind].run is not None and len(sendable_ops) >= RUN_ROWS:
+                errors += self._netlink.transact(messages)
                 messages = []
-                answers += self._write_entry_batches(
-                    kind, [op.key for op in known], [op.value for op in known], index
+                errors += self._write_entry_batches(
+                    kind, [op.key for op in sendable_ops], [op.value for op in sendable_ops], index
                 )
             else:
-                messages += self._pack_and_expect(kind, known, index)
-        answers += self._netlink.transact(messages)
-        if answers.count(None) == len(sent):
+                messages += self._pack_and_expect(kind, sendable_ops, index)
+        errors += self._netlink.transact(messages)
+        if errors.count(None) == len(sent_ops):
             return
-        taken: list[PutFdb] = []
-        for op, error in zip(sent, answers, strict=True):
+        conflicting_ops: list[PutFdb] = []
+        for op, error in zip(sent_ops, errors, strict=True):
             if error is None:
                 continue
             if error.errno == errno.EEXIST and isinstance(op, PutFdb):
-                taken.append(op)
+                conflicting_ops.append(op)
             elif not _is_already_deleted(op, error):
                 failures.append((op, _op_error(op, error)))
-        if taken:
-            self._replace(taken, index, failures)
+        if conflicting_ops:
+            self._replace_fdb_entries(conflicting_ops, index, failures)
 
     def _delete_foreign_addresses(self, addrs: Sequence[Addr], index: Index) -> None:
         """Delete those ``addrs`` that another program has added, so that we can add them again as meshd's."""
@@ -231,19 +246,19 @@ class Applier:
             ops = [DelAddr(addr) for addr in addresses.added_by_other_programs(self._netlink, addrs, index)]
             self._netlink.transact(self._pack_and_expect(DelAddr, ops, index))
 
-    def _write_bulk(self, ops: Sequence[Any], failures: Failures, there: Set[str]) -> None:
+    def _write_bulk(self, ops: Sequence[Any], failures: Failures, existing_devices: Set[str]) -> None:
         """Write FDB and neighbour entries in bulk.
 
         Each entry that the kernel refuses is retried as a separate op, so that its error can be reported.
         """
-        for kind, keys, values in (columns for op in ops for columns in op.columns()):
+        for kind, keys, values in itertools.chain.from_iterable(op.columns() for op in ops):
             devices = {key.dev for key in keys}
-            index = self._links.indices([*devices], there)
+            index = self._links.indices([*devices], existing_devices)
             if index.keys() >= devices:
                 refused = self._write_entry_batches(kind, keys, values, index)
                 keys = itertools.compress(keys, refused)
                 values = itertools.compress(values, refused)
-            self._rows([(kind, [*map(kind, keys, values)])], failures, there)
+            self._apply_batched([(kind, [*map(kind, keys, values)])], failures, existing_devices)
 
     def _write_entry_batches(
         self, kind: type, keys: Sequence[Any], values: Sequence[Any], index: Index
@@ -252,27 +267,32 @@ class Applier:
 
         A second thread packs the next buffer while the kernel processes the current one.
         """
-        answers: list[KernelError | None] = []
+        errors: list[KernelError | None] = []
         pack = cast("RunPacker", MESSAGES[kind].run)
         is_fdb = issubclass(kind, PutFdb)
-        filled = index[keys[0].dev] if is_fdb and len(keys) >= FILLED_ROWS else 0
+        muted_ifindex = 0  # the device whose FDB events are dropped, if any
+        if is_fdb and len(keys) >= FILLED_ROWS:
+            muted_ifindex = index[keys[0].dev]
 
-        def packed(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.RequestBatch | None]:
-            some = keys[start : start + PACKED_ROWS]
-            of_some = values[start : start + PACKED_ROWS]
-            return some, of_some, pack(some, of_some, index)
+        def pack_batch(start: int) -> tuple[Sequence[Any], Sequence[Any], bulk.RequestBatch | None]:
+            batch_keys = keys[start : start + PACKED_ROWS]
+            batch_values = values[start : start + PACKED_ROWS]
+            return batch_keys, batch_values, pack(batch_keys, batch_values, index)
 
-        with self._own_events.suppress_fdb_events(filled), ThreadPoolExecutor(1, "meshd-packer") as packer:
-            for some, of_some, run in packer.map(packed, range(0, len(keys), PACKED_ROWS)):
-                if run is None:
-                    messages = self._pack_and_expect(kind, [*map(kind, some, of_some)], index)
-                    for at in range(0, len(messages), RUN_ROWS):
-                        answers += self._netlink.transact(messages[at : at + RUN_ROWS])
+        with (
+            self._own_events.suppress_fdb_events(muted_ifindex),
+            ThreadPoolExecutor(1, "meshd-packer") as packer,
+        ):
+            for batch_keys, batch_values, batch in packer.map(pack_batch, range(0, len(keys), PACKED_ROWS)):
+                if batch is None:
+                    messages = self._pack_and_expect(kind, [*map(kind, batch_keys, batch_values)], index)
+                    for offset in range(0, len(messages), RUN_ROWS):
+                        errors += self._netlink.transact(messages[offset : offset + RUN_ROWS])
                     continue
-                if is_fdb and index[some[0].dev] != filled:
-                    self._expect_batch_events(some[0], of_some[0], run, index)
-                answers += self._netlink.transact_run(run.data, len(some), RUN_ROWS)
-        return answers
+                if is_fdb and index[batch_keys[0].dev] != muted_ifindex:
+                    self._expect_batch_events(batch_keys[0], batch_values[0], batch, index)
+                errors += self._netlink.transact_run(batch.data, len(batch_keys), RUN_ROWS)
+        return errors
 
     def _pack_and_expect(self, kind: type, ops: Sequence[Any], index: Index) -> list[bytes]:
         """Pack the ops' netlink messages, and tell the event watcher that the resulting events are ours."""
@@ -285,34 +305,41 @@ class Applier:
         return messages.pack(zip(keys, [op.value for op in ops], strict=True), index)
 
     def _expect_batch_events(
-        self, key: FdbKey, target: FdbTarget, run: bulk.RequestBatch, index: Index
+        self, key: FdbKey, target: FdbTarget, batch: bulk.RequestBatch, index: Index
     ) -> None:
-        if run.vteps:
-            self._own_events.expect_fdb_batch(key.where, True, index[key.dev], run.macs, run.vteps)
+        if batch.vteps:
+            self._own_events.expect_fdb_batch(key.where, True, index[key.dev], batch.macs, batch.vteps)
         else:
-            self._own_events.run(key.where, True, index[key.dev], run.macs, target.nhid or target.dst)
+            self._own_events.run(key.where, True, index[key.dev], batch.macs, target.nhid or target.dst)
 
-    def _replace(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
+    def _replace_fdb_entries(self, ops: list[PutFdb], index: Index, failures: Failures) -> None:
         """Overwrite existing entries in the FDBs of VXLAN devices.
 
         If the old entry uses a nexthop, or lacks meshd's flag (NTF_EXT_LEARNED), it is deleted first. The
         VXLAN driver would otherwise report success without replacing the entry.
         """
         messages: list[bytes] = []
-        owner: list[int] = []
-        asked = [message for op in ops for message in neighbours.get_fdb(index[op.key.dev], [op.key.mac])]
-        for i, (op, answer) in enumerate(zip(ops, self._netlink.get(asked), strict=True)):
-            row = next(neighbours.parse(answer), None) if isinstance(answer, bytes) else None
-            alike = row is not None and row.flags & neighbours.NTF_EXT_LEARNED
-            if row is None or not alike or (row.nhid is None) != (op.value.nhid is None):
+        op_positions: list[int] = []  # for each message, the position of its op
+        requests: list[bytes] = []
+        for op in ops:
+            requests += neighbours.get_fdb(index[op.key.dev], [op.key.mac])
+        for i, (op, answer) in enumerate(zip(ops, self._netlink.get(requests), strict=True)):
+            if not (isinstance(answer, bytes) and _can_replace_in_place(answer, op.value)):
                 messages += neighbours.del_fdb([op.key], index)
-                owner.append(i)
+                op_positions.append(i)
                 self._own_events.expect_entry(("self", False, index[op.key.dev], op.key.mac, None))
             messages += neighbours.put_fdb([(op.key, op.value)], index, replace=True)
-            owner.append(i)
-        answers = zip(owner, self._netlink.transact(messages), strict=True)
-        refused = {i: error for i, error in answers if error is not None and error.errno != errno.ENOENT}
+            op_positions.append(i)
+        errors = zip(op_positions, self._netlink.transact(messages), strict=True)
+        refused = {i: error for i, error in errors if error is not None and error.errno != errno.ENOENT}
         failures += [(ops[i], _op_error(ops[i], error)) for i, error in refused.items()]
+
+
+def _device_names(kind: type, ops: list[Op]) -> set[str]:
+    """Return the devices that ops of one kind refer to. A nexthop is deleted by its id alone."""
+    if kind is DelNexthop:
+        return set()
+    return {op.key.dev for op in ops}
 
 
 def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> list[Op]:
@@ -322,9 +349,17 @@ def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> li
     """
     for op in ops:
         if op.device not in index and not isinstance(op, Delete):
-            words = f"device {op.device} does not exist"
-            failures.append((op, KernelError(kinds.text(op.named), errno=errno.ENODEV, words=words)))
+            reason = f"device {op.device} does not exist"
+            failures.append((op, KernelError(kinds.text(op.named), errno=errno.ENODEV, words=reason)))
     return [op for op in ops if op.device in index]
+
+
+def _can_replace_in_place(reply: bytes, target: FdbTarget) -> bool:
+    """Return whether the VXLAN driver would overwrite the FDB entry in a netlink reply with ``target``."""
+    entry = next(neighbours.parse(reply), None)
+    if entry is None or not entry.flags & neighbours.NTF_EXT_LEARNED:
+        return False
+    return (entry.nhid is None) == (target.nhid is None)
 
 
 def _removes_device_restrictions(op: Op, devices: Set[str]) -> bool:
@@ -342,8 +377,8 @@ def _is_already_deleted(op: Op, error: KernelError) -> bool:
     """
     if not isinstance(op, Delete):
         return False
-    left = isinstance(op, DelFdb) and op.key.where == "master"
-    return error.errno in _GONE or (left and error.errno == errno.EOPNOTSUPP)
+    is_bridge_entry = isinstance(op, DelFdb) and op.key.where == "master"
+    return error.errno in _GONE or (is_bridge_entry and error.errno == errno.EOPNOTSUPP)
 
 
 def _op_error(op: Op, error: KernelError) -> KernelError:

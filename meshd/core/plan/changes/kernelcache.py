@@ -24,9 +24,7 @@ from meshd.core.plan.changes.flapping import FlapDetector
 from meshd.core.plan.changes.local_devices import LocalDevices
 from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
 from meshd.core.plan.host.orphans import orphans
-from meshd.core.plan.network_state import (
-    DesiredNetworkState,
-)
+from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import Kernel
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
@@ -43,9 +41,8 @@ class KernelCache:
         self.flapping = FlapDetector()  # objects that another program keeps changing
         # Kernel operations that were refused or postponed since the last full comparison with the kernel.
         self.failed: dict[ops.Op, KernelError] = {}
-        self.deletions_withheld = (
-            False  # true if unwanted objects were kept because deletions were not allowed
-        )
+        # True if unwanted objects were kept because deletions were not allowed.
+        self.deletions_withheld = False
 
     @property
     def have(self) -> Kernel:
@@ -55,7 +52,7 @@ class KernelCache:
     def compare(
         self,
         view: View,
-        found: Kernel,
+        actual: Kernel,
         now: float,
         *,
         deletions: bool,
@@ -63,29 +60,31 @@ class KernelCache:
     ) -> tuple[list[ops.Op], list[ops.Op]]:
         """Compare a dump of the kernel's state with the desired state, and return the operations to apply.
 
-        ``found`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
+        ``actual`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
         the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
         objects that another program keeps changing.
         """
-        self._actual.deduplicate(found)
-        whole = self.desired.recompute(view, found)
-        before = self._actual.replace(found, whole)
-        self.local.compare(view, whole, found, devices or {}, now)
+        self._actual.deduplicate(actual)
+        wanted = self.desired.recompute(view, actual)
+        cached = self._actual.replace(actual, wanted)
+        self.local.compare(view, wanted, actual, devices or {}, now)
         self.deletions_withheld = not deletions and set_operations.count_objects(self._actual.unwanted) > 0
-        todo = diff(whole, found, deletions=deletions, gone=self.desired.removed)
-        held = self.flapping.postponed_ops(todo, found, now)
-        self.failed = {op: _flapping_error(wait) for op, wait in held.items()}
-        todo = [op for op in todo if op not in held]
+        needed_ops = diff(wanted, actual, deletions=deletions, gone=self.desired.removed)
+        postponed = self.flapping.postponed_ops(needed_ops, actual, now)
+        self.failed = {op: _flapping_error(wait) for op, wait in postponed.items()}
+        needed_ops = [op for op in needed_ops if op not in postponed]
         repairs: list[ops.Op] = []
         # At start-up the cache is empty, so nothing can be recognised as another program's change.
-        if todo and before != Kernel():
-            owed = set(diff(whole, before, deletions=True))
-            repairs = [op for op in todo if op not in owed]
-        self.flapping.note(repairs, found, now)
-        set_operations.clear_gradually(before)
-        if not any(op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(todo, held)):
-            self._actual.share_entries(whole)
-        return todo, repairs
+        if needed_ops and cached != Kernel():
+            outstanding_ops = set(diff(wanted, cached, deletions=True))
+            repairs = [op for op in needed_ops if op not in outstanding_ops]
+        self.flapping.note(repairs, actual, now)
+        set_operations.clear_gradually(cached)
+        if not any(
+            op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(needed_ops, postponed)
+        ):
+            self._actual.share_entries(wanted)
+        return needed_ops, repairs
 
     def unrecorded_devices(self) -> list[str]:
         """Return the names of containers' devices that exist, but whose endpoint this daemon never knew."""
@@ -96,48 +95,53 @@ class KernelCache:
             if objects.made_by_attach(link) and name not in self.desired.removed.links
         ]
 
-    def handle_entry_events(self, rows: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[ops.Op], bool]:
+    def handle_entry_events(
+        self, events: Mapping[RowKey, EntryEvent], now: float
+    ) -> tuple[list[ops.Op], bool]:
         """Process events about FDB and neighbour entries that another program has changed.
 
         Returns the ops that repair the entries, and a flag. If the flag is false, the ops are not enough and
         the caller must also run ``compare``. After applying the ops, pass them to ``count_repairs``.
         """
-        todo: dict[ops.Op, None] = {}
-        clear = True
-        for key, told in rows.items():
-            key, told = self._as_displaced_entry(key, told)
+        needed_ops: dict[ops.Op, None] = {}
+        is_complete = True
+        for key, event in events.items():
+            key, event = self._as_displaced_entry(key, event)
             op = rowevents.desired_put_op(self.desired.parts.values(), key)
-            have = rowevents.put_op(self.have, key)
-            if op is None and told.gone:
-                if have is not None:
+            cached_op = rowevents.put_op(self.have, key)
+            if op is None and event.gone:
+                if cached_op is not None:
                     self.done([rowevents.delete_op(key)], ())
             elif op is None:
                 # meshd does not want this entry. If it looks like one of meshd's, a full comparison is
                 # needed. Otherwise it belongs to another program and is ignored.
-                clear = clear and told.value is None
-            elif told.value == op.value:
+                if event.value is not None:
+                    is_complete = False
+            elif event.value == op.value:
                 self.done([op], ())
-            elif op == have:
-                todo |= dict.fromkeys(rowevents.repair_ops(op, told))
+            elif op == cached_op:
+                needed_ops |= dict.fromkeys(rowevents.repair_ops(op, event))
             else:
-                clear = False
-        held = self.flapping.postponed_ops([*todo], self.have, now)
-        self.failed.update({op: _flapping_error(wait) for op, wait in held.items()})
-        return [op for op in todo if op not in held], clear
+                is_complete = False
+        postponed = self.flapping.postponed_ops([*needed_ops], self.have, now)
+        self.failed.update({op: _flapping_error(wait) for op, wait in postponed.items()})
+        return [op for op in needed_ops if op not in postponed], is_complete
 
     def count_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
         """Count repairs of single FDB and neighbour entries, to detect entries that keep being changed."""
         self.flapping.note(repairs, self.have, now)
 
-    def _as_displaced_entry(self, key: RowKey, told: EntryEvent) -> tuple[RowKey, EntryEvent]:
+    def _as_displaced_entry(self, key: RowKey, event: EntryEvent) -> tuple[RowKey, EntryEvent]:
         """Translate an event about a MAC that moved to another bridge port into one about meshd's FDB entry.
 
         Any other event is returned unchanged.
         """
-        moved = (
-            None if told.gone else rowevents.displaced_entry(self.desired.parts.values(), key, told.bridge)
-        )
-        return (key, told) if moved is None else (moved, EntryEvent(bridge=told.bridge))
+        if event.gone:
+            return key, event
+        displaced_key = rowevents.displaced_entry(self.desired.parts.values(), key, event.bridge)
+        if displaced_key is None:
+            return key, event
+        return displaced_key, EntryEvent(bridge=event.bridge)
 
     def change(
         self,
@@ -154,23 +158,28 @@ class KernelCache:
         If only remote endpoints changed, only their FDB and neighbour entries are compared. ``view`` may then
         hold just those endpoints (View.narrow), and the firewall is not examined.
         """
-        whole = set(networks)
-        for network_id, some in endpoints.items():
-            for id_ in some & view.attachments.keys():
+        networks_to_recompute = set(networks)
+        for network_id, endpoint_ids in endpoints.items():
+            for id_ in endpoint_ids & view.attachments.keys():
                 if self._handle_attach(network_id, id_, view):
-                    whole.add(network_id)
-            for id_ in (some & self.local.attachments.keys()) - view.attachments.keys():
+                    networks_to_recompute.add(network_id)
+            for id_ in (endpoint_ids & self.local.attachments.keys()) - view.attachments.keys():
                 self._handle_detach(self.local.attachments.pop(id_))
-        have = self._actual.kernel
-        view, delta = self.desired.update(view, whole, endpoints, have)
+        cached = self._actual.kernel
+        view, delta = self.desired.update(view, networks_to_recompute, endpoints, cached)
         self._presume_attached(view, delta.wanted)
-        wanted, actual = self.desired.objects_to_compare(view, delta, have)
+        wanted, actual = self.desired.objects_to_compare(view, delta, cached)
         unwanted = set_operations.difference(actual, wanted)
         set_operations.subtract(self._actual.unwanted, wanted)
         set_operations.merge_into(self._actual.unwanted, unwanted)
-        self.deletions_withheld |= not deletions and set_operations.count_objects(unwanted) > 0
-        todo = diff(wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed)
-        return [op for op in todo if op not in self.failed] if self.failed else todo
+        if not deletions and set_operations.count_objects(unwanted) > 0:
+            self.deletions_withheld = True
+        needed_ops = diff(
+            wanted, actual, deletions=deletions, gone=self.desired.removed, in_bulk=not self.failed
+        )
+        if not self.failed:
+            return needed_ops
+        return [op for op in needed_ops if op not in self.failed]
 
     def _handle_attach(self, network_id: NetworkId, id_: EndpointId, view: View) -> bool:
         """Note that a local endpoint was attached or changed.
@@ -183,11 +192,11 @@ class KernelCache:
         if self.local.update(id_, view.endpoints.get(id_), attachment):
             # The attach created a new device, so forget any cached device of the same name.
             self._actual.drop_devices({link} & self.have.links.keys())
-        concerned = {link, names.vxlan(network_id), names.bridge(network_id)}
-        again = [op for op in self.failed if op.device in concerned or isinstance(op, ops.SetFirewall)]
-        for op in again:
+        devices = {link, names.vxlan(network_id), names.bridge(network_id)}
+        retryable_ops = [op for op in self.failed if op.device in devices or isinstance(op, ops.SetFirewall)]
+        for op in retryable_ops:
             del self.failed[op]
-        return bool(again)
+        return bool(retryable_ops)
 
     def _handle_detach(self, attachment: Attachment) -> None:
         for op in [op for op in self.failed if op.device == attachment.host_if]:
@@ -199,21 +208,23 @@ class KernelCache:
         for name, link in wanted.links.items():
             presumed = objects.made_by_attach(link) and name not in self.have.links and name not in missing
             if presumed and ops.PutLink(link) not in self.failed:
-                unset = objects.Link(name, "veth", alias="", mtu=0, up=False)
-                self.have.links[name] = unset if link.kind == "veth" else link
+                unconfigured = objects.Link(name, "veth", alias="", mtu=0, up=False)
+                self.have.links[name] = unconfigured if link.kind == "veth" else link
 
-    def done(self, todo: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
+    def done(self, applied_ops: Iterable[ops.Op], refused: Iterable[tuple[ops.Op, KernelError]]) -> None:
         """Update the cache with the outcome of ops, in the order in which they were applied."""
         failures = dict(refused)
-        gone = set[str]()
-        for kind, alike in itertools.groupby(ops.expand_bulk(todo) if failures else todo, type):
+        deleted_devices = set[str]()
+        if failures:
+            applied_ops = ops.expand_bulk(applied_ops)
+        for kind, group in itertools.groupby(applied_ops, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
-                self._actual.record_entries(kind, alike)  # fast path, because there may be 300,000 such ops
+                self._actual.record_entries(kind, group)  # fast path, because there may be 300,000 such ops
                 continue
-            for op in alike:
+            for op in group:
                 error = failures.get(op) if failures else None
                 if error is None and isinstance(op, ops.DelLink):
-                    gone.add(op.key)
+                    deleted_devices.add(op.key)
                 elif error is None:
                     self._actual.record(op, self.desired.parts.values())
                     if isinstance(op, ops.RenameLink):
@@ -223,7 +234,7 @@ class KernelCache:
                     if isinstance(op, ops.PutLink) and objects.made_by_attach(op.link):
                         # The cache assumed that the attach had created this device, but it may not exist.
                         self.have.links.pop(op.link.name, None)
-        self._actual.drop_devices(gone)
+        self._actual.drop_devices(deleted_devices)
 
     def networks(self) -> set[NetworkId]:
         """Return the networks that have desired state on this host."""
@@ -240,19 +251,21 @@ class KernelCache:
         for part in parts.values():
             if part.unknown:
                 keep_existing(part, dump.ours, view.cluster)
-        refused = {
-            op.named: f"the kernel refused: {error.words or error.what}" if error.errno else error.what
-            for op, error in self.failed.items()
-        }
+        refused = {op.named: _failure_reason(error) for op, error in self.failed.items()}
         wanted = desired.merge_network_states(view, parts)
         result = findings(wanted, dump, refused, names.table(view.vxlan_port))
-        lost = orphans(view.attachments, view.attachments, dump.devices)
-        why = {kinds.LINK.named(view.attachments[id_].host_if): told for id_, told in lost.items()}
+        orphaned = orphans(view.attachments, view.attachments, dump.devices)
+        reasons = {
+            kinds.LINK.named(view.attachments[id_].host_if): reason for id_, reason in orphaned.items()
+        }
         result["missing"] = [
-            objects.Finding(one.object, one.what, why.get((one.object, one.what), one.why))
-            for one in result["missing"]
+            objects.Finding(
+                finding.object, finding.what, reasons.get((finding.object, finding.what), finding.why)
+            )
+            for finding in result["missing"]
         ]
-        result["missing"] += [finding for part in parts.values() for finding in part.omitted.values()]
+        for part in parts.values():
+            result["missing"].extend(part.omitted.values())
         for kernel in (dump.ours, *(part.kernel for part in parts.values())):
             set_operations.clear_gradually(kernel)
         return result
@@ -261,6 +274,12 @@ class KernelCache:
         """Return how many objects are ``missing`` and ``stale``, as far as is known without a dump."""
         missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.vanished)
         return {"missing": missing, "stale": set_operations.count_objects(self._actual.unwanted)}
+
+
+def _failure_reason(error: KernelError) -> str:
+    if error.errno:
+        return f"the kernel refused: {error.words or error.what}"
+    return error.what
 
 
 def _flapping_error(wait: float) -> KernelError:

@@ -61,7 +61,7 @@ class Reconciler:
         report: Callable[[object], None],
         tunnels: Tunnels,
         loop: Heartbeat | None = None,
-        used: Callable[[], float] = time.thread_time,
+        cpu_time: Callable[[], float] = time.thread_time,
     ) -> None:
         """Create a reconciler. Nothing is read or written until ``start``.
 
@@ -69,7 +69,7 @@ class Reconciler:
         * ``deletions_allowed`` returns whether this host is in sync with its peers, so that kernel objects
           without a record are really obsolete.
         * ``report`` receives the events of reports.py.
-        * ``used`` returns the calling thread's CPU seconds. The pause after a comparison is based on CPU
+        * ``cpu_time`` returns the calling thread's CPU seconds. The pause after a comparison is based on CPU
           time, so that a busy machine does not delay repairs.
         """
         self._namespace = namespace
@@ -78,11 +78,11 @@ class Reconciler:
         self._deletions_allowed = deletions_allowed
         self._report = report
         self.tunnels = tunnels
-        self._loop = loop or Heartbeat()
+        self._heartbeat = loop or Heartbeat()
         self._worker = Worker("meshd-kernel")
         self._rulesets = Rulesets()
         self._forwarding = ForwardingManager(namespace.openings, namespace.transit)
-        self._writer = KernelWriter(namespace, self._rulesets, self._forwarding, tunnels, used)
+        self._writer = KernelWriter(namespace, self._rulesets, self._forwarding, tunnels, cpu_time)
         self._wakeup = trio.Event()
         self._changes = PendingChanges(self._wake)
         self._route_sets = RouteSets(self._changes.add)
@@ -164,7 +164,7 @@ class Reconciler:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._listener.run, self._events)
                 while True:
-                    self._loop.beat()
+                    self._heartbeat.beat()
                     await self._reconcile_once()
         finally:
             self._changes.close()
@@ -224,9 +224,10 @@ class Reconciler:
         The features' nftables rulesets are written first. Raises KernelError if they cannot be written.
         """
         with ExitStack() as hooks:
-            if changed := self._rulesets.attach(hooks, id_, endpoint, attachment):
+            changed_rulesets = self._rulesets.attach(hooks, id_, endpoint, attachment)
+            if changed_rulesets:
                 await self.settled()
-            for ruleset in changed:
+            for ruleset in changed_rulesets:
                 if ruleset.error is not None and ruleset.guards(id_):
                     raise ruleset.error
             self._attaches[id_] = PendingAttach(endpoint, attachment, spec, self._changes.scheduled + 1)
@@ -244,20 +245,23 @@ class Reconciler:
 
     def _is_attach_recorded(self, id_: EndpointId) -> bool:
         view = self._view()
-        coming = self._attaches[id_]
-        return view.endpoints.get(id_) == coming.endpoint and view.attachments.get(id_) == coming.attachment
+        attach = self._attaches[id_]
+        return view.endpoints.get(id_) == attach.endpoint and view.attachments.get(id_) == attach.attachment
 
     def _is_programmed(self, id_: EndpointId) -> bool:
         """Return whether an attach in progress has already programmed this endpoint to match its record."""
-        coming = self._attaches.get(id_)
-        if coming is None or self._changes.applied < coming.change:
+        attach = self._attaches.get(id_)
+        if attach is None or self._changes.applied < attach.change:
             return False
-        return self._view().endpoints.get(id_) == coming.endpoint
+        return self._view().endpoints.get(id_) == attach.endpoint
 
     def _view_with_attaches(self) -> View:
         """Return the cluster state, plus the endpoints that are being attached and have no record yet."""
-        coming = {id_: (each.endpoint, each.attachment) for id_, each in self._attaches.items()}
-        return msgspec.structs.replace(self._view(), pending_attaches=coming) if coming else self._view()
+        view = self._view()
+        if not self._attaches:
+            return view
+        pending = {id_: (attach.endpoint, attach.attachment) for id_, attach in self._attaches.items()}
+        return msgspec.structs.replace(view, pending_attaches=pending)
 
     @contextmanager
     def protecting(self, link: str) -> Iterator[None]:
@@ -286,9 +290,9 @@ class Reconciler:
         """Request a full comparison with the kernel."""
         self._comparisons.request(trio.current_time())
 
-    async def exempt_from_barrier(self, port: str, spared: bool) -> None:
+    async def exempt_from_barrier(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
-        await self.in_kernel_thread(self._writer.exempt_port, port, spared)
+        await self.in_kernel_thread(self._writer.exempt_port, port, exempt)
 
     # --- the kernel's state ---------------------------------------------------------------------------------
     def vanished(self, now: float) -> list[EndpointId]:
@@ -348,23 +352,22 @@ class Reconciler:
             await self.settled()
             scheduled = self._changes.scheduled
             view = self._view_with_attaches().frozen()
-            found = await self.in_kernel_thread(self._writer.inspect, view, self._desired_tunnel())
-            await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), found)
-            await self.in_kernel_thread(self._forwarding.add_findings, found)
-            await self.in_kernel_thread(self._writer.add_filter_findings, found)
-            await self.in_kernel_thread(self._writer.routes.add_findings, found)
+            findings = await self.in_kernel_thread(self._writer.inspect, view, self._desired_tunnel())
+            await self.in_kernel_thread(self._rulesets.add_findings, self._rulesets.active(), findings)
+            await self.in_kernel_thread(self._forwarding.add_findings, findings)
+            await self.in_kernel_thread(self._writer.add_filter_findings, findings)
+            await self.in_kernel_thread(self._writer.routes.add_findings, findings)
             if scheduled == self._changes.scheduled:
-                return found
+                return findings
             if before is not None:
-                seen = {kind: {*some} for kind, some in before.items()}
-                return {kind: [one for one in found[kind] if one in seen[kind]] for kind in found}
-            before = found
+                return _common_findings(before, findings)
+            before = findings
 
     async def check_tunnel(self) -> None:
         """Compare the WireGuard tunnel with its desired state now, and repair it."""
-        want = self._desired_tunnel()
-        if want is not None and self._changes.applied == self._changes.scheduled:
-            await self.in_kernel_thread(lambda: self.tunnels.ensure(want, deletions=False, look=True))
+        tunnel = self._desired_tunnel()
+        if tunnel is not None and self._changes.applied == self._changes.scheduled:
+            await self.in_kernel_thread(lambda: self.tunnels.ensure(tunnel, deletions=False, look=True))
 
     def _desired_tunnel(self) -> Tunnel | None:
         return self.tunnels.wanted({each.endpoint.network for each in self._attaches.values()})
@@ -390,16 +393,22 @@ class Reconciler:
                 await self._run_full_comparison(deletions=True)
                 return
             due = min(due, self._comparisons.sync_check_at)
-        transit = self._namespace.transit
-        checks = self._firewall_checks
-        if now >= checks.due_at or (transit.limited and now >= checks.not_before and transit.is_outdated()):
+        if self._is_firewall_check_due(now):
             await self._check_firewalls()
             return
-        due = min(due, wakeups.aligned_deadline_within(self._loop.every_s), checks.due_at)
-        if transit.limited:
+        due = min(due, wakeups.aligned_deadline_within(self._heartbeat.every_s), self._firewall_checks.due_at)
+        if self._namespace.transit.limited:
             due = min(due, wakeups.aligned_deadline_after(SWITCH_READ_S))
         with trio.move_on_at(due):
             await self._wakeup.wait()
+
+    def _is_firewall_check_due(self, now: float) -> bool:
+        if now >= self._firewall_checks.due_at:
+            return True
+        transit = self._namespace.transit
+        if not transit.limited:
+            return False
+        return now >= self._firewall_checks.not_before and transit.is_outdated()
 
     async def _apply_changes(self) -> None:
         batch = self._changes.take()
@@ -429,11 +438,11 @@ class Reconciler:
         """
         now = trio.current_time()
         contested = self._writer.status.contested
-        repaired, enough = await self.in_kernel_thread(self._writer.repair_entries, entries, now)
+        repaired, is_complete = await self.in_kernel_thread(self._writer.repair_entries, entries, now)
         if repaired:
             self._report(reports.KernelRepaired(repaired))
         self._report_contested_objects(contested)
-        if not enough:
+        if not is_complete:
             self._comparisons.request(trio.current_time() + EVENT_SETTLE_S)
 
     async def _check_firewalls(self) -> None:
@@ -454,7 +463,7 @@ class Reconciler:
         """Dump the kernel, repair all differences, and report changes made by other programs."""
         now = trio.current_time()
         contested = self._writer.status.contested
-        first = not self._comparisons.has_run
+        is_first = not self._comparisons.has_run
         self._comparisons.begin(now)
         self._listener.comparison_began()
         view = self._view_with_attaches().frozen()
@@ -465,12 +474,13 @@ class Reconciler:
         result = await self.in_kernel_thread(
             self._writer.compare, desired, self._rulesets.active(), protected, now
         )
-        self.trouble, self._nft_error = result.error, result.nft_error
+        self.trouble = result.error
+        self._nft_error = result.nft_error
         if error := self.unusable_nft():
             log.warning("firewall rules cannot be loaded", error=error.words, hint=error.hint, seldom=True)
         self._comparisons.end(trio.current_time(), result.cost_s)
         self._retry_failures()
-        if result.repaired and not first:
+        if result.repaired and not is_first:
             self._report(reports.KernelRepaired(result.repaired))
         if missing := self.missing() & view.attachments.keys():
             self._report(reports.PortsChanged({view.attachments[id_].host_if for id_ in missing}))
@@ -483,9 +493,15 @@ class Reconciler:
 
     def _retry_failures(self) -> None:
         status = self._writer.status
-        passage = self._forwarding
-        refused = status.failed or status.refused_filters or self._rulesets.failed() or passage.blocked
-        failed = bool(refused) or status.routes_failed or passage.failed or self.tunnels.trouble is not None
+        failed = bool(
+            status.failed
+            or status.refused_filters
+            or self._rulesets.failed()
+            or self._forwarding.blocked
+            or status.routes_failed
+            or self._forwarding.failed
+            or self.tunnels.trouble is not None
+        )
         self._comparisons.retry(trio.current_time(), failed=failed)
 
     def _report_forwarding(self) -> None:
@@ -495,3 +511,12 @@ class Reconciler:
     def _report_contested_objects(self, before: Set[Named]) -> None:
         if (contested := self._writer.status.contested) != before:
             self._report(reports.ContestedObjectsChanged(contested))
+
+
+def _common_findings(first: Findings, second: Findings) -> Findings:
+    """Return the findings that two comparisons share, in the order of the second."""
+    common: Findings = {}
+    for kind, findings in second.items():
+        earlier = set(first[kind])
+        common[kind] = [finding for finding in findings if finding in earlier]
+    return common

@@ -36,8 +36,8 @@ def items_of(sent, host):
 
 def test_urgent_messages_precede_updates_in_the_same_datagram():
     outbox = Outbox(0.0)
-    outbox.news([A], encode_item(item(1)), own=True)
-    outbox.urgent(A, encode_message(Nack(nonce=5)))
+    outbox.queue_record([A], encode_item(item(1)), own=True)
+    outbox.queue_urgent(A, encode_message(Nack(nonce=5)))
     ((to, plaintext),) = outbox.pack(0.0)
     assert to == A
     messages = decode_messages(plaintext)
@@ -47,15 +47,15 @@ def test_urgent_messages_precede_updates_in_the_same_datagram():
 
 def test_own_updates_are_sent_before_forwarded_updates():
     outbox = Outbox(0.0)
-    outbox.news([A], encode_item(item(1)), own=False)
-    outbox.news([B], encode_item(item(2)), own=True)
+    outbox.queue_record([A], encode_item(item(1)), own=False)
+    outbox.queue_record([B], encode_item(item(2)), own=True)
     assert [to for to, _ in outbox.pack(0.0)] == [B, A]
 
 
 def test_update_burst_is_packed_into_full_datagrams_within_the_size_limit():
     outbox = Outbox(0.0)
     for number in range(100):
-        outbox.news([A], encode_item(item(number)), own=True)
+        outbox.queue_record([A], encode_item(item(number)), own=True)
     sent = outbox.pack(0.0)
     assert items_of(sent, A) == list(range(100))
     assert all(len(plaintext) <= PLAINTEXT_MAX_BYTES for _, plaintext in sent)
@@ -68,7 +68,7 @@ def test_pacing_delays_updates_but_drops_none():
     encoded = encode_item(item(1))
     count = 2 * NEWS_BURST_BYTES // len(encoded)
     for _ in range(count):
-        outbox.news([A], encoded, own=True)
+        outbox.queue_record([A], encoded, own=True)
     now, received = 0.0, len(items_of(outbox.pack(0.0), A))
     assert 0 < received < count
     for _ in range(10_000):
@@ -85,9 +85,9 @@ def test_urgent_messages_are_not_paced():
     outbox = Outbox(0.0)
     encoded = encode_item(item(1))
     for _ in range(2 * NEWS_BURST_BYTES // len(encoded)):
-        outbox.news([A], encoded, own=True)
+        outbox.queue_record([A], encoded, own=True)
     outbox.pack(0.0)
-    outbox.urgent(B, encode_message(Nack(nonce=1)))
+    outbox.queue_urgent(B, encode_message(Nack(nonce=1)))
     assert B in [to for to, _ in outbox.pack(0.0)]
 
 
@@ -108,20 +108,20 @@ def test_urgent_messages_are_not_paced():
 def test_datagram_holds_1176_bytes_or_256_records_or_one_larger_message(urgent, news, datagrams):
     outbox = Outbox(0.0)
     for size in urgent:
-        outbox.urgent(A, b"x" * size)
+        outbox.queue_urgent(A, b"x" * size)
     for size in news:
-        outbox.news([A], b"x" * size, own=True)
+        outbox.queue_record([A], b"x" * size, own=True)
     assert [plaintext.count(b"x") for _, plaintext in outbox.pack(0.0)] == datagrams
 
 
 def test_updates_are_paced_at_8_mb_per_second_after_a_1_mb_burst():
     outbox = Outbox(0.0)
-    outbox.news([A] * 1000, bytes(1000), own=True)
-    outbox.news([B] * 1000, bytes(1000), own=False)
+    outbox.queue_record([A] * 1000, bytes(1000), own=True)
+    outbox.queue_record([B] * 1000, bytes(1000), own=False)
     assert waiting(outbox) == 2000
     assert [to for to, _ in outbox.pack(50.0)] == [A] * 1000
-    outbox.urgent(B, b"x")
-    outbox.news([B], b"y", own=True)
+    outbox.queue_urgent(B, b"x")
+    outbox.queue_record([B], b"y", own=True)
     assert outbox.pack(50.0) == [(B, b"\x91x")], "no news rides along"
     assert len(outbox.pack(50.0625)) == 1 + 500
     assert waiting(outbox) == 500
@@ -129,12 +129,12 @@ def test_updates_are_paced_at_8_mb_per_second_after_a_1_mb_burst():
 
 def test_sending_resumes_a_millisecond_after_the_rate_budget_recovers():
     outbox = Outbox(5.0)
-    outbox.news([A, B], bytes(1_080_000), own=True)
+    outbox.queue_record([A, B], bytes(1_080_000), own=True)
     outbox.pack(5.0)
     assert outbox.deadline() == pytest.approx(5.011)
 
 
 def test_drained_outbox_has_no_deadline():
     outbox = Outbox(0.0)
-    outbox.news([A, B], b"x", own=True)
+    outbox.queue_record([A, B], b"x", own=True)
     assert ([to for to, _ in outbox.pack(0.0)], outbox.deadline()) == ([A, B], math.inf)

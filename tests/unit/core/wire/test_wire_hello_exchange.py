@@ -229,7 +229,9 @@ def test_handshake_request_citing_a_datagram_we_never_sent_is_refused():
     assert refused(c, answer).reason == "not-for-me"
     c.sealer.seal(b.id, PING)
     greeter = b.sealer._hello_exchange
-    forged = greeter._seal(PayloadType.WHO, KEY, c.sealer.tag, c.sealer._source[4:] + (1).to_bytes(8, "big"))
+    forged = greeter._seal(
+        PayloadType.WHO, KEY, c.sealer.tag, c.sealer._source_tags[4:] + (1).to_bytes(8, "big")
+    )
     assert refused(c, forged).reason == "not-asked"  # c has sealed nothing with counter 1
     forged = greeter._seal(PayloadType.WHO, KEY, c.sealer.tag, bytes(12))
     assert refused(c, forged).reason == "not-asked"

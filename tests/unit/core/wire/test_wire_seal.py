@@ -336,7 +336,7 @@ def test_decryption_works_with_more_peers_than_the_key_cache_holds():
     for _ in range(2):
         for peer in peers:
             assert b.open(peer.sealer.seal(b.id, HELLO)).host == peer.id
-    assert len(b.sealer._aeads) == KEYS_CACHED
+    assert len(b.sealer._receive_ciphers) == KEYS_CACHED
 
 
 def test_retired_session_cannot_start_a_new_handshake():

@@ -137,7 +137,7 @@ async def test_a_host_that_loads_the_records_from_disk_keeps_the_addresses():
     for item in host.store.everything():
         if item.kind != Kind.ENDPOINT:  # tombstones are collected
             rebooted.store.merge(item)
-            rebooted.derive(Change(item.key, item, None), 0.0)
+            rebooted.update_tables(Change(item.key, item, None), 0.0)
             rebooted.hooks.index(Change(item.key, item, None))
     assert await ran(rebooted, "new") == "10.1.0.4"
     assert await ran(rebooted, "b") == address

@@ -85,7 +85,7 @@ async def test_both_ends_of_a_path_advise_the_mtu_of_its_narrower_direction(nurs
 @pytest.mark.parametrize(("member", "advice"), [(True, "meshctl ping host2"), (False, "routes and firewall")])
 def test_a_send_error_says_where_to_look(member, advice):
     host, other = World(2).hosts
-    host.gossip.trouble = lambda: "not sent"
+    host.gossip.recent_send_error = lambda: "not sent"
     host.gossip.unsent_to = host.members[other.me].address if member else None
     (line,) = health.health(host, host.features.hosts.mtu_watch)
     assert line.endswith(advice)
@@ -118,7 +118,7 @@ async def test_health_has_a_line_from_each_source():
     del host.networks[last.id]
     await create_network(host, NetworkRequest("elsewhere"))
     host.alarms.report(AlarmKind("disk")("the disk is full"))
-    host.gossip.trouble = lambda: "nothing can be sent"
+    host.gossip.recent_send_error = lambda: "nothing can be sent"
     host.node.paths[other.me], host.forwarding = (
         MeasuredPath(other.me, 1400, 1500),
         ForwardingSettings(v4=False, v6=False),

@@ -179,9 +179,9 @@ def follower(monkeypatch):
 
     node = SimpleNamespace(sealer=SimpleNamespace(tag=b"tag1"), move=does("move"), swim=host.node.swim)
     host.gossip = SimpleNamespace(
-        node=node, now=host.gossip.now, underlay=does("mtu"), pump=does("pump"), rebind=does("udp")
+        node=node, now=host.gossip.now, set_underlay_mtu=does("mtu"), pump=does("pump"), rebind=does("udp")
     )
-    host.peers.streams, host.own_vtep, host.features.hosts.own_record.publish = (
+    host.peers.streams, host.set_own_vtep, host.features.hosts.own_record.publish = (
         SimpleNamespace(rebind=does("tcp")),
         does("vtep"),
         publish,

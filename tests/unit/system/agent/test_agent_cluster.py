@@ -53,7 +53,7 @@ __all__ = ["cluster"]
 async def test_behind_nat_the_record_has_one_address_and_the_own_kernel_another(cluster):
     inside = bytes((10, 0, 0, 5))
     for _ in range(2):
-        cluster.own_vtep(inside)
+        cluster.set_own_vtep(inside)
         await cluster.features.hosts.own_record.publish(
             msgspec.structs.replace(FACTS, vtep=bytes((203, 0, 113, 7)))
         )

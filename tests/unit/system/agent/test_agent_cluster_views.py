@@ -83,7 +83,7 @@ async def test_networks_endpoints_and_bridges_are_marked_for_the_kernel_as_they_
 
 async def test_the_kernel_follows_only_those_facts_of_a_host_that_it_holds(cluster, told):
     for _ in range(2):
-        cluster.own_vtep(b"here")
+        cluster.set_own_vtep(b"here")
     hear(cluster, record(Kind.HOST, PEER, facts := FACTS))
     assert told.take() == [EVERYTHING] * 2
     changes = {"vtep": b"else", "underlay_mtu": 9000, "tunnel": b"t" * 32, "tunnel_port": 9, "draining": True}

@@ -14,7 +14,7 @@ from meshd.core.wire.header import VERSION
 from meshd.errors import ConfigError
 from meshd.model import Address
 from meshd.system.agent import wakeups
-from meshd.system.agent.gossip import SEND_ERROR_TOLD_S, Gossip, attach_session_filter, bind
+from meshd.system.agent.gossip import SEND_ERROR_SHOWN_S, Gossip, attach_session_filter, bind
 from tests.unit.steps import raising
 
 BURST = 800
@@ -45,11 +45,14 @@ async def test_a_datagram_that_the_kernel_refused_is_told_with_its_words_and_not
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         gossip = Gossip(Sends(), sock, print)
         await trio.sleep(100)
-        assert gossip.trouble() == ""
+        assert gossip.recent_send_error() == ""
         gossip.pump()
-        assert gossip.trouble() == "a datagram to 127.255.255.255:9 could not be sent: Permission denied"
-        await trio.sleep(SEND_ERROR_TOLD_S)
-        assert (gossip.trouble(), gossip.send_errors) == ("", 1)
+        assert (
+            gossip.recent_send_error()
+            == "a datagram to 127.255.255.255:9 could not be sent: Permission denied"
+        )
+        await trio.sleep(SEND_ERROR_SHOWN_S)
+        assert (gossip.recent_send_error(), gossip.send_errors) == ("", 1)
 
 
 class Waits(Sends):
@@ -176,7 +179,7 @@ async def test_a_datagram_is_heard_as_long_as_the_underlay_allows_and_at_the_new
     former, new = (bind(Address(f"127.0.0.{n}", 0), socket.SOCK_DGRAM) for n in (1, 2))
     gossip = Gossip(node, former, print)
     nursery.start_soon(gossip.run)
-    gossip.underlay(9000)
+    gossip.set_underlay_mtu(9000)
     await trio.testing.wait_all_tasks_blocked()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer, new:
         peer.bind(("127.0.0.1", 0))
@@ -215,7 +218,7 @@ async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(f
         to = Address("127.0.0.1" if family == socket.AF_INET else "::1", 9)
         usual, node = sock.options(), Hears(*[(b"probe", to)] * 2)
         gossip = Gossip(node, sock, print)
-        gossip.underlay(1500)
+        gossip.set_underlay_mtu(1500)
         assert sent == [(b"probe", options)] * 2
         node._left = [(b"news", to)] * 2
         gossip.pump()
@@ -291,7 +294,7 @@ async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock
             gossip = Gossip(node, sock, lambda event: handled.append((trio.current_time(), event)))
             nursery.start_soon(gossip.run)
             await trio.sleep(3)
-            gossip.underlay(576)
+            gossip.set_underlay_mtu(576)
             errors.append(ConnectionRefusedError())
             for size in (*[1] * 63, 2000):
                 far.send(bytes(size))

@@ -47,7 +47,7 @@ class TunnelRig(Rig):
             lambda: replace(self.world.view(), bridges=self.bridges),
             deletions_allowed=lambda: self.allowed,
             tunnels=self.tunnels,
-            used=lambda: self.used,
+            cpu_time=lambda: self.used,
             report=reporting(
                 KernelRepaired=self.repairs.append,
                 ContestedObjectsChanged=self.fights.append,

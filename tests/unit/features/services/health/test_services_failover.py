@@ -68,7 +68,7 @@ class Site:
         """Let the second host announce a restart."""
         host = self.two.me
         announcement = Restarting(host, self.one.members[host].incarnation, 30_000)
-        self.one.node.swim._others.handle_restart(host, announcement, self.one.clock.now())
+        self.one.node.swim._peer_states.handle_restart(host, announcement, self.one.clock.now())
         self.one.features.services.absence.restarting(MemberRestarting(host, 30))
         await trio.sleep(LONG_S)
 
