@@ -25,9 +25,10 @@ class Api:
         self._by_resource: dict[str, list[tuple[Feature, Route | DeferredHandlers[Route]]]] = {}
         for feature in features:
             for entry in feature.routes:
-                for name in (
+                names = (
                     entry.names if isinstance(entry, DeferredHandlers) else [resource_path_prefix(entry.path)]
-                ):
+                )
+                for name in names:
                     self._by_resource.setdefault(name, []).append((feature, entry))
         self.access = access
         self.log = log if log is not None else structlog.get_logger("meshd.api")
@@ -35,14 +36,13 @@ class Api:
     async def handle(self, request: Request) -> Response:
         """Handle one request. Raises MeshdError. Changes and denied requests go to the audit log."""
         started = trio.current_time()
-        feature_of = {
-            route: feature
-            for feature, entry in self._by_resource.get(resource_path_prefix(request.path), ())
-            for route in await load_routes([entry])
-        }
+        feature_of: dict[Route, Feature] = {}
+        for feature, entry in self._by_resource.get(resource_path_prefix(request.path), ()):
+            for candidate in await load_routes([entry]):
+                feature_of[candidate] = feature
         route, path_value = find_route(feature_of, request.method, request.path)
 
-        def record(result: str, error: str = "") -> None:
+        def write_audit_log(result: str, error: str = "") -> None:
             if route.verb:
                 audit(
                     self.log, request.peer, route.verb, audit_object(request, route), started, result, error
@@ -54,12 +54,12 @@ class Api:
             self._authorise(route, request)
             response = await route.answer(feature_of[route], RequestContext(request, path_value))
         except MeshdError as error:
-            record(error.code, error.what)
+            write_audit_log(error.code, error.what)
             raise
         except Exception:
-            record("failed")
+            write_audit_log("failed")
             raise
-        record("ok")
+        write_audit_log("ok")
         return response
 
     def _authorise(self, route: Route, request: Request) -> None:
@@ -70,8 +70,8 @@ class Api:
                 f"uid {peer.uid} may not use this socket", "run it as root or as a member of the group meshd"
             )
         if route.needs_root and not self.access.may_change(peer):
-            what = "read this secret" if route.method == "GET" else "make changes"
-            raise Forbidden(f"uid {peer.uid} has read-only access and may not {what}", "run it as root")
+            action = "read this secret" if route.method == "GET" else "make changes"
+            raise Forbidden(f"uid {peer.uid} has read-only access and may not {action}", "run it as root")
 
 
 class _AuditFields(msgspec.Struct):
@@ -90,12 +90,12 @@ def audit_object(request: Request, route: Route) -> str:
     if route.path_variable_name:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]
     try:
-        said = decode(request.body, _AuditFields)
+        fields = decode(request.body, _AuditFields)
     except MeshdError:
         return ""
-    path = said.netns.get("path") if isinstance(said.netns, dict) else None
-    said_of = (said.network, said.bridge, said.name, said.interface, path, said.host)
-    words = [word for word in said_of if isinstance(word, str)]
+    path = fields.netns.get("path") if isinstance(fields.netns, dict) else None
+    values = (fields.network, fields.bridge, fields.name, fields.interface, path, fields.host)
+    words = [word for word in values if isinstance(word, str)]
     return " ".join(words)[:QUOTED_MAX_CHARS]
 
 
@@ -104,21 +104,30 @@ def resource_path_prefix(path: str) -> str:
     return "/".join(path.split("/", 3)[:3])
 
 
+def _segment_matches(pattern: str, segment: str) -> bool:
+    """Return whether a path segment fits a route's. A variable, such as {id}, fits any but an empty one."""
+    if pattern.startswith("{"):
+        return bool(segment)
+    return pattern == segment
+
+
 def find_route(routes: Iterable[Route], method: str, path: str) -> tuple[Route, str]:
     """Return a request's route and the value of its path variable.
 
     HEAD uses GET's route, and the connection omits the body (RFC 9110, 9.3.2). Raises NotFound, or
     WrongMethod if the path exists only with other methods.
     """
-    wanted = "GET" if method == "HEAD" else method
+    route_method = "GET" if method == "HEAD" else method
     segments = path.split("/")
     allowed: list[str] = []
     for route in routes:
-        if len(pattern := route.path.split("/")) != len(segments):
+        pattern = route.path.split("/")
+        if len(pattern) != len(segments):
             continue
-        if all(want == got or (want[:1] == "{" and got) for want, got in zip(pattern, segments, strict=True)):
-            if route.method == wanted:
-                return route, unquote(segments[-1]) if route.path_variable_name else ""
+        if all(map(_segment_matches, pattern, segments)):
+            if route.method == route_method:
+                path_value = unquote(segments[-1]) if route.path_variable_name else ""
+                return route, path_value
             allowed += ["GET", "HEAD"] if route.method == "GET" else [route.method]
     if allowed:
         raise WrongMethod(f"method {method} is not allowed for this path", tuple(allowed))

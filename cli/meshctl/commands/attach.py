@@ -30,10 +30,10 @@ NETWORK_ID_MIN_CHARS = 4  # the shortest prefix of a network id that the daemon 
 ENDPOINT_ID = re.compile(r"[0-9a-fA-F]{4,32}")  # a full id or a prefix
 
 
-def _labels_to_dict(_ctx: click.Context, _param: click.Parameter, given: Sequence[tuple[str, str]]) -> Any:
+def _labels_to_dict(_ctx: click.Context, _param: click.Parameter, pairs: Sequence[tuple[str, str]]) -> Any:
     """Return the labels as a dict. With no labels, return None, which omits the field from the request."""
     labels: dict[str, str] = {}
-    for key, value in given:
+    for key, value in pairs:
         if labels.setdefault(key, value) != value:
             raise click.BadParameter(f"label {key} is given twice, with different values")
     port = labels.get("metrics.port")
@@ -107,7 +107,7 @@ namespace_options = combine_options(
 @endpoint_options
 @click.pass_obj
 def attach(
-    invocation: Invocation, /, network: str, netns: str | None, pid: int | None, **wanted: Any
+    invocation: Invocation, /, network: str, netns: str | None, pid: int | None, **options: Any
 ) -> None:
     """Attach a network namespace to NETWORK (default: bridge).
 
@@ -116,9 +116,9 @@ def attach(
     """
     require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
     with open_namespace(path_of(netns, pid)) as namespace:
-        made = attach_namespace(invocation.client, namespace, network, wanted)
-    del made["plumb"]
-    invocation.emit(made, lambda: endpoints.lines(made))
+        endpoint = attach_namespace(invocation.client, namespace, network, options)
+    del endpoint["plumb"]
+    invocation.emit(endpoint, lambda: endpoints.lines(endpoint))
 
 
 @click.command()
@@ -138,22 +138,22 @@ def detach(
     require_exactly_one("detach", "option", {"--netns": netns, "--pid": pid, "--endpoint": endpoint})
     client = invocation.client
     if endpoint is not None:
-        found = _endpoint_ids_by_name(client, network, endpoint)
+        endpoint_ids = _endpoint_ids_by_name(client, network, endpoint)
     else:
-        found = endpoint_ids_in_namespace(client, network, path_of(netns, pid))
-    removed = [each for each in found if remove_endpoint(client, each)]
+        endpoint_ids = endpoint_ids_in_namespace(client, network, path_of(netns, pid))
+    removed = [each for each in endpoint_ids if remove_endpoint(client, each)]
     document = {"removed": bool(removed), "endpoints": removed}
     invocation.emit(document, lambda: removed or ["nothing to detach"])
 
 
 def attach_namespace(
-    client: Client, namespace: Namespace, network: str, wanted: dict[str, Any]
+    client: Client, namespace: Namespace, network: str, options: dict[str, Any]
 ) -> dict[str, Any]:
     """Attach a namespace, configure its interface, and return the daemon's response.
 
     On failure or on a terminating signal, a newly created endpoint is removed again.
     """
-    body = {"network": network, **{key: value for key, value in wanted.items() if value is not None}}
+    body = {"network": network, **{key: value for key, value in options.items() if value is not None}}
     # Without this lock, concurrent attaches would choose the same interface name and route metric, and see
     # each other's unfinished interfaces. The CNI plugin takes the same lock. Closing the fd releases it.
     fcntl.flock(namespace.fd, fcntl.LOCK_EX)
@@ -165,15 +165,15 @@ def attach_namespace(
             # Defer signals until the response arrives, because a rollback needs the endpoint's id from the
             # response.
             with interrupts.deferred():
-                status, made = _request_attach(client, namespace, body)
-            configure(client, made, namespace)
-            _wait_for_propagation(client, made["id"])
-            warn(*made["plumb"].get("warnings", ()))
+                status, endpoint = _request_attach(client, namespace, body)
+            configure(client, endpoint, namespace)
+            _wait_for_propagation(client, endpoint["id"])
+            warn(*endpoint["plumb"].get("warnings", ()))
         except BaseException as error:
             if status == HTTPStatus.CREATED:
-                _undo_attach(client, network, made["id"], error)
+                _undo_attach(client, network, endpoint["id"], error)
             raise
-    return made
+    return endpoint
 
 
 def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
@@ -184,9 +184,11 @@ def _default_ifname(client: Client, namespace: Namespace, network: str) -> str:
     taken = {name for _, name in namespace.run(socket.if_nameindex)}
     if "eth0" in taken:
         attached = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
-        if names := [str(each["ifname"]) for each in attached if re.fullmatch(r"eth\d+", each["ifname"])]:
+        names = [str(each["ifname"]) for each in attached if re.fullmatch(r"eth\d+", each["ifname"])]
+        if names:
             return min(names)
-    return next(name for number in itertools.count() if (name := f"eth{number}") not in taken)
+    candidates = (f"eth{number}" for number in itertools.count())
+    return next(name for name in candidates if name not in taken)
 
 
 def _request_attach(client: Client, namespace: Namespace, body: dict[str, Any]) -> tuple[int, dict[str, Any]]:
@@ -197,13 +199,13 @@ def _request_attach(client: Client, namespace: Namespace, body: dict[str, Any]) 
     cannot use the id, so it creates the interface on the host, and meshctl moves it.
     """
 
-    def ask() -> tuple[int, dict[str, Any]]:
-        where = {"cookie": namespace.cookie, "path": namespace.path}
+    def post() -> tuple[int, dict[str, Any]]:
+        netns = {"cookie": namespace.cookie, "path": namespace.path}
         if client.shares_pids():
-            where["pid"] = threading.get_native_id()
-        return client.post("endpoints", body={**body, "netns": where})
+            netns["pid"] = threading.get_native_id()
+        return client.post("endpoints", body={**body, "netns": netns})
 
-    return namespace.run(ask)
+    return namespace.run(post)
 
 
 def _wait_for_propagation(client: Client, endpoint: str) -> None:
@@ -212,9 +214,9 @@ def _wait_for_propagation(client: Client, endpoint: str) -> None:
     The daemon applies its own timeout. Errors are ignored.
     """
     with contextlib.suppress(CommandError):
-        if away := client.get("endpoints", "reached", endpoint).get("away"):
+        if unreachable := client.get("endpoints", "reached", endpoint).get("away"):
             warn(
-                f"meshd does not answer on {abbreviate_names(away)}: "
+                f"meshd does not answer on {abbreviate_names(unreachable)}: "
                 "this endpoint cannot reach the endpoints there until it does (meshctl members)"
             )
 
@@ -230,30 +232,30 @@ def remove_endpoint(client: Client, endpoint: str) -> bool:
 def _undo_attach(client: Client, network: str, endpoint: str, error: BaseException) -> None:
     try:
         remove_endpoint(client, endpoint)
-    except CommandError as second:
+    except CommandError as removal_error:
         if isinstance(error, CommandError):
             remedy = f"meshctl detach {shlex.quote(network)} --endpoint {endpoint}"
-            error.hint = f"the endpoint could not be removed ({second.what}): {remedy}"
+            error.hint = f"the endpoint could not be removed ({removal_error.what}): {remedy}"
 
 
-def _endpoint_ids_by_name(client: Client, network: str, wanted: str) -> list[str]:
-    """Look up an endpoint on ``network`` and return its id in a list, or [] if ``wanted`` is an unknown id.
+def _endpoint_ids_by_name(client: Client, network: str, name_or_id: str) -> list[str]:
+    """Return the id of an endpoint on ``network`` in a list, or [] if ``name_or_id`` is an unknown id.
 
-    Raises Failed if ``wanted`` is an unknown name, or if the endpoint is on another network.
+    Raises Failed if ``name_or_id`` is an unknown name, or if the endpoint is on another network.
     """
-    everywhere = client.get("endpoints")
-    on_network = [each for each in everywhere if _is_on_network(each, network)]
+    all_endpoints = client.get("endpoints")
+    on_network = [each for each in all_endpoints if _is_on_network(each, network)]
     with contextlib.suppress(NotFound):
-        return [str(endpoints.find_endpoint(on_network, wanted)["id"])]
+        return [str(endpoints.find_endpoint(on_network, name_or_id)["id"])]
     try:
-        other = endpoints.find_endpoint(everywhere, wanted)["network"]
+        other_network = endpoints.find_endpoint(all_endpoints, name_or_id)["network"]
     except NotFound:
-        if ENDPOINT_ID.fullmatch(wanted):
+        if ENDPOINT_ID.fullmatch(name_or_id):
             return []
         raise
     raise Failed(
-        f"endpoint {wanted} is on {other}, not on {network}; nothing was changed",
-        f"meshctl detach {shlex.quote(other)} --endpoint {shlex.quote(wanted)}",
+        f"endpoint {name_or_id} is on {other_network}, not on {network}; nothing was changed",
+        f"meshctl detach {shlex.quote(other_network)} --endpoint {shlex.quote(name_or_id)}",
     )
 
 
@@ -271,7 +273,7 @@ def endpoint_ids_in_namespace(client: Client, network: str, path: str) -> list[s
     """
     try:
         with open_namespace(path) as namespace:
-            found = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
-            return [str(each["id"]) for each in found]
+            attached = client.get("endpoints", network=network, netns_cookie=namespace.cookie)
+            return [str(each["id"]) for each in attached]
     except NotFound:
         return []

@@ -15,10 +15,14 @@ from meshctl.client import Client
 from meshctl.errors import Failed, NotFound
 from meshctl.namespaces import netns
 
-RTM_NEWLINK, REQUEST_WITH_ACK, LOOPBACK_IFINDEX = 16, 0x5, 1
+RTM_NEWLINK = 16
+REQUEST_WITH_ACK = 0x5
+LOOPBACK_IFINDEX = 1
 IFINFOMSG = struct.Struct("=4xiII")  # ifindex, flags, mask of the flags to change
 RTMSG = struct.Struct("=BB2xB2xB4x")  # family, prefix length, table, type
-RTA_OIF, RTA_PRIORITY, RTN_UNICAST = 4, 6, 1
+RTA_OIF = 4
+RTA_PRIORITY = 6
+RTN_UNICAST = 1
 
 
 def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespace) -> None:
@@ -37,11 +41,11 @@ def configure(client: Client, endpoint: dict[str, Any], namespace: netns.Namespa
         }
         steps = _fetch_netlink_steps(client, endpoint, state)
         ifname = plumb["ifname"].encode()
-        refused = namespace.run(
+        kernel_error = namespace.run(
             lambda: plugin.configure_interface(steps, holder or host, inside, namespace.fd, ifname)
         )
-    if refused:
-        raise Failed(refused)
+    if kernel_error:
+        raise Failed(kernel_error)
 
 
 def loopback_up() -> None:
@@ -57,33 +61,30 @@ def _socket_with_interface(plumb: dict[str, Any], path: str, host: Any, inside: 
     Returns None if the interface is already in the container under its final name. After a failed attach, the
     interface may be in the container under its initial name, because the kernel moves before it renames.
     """
-    made = plumb["link"]
+    link_name = plumb["link"]
     name = plumb["ifname"]
-    holder = next((sock for sock in (host, inside) if plugin.link(sock, made.encode())), None)
+    holder = next((sock for sock in (host, inside) if plugin.link(sock, link_name.encode())), None)
     for _, attributes in plugin.parse_netlink_dump(plugin.link(inside, name.encode()), IFINFOMSG.size):
         if holder is host or attributes.get(plugin.IFLA_ADDRESS, b"").hex(":") != plumb["mac"]:
             raise Failed(f"{path} already has an interface {name}", "choose another name with --ifname")
         return None
     if holder is None:
-        what = f"this endpoint's interface {made} is gone: it is neither on this host nor in {path}"
-        raise Failed(what, "detach the endpoint and attach again")
+        message = f"this endpoint's interface {link_name} is gone: it is neither on this host nor in {path}"
+        raise Failed(message, "detach the endpoint and attach again")
     return holder
 
 
 def _default_routes(inside: Any) -> list[dict[str, int]]:
-    found = []
-    for head, attributes in plugin.parse_netlink_dump(
-        plugin.request_netlink_dump(inside, plugin.RTM_GETROUTE, RTMSG.size), RTMSG.size
-    ):
-        family, *kind = RTMSG.unpack(head)
-        if kind == [0, plugin.MAIN_TABLE, RTN_UNICAST]:
-            ifindex, metric = (
-                int.from_bytes(attributes.get(each, b""), sys.byteorder) for each in (RTA_OIF, RTA_PRIORITY)
-            )
-            found.append(
-                {"version": 4 if family == socket.AF_INET else 6, "ifindex": ifindex, "metric": metric}
-            )
-    return found
+    routes = []
+    dump = plugin.request_netlink_dump(inside, plugin.RTM_GETROUTE, RTMSG.size)
+    for header, attributes in plugin.parse_netlink_dump(dump, RTMSG.size):
+        family, prefix_length, table, route_type = RTMSG.unpack(header)
+        if prefix_length == 0 and table == plugin.MAIN_TABLE and route_type == RTN_UNICAST:
+            version = 4 if family == socket.AF_INET else 6
+            ifindex = int.from_bytes(attributes.get(RTA_OIF, b""), sys.byteorder)
+            metric = int.from_bytes(attributes.get(RTA_PRIORITY, b""), sys.byteorder)
+            routes.append({"version": version, "ifindex": ifindex, "metric": metric})
+    return routes
 
 
 def _fetch_netlink_steps(

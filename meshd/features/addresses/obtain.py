@@ -42,75 +42,78 @@ class AddressRecipient(NamedTuple):
         return self.ctx.cluster
 
 
-async def reserve(to: AddressRecipient, want: int | None = None) -> int:
+async def reserve(recipient: AddressRecipient, want: int | None = None) -> int:
     """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
 
     Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
     addresses.
     """
     if want is not None:
-        space = to.layout.space_at(want)
+        space = recipient.layout.space_at(want)
         if space is None:
             raise ValueError("the index is not in this network")
-        return await reserve_exactly(to, space, want)
-    refused: list[Unavailable] = []
-    for space in to.layout.spaces:
+        return await reserve_exactly(recipient, space, want)
+    errors: list[Unavailable] = []
+    for space in recipient.layout.spaces:
         try:
-            return await _reserve_any(to, space)
+            return await _reserve_any(recipient, space)
         except Unavailable as error:
-            refused.append(error)
-    full = [error for error in refused if isinstance(error, AddressesExhausted)]
-    if len(full) == len(refused):
-        raise AddressesExhausted(to.layout.name, sum(error.usable for error in full))
-    raise next(error for error in refused if not isinstance(error, AddressesExhausted))
+            errors.append(error)
+    exhausted = [error for error in errors if isinstance(error, AddressesExhausted)]
+    if len(exhausted) == len(errors):
+        raise AddressesExhausted(recipient.layout.name, sum(error.usable for error in exhausted))
+    raise next(error for error in errors if not isinstance(error, AddressesExhausted))
 
 
-async def reserve_exactly(to: AddressRecipient, space: IndexSpace, want: int) -> int:
+async def reserve_exactly(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
     """Reserve the index ``want``, requesting it from the host that owns it if necessary.
 
     If the index has been transferred too often, the current owner returns it to an earlier owner. This host
     then asks that earlier owner.
     """
     tried: set[HostId] = set()
-    given: list[Item] = []
-    for number in range(GRANT_DEPTH_MAX_ONE):
-        found = _try_reserve(to, space, tried, want)
-        if isinstance(found, int):
-            return found
-        if found.owners[0] in to.cluster.forgotten:
-            raise pending_takeover_error(to.cluster, f"{found.what}, which was forgotten")
+    grants: list[Item] = []
+    for attempt in range(GRANT_DEPTH_MAX_ONE):
+        result = _try_reserve(recipient, space, tried, want)
+        if isinstance(result, int):
+            return result
+        owner = result.owners[0]
+        if owner in recipient.cluster.forgotten:
+            raise pending_takeover_error(recipient.cluster, f"{result.what}, which was forgotten")
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
-        if not number:
-            tried |= unreachable_owners(to.cluster, space.network)
-        if found.owners[0] not in tried:
+        if attempt == 0:
+            tried |= unreachable_owners(recipient.cluster, space.network)
+        if owner not in tried:
             # No other host can grant the index, so a refusal by its owner is raised to the caller.
-            tried.add(found.owners[0])
-            given = await to.ctx.grant_requests.block(
-                found.owners[0], space.network, found.size, want, proof=given
+            tried.add(owner)
+            grants = await recipient.ctx.grant_requests.block(
+                owner, space.network, result.size, want, proof=grants
             )
-    return _index_or_raise(_try_reserve(to, space, tried, want))
+    return _index_or_raise(_try_reserve(recipient, space, tried, want))
 
 
-async def _reserve_any(to: AddressRecipient, space: IndexSpace) -> int:
+async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:
     """Reserve any free index in ``space``. Only one attach at a time asks other hosts for a block."""
-    found = _try_reserve(to, space, set())
-    if isinstance(found, int):
-        return found
-    cluster = to.cluster
-    network = to.network.id
+    result = _try_reserve(recipient, space, set())
+    if isinstance(result, int):
+        return result
+    cluster = recipient.cluster
+    network = recipient.network.id
     tried = unreachable_owners(cluster, network)
     old_version: OldVersion | None = None
     refusals: list[Unavailable] = []
     async with cluster.locks.block_request_lock(network):
         try:
             for attempt in range(BLOCK_ASKS_MAX + len(cluster.members)):
-                found = _try_reserve(to, space, tried)
-                if isinstance(found, int):
-                    return found
-                owner = found.owners[0]
+                result = _try_reserve(recipient, space, tried)
+                if isinstance(result, int):
+                    return result
+                owner = result.owners[0]
                 try:
-                    grants = await to.ctx.grant_requests.block(owner, network, found.size, near=space.start)
+                    grants = await recipient.ctx.grant_requests.block(
+                        owner, network, result.size, near=space.start
+                    )
                 except OldVersion as error:
                     old_version = error
                     break
@@ -121,7 +124,7 @@ async def _reserve_any(to: AddressRecipient, space: IndexSpace) -> int:
                 if not grants or attempt >= BLOCK_ASKS_MAX:
                     tried.add(owner)
             # No other host can help, so fall back on this host's recently released and kept addresses.
-            return _index_or_raise(_try_reserve(to, space, {*tried, *cluster.members}))
+            return _index_or_raise(_try_reserve(recipient, space, {*tried, *cluster.members}))
         except Unavailable as error:
             raise old_version or _with_refusal_cause(cluster, space, error, refusals) from None
 
@@ -137,35 +140,41 @@ def _with_refusal_cause(
             name = cluster.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
             return pending_takeover_error(cluster, f"{what} and was forgotten")
-    return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint) if refusals else error
+    if refusals:
+        return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint)
+    return error
 
 
-async def reserve_in_range(to: AddressRecipient, within: Prefix) -> int:
+async def reserve_in_range(recipient: AddressRecipient, within: Prefix) -> int:
     """Reserve an index whose address is in the range ``within``. Raises BadRequest, Unavailable."""
-    cluster = to.cluster
-    first = to.layout.index_of(within.network_address.packed)
-    space = None if first is None else to.layout.space_at(first)
+    cluster = recipient.cluster
+    first = recipient.layout.index_of(within.network_address.packed)
+    space = None if first is None else recipient.layout.space_at(first)
     if first is None or space is None:
         raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
-    part = msgspec.structs.replace(space, auto=space.clip_to_auto_range(first, first + within.num_addresses))
+    subspace = msgspec.structs.replace(
+        space, auto=space.clip_to_auto_range(first, first + within.num_addresses)
+    )
     try:
-        return _index_or_raise(_try_reserve(to, part, {*cluster.members}))
+        return _index_or_raise(_try_reserve(recipient, subspace, {*cluster.members}))
     except Unavailable as error:
-        full = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
-    used = cluster.usage.of(to.network.id).holders
-    start, end = part.auto
-    for _ in range(RANGE_TRIES if end > start else 0):
+        exhausted = Unavailable(f"no free address in {within}: {error.what}", "use a larger --ip-range")
+    used = cluster.usage.of(recipient.network.id).holders
+    start, end = subspace.auto
+    if end <= start:
+        raise exhausted
+    for _ in range(RANGE_TRIES):
         index = start + int.from_bytes(cluster.entropy(8), "big") % (end - start)
         if index not in used and space.why_reserved(index) is None:
             try:
-                return await reserve(to, index)
+                return await reserve(recipient, index)
             except (Unavailable, Conflict) as error:
-                full = Unavailable(f"no free address in {within}: {error.what}", error.hint)
-    raise full
+                exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
+    raise exhausted
 
 
 def _try_reserve(
-    to: AddressRecipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
+    recipient: AddressRecipient, space: IndexSpace, tried: Set[HostId], want: int | None = None
 ) -> int | NeedBlock:
     """Reserve and return a free index, or return the block request that has to come first.
 
@@ -173,42 +182,49 @@ def _try_reserve(
     allocation is still allowed: while the caller waited, this host may have learnt that its state is
     outdated.
     """
-    cluster = to.cluster
+    cluster = recipient.cluster
     check_allocation_enabled(cluster.alarms)
-    book = grant_book_for(cluster, to.network, to.layout)
+    book = grant_book_for(cluster, recipient.network, recipient.layout)
     try:
         index = choose(
-            space, book, cluster.usage, cluster.me, cluster.clock.now(),
-            want=want, mine=to.mine, tried=tried, name_of=cluster.host_name,
-        )  # fmt: skip
+            space,
+            book,
+            cluster.usage,
+            cluster.me,
+            cluster.clock.now(),
+            want=want,
+            mine=recipient.mine,
+            tried=tried,
+            name_of=cluster.host_name,
+        )
     except NeedBlock as need:
         return need
     except AddressInUse as error:
-        raise address_in_use_error(to, error.what, error.holders) from None
-    cluster.usage.reserve(space.network, index, to.endpoint)
+        raise address_in_use_error(recipient, error.what, error.holders) from None
+    cluster.usage.reserve(space.network, index, recipient.endpoint)
     return index
 
 
-def address_in_use_error(to: AddressRecipient, what: str, holders: Collection[bytes]) -> AddressInUse:
+def address_in_use_error(recipient: AddressRecipient, what: str, holders: Collection[bytes]) -> AddressInUse:
     """Return the error for an address that is taken. The holder's name follows ``what``, "... is in use"."""
-    cluster = to.cluster
+    cluster = recipient.cluster
     id_ = min(holders)
     if (endpoint := cluster.endpoints.get(id_)) is not None:
         # Until Docker has described a new container, its endpoint is named after an id.
-        local = cluster.attachments.get(id_) if endpoint.labels_pending else None
-        name = local.container.name if local and local.container else ""
+        attachment = cluster.attachments.get(id_) if endpoint.labels_pending else None
+        name = attachment.container.name if attachment and attachment.container else ""
         holder = f"endpoint {name or endpoint.name} on {cluster.host_name(endpoint.host)}"
-    elif (service := to.ctx.served.services.get(id_)) is not None:
+    elif (service := recipient.ctx.served.services.get(id_)) is not None:
         holder = f"service {service.name}"
     else:
         holder = "a container that is starting on this host, or another reservation such as an --aux-address"
     return AddressInUse(f"{what} by {holder}", holders)
 
 
-def _index_or_raise(found: int | NeedBlock) -> int:
-    if not isinstance(found, int):
-        raise Unavailable(found.what, found.hint)
-    return found
+def _index_or_raise(result: int | NeedBlock) -> int:
+    if not isinstance(result, int):
+        raise Unavailable(result.what, result.hint)
+    return result
 
 
 def unreachable_owners(tables: Tables, network: NetworkId) -> set[HostId]:

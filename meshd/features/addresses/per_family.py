@@ -24,176 +24,198 @@ from meshd.features.networks.networks import is_local
 from meshd.model import EndpointId, Item, text_ip
 from meshd.system.agent.tables import Tables
 
-WITHIN_TRIES = 16
+RANGE_TRIES = 16
 """How many free addresses ``allocate_in_range`` tries to reserve, lowest first, before it gives up."""
-WITHIN_MAX = 1 << 16  # how many addresses of a range ``allocate_in_range`` scans for free ones
-LEFT_OVER_TRIES = 8
+RANGE_SCAN_MAX = 1 << 16  # how many addresses of a range ``allocate_in_range`` scans for free ones
+SPLIT_INDEX_TRIES = 8
 """If no index has both its IPv4 and IPv6 address free, an attach tries up to this many indices whose two
 addresses are allocated separately (addresses/split.py).
 """
 
 
 async def allocate(
-    to: AddressRecipient, wanted: tuple[bytes, ...] = (), *, alone: bool = False
+    recipient: AddressRecipient, requested: tuple[bytes, ...] = (), *, alone: bool = False
 ) -> Allocation:
-    """Reserve the packed addresses ``wanted``, plus a free one for each other IP family of the network.
+    """Reserve the packed addresses ``requested``, plus a free one for each other IP family of the network.
 
-    With ``alone``, no addresses are added to those wanted. Undo with ``Usage.unreserve``.
+    With ``alone``, no addresses are added to those requested. Undo with ``Usage.unreserve``.
 
     Raises BadRequest, Conflict or Unavailable, leaving the endpoint's reservations as they were.
     """
-    cluster = to.cluster
-    layout = to.layout
-    had = to.cluster.usage.indices_of(to.endpoint)
-    to = to._replace(mine=to.mine | {to.endpoint})
-    for ip in wanted:
-        _check_address_available(to, ip)
-    together = layout.shared_index(wanted)
-    lacking = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets} - {*map(len, wanted)}
-    whole: int | None = None
-    found = list(wanted)
+    cluster = recipient.cluster
+    layout = recipient.layout
+    prior_indices = recipient.cluster.usage.indices_of(recipient.endpoint)
+    recipient = recipient._replace(mine=recipient.mine | {recipient.endpoint})
+    for ip in requested:
+        _check_address_available(recipient, ip)
+    shared_index = layout.shared_index(requested)
+    address_lengths = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets}
+    missing_lengths = address_lengths - {len(ip) for ip in requested}
+    pair_index: int | None = None
+    addresses = list(requested)
     try:
-        if together is not None and await _reserve_pair(to, together):
-            return Allocation(together, layout.ips(together))
-        for ip in wanted:
+        if shared_index is not None and await _reserve_pair(recipient, shared_index):
+            return Allocation(shared_index, layout.ips(shared_index))
+        for ip in requested:
             index = layout.index_of(ip)
-            if together is None and whole is None and index is not None and await _reserve_pair(to, index):
-                whole = index
+            if (
+                shared_index is None
+                and pair_index is None
+                and index is not None
+                and await _reserve_pair(recipient, index)
+            ):
+                pair_index = index
             else:
-                await reserve_single(to, ip)
-            _reserve_single(to, ip)
-        if lacking and not (alone and wanted):
-            whole, others = await _reserve_any(to, lacking)
-            if whole is not None and not wanted:
-                return Allocation(whole, others)
-            found += others
-            for ip in others:
-                _reserve_single(to, ip)
+                await reserve_single(recipient, ip)
+            _mark_reserved(recipient, ip)
+        if missing_lengths and not (alone and requested):
+            pair_index, free_ips = await _reserve_any(recipient, missing_lengths)
+            if pair_index is not None and not requested:
+                return Allocation(pair_index, free_ips)
+            addresses += free_ips
+            for ip in free_ips:
+                _mark_reserved(recipient, ip)
     except BaseException:
-        cluster.usage.restore(to.endpoint, had)
+        cluster.usage.restore(recipient.endpoint, prior_indices)
         raise
-    ips = tuple(sorted(found, key=len))
-    apart = tuple(index_or_hash(layout, ip) for ip in ips)
-    return Allocation(apart[0] if whole is None else whole, ips, apart)
+    ips = tuple(sorted(addresses, key=len))
+    indices = tuple(index_or_hash(layout, ip) for ip in ips)
+    return Allocation(indices[0] if pair_index is None else pair_index, ips, indices)
 
 
-def _reserve_single(to: AddressRecipient, ip: bytes) -> None:
+def _mark_reserved(recipient: AddressRecipient, ip: bytes) -> None:
     """Reserve ``ip`` twice: among the addresses that are allocated singly, and under its index."""
-    to.cluster.usage.reserve(pseudo_network_id(to.network.id), grant_index_of(ip), to.endpoint)
-    to.cluster.usage.reserve(to.network.id, index_or_hash(to.layout, ip), to.endpoint)
+    recipient.cluster.usage.reserve(
+        pseudo_network_id(recipient.network.id), grant_index_of(ip), recipient.endpoint
+    )
+    recipient.cluster.usage.reserve(
+        recipient.network.id, index_or_hash(recipient.layout, ip), recipient.endpoint
+    )
 
 
-async def _reserve_any(to: AddressRecipient, lengths: Set[int]) -> tuple[int | None, tuple[bytes, ...]]:
+async def _reserve_any(
+    recipient: AddressRecipient, lengths: Set[int]
+) -> tuple[int | None, tuple[bytes, ...]]:
     """Reserve one free address of each family in ``lengths`` (address lengths in bytes).
 
     Returns (index, addresses). If no index has both of its addresses free, the addresses are taken from a
     partly used index (addresses/split.py), and None is returned as the index.
     """
     try:
-        index = await obtain.reserve(to)
-        return index, tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
+        index = await obtain.reserve(recipient)
+        return index, tuple(ip for ip in recipient.layout.ips(index) if len(ip) in lengths)
     except Unavailable:
-        had = to.cluster.usage.indices_of(to.endpoint)
-        for ips in itertools.islice(_free_split_addresses(to, lengths), LEFT_OVER_TRIES):
+        prior_indices = recipient.cluster.usage.indices_of(recipient.endpoint)
+        for ips in itertools.islice(_free_split_addresses(recipient, lengths), SPLIT_INDEX_TRIES):
             try:
                 for ip in ips:
-                    await reserve_single(to, ip)
+                    await reserve_single(recipient, ip)
                 return None, ips
             except (Conflict, Unavailable):
-                to.cluster.usage.restore(to.endpoint, had)
+                recipient.cluster.usage.restore(recipient.endpoint, prior_indices)
         raise
 
 
-def _free_split_addresses(to: AddressRecipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
+def _free_split_addresses(recipient: AddressRecipient, lengths: Set[int]) -> Iterator[tuple[bytes, ...]]:
     """Yield tuples of free addresses from indices whose IPv4 and IPv6 addresses are allocated separately.
 
     A tuple has one address of each length in ``lengths`` (4 or 16 bytes).
     """
-    cluster = to.cluster
-    singles = pseudo_network_id(to.network.id)
-    use = cluster.usage.of(singles)
-    for owner, block in list(cluster.grants.blocks(to.network.id)):
-        space = to.layout.space_at(block.start) if owner == singles else None
-        for index in range(*space.clip_to_auto_range(block.start, block.end)) if space is not None else ():
-            ips = tuple(ip for ip in to.layout.ips(index) if len(ip) in lengths)
-            places = [grant_index_of(ip) for ip in ips]
+    cluster = recipient.cluster
+    singles = pseudo_network_id(recipient.network.id)
+    usage = cluster.usage.of(singles)
+    for owner, block in list(cluster.grants.blocks(recipient.network.id)):
+        space = recipient.layout.space_at(block.start) if owner == singles else None
+        if space is None:
+            continue
+        for index in range(*space.clip_to_auto_range(block.start, block.end)):
+            ips = tuple(ip for ip in recipient.layout.ips(index) if len(ip) in lengths)
+            grant_indices = [grant_index_of(ip) for ip in ips]
             if not any(
-                place in use.holders or use.is_cooling_down(place, cluster.clock.now()) for place in places
+                grant_index in usage.holders or usage.is_cooling_down(grant_index, cluster.clock.now())
+                for grant_index in grant_indices
             ):
                 yield ips
 
 
-async def allocate_in_range(to: AddressRecipient, within: Prefix) -> Allocation:
+async def allocate_in_range(recipient: AddressRecipient, within: Prefix) -> Allocation:
     """Reserve an address in the range ``within``. Raises the same errors as ``allocate``.
 
     If the address has an index, the other IP family's address at that index is reserved too.
     """
     first = within.network_address
-    if to.layout.index_of(first.packed) is not None:
-        index = await obtain.reserve_in_range(to, within)
-        return Allocation(index, to.layout.ips(index))
-    use = to.cluster.usage.of(pseudo_network_id(to.network.id))
-    now = to.cluster.clock.now()
-    full = Unavailable(f"no free address in {within}", "use a larger --ip-range")
-    ips = ((first + offset).packed for offset in range(min(within.num_addresses, WITHIN_MAX)))
+    if recipient.layout.index_of(first.packed) is not None:
+        index = await obtain.reserve_in_range(recipient, within)
+        return Allocation(index, recipient.layout.ips(index))
+    usage = recipient.cluster.usage.of(pseudo_network_id(recipient.network.id))
+    now = recipient.cluster.clock.now()
+    exhausted = Unavailable(f"no free address in {within}", "use a larger --ip-range")
+    ips = ((first + offset).packed for offset in range(min(within.num_addresses, RANGE_SCAN_MAX)))
     free = (
         ip
         for ip in ips
         if not (
-            to.layout.why_reserved(ip)
-            or grant_index_of(ip) in use.holders
-            or use.is_cooling_down(grant_index_of(ip), now)
+            recipient.layout.why_reserved(ip)
+            or grant_index_of(ip) in usage.holders
+            or usage.is_cooling_down(grant_index_of(ip), now)
         )
     )
-    for ip in itertools.islice(free, WITHIN_TRIES):
+    for ip in itertools.islice(free, RANGE_TRIES):
         try:
-            return await allocate(to, (ip,), alone=True)
+            return await allocate(recipient, (ip,), alone=True)
         except (Unavailable, Conflict) as error:
-            full = Unavailable(f"no free address in {within}: {error.what}", error.hint)
-    raise full
+            exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
+    raise exhausted
 
 
 def endpoints_with_address(tables: Tables, network: Item, ip: bytes) -> list[EndpointId]:
     """Return the endpoints that have the address ``ip``."""
     holders = tables.usage.of(network.id).holders.get(index_or_hash(Layout.of(network), ip), ())
-    return [id_ for id_ in holders if (found := tables.endpoints.get(id_)) is not None and ip in found.ips]
+    return [id_ for id_ in holders if id_ in tables.endpoints and ip in tables.endpoints[id_].ips]
 
 
-def _check_address_available(to: AddressRecipient, ip: bytes) -> None:
+def _check_address_available(recipient: AddressRecipient, ip: bytes) -> None:
     """Raise BadRequest if no endpoint may have the address, or Conflict if another endpoint has it."""
-    told = f"{text_ip(ip)} of network {to.layout.name}"
-    reason = to.layout.why_reserved(ip)
+    subject = f"{text_ip(ip)} of network {recipient.layout.name}"
+    reason = recipient.layout.why_reserved(ip)
     if reason is not None:
         raise BadRequest(
-            f"{told} cannot be assigned to an endpoint: it is {reason}", "choose another address"
+            f"{subject} cannot be assigned to an endpoint: it is {reason}", "choose another address"
         )
-    for id_ in to.cluster.usage.of(to.network.id).holders.get(index_or_hash(to.layout, ip), ()):
-        if (service := to.ctx.served.services.get(id_)) is not None:
-            raise Conflict(f"{told} is the address of service {service.name}", "choose another address")
-    holders = [id_ for id_ in endpoints_with_address(to.cluster, to.network, ip) if id_ not in to.mine]
+    usage = recipient.cluster.usage.of(recipient.network.id)
+    for id_ in usage.holders.get(index_or_hash(recipient.layout, ip), ()):
+        if (service := recipient.ctx.served.services.get(id_)) is not None:
+            raise Conflict(f"{subject} is the address of service {service.name}", "choose another address")
+    holders = [
+        id_
+        for id_ in endpoints_with_address(recipient.cluster, recipient.network, ip)
+        if id_ not in recipient.mine
+    ]
     if holders:
-        raise obtain.address_in_use_error(to, f"{told} is in use", holders)
+        raise obtain.address_in_use_error(recipient, f"{subject} is in use", holders)
 
 
-async def _reserve_pair(to: AddressRecipient, index: int) -> bool:
+async def _reserve_pair(recipient: AddressRecipient, index: int) -> bool:
     """Reserve both the IPv4 and the IPv6 address of an index, and return whether that was possible.
 
     It is not possible if the two are allocated separately (addresses/split.py), or if one of them is in use
     or may not be assigned to endpoints.
     """
-    grants = to.cluster.grants
-    network = to.network
+    grants = recipient.cluster.grants
+    network = recipient.network
 
     def is_split() -> bool:
         return not is_local(network) and find_pair_split_grant(grants, network.id, index) is not None
 
-    space = to.layout.space_at(index)
+    space = recipient.layout.space_at(index)
     if space is None or space.why_reserved(index) is not None or is_split():
         return False
-    if len(space.subnets) > 1 and {*to.cluster.usage.of(network.id).holders.get(index, ())} - to.mine:
-        return False
+    if len(space.subnets) > 1:
+        holders = recipient.cluster.usage.of(network.id).holders.get(index, ())
+        if set(holders) - recipient.mine:
+            return False
     try:
-        await obtain.reserve(to, index)
+        await obtain.reserve(recipient, index)
     except Unavailable:
         if is_split():  # the owner answered that the index's addresses are allocated separately
             return False

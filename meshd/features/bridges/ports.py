@@ -118,10 +118,10 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         device = await read_nic(cluster, bridge.name)
         await _check_may_join(cluster, nic, device)
         owner = await _manager_of(nic, device)
-        told = [advice.boot_advice(owner, device.name, nic.name)] if owner is not None else []
+        notes = [advice.boot_advice(owner, device.name, nic.name)] if owner is not None else []
         port = await _port(cluster, nic, device, request.confirm_within_s)
-        had = await device_configuration(cluster, nic.index)
-        told += warnings(bridge, nic.name, had, follows=owner is not None and owner.dhcp)
+        nic_config = await device_configuration(cluster, nic.index)
+        notes += warnings(bridge, nic.name, nic_config, follows=owner is not None and owner.dhcp)
         joined = msgspec.structs.replace(
             bridge, mac=bridge.mac if bridge.ports else nic.mac, ports=(*bridge.ports, port)
         )
@@ -140,7 +140,7 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         publish(
             "bridge-port-added", cluster.events, bridge=bridge.name, port=port.name, confirm_within_s=within_s
         )
-        return AddedPort(await current_state(cluster, bridge_id), tuple(told))
+        return AddedPort(await current_state(cluster, bridge_id), tuple(notes))
 
 
 async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
@@ -225,16 +225,16 @@ async def _port(cluster: Cluster, nic: Nic, device: Nic, confirm_within_s: float
 
     Raises Conflict if the NIC's configuration cannot be moved.
     """
-    had = await device_configuration(cluster, nic.index)
+    nic_config = await device_configuration(cluster, nic.index)
     before = await device_configuration(cluster, device.index)
-    if not had.fits:
+    if not nic_config.fits:
         raise Conflict(
-            f"{nic.name} has {had.count} addresses and routes, too many to move in one step; "
+            f"{nic.name} has {nic_config.count} addresses and routes, too many to move in one step; "
             "nothing was changed",
             "if a routing daemon installed the routes, withdraw them first: "
             "it will reinstall them on the bridge",
         )
-    if had.advertised and not device.accept_ra:
+    if nic_config.advertised and not device.accept_ra:
         raise Conflict(
             f"{nic.name} gets its IPv6 default route or addresses from router advertisements, "
             f"which {device.name} would ignore, so they would expire; nothing was changed",
@@ -243,33 +243,35 @@ async def _port(cluster: Cluster, nic: Nic, device: Nic, confirm_within_s: float
     now = boottime_ms()
     return BridgePort(
         nic.name, nic.mac, cluster.boot_id, nic.index, device.index,
-        deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=had.packed,
+        deadline_ms=now + round(confirm_within_s * 1000), moved_ms=now, configuration=nic_config.packed,
         before=before.packed,
     )  # fmt: skip
 
 
-def warnings(bridge: Bridge, nic: str, had: rules.DeviceConfiguration, *, follows: bool = False) -> list[str]:
+def warnings(
+    bridge: Bridge, nic: str, nic_config: rules.DeviceConfiguration, *, follows: bool = False
+) -> list[str]:
     """Return one-line warnings for the operator about a NIC that was just added to a bridge.
 
     ``follows`` is true if the NIC's DHCP client is known to move to the bridge by itself.
     """
-    told = [
+    notes = [
         f"a DHCP client manages {ip} on {nic}: move the client to {bridge.name} before the lease expires"
-        for ip in had.leased
+        for ip in nic_config.leased
         if not follows
     ]
-    if had.count:
-        told.append(
+    if nic_config.count:
+        notes.append(
             f"firewall and ip rules, sysctls and sockets that name {nic} do not apply to {bridge.name}, "
             "where packets now arrive"
         )
     if bridge.ports:
         others = ", ".join(port.name for port in bridge.ports)
-        told.append(
+        notes.append(
             f"if {nic} and {others} are connected to the same switch, they form a loop: "
             f"{bridge.name} runs no spanning tree"
         )
-    return told
+    return notes
 
 
 def build_nic_move(
@@ -388,8 +390,10 @@ async def _remove_port(
     call can be retried.
     """
     bridge = cluster.bridges[bridge_id]
-    left = tuple(other for other in bridge.ports if other.name != port.name)
-    mac = bridge.mac if bridge.mac != port.mac else left[0].mac if left else names.lan_bridge_mac(bridge_id)
+    remaining = tuple(other for other in bridge.ports if other.name != port.name)
+    mac = bridge.mac
+    if mac == port.mac:
+        mac = remaining[0].mac if remaining else names.lan_bridge_mac(bridge_id)
     nic = await read_nic(cluster, port.name)
     restore = bool(port.deadline_ms) or (nic.master != bridge.name and port.boot_id == cluster.boot_id)
     kernel = cluster.reconciler.in_kernel_thread
@@ -404,7 +408,7 @@ async def _remove_port(
         if refused and strict:
             await kernel(bridging.join, build_nic_move(bridge, port))
             return refused
-        await save(cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=left))
+        await save(cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=remaining))
     cluster.alarms.clear(port_alarm(port.name))
     if port.deadline_ms:
         cluster.alarms.clear(WAITS)
@@ -443,8 +447,8 @@ async def roll_back(cluster: Cluster, bridge_id: bytes, port: BridgePort, why: s
         return
     refused = await _remove_port(cluster, bridge_id, port)
     if refused:
-        told = "; ".join(error.what for error in refused[:REFUSED_NAMED])
-        summary = f"{port.name} left its bridge, but its configuration was not fully restored: {told}"
+        reasons = "; ".join(error.what for error in refused[:REFUSED_NAMED])
+        summary = f"{port.name} left its bridge, but its configuration was not fully restored: {reasons}"
         hint = "add the missing addresses and routes with ip(8); then, to clear this warning"
         cluster.alarms.report(ALARM(summary, hint, remedy="systemctl restart meshd"))
     else:

@@ -12,7 +12,12 @@ from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, most_likely_fault
 from meshd.features.diagnose.path import check_container_path
-from meshd.features.diagnose.targets import Trace, add_missing_record_caveat, barred, endpoint_as_path_end
+from meshd.features.diagnose.targets import (
+    Trace,
+    add_missing_record_caveat,
+    endpoint_as_path_end,
+    network_separation_fault,
+)
 from meshd.features.services.model import labelspec
 from meshd.model import EndpointId, Service
 from meshd.system.agent.tables import Tables
@@ -42,7 +47,7 @@ async def first_fault(
         sockets = trace.request.inside.get(id_.hex(), Survey())
         source = trace.source if from_source else end
         from_id = bytes.fromhex(source.id)
-        if from_id in cluster.endpoints and (fault := barred(cluster, from_id, id_)):
+        if from_id in cluster.endpoints and (fault := network_separation_fault(cluster, from_id, id_)):
             return fault
         path = collect.describe_path(cluster, source, end, endpoint.network)
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)

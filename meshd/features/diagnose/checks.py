@@ -37,13 +37,12 @@ from meshd.features.monitor.local import conntrack_limit
 
 CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
 TRACE_AGAIN = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
-CONNTRACK = "net.netfilter.nf_conntrack_count", "net.netfilter.nf_conntrack_max"
 RP_FILTER_DROPS = "TcpExtIPReversePathFilter"
 # nft shows an ipset as `match-set` or as `xt match "set"`, depending on how it was built.
 IPSET = r'match-set|xt match "?set'
 
-Found = Iterator[Fault | LastSeenLocation]
-Check = Callable[[Leg], Found]
+LegFindings = Iterator[Fault | LastSeenLocation]
+Check = Callable[[Leg], LegFindings]
 _CHECKS: list[tuple[Check, tuple[PathSegmentKind, ...], bool]] = []
 
 
@@ -57,17 +56,17 @@ def check(*parts: PathSegmentKind, if_stalled: bool = False) -> Callable[[Check]
     return register
 
 
-def follow(legs: Iterable[Leg]) -> Iterator[Finding]:
+def check_legs(legs: Iterable[Leg]) -> Iterator[Finding]:
     """Check the legs up to the first that loses the packets, and yield that leg's best finding last."""
     for leg in legs:
-        found = [
-            each
-            for function, parts, if_stalled in _CHECKS
-            if (not parts or leg.part in parts) and (leg.stalled or not if_stalled)
-            for each in function(leg)
-        ]
-        if found:
-            yield most_likely_fault(found) or found[0]
+        findings: list[Fault | LastSeenLocation] = []
+        for function, parts, if_stalled in _CHECKS:
+            if parts and leg.part not in parts:
+                continue
+            if leg.stalled or not if_stalled:
+                findings += function(leg)
+        if findings:
+            yield most_likely_fault(findings) or findings[0]
             return
         if leg.passed is not None:
             yield leg.passed
@@ -76,8 +75,10 @@ def follow(legs: Iterable[Leg]) -> Iterator[Finding]:
 def remote_trace_advice(path: Path, end: End) -> str:
     """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
     # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
-    to = path.target.ip if ":" in path.target.ip else path.target.id[:12] or path.target.ip
-    return f"as root on {end.host_name}: {shell.meshctl('trace', path.source.id[:12], to, *path.options)}"
+    by_address = ":" in path.target.ip or not path.target.id
+    target = path.target.ip if by_address else path.target.id[:12]
+    command = shell.meshctl("trace", path.source.id[:12], target, *path.options)
+    return f"as root on {end.host_name}: {command}"
 
 
 def inside_container_fault(path: Path, end: End, detail: str) -> Fault:
@@ -92,36 +93,37 @@ def inside_container_fault(path: Path, end: End, detail: str) -> Fault:
 
 
 @check()
-def _not_forwarding(leg: Leg) -> Found:
+def _not_forwarding(leg: Leg) -> LegFindings:
     if not leg.ingress:
         return
     ipv6 = ":" in leg.way.path.source.ip
-    off = f"{leg.place} does not forward {leg.what}: IP forwarding is off"
+    device = leg.survey.device(leg.ingress)
+    detail = f"{leg.place} does not forward {leg.what}: IP forwarding is off"
     if leg.survey.enable_forwarding:
         setting = "net.ipv6.conf.all.forwarding" if ipv6 else "net.ipv4.ip_forward"
         yield leg.place.fault_with_shell_remedy(
-            Cause.FORWARDING, f"{off} ({setting} is 0)", leg.survey.enable_forwarding
+            Cause.FORWARDING, f"{detail} ({setting} is 0)", leg.survey.enable_forwarding
         )
-    elif not (device := leg.survey.device(leg.ingress)).forwarding and not ipv6:
+    elif not device.forwarding and not ipv6:
         setting = f"net/ipv4/conf/{device.name}/forwarding"
-        yield leg.place.fault(Cause.FORWARDING, f"{off} ({setting} is 0)", "sysctl", "-w", f"{setting}=1")
+        yield leg.place.fault(Cause.FORWARDING, f"{detail} ({setting} is 0)", "sysctl", "-w", f"{setting}=1")
 
 
 @check(if_stalled=True)
-def _link_down(leg: Leg) -> Found:
+def _link_down(leg: Leg) -> LegFindings:
     role = "the loopback interface" if leg.place.inside else "its interface to the other hosts"
     yield from causes.link_down(leg.place, leg.survey.devices.get(leg.link), role)
     yield from causes.no_carrier(leg.place, leg.survey.devices.get(leg.link))
 
 
 @check(if_stalled=True)
-def _no_route(leg: Leg) -> Found:
+def _no_route(leg: Leg) -> LegFindings:
     device = leg.survey.device("interface")
     yield from causes.no_route(leg.place, leg.route, leg.way.path.gateway, device.name)
 
 
 @check(PathSegmentKind.ROUTER_IN, if_stalled=True)
-def _route_bypasses_bridge(leg: Leg) -> Found:
+def _route_bypasses_bridge(leg: Leg) -> LegFindings:
     path = leg.way.path
     bridge = leg.survey.devices.get("bridge")
     yield from causes.route_bypasses_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
@@ -131,25 +133,26 @@ def _route_bypasses_bridge(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.HOST_IN)
-def _nat_between_hosts(leg: Leg) -> Found:
+def _nat_between_hosts(leg: Leg) -> LegFindings:
     """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
-    left = leg.remote.headers.get("leaves")
-    came = leg.seen.headers.get("arrives")
+    sent = leg.remote.headers.get("leaves")
+    received = leg.seen.headers.get("arrives")
     port = leg.traffic.label
-    if ownrules.is_meshd_rule(leg.seen.dropped_by) and left and came and left[0] != came[0]:
+    if ownrules.is_meshd_rule(leg.seen.dropped_by) and sent and received and sent[0] != received[0]:
         detail = (
-            f"{port} from {leg.way.near} arrives at {leg.place} from {came[0]} instead of {left[0]}, "
+            f"{port} from {leg.way.near} arrives at {leg.place} from {received[0]} instead of {sent[0]}, "
             f"so {leg.place} drops it: NAT between the hosts changes the source address"
         )
         yield Fault(Cause.NAT, detail, "", ownrules.NAT_REMEDY)
 
 
 @check(PathSegmentKind.HOST_OUT, PathSegmentKind.HOST_IN, PathSegmentKind.CONTROL)
-def _peer_blocked_by_firewall(leg: Leg) -> Found:
+def _peer_blocked_by_firewall(leg: Leg) -> LegFindings:
     """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
     seen = leg.seen
     sends = leg.span is SEND
-    if (header := seen.headers.get(leg.span.entries[0])) is None or ownrules.is_meshd_rule(seen.dropped_by):
+    header = seen.headers.get(leg.span.entries[0])
+    if header is None or ownrules.is_meshd_rule(seen.dropped_by):
         return
     address = header[1] if sends else header[0]
     traffic = Traffic.of("to" if sends else "from", address)
@@ -169,17 +172,17 @@ def _is_diverted(leg: Leg) -> bool:
 
 
 @check()
-def _dropping_rule(leg: Leg) -> Found:
+def _dropping_rule(leg: Leg) -> LegFindings:
     if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_meshd_rule(leg.seen.dropped_by):
         return  # meshd only drops what the other rule has made of the packets
     way = leg.way
     own = leg.part is PathSegmentKind.CONTAINER_OUT
-    what = f"its own packets to {way.receiver.name}" if own else leg.what
+    packets = f"its own packets to {way.receiver.name}" if own else leg.what
     # An overlapping route sends bridged packets to another interface, whose firewall rules may rightly drop
     # them, as Docker's do since version 28. The remedy is then the route's.
     misled = leg.part in (PathSegmentKind.BRIDGE, PathSegmentKind.TUNNEL_EXIT) and "routed" in leg.seen.stages
     overlap = way.path.route_overlap_on_host(leg.place.host) if misled else None
-    for fault in firewalls.dropping_rule_faults(leg.place, leg.seen, what, leg.traffic):
+    for fault in firewalls.dropping_rule_faults(leg.place, leg.seen, packets, leg.traffic):
         if overlap is None:
             yield fault
         else:
@@ -188,13 +191,13 @@ def _dropping_rule(leg: Leg) -> Found:
 
 
 @check()
-def _diverting_rule(leg: Leg) -> Found:
+def _diverting_rule(leg: Leg) -> LegFindings:
     if _is_diverted(leg):
         yield firewalls.rewriting_rule_fault(leg, leg.before_nat or leg.traffic)
 
 
 @check()
-def _untraced_nat(leg: Leg) -> Found:
+def _untraced_nat(leg: Leg) -> LegFindings:
     """Report packets whose addresses changed, although no nftables rule was seen to change them."""
     # Where the host forwards packets or sends answers, meshd's own NAT rules may have applied.
     if (
@@ -209,14 +212,17 @@ def _untraced_nat(leg: Leg) -> Found:
         before = leg.seen.headers.get(start)
         after = leg.seen.headers.get(end)
         if before and after and before[1:] != after[1:]:
-            change = f"their destination becomes {after[1]}" + (f" port {after[2]}" if after[2] else "")
+            _, address, port = after
+            change = f"their destination becomes {address}"
+            if port:
+                change += f" port {port}"
             yield firewalls.untraced_nat_fault(leg, change)
 
 
 @check(
     PathSegmentKind.CONTAINER_OUT, PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, PathSegmentKind.RELAY
 )
-def _source_nat(leg: Leg) -> Found:
+def _source_nat(leg: Leg) -> LegFindings:
     before = leg.seen.headers.get("sent")
     after = leg.seen.headers.get("leaves")
     failed = "taken" not in leg.remote.stages if leg.part is PathSegmentKind.HOST_OUT else leg.stalled
@@ -232,7 +238,7 @@ def _source_nat(leg: Leg) -> Found:
 
 
 @check()
-def _wrong_route_back(leg: Leg) -> Found:
+def _wrong_route_back(leg: Leg) -> LegFindings:
     """Report a route that makes the kernel reject the packets' source. A looser rp_filter would not help."""
     route = leg.survey.routes.get(leg.back_via)
     if not leg.lost or route is None or "routed" in leg.seen.stages:
@@ -244,27 +250,29 @@ def _wrong_route_back(leg: Leg) -> Found:
 
 
 @check()
-def _rp_filter_drop(leg: Leg) -> Found:
+def _rp_filter_drop(leg: Leg) -> LegFindings:
     if leg.lost and RP_FILTER_DROPS in leg.survey.counters and (device := leg.seen.devices.get("arrives")):
-        what = (
-            f"{leg.traffic.label} packets from {leg.way.near}"
-            if leg.part is PathSegmentKind.HOST_IN
-            else leg.what
-        )
-        yield causes.rp_filter_fault(leg.place, device, what)
+        packets = leg.what
+        if leg.part is PathSegmentKind.HOST_IN:
+            packets = f"{leg.traffic.label} packets from {leg.way.near}"
+        yield causes.rp_filter_fault(leg.place, device, packets)
 
 
 @check(PathSegmentKind.ROUTER_OUT)
-def _ttl_expired(leg: Leg) -> Found:
+def _ttl_expired(leg: Leg) -> LegFindings:
     sender = leg.way.sender
     inside = leg.way.path.container(sender)
-    ipv6 = ":" in sender.ip
-    field = "TTL"
-    setting = "net.ipv4.ip_default_ttl"
-    if ipv6:
+    ttl: int | None
+    if ":" in sender.ip:
+        interface = inside.device("interface")
         field = "hop limit"
-        setting = f"net/ipv6/conf/{inside.device('interface').name}/hop_limit"
-    if leg.lost and (inside.device("interface").hop_limit if ipv6 else inside.settings.get(setting)) == 1:
+        setting = f"net/ipv6/conf/{interface.name}/hop_limit"
+        ttl = interface.hop_limit
+    else:
+        field = "TTL"
+        setting = "net.ipv4.ip_default_ttl"
+        ttl = inside.settings.get(setting)
+    if leg.lost and ttl == 1:
         detail = f"{sender.name} sends packets with a {field} of 1, which expire at its gateway"
         yield FaultLocation.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
 
@@ -275,38 +283,41 @@ def _lost_in_ip_layer(leg: Leg) -> bool:
 
 
 @check()
-def _iptables_legacy_drop(leg: Leg) -> Found:
+def _iptables_legacy_drop(leg: Leg) -> LegFindings:
     if _lost_in_ip_layer(leg):
         yield from firewalls.legacy(leg, leg.survey.legacy, leg.traffic, f"accept {leg.traffic.label} there")
 
 
 @check()
-def _conntrack_full(leg: Leg) -> Found:
-    count, most = (leg.survey.settings.get(name, 0) for name in CONNTRACK)
-    if _lost_in_ip_layer(leg) and (setting := conntrack_limit(count, most)):
-        detail = f"{leg.place}'s conntrack table is full ({count} of {most} entries), "
+def _conntrack_full(leg: Leg) -> LegFindings:
+    count = leg.survey.settings.get("net.netfilter.nf_conntrack_count", 0)
+    limit = leg.survey.settings.get("net.netfilter.nf_conntrack_max", 0)
+    if _lost_in_ip_layer(leg) and (setting := conntrack_limit(count, limit)):
+        detail = f"{leg.place}'s conntrack table is full ({count} of {limit} entries), "
         detail += "so new connections are dropped"
         yield FaultLocation(leg.place.host).fault(Cause.CONNTRACK, detail, "sysctl", "-w", setting)
 
 
 @check()
-def _ipsec_policy(leg: Leg) -> Found:
+def _ipsec_policy(leg: Leg) -> LegFindings:
     # A policy drops sent packets before the first hook, and received ones after the last.
     prefix = {SEND: "XfrmOut", RECEIVE: "XfrmIn"}.get(leg.span, "Xfrm")
     if _lost_in_ip_layer(leg) or (leg.stalled and leg.span in (SEND, RECEIVE)):
-        for name in (name for name in leg.survey.counters if name.startswith(prefix)):
+        for name in leg.survey.counters:
+            if not name.startswith(prefix):
+                continue
             detail = f"an IPsec (xfrm) policy of {leg.place} drops {leg.packets}: the counter {name} rises"
             hint = "correct or delete the policy; `ip xfrm policy` lists them"
             yield leg.place.fault(Cause.IPSEC, detail, hint=hint)
 
 
 @check(if_stalled=True)
-def _traffic_control(leg: Leg) -> Found:
+def _traffic_control(leg: Leg) -> LegFindings:
     return causes.tc_drop_faults(leg.place, [leg.survey.device(leg.queue)], leg.packets)
 
 
 @check(if_stalled=True)
-def _dropped_arp(leg: Leg) -> Found:
+def _dropped_arp(leg: Leg) -> LegFindings:
     if leg.route is None or leg.route.neighbour == "failed":
         way = leg.way
         sender = leg.way.sender
@@ -316,15 +327,17 @@ def _dropped_arp(leg: Leg) -> Found:
             PathSegmentKind.CONTROL,
         )
         resolution = Traffic.resolution(way.path.address_of_host(sender) if between_hosts else sender.ip)
-        what = resolution.label + f" of {sender.name}" * (leg.part is PathSegmentKind.VETH)
-        yield from firewalls.dropping_rule_faults(leg.place, leg.arp, what, resolution)
+        packets = resolution.label
+        if leg.part is PathSegmentKind.VETH:
+            packets += f" of {sender.name}"
+        yield from firewalls.dropping_rule_faults(leg.place, leg.arp, packets, resolution)
 
 
 # --- containers ---------------------------------------------------------------------------------------------
 
 
 @check(PathSegmentKind.CONTAINER_OUT, if_stalled=True)
-def _container_route(leg: Leg) -> Found:
+def _container_route(leg: Leg) -> LegFindings:
     way = leg.way
     path = leg.way.path
     place = leg.place
@@ -344,7 +357,9 @@ def _container_route(leg: Leg) -> Found:
     elif route.subnet or route.kind == "local":
         yield from causes.misrouted(place, route, to_endpoint=bool(way.receiver.id))
     elif device is not None and path.gateway and (route.neighbour == "failed" or path.routed):
-        yield from () if direct or (via_gateway and own_link) else [_wrong_gateway(leg, route, device)]
+        is_expected_route = direct or (via_gateway and own_link)
+        if not is_expected_route:
+            yield _wrong_gateway(leg, route, device)
     # On a LAN, a learned entry may differ from the endpoint's MAC, because an ipvlan uses its parent's MAC.
     if own_link and (path.routed or route.neighbour == "permanent"):
         name = "the gateway" if route.gateway and not direct else way.receiver.name
@@ -357,25 +372,31 @@ def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeenLo
     place = leg.place
     path = leg.way.path
     default = route.prefix.endswith("/0")
-    found = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
+    fault = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
     if route.device != device.name and route.neighbour != "failed" and default:
         return LastSeenLocation(
-            found.detail, place.host, "trace from the container's endpoint on that interface"
+            fault.detail, place.host, "trace from the container's endpoint on that interface"
         )
     # The runtime may have added this route for another network, so override it for one address only.
     foreign = route.device != device.name and not route.rule and not default
-    if found.command and not foreign:
-        return found
-    entry = route.destination if foreign else "default", "via", path.gateway, "dev", device.name
-    return place.fault(Cause.ROUTE, found.detail, "ip", "route", "replace", *entry)
+    if fault.command and not foreign:
+        return fault
+    destination = route.destination if foreign else "default"
+    entry = (destination, "via", path.gateway, "dev", device.name)
+    return place.fault(Cause.ROUTE, fault.detail, "ip", "route", "replace", *entry)
 
 
 @check(PathSegmentKind.VETH)
-def _wrong_mac(leg: Leg) -> Found:
+def _wrong_mac(leg: Leg) -> LegFindings:
     way = leg.way
-    if not leg.stalled and way.receiver.id and way.on_link and way.left.to_mac not in ("", way.next_hop_mac):
+    if (
+        not leg.stalled
+        and way.receiver.id
+        and way.on_link
+        and way.at_sender.to_mac not in ("", way.next_hop_mac)
+    ):
         detail = (
-            f"{way.sender.name} sends its packets for {way.receiver.ip} to the MAC {way.left.to_mac}, "
+            f"{way.sender.name} sends its packets for {way.receiver.ip} to the MAC {way.at_sender.to_mac}, "
             f"not to {way.receiver.name}'s {way.next_hop_mac}: "
             "it has a wrong neighbour (ARP) entry or a wrong route"
         )
@@ -383,7 +404,7 @@ def _wrong_mac(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.VETH, if_stalled=True)
-def _nothing_sent(leg: Leg) -> Found:
+def _nothing_sent(leg: Leg) -> LegFindings:
     """Explain why a container sends no packets, with the likeliest cause that its host can see."""
     way = leg.way
     path = leg.way.path
@@ -392,9 +413,8 @@ def _nothing_sent(leg: Leg) -> Found:
     port = leg.survey.device(leg.queue)
     device = leg.survey.device(f"interface {sender.id}")
     if (route is not None and route.neighbour == "failed") or leg.arp.unresolved:
-        yield from _unanswered_neighbour_lookup(
-            leg, [route.gateway or route.destination] if route else [*leg.arp.unresolved]
-        )
+        unresolved = [route.gateway or route.destination] if route else [*leg.arp.unresolved]
+        yield from _unanswered_neighbour_lookup(leg, unresolved)
     elif port.xdp or device.xdp or port.filters:
         yield LastSeenLocation(f"{way.what} or their answers disappear at {port.name}", leg.place.host)
     elif way.direction == "out":
@@ -404,8 +424,8 @@ def _nothing_sent(leg: Leg) -> Found:
         yield inside_container_fault(path, sender, f"{detail}: {_why_target_silent(path, device)}")
 
 
-def _unanswered_neighbour_lookup(leg: Leg, asked: list[str]) -> Found:
-    """Explain why a container gets no answer when it asks for the MACs of the addresses ``asked``."""
+def _unanswered_neighbour_lookup(leg: Leg, addresses: list[str]) -> LegFindings:
+    """Explain why a container gets no answer when it asks for the MACs of ``addresses``."""
     way = leg.way
     path = leg.way.path
     sender = leg.way.sender
@@ -413,9 +433,9 @@ def _unanswered_neighbour_lookup(leg: Leg, asked: list[str]) -> Found:
     hop = receiver.ip if way.on_link else path.gateway
     devices = leg.survey.devices
     resolution = Traffic.resolution(hop)
-    if hop not in asked:
+    if hop not in addresses:
         detail = (
-            f"{sender.name} sends nothing to {receiver.ip}, and asks in vain for the MAC of {asked[0]}: "
+            f"{sender.name} sends nothing to {receiver.ip}, and asks in vain for the MAC of {addresses[0]}: "
             "either it has a wrong route via that address, "
             "or that is other traffic and its firewall drops these packets"
         )
@@ -471,7 +491,7 @@ def _why_target_silent(path: Path, device: Device) -> str:
 
 
 @check(PathSegmentKind.CONTAINER_IN, PathSegmentKind.BEYOND, if_stalled=True)
-def _target_ignores_probes(leg: Leg) -> Found:
+def _target_ignores_probes(leg: Leg) -> LegFindings:
     """Report why the namespace that has the target's address does not answer."""
     path = leg.way.path
     place = leg.place
@@ -487,7 +507,7 @@ def _target_ignores_probes(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.LAN)
-def _lost_on_lan(leg: Leg) -> Found:
+def _lost_on_lan(leg: Leg) -> LegFindings:
     """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
     way = leg.way
     path = leg.way.path
@@ -499,7 +519,8 @@ def _lost_on_lan(leg: Leg) -> Found:
         "check that the switch or hypervisor accepts further MACs on both hosts' ports, and the VLAN; "
         f"to inspect {way.receiver.name}, {remote_trace_advice(path, way.receiver)}"
     )
-    unresolved = (route := inside.routes.get("out")) is not None and route.neighbour == "failed"
+    route = inside.routes.get("out")
+    unresolved = route is not None and route.neighbour == "failed"
     detail = f"{way.what} leave {sender.name} for the LAN, and no answer comes back"
     if unresolved:
         detail = f"{sender.name} gets no answer to {Traffic.resolution(sender.ip).label} on the LAN"
@@ -511,7 +532,7 @@ def _lost_on_lan(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, if_stalled=True)
-def _route_to_host(leg: Leg) -> Found:
+def _route_to_host(leg: Leg) -> LegFindings:
     """Report a route or neighbour entry that keeps a host's packets from the other host."""
     way = leg.way
     path = leg.way.path
@@ -534,27 +555,27 @@ def _route_to_host(leg: Leg) -> Found:
     elsewhere = route.kind == "local" or (nic is not None and route.device != nic.name)
     if route.neighbour == "failed" or elsewhere or path.answered(way.receiver):
         yield from causes.misrouted(place, route)
-    if connected:
-        why = f"while other packets take {control.device}, and they do not arrive"
-        yield from [causes.wrong_route(place, route, why)] if route.prefix else ()
+    if connected and route.prefix:
+        reason = f"while other packets take {control.device}, and they do not arrive"
+        yield causes.wrong_route(place, route, reason)
     if not route.gateway:
         yield from causes.arp_off(place, nic if nic and nic.name == route.device else None)
         yield from _wrong_peer_mac(leg, route)
 
 
-def _wrong_peer_mac(leg: Leg, route: Route) -> Found:
+def _wrong_peer_mac(leg: Leg, route: Route) -> LegFindings:
     """Report that the neighbour entry for the other host's address has another machine's MAC."""
     way = leg.way
     near = leg.place
     far = leg.way.far
-    used = route.neighbour_mac
+    used_mac = route.neighbour_mac
     surveyed = way.far_survey.devices.get("underlay")
     mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, Underlay()).mac
     # Beyond NAT, the address and the MAC are the router's.
-    if not mac or used in ("", mac) or way.path.of(way.sender).translated:
+    if not mac or used_mac in ("", mac) or way.path.of(way.sender).translated:
         return
-    detail = f"{near} sends packets for {route.destination} to the MAC {used}, but {far} has {mac}: "
-    remedy = f"give the machine with the MAC {used} another address"
+    detail = f"{near} sends packets for {route.destination} to the MAC {used_mac}, but {far} has {mac}: "
+    remedy = f"give the machine with the MAC {used_mac} another address"
     gossip = way.path.seen(way.sender, "gossip_back" if way.direction == "out" else "gossip_out")
     if route.neighbour == "permanent":
         detail += "a permanent neighbour (ARP) entry is wrong, or leads to another machine with that address"
@@ -569,7 +590,7 @@ def _wrong_peer_mac(leg: Leg, route: Route) -> Found:
 
 
 @check(PathSegmentKind.UNDERLAY)
-def _lost_between_hosts(leg: Leg) -> Found:
+def _lost_between_hosts(leg: Leg) -> LegFindings:
     way = leg.way
     path = leg.way.path
     port = leg.traffic.label
@@ -590,12 +611,13 @@ def _lost_between_hosts(leg: Leg) -> Found:
     if path.lossy:
         yield LastSeenLocation(detail, near.host)
         return
-    any_source = " (VXLAN uses any source port, so match only the destination port)" * vxlan
+    any_source = " (VXLAN uses any source port, so match only the destination port)" if vxlan else ""
     remedy = (
         f"open {port} in the firewalls between the two hosts, in both directions{any_source}; "
         "a firewall is probably the cause, but NAT or a router's wrong route looks the same"
     )
-    if 0 < (sent := leg.remote.counts.get("leaves", 0)) < CLOSED_MIN:
+    sent = leg.remote.counts.get("leaves", 0)
+    if 0 < sent < CLOSED_MIN:
         if path.connections_lost:
             return
         detail += f" (only {sent} sent, so either the port is closed or the network loses packets)"
@@ -616,7 +638,7 @@ def _nic_packet_droppers(leg: Leg) -> list[str]:
 
 
 @check(PathSegmentKind.HOST_IN)
-def _missing_packet_trace(leg: Leg) -> Found:
+def _missing_packet_trace(leg: Leg) -> LegFindings:
     way = leg.way
     path = leg.way.path
     far = leg.way.receiver
@@ -625,14 +647,15 @@ def _missing_packet_trace(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.TUNNEL_EXIT)
-def _lost_in_tunnel(leg: Leg) -> Found:
+def _lost_in_tunnel(leg: Leg) -> LegFindings:
     way = leg.way
     path = leg.way.path
     near = leg.way.near
     far = leg.place
-    left, came = (path.seen(end, f"{way.direction}_container") for end in (way.sender, way.receiver))
+    sent = path.seen(way.sender, f"{way.direction}_container")
+    received = path.seen(way.receiver, f"{way.direction}_container")
     small_arrive = "arrives" in path.seen(way.receiver, way.direction).stages
-    if "leaves" in left.stages and not came.stages and small_arrive and not _nic_packet_droppers(leg):
+    if "leaves" in sent.stages and not received.stages and small_arrive and not _nic_packet_droppers(leg):
         large = path.reply is not None and path.reply.full is False
         detail = (
             f"{leg.what} leave {near} in the tunnel and do not arrive at {far}, "
@@ -650,7 +673,7 @@ def _lost_in_tunnel(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.ROUTER_OUT)
-def _parent_interface(leg: Leg) -> Found:
+def _parent_interface(leg: Leg) -> LegFindings:
     path = leg.way.path
     if not path.routed and path.target.ip == path.address_of_host(path.source) and path.reply is not None:
         detail = "the kernel passes no packets between a macvlan or ipvlan and its parent interface"
@@ -659,13 +682,13 @@ def _parent_interface(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.BEYOND, PathSegmentKind.TO_CLIENT)
-def _bad_external_route(leg: Leg) -> Found:
+def _bad_external_route(leg: Leg) -> LegFindings:
     if leg.route is not None:
         yield from causes.bad_route(leg.place, leg.route, leg.survey)
 
 
 @check(PathSegmentKind.BEYOND)
-def _no_external_reply(leg: Leg) -> Found:
+def _no_external_reply(leg: Leg) -> LegFindings:
     """Explain why no answer comes back to the host, although the probes passed its firewall."""
     path = leg.way.path
     place = leg.place
@@ -681,20 +704,22 @@ def _no_external_reply(leg: Leg) -> Found:
     if path.reply is not None and path.reply.answer == "refused":
         return
     yield from firewalls.stale_source_nat(leg)
-    way = causes.describe_route(route)
+    egress = causes.describe_route(route)
     if route.neighbour == "permanent":
-        way += f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
-    way += f" from the address {leg.seen.headers['leaves'][0]}" if "leaves" in leg.seen.headers else ""
-    way += f" ({leg.seen.changed})" if leg.seen.changed else ""
+        egress += f" to {route.neighbour_mac}, the MAC in a permanent neighbour (ARP) entry that may be wrong"
+    if "leaves" in leg.seen.headers:
+        egress += f" from the address {leg.seen.headers['leaves'][0]}"
+    if leg.seen.changed:
+        egress += f" ({leg.seen.changed})"
     remedy = f"look beyond {place}, starting there with: {shell.command('ping', '-c', 3, target)}"
     if not path.onward:
         yield LastSeenLocation(
-            f"{leg.what} leave {place} {way}, and no answer comes back", place.host, remedy
+            f"{leg.what} leave {place} {egress}, and no answer comes back", place.host, remedy
         )
 
 
 @check(PathSegmentKind.ROUTER_IN, if_stalled=True)
-def _container_mac_unresolved(leg: Leg) -> Found:
+def _container_mac_unresolved(leg: Leg) -> LegFindings:
     receiver = leg.way.receiver
     if leg.route is not None:
         yield from causes.wrong_neighbour(leg.place, leg.route, receiver.name, receiver.mac)
@@ -704,7 +729,7 @@ def _container_mac_unresolved(leg: Leg) -> Found:
 
 
 @check(PathSegmentKind.RELAY, if_stalled=True)
-def _silent_resolver(leg: Leg) -> Found:
+def _silent_resolver(leg: Leg) -> LegFindings:
     if "leaves" not in leg.seen.headers:
         return
     host = leg.place
@@ -720,7 +745,7 @@ def _silent_resolver(leg: Leg) -> Found:
 
 
 @check()
-def _last_seen_location(leg: Leg) -> Found:
+def _last_seen_location(leg: Leg) -> LegFindings:
     host = leg.place
     packets = leg.packets
     no_rule = "where no nftables rule drops it"

@@ -18,27 +18,34 @@ WATCH_ID_BYTES = 4
 
 def describe_path(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> Path:
     """Describe a path, without evidence yet. Raises NotFound if the network was removed meanwhile."""
-    mine, theirs = (cluster.hosts.get(bytes.fromhex(end.host)) for end in (source, target))
+    source_host = cluster.hosts.get(bytes.fromhex(source.host))
+    target_host = cluster.hosts.get(bytes.fromhex(target.host))
     member = cluster.members.get(bytes.fromhex(target.host))
+    underlays = {}
+    for end, host in ((source, source_host), (target, target_host)):
+        if host is not None:
+            underlays[end.host] = Underlay(text_ip(host.vtep), host.hardware.hex(":"), host.vxlan_port)
     path = Path(
-        source, target, "", 0, 0, vxlan_port=cluster.settings.vxlan.port,
+        source,
+        target,
+        network="",
+        mtu=0,
+        overhead=0,
+        vxlan_port=cluster.settings.vxlan.port,
         gossip_port=cluster.settings.gossip.port if member is None else member.address.port,
-        remote=source.host != cluster.me.hex(), looped=same_container(cluster, source.id, target.id),
-        underlays={
-            end.host: Underlay(text_ip(facts.vtep), facts.hardware.hex(":"), facts.vxlan_port)
-            for end, facts in ((source, mine), (target, theirs)) if facts is not None
-        },
-    )  # fmt: skip
+        remote=source.host != cluster.me.hex(),
+        looped=same_container(cluster, source.id, target.id),
+        underlays=underlays,
+    )
     if network_id is None:
         return path
     item = networks.by_id(cluster, network_id)
     network = networks.facts(item)
     mtu = networks.mtu(cluster, item)
     encrypted = is_encrypted(network)
-    overlay = network.driver == "overlay" and mine is not None
-    needed = (
-        required_underlay_mtu(mtu, mine.vtep, encrypted=encrypted) if overlay and mine is not None else mtu
-    )
+    overhead = 0
+    if network.driver == "overlay" and source_host is not None:
+        overhead = required_underlay_mtu(mtu, source_host.vtep, encrypted=encrypted) - mtu
     subnets = (net for net in network.subnets if source.ip and ip_address(source.ip) in ip_network(net.cidr))
     subnet = next(subnets, None)
     return replace(
@@ -49,8 +56,8 @@ def describe_path(cluster: Cluster, source: End, target: End, network_id: Networ
         routed=meshd_assigns_all_addresses(network),
         network=cluster.networks.display_name(item.id) or network.name,
         mtu=mtu,
-        overhead=needed - mtu,
-        wireguard_port=theirs.tunnel_port if encrypted and theirs is not None else 0,
+        overhead=overhead,
+        wireguard_port=target_host.tunnel_port if encrypted and target_host is not None else 0,
     )
 
 
@@ -64,8 +71,8 @@ def describe_probe_path(trace: Trace) -> Path:
 
 def with_dnat_target(path: Path, ips: Iterable[str], port: int) -> Path:
     """Return a path whose target is DNATed to a port at those ``ips`` that are in the source's family."""
-    alike = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
-    return replace(path, translated=tuple(alike[: evidence_request.TRANSLATED_MAX]))
+    destinations = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
+    return replace(path, translated=tuple(destinations[: evidence_request.TRANSLATED_MAX]))
 
 
 def build_evidence_request(
@@ -73,10 +80,10 @@ def build_evidence_request(
 ) -> evidence_request.EvidenceRequest:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
     return evidence_request.EvidenceRequest(
-        (path.source, path.target),
-        (network or b"").hex(),
-        cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
-        path.port,
+        ends=(path.source, path.target),
+        network=(network or b"").hex(),
+        watch=cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
+        port=path.port,
         internal=network is not None and networks.facts(networks.by_id(cluster, network)).internal,
         udp=path.udp,
         translated=path.translated,
@@ -89,25 +96,25 @@ async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None)
 
     Each query completes on both hosts before the next is sent, so that neither host misses a probe.
     """
-    asked = build_evidence_request(cluster, path, network, watch=path.reply is None or not path.reply.well)
-    hosts = relay.Hosts(cluster, [end.host for end in asked.ends if end.host])
-    if asked.watch:
-        await hosts.ask(evidence.BEGIN, asked, required=True)
-    found = await hosts.ask(evidence.LOOK, asked, required=True)
-    if asked.watch:
-        for host, seen in (await hosts.ask(evidence.END, asked)).items():
-            found[host] = replace(found[host], seen=seen)
-    questions = {
-        host: evidence_request.with_observed_fwmarks(asked, host, facts.seen) for host, facts in found.items()
+    request = build_evidence_request(cluster, path, network, watch=path.reply is None or not path.reply.well)
+    hosts = relay.Hosts(cluster, [end.host for end in request.ends if end.host])
+    if request.watch:
+        await hosts.ask(evidence.BEGIN, request, required=True)
+    by_host = await hosts.ask(evidence.LOOK, request, required=True)
+    if request.watch:
+        for host, seen in (await hosts.ask(evidence.END, request)).items():
+            by_host[host] = replace(by_host[host], seen=seen)
+    requests = {
+        host: evidence_request.with_observed_fwmarks(request, host, facts.seen)
+        for host, facts in by_host.items()
     }
-    measure_loss = cluster.me.hex() in found and (path.reply is None or path.reply.lossy)
-    for host, survey in (await hosts.ask(evidence.EXAMINE, questions, measure_loss=measure_loss)).items():
-        found[host] = replace(found[host], survey=survey)
-    facts = {**found, **hosts.silent}
+    measure_loss = cluster.me.hex() in by_host and (path.reply is None or path.reply.lossy)
+    for host, survey in (await hosts.ask(evidence.EXAMINE, requests, measure_loss=measure_loss)).items():
+        by_host[host] = replace(by_host[host], survey=survey)
+    facts = {**by_host, **hosts.silent}
     relayed = frozenset(hosts.through)
     path = replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
-    if (
-        path.reply and path.ends_with_small_mtu()
-    ):  # full-size probes cannot pass, which path.py reports as a warning
+    if path.reply and path.ends_with_small_mtu():
+        # Full-size probes cannot pass, which loss_checks.py reports as a warning.
         return replace(path, reply=replace(path.reply, full=None))
     return path

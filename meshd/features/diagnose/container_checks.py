@@ -23,41 +23,46 @@ PORTS_LISTED_MAX = 10
 
 def check_interface(path: Path, end: End) -> Iterator[Finding]:
     """Check that a container's interface exists, is up, and has its address and MAC."""
-    found = path.of(end).interfaces.get(end.id)
-    if found is None:
+    interface = path.of(end).interfaces.get(end.id)
+    if interface is None:
         return
-    at = end.host_name
+    host = end.host_name
     place = FaultLocation.of(end)
     devices = path.survey(end).devices
     port = devices.get(f"port {end.id}")
     device = devices.get(f"interface {end.id}")
-    called = f"{end.name}'s interface {found.name}"
-    repair = partial(_interface_repair_fault, path, end, found.name)
-    if not found.there:
-        what = f"{end.name}'s interface is gone, and its container perhaps with it"
+    subject = f"{end.name}'s interface {interface.name}"
+    repair = partial(_interface_repair_fault, path, end, interface.name)
+    if not interface.there:
+        detail = f"{end.name}'s interface is gone, and its container perhaps with it"
         detach = shell.meshctl("detach", path.network, "--endpoint", end.id[:12])
-        remedy = f"on {at}, restart the container, or attach it again after: {detach}"
-        yield Fault(Cause.INTERFACE, what, at, remedy)
+        remedy = f"on {host}, restart the container, or attach it again after: {detach}"
+        yield Fault(Cause.INTERFACE, detail, host, remedy)
     elif port is not None and not port.up:
-        yield from causes.link_down(FaultLocation(at), port, f"the host's end of {end.name}'s veth pair")
-    elif not found.up:  # going down also deleted the interface's routes and IPv6 addresses
-        yield repair(f"{called} is down", "ip", "link", "set", found.name, "up")
+        yield from causes.link_down(FaultLocation(host), port, f"the host's end of {end.name}'s veth pair")
+    elif not interface.up:  # going down also deleted the interface's routes and IPv6 addresses
+        yield repair(f"{subject} is down", "ip", "link", "set", interface.name, "up")
     elif device is not None and ":" in end.ip and not device.ipv6:
-        what = f"IPv6 is disabled on {called} (disable_ipv6), so it has lost its address {end.ip}"
-        yield repair(what, "sysctl", "-w", f"net/ipv6/conf/{found.name}/disable_ipv6=0")
-    elif end.ip not in found.ips:
-        yield repair(f"{called} does not have its address {end.ip}")
+        detail = f"IPv6 is disabled on {subject} (disable_ipv6), so it has lost its address {end.ip}"
+        yield repair(detail, "sysctl", "-w", f"net/ipv6/conf/{interface.name}/disable_ipv6=0")
+    elif end.ip not in interface.ips:
+        yield repair(f"{subject} does not have its address {end.ip}")
     elif device is not None and path.routed and device.mac != end.mac:
-        what = f"{called} has the MAC {device.mac} instead of {end.mac}, "
-        what += "and meshd drops frames from other MACs"
-        yield place.fault(Cause.INTERFACE, what, "ip", "link", "set", found.name, "address", end.mac)
+        detail = f"{subject} has the MAC {device.mac} instead of {end.mac}, "
+        detail += "and meshd drops frames from other MACs"
+        yield place.fault(Cause.INTERFACE, detail, "ip", "link", "set", interface.name, "address", end.mac)
     elif device is not None and path.routed and not device.arp:
         yield from causes.arp_off(place, device)
-    elif device is not None and (narrow := _prefix_excluding_next_hop(path, end, device)):
-        what = f"{called} has the address {narrow} instead of {path.address_of(end)}, so its subnet is wrong"
-        yield repair(what, "ip", "address", "del", narrow, "dev", found.name)
+    elif device is not None and (wrong_address := _prefix_excluding_next_hop(path, end, device)):
+        detail = (
+            f"{subject} has the address {wrong_address} instead of {path.address_of(end)}, "
+            "so its subnet is wrong"
+        )
+        yield repair(detail, "ip", "address", "del", wrong_address, "dev", interface.name)
     else:
-        yield PassedCheck("interface", f"{found.name} is up with {end.ip}", at, "the containers' interfaces")
+        yield PassedCheck(
+            "interface", f"{interface.name} is up with {end.ip}", host, "the containers' interfaces"
+        )
 
 
 def check_source_address_port(path: Path) -> Iterator[Finding]:
@@ -65,13 +70,13 @@ def check_source_address_port(path: Path) -> Iterator[Finding]:
     source = path.source
     target = path.target
     yield from causes.no_free_port(FaultLocation.of(source), path.container(source))
-    if path.reply and path.reply.bad_source and (own := path.of(source).interfaces.get(source.id)):
-        what = (
+    if path.reply and path.reply.bad_source and (interface := path.of(source).interfaces.get(source.id)):
+        detail = (
             f"{source.name}'s routes choose the source address {path.reply.bad_source} for {target.name}, "
             f"and only packets from its own address {source.ip} are answered"
         )
-        way = (target.ip, "dev", own.name, "src", source.ip)
-        yield FaultLocation.of(source).fault(Cause.ROUTE, what, "ip", "route", "replace", *way)
+        route = (target.ip, "dev", interface.name, "src", source.ip)
+        yield FaultLocation.of(source).fault(Cause.ROUTE, detail, "ip", "route", "replace", *route)
 
 
 def check_application_responds(path: Path) -> Iterator[Finding]:
@@ -80,18 +85,18 @@ def check_application_responds(path: Path) -> Iterator[Finding]:
     inside = path.inside.get(path.target.id)
     remedy = f"resume or restart the application in {end.name}"
     if inside is not None and inside.unaccepted:
-        what = (
+        detail = (
             f"the application on {path.service} of {end.name} is frozen or overloaded: "
             f"it has accepted no connection for a second, with {inside.unaccepted} in its accept queue"
         )
-        yield Step("application", "warn", what, end.host_name, remedy)
+        yield Step("application", "warn", detail, end.host_name, remedy)
     elif inside is None and path.reply is not None and path.reply.ignored:
-        what = (
+        detail = (
             f"{end.name}'s kernel completes the handshake on {path.service}, but the application neither "
             "answers nor closes the connection: it may be frozen or overloaded"
         )
         remedy = f"to check its accept queue, {remote_trace_advice(path, end)}"
-        yield Step("application", "warn", what, end.host_name, remedy)
+        yield Step("application", "warn", detail, end.host_name, remedy)
 
 
 def _prefix_excluding_next_hop(path: Path, end: End, device: Device) -> str:
@@ -103,9 +108,11 @@ def _prefix_excluding_next_hop(path: Path, end: End, device: Device) -> str:
     peer = other.ip if other.host else path.gateway
     if not path.address_of(end) or not peer or ip_address(peer) not in ip_network(path.subnet):
         return ""
-    held = [each for each in device.addresses if each.startswith(f"{end.ip}/")]
-    covered = any(ip_address(peer) in ip_network(each, strict=False) for each in held)
-    return "" if covered else "".join(held[:1])
+    addresses = [each for each in device.addresses if each.startswith(f"{end.ip}/")]
+    covered = any(ip_address(peer) in ip_network(each, strict=False) for each in addresses)
+    if covered or not addresses:
+        return ""
+    return addresses[0]
 
 
 def _interface_repair_fault(path: Path, end: End, device: str, detail: str, *first: str) -> Fault:
@@ -116,7 +123,8 @@ def _interface_repair_fault(path: Path, end: End, device: str, detail: str, *fir
         commands.append(shell.command("ip", "address", "replace", address, "dev", device, *nodad))
         # Adding the route may fail harmlessly: another network may provide the container's default route.
         route = shell.command("ip", "route", "add", "default", "via", path.gateway, "dev", device)
-        commands += [f"({route} || true)"] if path.gateway else []
+        if path.gateway:
+            commands.append(f"({route} || true)")
     hint = "" if first else "restore it"
     return FaultLocation.of(end).fault_with_shell_remedy(Cause.INTERFACE, detail, " && ".join(commands), hint)
 
@@ -134,42 +142,43 @@ def check_target_port(path: Path) -> Iterator[Finding]:
         listeners = tuple(address for address, port in inside.listening if port == path.port)
     survey = path.survey(end)
     reached = "port_out" in path.seen(end, "out_bare").stages or f"port {end.id}" not in survey.devices
-    everywhere = {end.ip, "*", "::" if ":" in end.ip else "0.0.0.0"}
-    listens = everywhere.intersection(listeners or ()) or path.of(end).answer == "answered"
+    reachable_addresses = {end.ip, "*", "::" if ":" in end.ip else "0.0.0.0"}
+    listens = reachable_addresses.intersection(listeners or ()) or path.of(end).answer == "answered"
     if path.port and answer == "refused" and end.id and reply is not None and not (reached or path.looped):
         return  # the probes never reached the target, so the refusal came from elsewhere
     if path.port and answer == "refused" and end.id and listens:
-        what = (
+        detail = (
             f"a service listens on {path.service} of {end.name}, but a firewall or NAT rule in {end.name} "
             f"rejects {'the connections' if path.looped else path.source.name}"
         )
-        what += "" if path.routed else ", or a firewall on the LAN does"
-        yield inside_container_fault(path, end, what)
+        if not path.routed:
+            detail += ", or a firewall on the LAN does"
+        yield inside_container_fault(path, end, detail)
     elif path.port and answer == "refused" and not end.id:
-        what = (
+        detail = (
             f"{end.ip} refuses connections to {path.service}: no service listens there, "
             "a firewall rejects them, or a NAT rule forwards them to a closed port"
         )
         remedy = f"on the machine at {end.ip}, check the listeners and rules: ss -ltn; nft list ruleset"
-        yield Fault(Cause.PORT, what, remedy=remedy, certainty=Certainty.SYMPTOM)
+        yield Fault(Cause.PORT, detail, remedy=remedy, certainty=Certainty.SYMPTOM)
     elif path.port and answer == "refused":
-        what = f"nothing listens on {path.service} of {end.name}"
+        detail = f"nothing listens on {path.service} of {end.name}"
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
         if listeners:
-            what += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
+            detail += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
         elif ports := inside.open_ports(end.ip):
-            what += f", which {describe_open_ports(ports)}"
+            detail += f", which {describe_open_ports(ports)}"
         elif listeners is None:
-            what = (
+            detail = (
                 f"connections to {path.service} of {end.name} are refused, and {end.name} was not inspected: "
                 "the service may be stopped, or listen only on another port or address such as 127.0.0.1, "
                 "or a firewall or NAT rule may reject or redirect them"
             )
-            how = remote_trace_advice(path, end)
+            advice = remote_trace_advice(path, end)
             if path.original:
-                how = f"as root on {end.host_name}: {path.original}"
-            remedy = f"look inside {end.name} {how}; if nothing listens, {remedy}"
-        yield Fault(Cause.PORT, what, end.host_name, remedy)
+                advice = f"as root on {end.host_name}: {path.original}"
+            remedy = f"look inside {end.name} {advice}; if nothing listens, {remedy}"
+        yield Fault(Cause.PORT, detail, end.host_name, remedy)
     elif reply is None and answer in ("silent", "unreachable"):
         remedy = f"look at the firewall and routes in {end.name}, "
         remedy += f"and at {end.host_name}'s output and input chains"
@@ -179,17 +188,18 @@ def check_target_port(path: Path) -> Iterator[Finding]:
             FaultLocation(end.host_name), route, bridge, path.subnet, path.network
         )
         devices = [survey.devices.get(f"port {end.id}"), bridge]
-        what = f"{end.name} does not answer its own host"
+        detail = f"{end.name} does not answer its own host"
         if path.port and answer == "silent":
-            what += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
-            what += ", or its backlog may be full"
+            detail += f": a firewall in {end.name} or on {end.host_name} may drop {path.service}"
+            detail += ", or its backlog may be full"
         if suspects := causes.possible_packet_droppers((end.host_name, device) for device in devices):
-            what += f"; suspected: {', '.join(suspects)}"
-        yield Fault(Cause.ANSWER, what, end.host_name, remedy)
+            detail += f"; suspected: {', '.join(suspects)}"
+        yield Fault(Cause.ANSWER, detail, end.host_name, remedy)
     elif path.of(end).answer == "answered":
         yield PassedCheck("answer", f"{end.name} answers its own host", end.host_name)
 
 
 def describe_open_ports(ports: list[int]) -> str:
     """Describe a container's open ports, as the predicate of a sentence."""
-    return f"listens only on port{'s' * (len(ports) > 1)} {text_first(ports, PORTS_LISTED_MAX, str)}"
+    noun = "ports" if len(ports) > 1 else "port"
+    return f"listens only on {noun} {text_first(ports, PORTS_LISTED_MAX, str)}"

@@ -27,28 +27,32 @@ from meshd.model import EndpointId, text_ip
 async def ends(context: TraceContext, source: str, target: str, port: int | None = None) -> Ends:
     """Resolve the two ends of a trace. With ``port``, also find its servers. Raises NotFound, Conflict."""
     trace = await targets.resolve(context, TraceRequest(source, target, port or 0), any_replica=True)
-    found = await _describe_ends(trace)
+    description = await _describe_ends(trace)
     if isinstance(call := await kubeservices.find_service_call(trace), ServiceCall):
-        return _with_backends(trace, call, found)
+        return _with_backends(trace, call, description)
     if port is None or trace.target.id:
-        return found
-    entry = await published.find_ingress_host(trace, ask=False)
+        return description
+    ingress = await published.find_ingress_host(trace, ask=False)
     cluster = context.cluster
-    ids = entry.publisher.endpoints if entry and entry.publisher else []
+    ids = ingress.publisher.endpoints if ingress and ingress.publisher else []
     ids = ids or [each.id for each in sorted(trace.backends, key=lambda each: not each.active)]
     local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
-    active = [each.id for each in services.active(trace) if port in trace.tcp_ports]
+    active = []
+    if port in trace.tcp_ports:
+        active = [each.id for each in services.active(trace)]
     behind = [endpoint_as_path_end(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
-    return replace(found, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0)))
+    return replace(
+        description, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0))
+    )
 
 
-def _with_backends(trace: Trace, call: ServiceCall, found: Ends) -> Ends:
+def _with_backends(trace: Trace, call: ServiceCall, description: Ends) -> Ends:
     """Add a Kubernetes Service's first TCP port and, if a port is traced, its backends."""
     ports = (each.called.first for each in call.ways if each.called.protocol == TCP)
     pods_behind = kubeservices.backend_pods(trace, call) if trace.port else {}
     local = [end for end in pods_behind if end.host == trace.cluster.me.hex()][: backends.EXAMINED_MAX]
     replicas = [Replica(end, way.ports.first) for end, way in pods_behind.items() if way.direct]
-    return replace(found, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
+    return replace(description, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
 
 
 async def _describe_ends(trace: Trace) -> Ends:
@@ -57,56 +61,73 @@ async def _describe_ends(trace: Trace) -> Ends:
     target = trace.target
     text = trace.request.target
     if trace.network is None:
-        return Ends(source, target, False, 0, watch_s=published.WATCH_S)
+        return Ends(source, target, here=False, mtu=0, watch_s=published.WATCH_S)
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
     if trace.service is not None:
         port = next(iter(trace.tcp_ports), 0)
         name = "" if parse_packed_address(text) else _dns_name(trace, target.name)
-        ips = [ip for each in trace.context.services.values() if each.name == target.name for ip in each.ips]
-        local = local if port else []
+        namesakes = [each for each in trace.context.services.values() if each.name == target.name]
+        ips = [ip for service in namesakes for ip in service.ips]
+        if not port:
+            local = []
         addresses = sorted(map(text_ip, ips)) if name else []
-        return Ends(source, target, bool(local), 0, port, local, dns_name=name, addresses=addresses)
+        return Ends(
+            source,
+            target,
+            here=bool(local),
+            mtu=0,
+            port=port,
+            local=local,
+            dns_name=name,
+            addresses=addresses,
+        )
     if same_container(cluster, source.id, target.id):
         # One survey covers both ends. The network's MTU does not apply to the loopback interface.
-        return Ends(source, target, bool(local), 0, local=local[:1])
+        return Ends(source, target, here=bool(local), mtu=0, local=local[:1])
     item = networks.by_id(cluster, trace.network)
-    arrives = (
+    arrives_on_bridge = (
         local == [target.id] and trace.barred is None and meshd_assigns_all_addresses(networks.facts(item))
     )
-    bridge = names.bridge(item.id) if arrives else ""
-    found = Ends(source, target, source.id in local, networks.mtu(cluster, item), local=local, bridge=bridge)
-    found = _with_names(trace, found) if target.id and not parse_packed_address(text) else found
-    # Without an MTU, meshctl skips the test with large pings, which the policy would deny.
-    return (
-        replace(found, mtu=0)
-        if any(each.remedy for each in await policy.policy_verdicts(trace, 0))
-        else found
+    bridge = names.bridge(item.id) if arrives_on_bridge else ""
+    description = Ends(
+        source, target, here=source.id in local, mtu=networks.mtu(cluster, item), local=local, bridge=bridge
     )
+    if target.id and not parse_packed_address(text):
+        description = _with_names(trace, description)
+    # Without an MTU, meshctl skips the test with large pings, which the policy would deny.
+    if any(each.remedy for each in await policy.policy_verdicts(trace, 0)):
+        return replace(description, mtu=0)
+    return description
 
 
-def _with_names(trace: Trace, found: Ends) -> Ends:
+def _with_names(trace: Trace, description: Ends) -> Ends:
     """Add what a target endpoint's name stands for: its DNS name, its addresses and its replicas."""
     cluster = trace.cluster
     target = trace.target
     text = trace.request.target
-    ipv6 = [endpoint_as_path_end(cluster, bytes.fromhex(end.id), 16).ip for end in (trace.source, target)]
-    if all(":" in each for each in ipv6) and ipv6[1] != target.ip:
-        found = replace(found, ipv6=ipv6[1])
+    source_ipv6 = endpoint_as_path_end(cluster, bytes.fromhex(trace.source.id), 16).ip
+    target_ipv6 = endpoint_as_path_end(cluster, bytes.fromhex(target.id), 16).ip
+    if ":" in source_ipv6 and ":" in target_ipv6 and target_ipv6 != target.ip:
+        description = replace(description, ipv6=target_ipv6)
     endpoint = cluster.endpoints[bytes.fromhex(target.id)]
     # A name such as "db" can also be the start of the endpoint's id.
     if target.id.startswith(text.lower()) and text not in (endpoint.name, *endpoint.aliases):
-        return found
+        return description
     name = _dns_name(trace, text)
-    named = {id_: cluster.endpoints[id_] for id_ in trace.namesakes}
-    beside = [id_ for id_, each in named.items() if each.network == endpoint.network and not trace.barred]
-    addresses = sorted(text_ip(ip) for each in named.values() for ip in each.ips) if name else []
-    return replace(found, dns_name=name, replicas=_replicas(trace, beside), addresses=addresses)
+    namesakes = {id_: cluster.endpoints[id_] for id_ in trace.namesakes}
+    replica_ids = []
+    if not trace.barred:
+        replica_ids = [id_ for id_, each in namesakes.items() if each.network == endpoint.network]
+    addresses = []
+    if name:
+        addresses = sorted(text_ip(ip) for each in namesakes.values() for ip in each.ips)
+    return replace(description, dns_name=name, replicas=_replicas(trace, replica_ids), addresses=addresses)
 
 
 def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Replica]:
     """Describe a target's endpoints, in the traced address family. Returns nothing for a single one."""
     cluster = trace.cluster
-    found = [
+    replicas = [
         Replica(
             endpoint_as_path_end(cluster, id_, trace.family),
             port,
@@ -115,8 +136,8 @@ def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Re
         for id_ in ids
         if id_ in cluster.endpoints
     ]
-    found.sort(key=lambda each: (each.end.host_name, each.end.name, each.end.ip))
-    return found if len(found) > 1 else []
+    replicas.sort(key=lambda each: (each.end.host_name, each.end.name, each.end.ip))
+    return replicas if len(replicas) > 1 else []
 
 
 def _dns_name(trace: Trace, name: str) -> str:

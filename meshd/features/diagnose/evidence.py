@@ -43,68 +43,73 @@ from meshd.system.agent.tables import Tables
 log = structlog.get_logger("meshd.trace")
 
 
-async def collect_host_facts(cluster: Cluster, asked: EvidenceRequest) -> HostEvidence:
+async def collect_host_facts(cluster: Cluster, request: EvidenceRequest) -> HostEvidence:
     """Collect this host's facts about the path, omitting any that cannot be determined.
 
-    If packets are being traced (``asked.watch``), also list missing kernel objects and send probes.
+    If packets are being traced (``request.watch``), also list missing kernel objects and send probes.
     """
-    target = asked.ends[1]
-    other = asked.other(cluster.me).host
-    found: dict[str, Any] = {
-        "versions": dict(_endpoint_record_versions(cluster, asked)),
+    target = request.ends[1]
+    peer = request.other(cluster.me).host
+    fields: dict[str, Any] = {
+        "versions": dict(_endpoint_record_versions(cluster, request)),
         "checksums": cluster.alarms.get(checksums.ALARM.code, ""),
-    }  # fmt: skip
+    }
 
-    network = cluster.networks.get(bytes.fromhex(asked.network))
-    if network is not None and (down := encryption.tunnel_error(cluster.reconciler, network)) is not None:
-        found["tunnel"] = (down.what, down.hint)
+    network = cluster.networks.get(bytes.fromhex(request.network))
+    if (
+        network is not None
+        and (tunnel_error := encryption.tunnel_error(cluster.reconciler, network)) is not None
+    ):
+        fields["tunnel"] = (tunnel_error.what, tunnel_error.hint)
 
-    async def note(field: str, look_at: Callable[..., Awaitable[object]], *about: object) -> None:
+    async def collect_field(field: str, read: Callable[..., Awaitable[object]], *arguments: object) -> None:
         try:
-            found[field] = await look_at(*about)
+            fields[field] = await read(*arguments)
         except (MeshdError, OSError) as error:
             log.warning("a path is not known in full", lacks=field, error=str(error))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(note, "interfaces", _inspect_local_interfaces, cluster, asked)
-        if other not in ("", cluster.me.hex()):
-            nursery.start_soon(note, "carried", mtuwatch.measure, cluster, bytes.fromhex(other))
+        nursery.start_soon(collect_field, "interfaces", _inspect_local_interfaces, cluster, request)
+        if peer not in ("", cluster.me.hex()):
+            nursery.start_soon(collect_field, "carried", mtuwatch.measure, cluster, bytes.fromhex(peer))
             nursery.start_soon(
-                note,
+                collect_field,
                 "obstacles",
                 known.known_connectivity_problems,
                 cluster,
-                bytes.fromhex(other),
-                bytes.fromhex(asked.network),
+                bytes.fromhex(peer),
+                bytes.fromhex(request.network),
             )
-            found |= sites.route(cluster, bytes.fromhex(other))._asdict()
-        if asked.watch:
-            nursery.start_soon(note, "missing", _missing_kernel_objects, cluster, asked)
+            fields |= sites.route(cluster, bytes.fromhex(peer))._asdict()
+        if request.watch:
+            nursery.start_soon(collect_field, "missing", _missing_kernel_objects, cluster, request)
             if network is not None:
-                nursery.start_soon(note, "overlaps", _overlapping_routes, cluster, network, asked.ends)
-            nursery.start_soon(send_probes, cluster, asked)
-            if is_local_bridged_container(cluster, target) and not asked.internal and not asked.udp:
-                nursery.start_soon(note, "answer", probe_local_container, target.ip, asked.port)
-    missing = {f"{each.object} {each.what}: {each.why}": each for each in found.pop("missing", ())}
+                nursery.start_soon(
+                    collect_field, "overlaps", _overlapping_routes, cluster, network, request.ends
+                )
+            nursery.start_soon(send_probes, cluster, request)
+            if is_local_bridged_container(cluster, target) and not request.internal and not request.udp:
+                nursery.start_soon(collect_field, "answer", probe_local_container, target.ip, request.port)
+    missing = {f"{each.object} {each.what}: {each.why}": each for each in fields.pop("missing", ())}
     closed = {row: each.family for row, each in missing.items() if isinstance(each, BlockingChainFinding)}
-    return HostEvidence(**found, rows=tuple(missing), closed_chains=closed or None)
+    return HostEvidence(**fields, rows=tuple(missing), closed_chains=closed or None)
 
 
-async def survey_host_network(cluster: Cluster, asked: EvidenceRequest) -> Survey:
+async def survey_host_network(cluster: Cluster, request: EvidenceRequest) -> Survey:
     """Read this host's devices, routes and drop counters for the path. Raises KernelError.
 
-    If ``asked.watch`` is set, send probes first, to see which counters rise.
+    If ``request.watch`` is set, send probes first, to see which counters rise.
     """
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     try:
-        before = await in_kernel_thread(survey.read_counters)
-        if asked.watch:
-            await send_probes(cluster, asked)
-        found = await in_kernel_thread(
+        counters = await in_kernel_thread(survey.read_counters)
+        if request.watch:
+            await send_probes(cluster, request)
+        host_survey = await in_kernel_thread(
             survey.survey,
-            path_devices_by_role(cluster, asked),
-            _route_lookup_packets(cluster, asked),
-            before,
+            path_devices_by_role(cluster, request),
+            _route_lookup_packets(cluster, request),
+            counters,
         )
     except MeshdError:
         raise
@@ -112,36 +117,43 @@ async def survey_host_network(cluster: Cluster, asked: EvidenceRequest) -> Surve
         log.exception("survey failed")
         raise KernelError("surveying the host", words=repr(error)) from None
     cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
-    networks = ((), ("",)) if ":" in asked.ends[0].ip else (("",), ())
-    advice = forwarding.advice(cluster.forwarding, *networks)
-    off = [each for each in advice if each.kind is forwarding.NOT_FORWARDING]
-    return msgspec.structs.replace(found, enable_forwarding=off[0].remedy if off else "")
+    unnamed = [""]  # only the remedy is used, so the network needs no name
+    if ":" in request.ends[0].ip:
+        advice = forwarding.advice(cluster.forwarding, v4_networks=[], v6_networks=unnamed)
+    else:
+        advice = forwarding.advice(cluster.forwarding, v4_networks=unnamed, v6_networks=[])
+    alarms = [each for each in advice if each.kind is forwarding.NOT_FORWARDING]
+    return msgspec.structs.replace(host_survey, enable_forwarding=alarms[0].remedy if alarms else "")
 
 
-def _route_lookup_packets(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Packet]:
+def _route_lookup_packets(cluster: Cluster, request: EvidenceRequest) -> dict[str, Packet]:
     """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
-    source, target = asked.ends
-    found: dict[str, Packet] = {}
-    ports = gossip_and_wireguard_ports(cluster, asked)
+    source, target = request.ends
+    packets: dict[str, Packet] = {}
+    ports = gossip_and_wireguard_ports(cluster, request)
     if "gossip" in ports:
-        own = text_ip(cluster.hosts[cluster.me].vtep)
+        own_vtep = text_ip(cluster.hosts[cluster.me].vtep)
         (address, _, port) = ports["gossip"]
-        found["control"] = Packet(address, own, protocol=socket.IPPROTO_TCP, port=port)
-        theirs = cluster.hosts.get(bytes.fromhex(asked.other(cluster.me).host))
-        vxlan = (text_ip(theirs.vtep) if theirs is not None else address, 0, cluster.settings.vxlan.port)
+        packets["control"] = Packet(address, own_vtep, protocol=socket.IPPROTO_TCP, port=port)
+        peer = cluster.hosts.get(bytes.fromhex(request.other(cluster.me).host))
+        vxlan = (text_ip(peer.vtep) if peer is not None else address, 0, cluster.settings.vxlan.port)
         address, _, port = ports.get("sealed", vxlan)
-        found["tunnel"] = Packet(address, own, protocol=socket.IPPROTO_UDP, port=port)
-    bridge = path_devices_by_role(cluster, asked).get("bridge")
+        packets["tunnel"] = Packet(address, own_vtep, protocol=socket.IPPROTO_UDP, port=port)
+    bridge = path_devices_by_role(cluster, request).get("bridge")
     if bridge and source.ip and not target.host:
-        protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP if asked.port else 0
-        found["out"] = Packet(target.ip, source.ip, bridge, protocol, asked.port)
-        found["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
-    found |= {
-        f"to {end.id}": Packet(end.ip) for end in asked.ends if is_local_bridged_container(cluster, end)
-    }
-    for server in asked.upstream[:1]:
-        found["relay"] = Packet(server, protocol=socket.IPPROTO_UDP, port=53)
-    return {key: packet._replace(mark=asked.marks.get(key, 0)) for key, packet in found.items()}
+        protocol = 0
+        if request.udp:
+            protocol = socket.IPPROTO_UDP
+        elif request.port:
+            protocol = socket.IPPROTO_TCP
+        packets["out"] = Packet(target.ip, source.ip, bridge, protocol, request.port)
+        packets["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
+    for end in request.ends:
+        if is_local_bridged_container(cluster, end):
+            packets[f"to {end.id}"] = Packet(end.ip)
+    if request.upstream:
+        packets["relay"] = Packet(request.upstream[0], protocol=socket.IPPROTO_UDP, port=53)
+    return {key: packet._replace(mark=request.marks.get(key, 0)) for key, packet in packets.items()}
 
 
 async def _overlapping_routes(cluster: Cluster, network: Network, ends: tuple[End, End]) -> tuple[Step, ...]:
@@ -149,61 +161,62 @@ async def _overlapping_routes(cluster: Cluster, network: Network, ends: tuple[En
     host = FaultLocation(cluster.host_name(cluster.me))
     # Skips invalid text.
     ips = [parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))]
-    return tuple(
-        host.fault_with_shell_remedy(
-            Cause.ROUTE, f"on {host}, {alarm.summary}", alarm.remedy, alarm.hint
-        ).step()
-        for route, alarm in await overlaps.read(cluster, [network])
-        if any(route.prefix.overlaps(ip) for ip in ips)
-    )
+    steps = []
+    for route, alarm in await overlaps.read(cluster, [network]):
+        if any(route.prefix.overlaps(ip) for ip in ips):
+            detail = f"on {host}, {alarm.summary}"
+            steps.append(host.fault_with_shell_remedy(Cause.ROUTE, detail, alarm.remedy, alarm.hint).step())
+    return tuple(steps)
 
 
 def _endpoint_record_versions(
-    tables: Tables, asked: EvidenceRequest
+    tables: Tables, request: EvidenceRequest
 ) -> Iterator[tuple[str, tuple[int, int]]]:
-    for each in asked.ends:
+    for end in request.ends:
         for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
-            item = tables.store.get(kind, bytes.fromhex(each.id)) if each.id else None
+            item = tables.store.get(kind, bytes.fromhex(end.id)) if end.id else None
             if item is not None and not item.dead:
-                yield each.id, (item.version.incarnation, item.version.counter)
+                yield end.id, (item.version.incarnation, item.version.counter)
 
 
-async def _inspect_local_interfaces(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Interface]:
+async def _inspect_local_interfaces(cluster: Cluster, request: EvidenceRequest) -> dict[str, Interface]:
     """Inspect the interface of each end of the path that is a container on this host."""
-    found: dict[str, Interface] = {}
-    for each in asked.ends:
-        at = cluster.attachments.get(bytes.fromhex(each.id))
-        if at is None or at.netns_cookie == HOST_NETNS:
+    interfaces: dict[str, Interface] = {}
+    for end in request.ends:
+        attachment = cluster.attachments.get(bytes.fromhex(end.id))
+        if attachment is None or attachment.netns_cookie == HOST_NETNS:
             continue
-        there = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, at.host_if)
-        if there is not None:
-            found[each.id] = Interface(True, there.name, there.up, there.ips)
+        device = await cluster.reconciler.in_kernel_thread(cluster.kernel.far_end, attachment.host_if)
+        if device is not None:
+            interfaces[end.id] = Interface(True, device.name, device.up, device.ips)
         # The interface was not found. If it is a veth, it is certainly gone. A macvlan or ipvlan may be in a
         # namespace that meshd has not found yet.
-        elif at.host_if.startswith(names.VETH):
-            found[each.id] = Interface(False)
-    return found
+        elif attachment.host_if.startswith(names.VETH):
+            interfaces[end.id] = Interface(False)
+    return interfaces
 
 
-async def _missing_kernel_objects(cluster: Cluster, asked: EvidenceRequest) -> tuple[Finding, ...]:
+async def _missing_kernel_objects(cluster: Cluster, request: EvidenceRequest) -> tuple[Finding, ...]:
     """List the missing kernel objects that this path needs."""
-    network = bytes.fromhex(asked.network)
+    network = bytes.fromhex(request.network)
     devices = {names.bridge(network), names.vxlan(network)}
-    words = {*map(kinds.LINK.text, devices)}
-    hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in asked.ends]
-    about = {word for end in asked.ends for word in (end.ip, end.mac, names.veth(bytes.fromhex(end.id)))}
-    about |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
+    links = {*map(kinds.LINK.text, devices)}
+    hosts = [cluster.hosts.get(bytes.fromhex(each.host)) for each in request.ends]
+    identifiers: set[str] = set()
+    for end in request.ends:
+        identifiers |= {end.ip, end.mac, names.veth(bytes.fromhex(end.id))}
+    identifiers |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
     main_tables = kinds.with_table_name(kinds.FIREWALL, names.table(cluster.settings.vxlan.port))
+
+    def concerns_path(finding: Finding) -> bool:
+        if isinstance(finding, BlockingChainFinding) or (finding.object, finding.what) == main_tables:
+            return True
+        if finding.object == "addr" and devices.intersection(finding.what.split()):
+            return True
+        return finding.what in links or not identifiers.isdisjoint(_WORD.findall(finding.what))
+
     missing = (await cluster.reconciler.diff())["missing"]
-    return tuple(
-        each
-        for each in missing
-        if each.what in words
-        or about & {*_WORD.findall(each.what)}
-        or (each.object, each.what) == main_tables
-        or isinstance(each, BlockingChainFinding)
-        or (each.object == "addr" and devices & {*each.what.split()})
-    )
+    return tuple(filter(concerns_path, missing))
 
 
 _WORD = re.compile(r"[\w:.]+")
@@ -218,8 +231,8 @@ EXAMINE = Query("path-examine", EvidenceRequest, Survey)
 def handlers(cluster: Cluster) -> list[Handler]:
     """Return the handlers of the queries about a path."""
     return [
-        BEGIN.answered_by(lambda asked: start_packet_trace(cluster, validate_request(asked))),
-        LOOK.answered_by(lambda asked: collect_host_facts(cluster, validate_request(asked))),
-        END.answered_by(lambda asked: stop_packet_trace(cluster, validate_request(asked))),
-        EXAMINE.answered_by(lambda asked: survey_host_network(cluster, validate_request(asked))),
+        BEGIN.answered_by(lambda request: start_packet_trace(cluster, validate_request(request))),
+        LOOK.answered_by(lambda request: collect_host_facts(cluster, validate_request(request))),
+        END.answered_by(lambda request: stop_packet_trace(cluster, validate_request(request))),
+        EXAMINE.answered_by(lambda request: survey_host_network(cluster, validate_request(request))),
     ]

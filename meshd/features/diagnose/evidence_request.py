@@ -42,30 +42,30 @@ class EvidenceRequest(msgspec.Struct, frozen=True):
         return next((end for end in self.ends if end.host != me.hex()), self.ends[0])
 
 
-def gossip_and_wireguard_ports(cluster: Cluster, asked: EvidenceRequest) -> dict[str, tuple[str, int, int]]:
+def gossip_and_wireguard_ports(cluster: Cluster, request: EvidenceRequest) -> dict[str, tuple[str, int, int]]:
     """Return (other host's address, local port, remote port) for gossip and, if used, for WireGuard.
 
     The keys are "gossip" and "sealed". The result is empty if the path involves no other known host.
     """
-    other = bytes.fromhex(asked.other(cluster.me).host)
+    other = bytes.fromhex(request.other(cluster.me).host)
     address = cluster.node.address_of(other)
     if address is None or other == cluster.me:
         return {}
-    found = {"gossip": (address.host, cluster.members[cluster.me].address.port, address.port)}
-    network = cluster.networks.get(bytes.fromhex(asked.network))
-    mine = cluster.hosts.get(cluster.me)
-    theirs = cluster.hosts.get(other)
-    if network is not None and is_encrypted(network) and mine is not None and theirs is not None:
-        outer = address.host if other in cluster.node.routes.topology.indirect else text_ip(theirs.vtep)
-        found["sealed"] = (outer, mine.tunnel_port, theirs.tunnel_port)
-    return found
+    ports = {"gossip": (address.host, cluster.members[cluster.me].address.port, address.port)}
+    network = cluster.networks.get(bytes.fromhex(request.network))
+    own_host = cluster.hosts.get(cluster.me)
+    peer_host = cluster.hosts.get(other)
+    if network is not None and is_encrypted(network) and own_host is not None and peer_host is not None:
+        outer = address.host if other in cluster.node.routes.topology.indirect else text_ip(peer_host.vtep)
+        ports["sealed"] = (outer, own_host.tunnel_port, peer_host.tunnel_port)
+    return ports
 
 
-def with_observed_fwmarks(asked: EvidenceRequest, host: str, seen: Mapping[str, Seen]) -> EvidenceRequest:
-    """Return ``asked`` with the fwmarks that the probes had on ``host``, as routing may depend on them."""
-    word = "out" if host == asked.ends[0].host else "back"
+def with_observed_fwmarks(request: EvidenceRequest, host: str, seen: Mapping[str, Seen]) -> EvidenceRequest:
+    """Return ``request`` with the fwmarks that the probes had on ``host``, as routing may use them."""
+    direction = "out" if host == request.ends[0].host else "back"
     flows = {
-        "tunnel": (f"sealed_{word}", word),
+        "tunnel": (f"sealed_{direction}", direction),
         "control": ("control_out",),
         "out": ("out_bare",),
         "back": ("back_bare",),
@@ -74,46 +74,46 @@ def with_observed_fwmarks(asked: EvidenceRequest, host: str, seen: Mapping[str, 
     for traffic, candidates in flows.items():
         by_stage = next((seen[name].marks for name in candidates if name in seen), {})
         marks[traffic] = by_stage.get("leaves") or by_stage.get("routed", 0)
-    return msgspec.structs.replace(asked, marks=marks)
+    return msgspec.structs.replace(request, marks=marks)
 
 
-def path_devices_by_role(tables: Tables, asked: EvidenceRequest) -> dict[str, str]:
+def path_devices_by_role(tables: Tables, request: EvidenceRequest) -> dict[str, str]:
     """Return the names of this host's devices on the path, by role ("bridge", "underlay" and so on)."""
-    network_id = bytes.fromhex(asked.network)
+    network_id = bytes.fromhex(request.network)
     network = tables.networks.get(network_id)
-    mine = tables.hosts.get(tables.me)
-    found = {"underlay": mine.nic if mine is not None else ""}
+    own_host = tables.hosts.get(tables.me)
+    devices = {"underlay": own_host.nic if own_host is not None else ""}
     if network is not None and network.driver in BRIDGED_DRIVERS:
-        found |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
+        devices |= {"bridge": names.bridge(network_id), "vxlan": names.vxlan(network_id)}
     if network is not None and is_encrypted(network):
-        found["tunnel"] = names.tunnel(tables.me)
-    for each in asked.ends:
-        at = tables.attachments.get(bytes.fromhex(each.id))
-        if at is not None and at.host_if.startswith(names.VETH):
-            found[f"port {each.id}"] = at.host_if
-    return found
+        devices["tunnel"] = names.tunnel(tables.me)
+    for end in request.ends:
+        attachment = tables.attachments.get(bytes.fromhex(end.id))
+        if attachment is not None and attachment.host_if.startswith(names.VETH):
+            devices[f"port {end.id}"] = attachment.host_if
+    return devices
 
 
 def is_local_bridged_container(tables: Tables, end: End) -> bool:
     """Return whether an end of the path is a container on one of this host's bridges."""
     id_ = bytes.fromhex(end.id)
     endpoint = tables.endpoints.get(id_)
-    at = tables.attachments.get(id_)
-    if endpoint is None or at is None or not end.ip or not at.host_if.startswith(names.VETH):
+    attachment = tables.attachments.get(id_)
+    if endpoint is None or attachment is None or not end.ip or not attachment.host_if.startswith(names.VETH):
         return False
     return ip_address(end.ip).packed in endpoint.ips
 
 
-def validate_request(asked: EvidenceRequest) -> EvidenceRequest:
+def validate_request(request: EvidenceRequest) -> EvidenceRequest:
     """Return another host's request if its addresses, which end up in nft rules, are valid.
 
     Raises BadRequest.
     """
     try:
-        for end in asked.ends:
+        for end in request.ends:
             ip_address(end.ip or "::")
-        for address in (*(each for each, _ in asked.translated), *asked.upstream):
+        for address in (*(each for each, _ in request.translated), *request.upstream):
             ip_address(address)
     except ValueError:
         raise BadRequest("the question is not understood") from None
-    return asked
+    return request

@@ -86,7 +86,7 @@ class Fault(msgspec.Struct, frozen=True):
         """Convert a fault that a host has sent. A newer host may know causes that this one does not."""
         cause = Cause(step.step) if step.step in tuple(Cause) else Cause.HOST
         return cls(
-            cause, step.detail, step.host, step.remedy, step.command, step.inside, certainty, step.step
+            cause, step.detail, step.host, step.remedy, step.command, step.inside, certainty, label=step.step
         )
 
     def step(self, state: State = "wrong") -> Step:
@@ -143,8 +143,11 @@ class FaultLocation(NamedTuple):
 
     def fault_with_shell_remedy(self, cause: Cause, detail: str, command: str, hint: str = "") -> Fault:
         """Return a fault in this namespace. ``command`` is a shell line that fixes it."""
-        where = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
-        remedy = where + (f", {hint}" if hint else "") + (f": {command}" if command else "")
+        remedy = f"in {self.inside}'s network namespace on {self.host}" if self.inside else f"on {self.host}"
+        if hint:
+            remedy += f", {hint}"
+        if command:
+            remedy += f": {command}"
         return Fault(cause, detail, self.host, remedy, command, self.inside)
 
 
@@ -156,23 +159,25 @@ def most_likely_fault(findings: Iterable[Finding]) -> Fault | None:
 
 def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: int | None = None) -> Verdict:
     """Build the verdict from findings in the order of the path. The best fault is the first failed step."""
-    top = most_likely_fault(findings)
+    best = most_likely_fault(findings)
     summary = Summary("")
     steps = list[Step]()
-    for each in findings:
-        match each:
-            case Fault() if top is not None:
-                steps += [top.step()] * (top.step() not in steps)
-                steps += [each.step()] * (each is not top and top.certainty is not Certainty.ROOT)
+    for finding in findings:
+        match finding:
+            case Fault() if best is not None:
+                if best.step() not in steps:
+                    steps.append(best.step())
+                if finding is not best and best.certainty is not Certainty.ROOT:
+                    steps.append(finding.step())
             case PassedCheck():
-                steps.append(Step(each.step, "ok", each.detail, each.host))
+                steps.append(Step(finding.step, "ok", finding.detail, finding.host))
             case LastSeenLocation():
-                steps.append(Step("last seen", "unknown", *each))
+                steps.append(Step("last seen", "unknown", finding.detail, finding.host, finding.remedy))
             case Summary():
-                summary = each
+                summary = finding
             case Step():
-                steps.append(each)
-    if top is not None:
-        return Verdict(False, summary.prefix + top.detail, top.remedy, steps, rtt_ms, path_mtu)
+                steps.append(finding)
+    if best is not None:
+        return Verdict(False, summary.prefix + best.detail, best.remedy, steps, rtt_ms, path_mtu)
     remedies = [summary.advice, *(step.remedy for step in steps if step.remedy and step.state != "warn")]
     return Verdict(True, summary.prefix + summary.success, remedies[-1], steps, rtt_ms, path_mtu)

@@ -15,14 +15,16 @@ from meshd.system.kernel.firewall import packetwatch
 
 # The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
 # they span more than 1 s, so that the kernel retries ARP meanwhile.
-PROBES, PROBE_EVERY_S = 32, 0.033
+PROBES = 32
+PROBE_EVERY_S = 0.033
 ANSWER_S = 3.5  # timeout of a TCP probe; the kernel gives up resolving a neighbour after 3 s
-IP_TRANSPARENT, IPV6_TRANSPARENT = 19, 75  # linux/in.h, linux/in6.h
+IP_TRANSPARENT = 19  # linux/in.h
+IPV6_TRANSPARENT = 75  # linux/in6.h
 SO_BINDTODEVICE = 25  # asm-generic/socket.h
 _WITHOUT_PORT: dict[Answer, Answer] = {"refused": "answered", "silent": ""}
 
 
-async def send_probes(cluster: Cluster, asked: EvidenceRequest) -> None:
+async def send_probes(cluster: Cluster, request: EvidenceRequest) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
@@ -30,18 +32,20 @@ async def send_probes(cluster: Cluster, asked: EvidenceRequest) -> None:
 
     Also connect to the other daemon, so that the trace shows where TCP is dropped.
     """
-    other = bytes.fromhex(asked.other(cluster.me).host)
-    if other != cluster.me and (address := cluster.node.address_of(other)) is not None:
-        cluster.tasks.background(cluster.peers.streams.check, other, address)
-    source, target = (
-        asked.ends if is_local_bridged_container(cluster, asked.ends[0]) else reversed(asked.ends)
-    )
-    crosses = is_local_bridged_container(cluster, source) and target.host not in ("", source.host)
+    peer = bytes.fromhex(request.other(cluster.me).host)
+    if peer != cluster.me and (address := cluster.node.address_of(peer)) is not None:
+        cluster.tasks.background(cluster.peers.streams.check, peer, address)
+    source, target = request.ends
+    if not is_local_bridged_container(cluster, source):
+        target, source = request.ends
+    crosses_tunnel = is_local_bridged_container(cluster, source) and target.host not in ("", source.host)
     for _ in range(PROBES):
-        if crosses:
+        if crosses_tunnel:
             with (
                 suppress(OSError),
-                _socket_with_container_source(source.ip, names.bridge(bytes.fromhex(asked.network))) as sock,
+                _socket_with_container_source(
+                    source.ip, names.bridge(bytes.fromhex(request.network))
+                ) as sock,
             ):
                 sock.sendto(b"", (target.ip, packetwatch.PROBE_PORT))
         await trio.sleep(PROBE_EVERY_S)

@@ -22,7 +22,8 @@ from meshd.features.diagnose.faults import FaultLocation, PassedCheck
 DNS_PORT = 53
 UNSEEN = Seen()
 # The nft statements that change packets, but are common and rarely stop them.
-SOURCE_NAT, NOTRACK = frozenset({"snat", "masquerade"}), frozenset({"notrack"})
+SOURCE_NAT = frozenset({"snat", "masquerade"})
+NOTRACK = frozenset({"notrack"})
 
 
 class Traffic(NamedTuple):
@@ -138,11 +139,9 @@ class Leg(msgspec.Struct, frozen=True):
     @property
     def packets(self) -> str:
         """The packets as the network layer sees them, for messages: between hosts, their UDP port."""
-        return (
-            self.traffic.label
-            if self.part in (PathSegmentKind.HOST_OUT, PathSegmentKind.UNDERLAY, PathSegmentKind.HOST_IN)
-            else self.what
-        )
+        if self.part in (PathSegmentKind.HOST_OUT, PathSegmentKind.UNDERLAY, PathSegmentKind.HOST_IN):
+            return self.traffic.label
+        return self.what
 
     @property
     def lost(self) -> bool:
@@ -153,19 +152,24 @@ class Leg(msgspec.Struct, frozen=True):
 
 def legs_of(path: Path) -> Iterator[Leg]:
     """Yield the legs of a container's probes, and then those of the answers."""
-    there = Way(path, "out")
+    out = Way(path, "out")
     back = Way(path, "back")
     if path.looped:
-        yield from there.loop()
+        yield from out.loopback_legs()
     elif path.target.host:
-        yield from there.endpoint_to_endpoint_legs()
+        yield from out.endpoint_to_endpoint_legs()
         yield from back.endpoint_to_endpoint_legs()
     else:
-        yield from there.container_egress_legs()
-        yield from [there.bridge(path.source)] if there.bridged else there.host_egress_legs()
-        yield from [back.bridge(path.source)] if there.bridged else back.host_ingress_legs()
-        yield from back.into_container()
-        yield from there.relay() if "taken" in there.left.stages and path.upstream else ()
+        yield from out.container_egress_legs()
+        if out.bridged:
+            yield out.bridge_leg(path.source)
+            yield back.bridge_leg(path.source)
+        else:
+            yield from out.host_egress_legs()
+            yield from back.host_ingress_legs()
+        yield from back.container_ingress_legs()
+        if "taken" in out.at_sender.stages and path.upstream:
+            yield from out.dns_relay_legs()
 
 
 class Way:
@@ -174,7 +178,8 @@ class Way:
     def __init__(self, path: Path, direction: Literal["out", "back"]) -> None:
         self.path = path
         self.direction = direction
-        sender, receiver = (path.source, path.target)[:: 1 if direction == "out" else -1]
+        sender = path.source if direction == "out" else path.target
+        receiver = path.target if direction == "out" else path.source
         self.sender = sender
         self.receiver = receiver
         self.near = FaultLocation(sender.host_name)
@@ -182,13 +187,17 @@ class Way:
         self.near_survey = path.survey(sender)
         self.far_survey = path.survey(receiver)
         # The container's packets on the two hosts, without encapsulation.
-        self.left, self.came = (path.seen(end, f"{direction}_bare") for end in (sender, receiver))
-        self.swallowed = "port_in" in self.left.stages - self.came.stages  # they reach only the first bridge
+        self.at_sender = path.seen(sender, f"{direction}_bare")
+        self.at_receiver = path.seen(receiver, f"{direction}_bare")
+        self.lost_between_bridges = (
+            "port_in" in self.at_sender.stages and "port_in" not in self.at_receiver.stages
+        )
         self.what = f"packets from {sender.name} to {receiver.name}"
         self.traffic = Traffic.between(sender.ip, receiver.ip)
         if path.translated:
             self.traffic = Traffic.between(path.source.ip, path.target.ip, *(ip for ip, _ in path.translated))
-            self.what = self.what if sender.host else f"the answers from {sender.name} to {receiver.name}"
+            if not sender.host:
+                self.what = f"the answers from {sender.name} to {receiver.name}"
         elif not sender.host:
             self.traffic = Traffic.of("from", sender.ip)
 
@@ -201,7 +210,9 @@ class Way:
     def crosses_subnets(self) -> bool:
         """Whether the target's address is in another subnet of the source's network."""
         path = self.path
-        others = {*path.subnets} - {path.subnet} if path.subnet else ()
+        if not path.subnet:
+            return False
+        others = set(path.subnets) - {path.subnet}
         return any(ip_address(path.target.ip) in ip_network(each) for each in others)
 
     @property
@@ -223,7 +234,7 @@ class Way:
         survey = self.path.survey(end)
         return Leg(self, part, FaultLocation(end.host_name), survey, span, seen, self.what, self.traffic)
 
-    def inside(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, flow: str) -> Leg:
+    def container_leg(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, flow: str) -> Leg:
         """Return a leg in ``end``'s container. ``flow`` is a key of Survey.seen."""
         path = self.path
         survey = self.path.container(end)
@@ -234,28 +245,31 @@ class Way:
         )
 
     # --- containers -----------------------------------------------------------------------------------------
-    def loop(self) -> Iterator[Leg]:
+    def loopback_legs(self) -> Iterator[Leg]:
         """Yield the legs of a container's packets to its own address, which never leave the container."""
         what = f"its own packets to {self.receiver.ip}"
         for part, flow in ((PathSegmentKind.OTHER, "out"), (PathSegmentKind.CONTAINER_IN, "in")):
             yield replace(
-                self.inside(self.sender, part, LOOP, flow), what=what, stalled=True, link="loopback"
+                self.container_leg(self.sender, part, LOOP, flow), what=what, stalled=True, link="loopback"
             )
 
     def container_egress_legs(self) -> Iterator[Leg]:
         """Yield the legs from the sending program to the container's bridge port."""
         path = self.path
         sender = self.sender
-        left = self.left
+        sent = self.at_sender
         port = f"port {self.sender.id}"
-        leg = self.inside(sender, PathSegmentKind.CONTAINER_OUT, SEND, "out")
-        arrived = "port_in" in left.stages and self.next_hop_mac in ("", left.to_mac)
-        stalled = not (left.stages if path.translated else arrived)
+        leg = self.container_leg(sender, PathSegmentKind.CONTAINER_OUT, SEND, "out")
+        arrived = "port_in" in sent.stages and self.next_hop_mac in ("", sent.to_mac)
+        stalled = not sent.stages if path.translated else not arrived
         arp = leg.survey.seen.get("arp", UNSEEN)
         yield replace(leg, stalled=stalled, harmless=NOTRACK, via="out", queue="interface", arp=arp)
 
-        probed = not path.udp and "port_out" in path.seen(sender, "out_bare").stages
-        if (path.reply if self.direction == "out" else probed) and port in self.near_survey.devices:
+        if self.direction == "out":
+            should_send = bool(path.reply)
+        else:
+            should_send = not path.udp and "port_out" in path.seen(sender, "out_bare").stages
+        if should_send and port in self.near_survey.devices:
             leg = replace(
                 self.host_leg(sender, PathSegmentKind.VETH, NO_HOOKS), what=f"{sender.name}'s packets"
             )
@@ -264,31 +278,32 @@ class Way:
             # sender the receiver's MAC, so the host may see packets that were stuck during the survey.
             route = path.container(sender).routes.get("out")
             was_unresolved = route is not None and route.neighbour == "failed"
-            yield replace(leg, stalled="port_in" not in left.stages or was_unresolved, queue=port, arp=arp)
+            yield replace(leg, stalled="port_in" not in sent.stages or was_unresolved, queue=port, arp=arp)
 
-    def into_container(self) -> Iterator[Leg]:
+    def container_ingress_legs(self) -> Iterator[Leg]:
         """Yield the legs from the receiver's bridge port to its socket."""
         path = self.path
         receiver = self.receiver
-        handed_over = "port_out" in self.came.stages
+        handed_over = "port_out" in self.at_receiver.stages
         answered = self.direction == "out" and "port_in" in path.seen(receiver, "back_bare").stages
         leg = self.host_leg(receiver, PathSegmentKind.OTHER, NO_HOOKS)
         yield replace(leg, stalled=handed_over and not answered, queue=f"port {receiver.id}")
 
-        leg = self.inside(receiver, PathSegmentKind.CONTAINER_IN, RECEIVE, "in")
+        leg = self.container_leg(receiver, PathSegmentKind.CONTAINER_IN, RECEIVE, "in")
         # If the source is on another host, this host probed the target in its place. The answers to those
         # probes are visible only inside the target.
-        answered |= path.reply is None and "leaves" in leg.survey.seen.get("out", UNSEEN).stages
+        if path.reply is None and "leaves" in leg.survey.seen.get("out", UNSEEN).stages:
+            answered = True
         # A refusal is no proof of delivery, because a firewall or NAT rule in the container may have sent it.
         refused = (path.reply or path.of(receiver)).answer == "refused"
-        stalled = leg.lost if path.translated else refused or not answered
+        stalled = leg.lost if path.translated else (refused or not answered)
         queue = "interface" if handed_over and "arrives" not in leg.seen.stages else ""
         yield replace(
             leg, span=RECEIVE if stalled else NO_HOOKS, stalled=stalled, back_via="out", queue=queue
         )
 
     # --- bridges and tunnels --------------------------------------------------------------------------------
-    def bridge(self, end: End) -> Leg:
+    def bridge_leg(self, end: End) -> Leg:
         """Return the leg across the bridge on ``end``'s host."""
         seen = self.path.seen(end, f"{self.direction}_bare")
         leg = self.host_leg(end, PathSegmentKind.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
@@ -299,34 +314,32 @@ class Way:
     def endpoint_to_endpoint_legs(self) -> Iterator[Leg]:
         """Yield the legs from the sending container to the receiving one."""
         yield from self.container_egress_legs()
-        yield self.bridge(self.sender)
+        yield self.bridge_leg(self.sender)
         if self.path.tunnelled:
             yield from self._tunnel_legs()
-            yield self.bridge(self.receiver)
+            yield self.bridge_leg(self.receiver)
         elif not self.path.routed and self.path.reply is not None and self.direction == "out":
-            yield self.host_leg(self.receiver, PathSegmentKind.LAN, NO_HOOKS, self.came)
-        yield from self.into_container()
+            yield self.host_leg(self.receiver, PathSegmentKind.LAN, NO_HOOKS, self.at_receiver)
+        yield from self.container_ingress_legs()
 
     def _tunnel_legs(self) -> Iterator[Leg]:
         path = self.path
         flow = self.direction
-        entry = replace(self.bridge(self.sender), stalled=True, queue="vxlan")
+        entry = replace(self.bridge_leg(self.sender), stalled=True, queue="vxlan")
         if "vxlan" in self.near_survey.devices and not path.seen(self.sender, flow).stages:
             yield entry
         via = "" if path.wireguard_port else "tunnel"
-        sending, *rest = self.between_hosts(flow, path.vxlan_port, via, self.what)
+        sending, *receiving = self.underlay_legs(flow, path.vxlan_port, via, self.what)
         yield sending
-        yield from (
-            ()
-            if via or not path.direct
-            else self.between_hosts(f"sealed_{flow}", path.wireguard_port, "tunnel")
-        )
-        yield from rest
-        if self.swallowed and f"port {self.receiver.id}" in self.far_survey.devices:
-            leg = self.host_leg(self.receiver, PathSegmentKind.TUNNEL_EXIT, RECEIVE, self.came)
-            yield from (entry, replace(leg, stalled=True, queue="vxlan"))
+        if path.wireguard_port and path.direct:
+            yield from self.underlay_legs(f"sealed_{flow}", path.wireguard_port, "tunnel")
+        yield from receiving
+        if self.lost_between_bridges and f"port {self.receiver.id}" in self.far_survey.devices:
+            leg = self.host_leg(self.receiver, PathSegmentKind.TUNNEL_EXIT, RECEIVE, self.at_receiver)
+            yield entry
+            yield replace(leg, stalled=True, queue="vxlan")
 
-    def between_hosts(self, flow: str, port: int, via: str, what: str = "") -> Iterator[Leg]:
+    def underlay_legs(self, flow: str, port: int, via: str, what: str = "") -> Iterator[Leg]:
         """Yield the legs of the UDP packets ``flow`` from the sender's host to ``port`` on the receiver's.
 
         ``via`` is the key of their route in Survey.routes, or "" if they travel inside WireGuard.
@@ -334,30 +347,34 @@ class Way:
         path = self.path
         traffic = Traffic.udp(port)
         queue = "underlay" if via else "tunnel"
-        left = path.seen(self.sender, flow)
-        came = path.seen(self.receiver, flow)
+        sent = path.seen(self.sender, flow)
+        received = path.seen(self.receiver, flow)
         watched = path.watched(self.receiver)
-        missing = not (came.stages or came.dropped)
-        leg = self.host_leg(self.sender, PathSegmentKind.HOST_OUT, SEND, left)
+        missing = not (received.stages or received.dropped)
+        leg = self.host_leg(self.sender, PathSegmentKind.HOST_OUT, SEND, sent)
         leg = replace(leg, what=what or traffic.label, traffic=traffic, tunnel=via != "control")
-        stalled = missing and (watched or not path.answered(self.receiver) or "leaves" not in left.stages)
-        sending = replace(leg, stalled=stalled, strict=self.swallowed or missing, via=via, link="underlay")
+        stalled = missing and (watched or not path.answered(self.receiver) or "leaves" not in sent.stages)
+        sending = replace(
+            leg, stalled=stalled, strict=self.lost_between_bridges or missing, via=via, link="underlay"
+        )
         arp = path.seen(self.sender, "host_arp")
-        yield replace(sending, queue=queue if left.stages else "", arp=arp, remote=came)
+        yield replace(sending, queue=queue if sent.stages else "", arp=arp, remote=received)
 
-        leg = replace(leg, place=self.far, survey=self.far_survey, seen=came, remote=left)
-        if left.stages and missing and watched:
+        leg = replace(leg, place=self.far, survey=self.far_survey, seen=received, remote=sent)
+        if sent.stages and missing and watched:
             unresolved = sending.route is not None and sending.route.neighbour == "failed"
             arp = path.seen(self.receiver, "host_arp") if unresolved else UNSEEN
             yield replace(
                 leg, part=PathSegmentKind.UNDERLAY, span=NO_HOOKS, stalled=True, queue=queue, arp=arp
             )
-        way = f"{traffic.label} from {self.near} to {self.far}"
-        taken = "taken" in came.stages
-        passed = PassedCheck(traffic.label, f"{way} passes", self.far.host, way) if taken else None
+        description = f"{traffic.label} from {self.near} to {self.far}"
+        taken = "taken" in received.stages
+        passed = (
+            PassedCheck(traffic.label, f"{description} passes", self.far.host, description) if taken else None
+        )
         yield replace(leg, part=PathSegmentKind.HOST_IN, span=RECEIVE, strict=True, passed=passed)
 
-    def connections(self, *, silent: bool = False) -> Iterator[Leg]:
+    def daemon_tcp_legs(self, *, silent: bool = False) -> Iterator[Leg]:
         """Yield the legs of the sending daemon's TCP connections. ``silent`` says that they get no answer."""
         path = self.path
         near = self.near
@@ -377,15 +394,18 @@ class Way:
     def host_egress_legs(self) -> Iterator[Leg]:
         """Yield the legs of a container's packets through its host, which routes them."""
         path = self.path
-        seen = self.left
+        seen = self.at_sender
         via = "" if self.path.translated else "out"
-        kind = route.kind if (route := self.near_survey.routes.get(via)) else ""
+        route = self.near_survey.routes.get(via)
+        kind = route.kind if route else ""
         # The host does not route the packets of a macvlan or ipvlan.
-        due = bool(seen.stages if path.routed else seen.stages - {"port_in", "port_out"})
-        leg = self.host_leg(self.sender, PathSegmentKind.ROUTER_OUT, FORWARD if due else NO_HOOKS, seen)
+        is_routed = bool(seen.stages if path.routed else seen.stages - {"port_in", "port_out"})
+        leg = self.host_leg(self.sender, PathSegmentKind.ROUTER_OUT, FORWARD if is_routed else NO_HOOKS, seen)
         leg = replace(leg, harmless=SOURCE_NAT, strict=bool(path.translated), via=via)
-        # Translated UDP probes are DNS queries, which the host answers and never forwards.
-        forwards = leg.lost and not path.udp if path.translated else path.routed and kind != "local"
+        forwards = path.routed and kind != "local"
+        if path.translated:
+            # Translated UDP probes are DNS queries, which the host answers and never forwards.
+            forwards = leg.lost and not path.udp
         passed = f"{self.what} {'reach' if kind == 'local' else 'leave'} {self.near}"
         yield replace(
             leg,
@@ -393,33 +413,40 @@ class Way:
             link="underlay" if kind == "none" else "",
             queue="bridge" if leg.lost else "",
             ingress="bridge" if forwards else "",
-            passed=PassedCheck("outside", passed, self.near.host) if due else None,
+            passed=PassedCheck("outside", passed, self.near.host) if is_routed else None,
         )
-        if due and path.reply is not None and not path.seen(self.sender, "back_bare").stages:
+        if is_routed and path.reply is not None and not path.seen(self.sender, "back_bare").stages:
             yield replace(leg, part=PathSegmentKind.BEYOND, span=NO_HOOKS, stalled=True, queue="uplink")
 
     def host_ingress_legs(self) -> Iterator[Leg]:
         """Yield the leg of the answers through the host to the container's bridge."""
         path = self.path
-        seen = self.came
-        span = NO_HOOKS if not path.routed else SEND if "sent" in seen.stages else FORWARD
-        out = None if path.translated else self.far_survey.routes.get("out")
+        seen = self.at_receiver
+        if not path.routed:
+            span = NO_HOOKS
+        elif "sent" in seen.stages:
+            span = SEND
+        else:
+            span = FORWARD
+        outbound_route = None if path.translated else self.far_survey.routes.get("out")
         via = f"to {self.receiver.id}" if path.translated else "back"
         leg = replace(self.host_leg(self.receiver, PathSegmentKind.ROUTER_IN, span, seen), via=via)
         queue = "bridge" if seen.stages else ""
-        ingress = "uplink" if out and out.kind != "local" else ""
+        ingress = "uplink" if outbound_route and outbound_route.kind != "local" else ""
         yield replace(leg, stalled="port_out" not in seen.stages, queue=queue, ingress=ingress)
 
-    def relay(self) -> Iterator[Leg]:
+    def dns_relay_legs(self) -> Iterator[Leg]:
         """Yield the legs of the DNS queries that the host relays to its own resolvers."""
-        left, came = (self.path.seen(self.sender, flow) for flow in ("relay_out", "relay_back"))
+        sent = self.path.seen(self.sender, "relay_out")
+        received = self.path.seen(self.sender, "relay_back")
         # If the container addressed the upstream resolver, its answers were traced as answers to the probes.
-        if not came.stages and "arrives" in (back := self.path.seen(self.sender, "back_bare")).stages:
-            came = back
-        leg = self.host_leg(self.sender, PathSegmentKind.RELAY, SEND, left)
+        probe_answers = self.path.seen(self.sender, "back_bare")
+        if not received.stages and "arrives" in probe_answers.stages:
+            received = probe_answers
+        leg = self.host_leg(self.sender, PathSegmentKind.RELAY, SEND, sent)
         what = "the queries that meshd relays"
-        stalled = not (came.stages or came.dropped)
+        stalled = not (received.stages or received.dropped)
         yield replace(leg, what=what, traffic=Traffic.udp(DNS_PORT), stalled=stalled, via="relay")
-        if "sent" in left.stages:
+        if "sent" in sent.stages:
             answers = Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
-            yield replace(leg, span=RECEIVE, seen=came, what=f"the answers to {what}", traffic=answers)
+            yield replace(leg, span=RECEIVE, seen=received, what=f"the answers to {what}", traffic=answers)

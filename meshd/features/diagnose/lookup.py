@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from meshd import shell
 from meshd.core.plan.names import DOCKER_RESOLVER, NAME_PORT, NAME_SERVERS
 from meshd.features.diagnose import causes, collect, kubeservices
-from meshd.features.diagnose.checks import follow
+from meshd.features.diagnose.checks import check_legs
 from meshd.features.diagnose.evidence_request import TRANSLATED_MAX
 from meshd.features.diagnose.facts import End, Path, Seen
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, most_likely_fault
@@ -153,14 +153,18 @@ def _diagnose_loopback_forwarder(trace: Trace, path: Path, lookup: Lookup, upstr
     remedy = f"put `nameserver {MESHD}` first in {place}'s /etc/resolv.conf"
     way = Way(path, "out")
     legs = (
-        replace(way.inside(path.source, PathSegmentKind.OTHER, span, flow), what=what, traffic=Traffic.dns())
+        replace(
+            way.container_leg(path.source, PathSegmentKind.OTHER, span, flow),
+            what=what,
+            traffic=Traffic.dns(),
+        )
         for flow, span, what in (
             ("out", LOOP, f"its queries to {resolver}"),
             ("forwarded", SEND, f"the queries that {resolver} forwards to {upstream}"),
             ("answers", RECEIVE, f"the answers from {upstream} to {resolver}"),
         )
     )
-    if fault := most_likely_fault(follow(legs)):
+    if fault := most_likely_fault(check_legs(legs)):
         return fault
     # meshd's proxy in a container turns a refusal by Docker's resolver into SERVFAIL.
     proxy = server.proxy_of(bytes.fromhex(path.source.id)) if docker else None

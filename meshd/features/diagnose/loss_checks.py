@@ -24,24 +24,25 @@ def check_traffic_shaping(path: Path) -> Iterator[Finding]:
     """Point out the qdiscs that can make a working path slow."""
     for owner, device in path.devices():
         if device.root_qdisc not in causes.PLAIN_QDISCS:
-            what = f"the tc qdisc {device.root_qdisc} on {owner}'s {device.name} "
-            what += "may limit or delay the traffic"
+            detail = f"the tc qdisc {device.root_qdisc} on {owner}'s {device.name} "
+            detail += "may limit or delay the traffic"
             show = shell.command("tc", "-s", "qdisc", "show", "dev", device.name)
-            yield Step("tc", "warn", what, remedy=f"if the path is slow, look at it on {owner}: {show}")
+            yield Step("tc", "warn", detail, remedy=f"if the path is slow, look at it on {owner}: {show}")
 
 
 def slight_loss_warnings(lost: int, sent: int) -> Iterator[Step]:
     """Warn of lost probes that are too few to be a fault."""
     if lost:
-        what = f"packet loss: {lost} of {sent} probes ({lost / sent:.1%}) got no answer"
-        yield Step("loss", "warn", what, remedy=LOSS_REMEDY)
+        detail = f"packet loss: {lost} of {sent} probes ({lost / sent:.1%}) got no answer"
+        yield Step("loss", "warn", detail, remedy=LOSS_REMEDY)
 
 
 def locate_partial_loss(path: Path) -> Iterator[Finding]:
     """Find where packets are dropped on a path with partial loss."""
     if not path.lossy or (path.reply and path.reply.well):
         counts = (path.reply.lost, path.reply.sent) if path.reply else path.connections_lost
-        yield from slight_loss_warnings(*counts) if counts else ()
+        if counts:
+            yield from slight_loss_warnings(*counts)
         return
     ends = (path.source, path.target)
     losses = [
@@ -69,9 +70,12 @@ def check_large_packet_loss(path: Path) -> Iterator[Finding]:
         for end in (path.source, path.target):
             host = FaultLocation(end.host_name)
             devices = path.survey(end).devices
-            inside = devices.get(f"interface {end.id}")
-            yield from causes.wrong_mtu(FaultLocation.of(end), inside, path.mtu, path.network, exact=True)
-            for role in (f"port {end.id}", *["vxlan"] * path.tunnelled):
+            interface = devices.get(f"interface {end.id}")
+            yield from causes.wrong_mtu(FaultLocation.of(end), interface, path.mtu, path.network, exact=True)
+            roles = [f"port {end.id}"]
+            if path.tunnelled:
+                roles.append("vxlan")
+            for role in roles:
                 yield from causes.wrong_mtu(host, devices.get(role), path.mtu, path.network)
         yield from _compare_mtu(path)
 
@@ -91,61 +95,69 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
     if not path.tunnelled:
         return
     needed = path.mtu + path.overhead
-    for end in () if path.crosses_nat_or_relay else (path.source, path.target):
-        underlay = path.survey(end).devices.get("underlay")
-        yield from causes.wrong_mtu(FaultLocation(end.host_name), underlay, needed, path.network)
-        route = path.survey(end).routes.get("tunnel")
-        yield from causes.wrong_route_mtu(FaultLocation(end.host_name), route, needed, path.network)
+    if not path.crosses_nat_or_relay:
+        for end in (path.source, path.target):
+            underlay = path.survey(end).devices.get("underlay")
+            yield from causes.wrong_mtu(FaultLocation(end.host_name), underlay, needed, path.network)
+            route = path.survey(end).routes.get("tunnel")
+            yield from causes.wrong_route_mtu(FaultLocation(end.host_name), route, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
         measured = path.of(end).carried
         if not measured or (measured < needed and path.lossy):  # random loss makes the measurement too low
             continue
-        way = f"the path from {end.host_name} to {other.host_name} carries {measured} bytes"
+        capacity = f"the path from {end.host_name} to {other.host_name} carries {measured} bytes"
         if measured < needed and fragments:
-            yield PassedCheck("mtu", f"{way}; larger packets need fragments", end.host_name, "the path MTU")
+            yield PassedCheck(
+                "mtu", f"{capacity}; larger packets need fragments", end.host_name, "the path MTU"
+            )
         elif measured < needed:
             # tbf drops packets that exceed its burst size. Other qdiscs drop some packets of any size.
-            for host, uplink in _rate_limited_nics(path):
+            limited_nics = _rate_limited_nics(path)
+            for host, uplink in limited_nics:
                 yield from causes.tc_drop_faults(host, [uplink], "large packets")
             remedy = _smaller_mtu_advice(path, measured)
-            remedy = remedy if path.crosses_nat_or_relay else f"raise the MTU of the path, or {remedy}"
-            what = f"{way}, and {path.network} needs {needed}"
-            for host, uplink in _rate_limited_nics(path)[:1]:
-                what += (
+            if not path.crosses_nat_or_relay:
+                remedy = f"raise the MTU of the path, or {remedy}"
+            detail = f"{capacity}, and {path.network} needs {needed}"
+            if limited_nics:
+                host, uplink = limited_nics[0]
+                detail += (
                     "; the cause is either a small MTU, or the tc qdisc tbf on "
                     f"{host}'s {uplink.name}, which drops packets that are larger than its burst"
                 )
                 show = shell.command("tc", "-s", "qdisc", "show", "dev", uplink.name)
                 remedy = f"on {host}, check that the burst exceeds {needed} bytes ({show}); if so, {remedy}"
-            yield Fault(Cause.MTU, what, end.host_name, remedy)
+            yield Fault(Cause.MTU, detail, end.host_name, remedy)
         else:
-            yield PassedCheck("mtu", way, end.host_name, "the path MTU")
+            yield PassedCheck("mtu", capacity, end.host_name, "the path MTU")
 
 
 def check_remote_site_mtu(path: Path) -> Iterator[Step]:
     """Warn of a network whose MTU is too large for a host at another site, where it cannot be raised."""
-    if nics := [
-        (path.survey(end).device("underlay").mtu, end.host_name) for end in path.ends_with_small_mtu()
-    ]:
+    nics = [(path.survey(end).device("underlay").mtu, end.host_name) for end in path.ends_with_small_mtu()]
+    if nics:
         mtu, host = min(nics)
-        what = (
+        detail = (
             f"{path.network}'s MTU of {path.mtu} is too large for {host}, whose interface has MTU {mtu}: "
             "TCP is clamped to fit, but other large packets may be lost"
         )
-        yield Step("mtu", "warn", what, host, f"if you need those, {_smaller_mtu_advice(path, mtu)}")
+        yield Step("mtu", "warn", detail, host, f"if you need those, {_smaller_mtu_advice(path, mtu)}")
 
 
 def _smaller_mtu_advice(path: Path, limit: int) -> str:
     """Advise a network MTU whose packets fit into ``limit`` bytes, and into the measured path MTUs."""
     measured = (path.of(end).carried or limit for end in (path.source, path.target))
     excess = path.mtu + path.overhead - min(limit, *measured)
-    excess += -excess % PADDED_TO if path.wireguard_port else 0
+    if path.wireguard_port:
+        excess += -excess % PADDED_TO  # round up, because WireGuard pads its packets
     return f"recreate the network with --mtu {path.mtu - excess}"
 
 
 def _rate_limited_nics(path: Path) -> list[tuple[FaultLocation, Device]]:
     """Return (host, NIC) for each host that has a tbf qdisc on its NIC to the other hosts."""
-    uplinks = [(end, path.survey(end).devices.get("underlay")) for end in (path.source, path.target)]
-    return [
-        (FaultLocation(end.host_name), each) for end, each in uplinks if each and each.root_qdisc == "tbf"
-    ]
+    nics = []
+    for end in (path.source, path.target):
+        nic = path.survey(end).devices.get("underlay")
+        if nic and nic.root_qdisc == "tbf":
+            nics.append((FaultLocation(end.host_name), nic))
+    return nics

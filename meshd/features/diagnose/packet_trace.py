@@ -13,7 +13,7 @@ from meshd.features.diagnose.evidence_request import (
     gossip_and_wireguard_ports,
     path_devices_by_role,
 )
-from meshd.features.diagnose.facts import Seen
+from meshd.features.diagnose.facts import End, Seen
 from meshd.features.diagnose.inside import to_observed_probes
 from meshd.features.diagnose.sites import stream_address
 from meshd.model import text_ip
@@ -26,13 +26,13 @@ log = structlog.get_logger("meshd.trace")
 WATCHED_S = 30.0  # packet tracing stops after this long, even if the requesting host never ends it
 
 
-async def start_packet_trace(cluster: Cluster, asked: EvidenceRequest) -> bool:
+async def start_packet_trace(cluster: Cluster, request: EvidenceRequest) -> bool:
     """Start tracing the path's packets with nftables. Return False if the kernel or nft refuses."""
     packets = cluster.kernel.packets
     try:
-        devices = [*path_devices_by_role(cluster, asked).values()]
+        devices = [*path_devices_by_role(cluster, request).values()]
         await cluster.reconciler.in_kernel_thread(
-            packets.begin, asked.watch, nft_matches_by_flow(cluster, asked), devices
+            packets.begin, request.watch, nft_matches_by_flow(cluster, request), devices
         )
     except KernelError as error:
         log.warning("packets cannot be watched", error=str(error))
@@ -43,36 +43,36 @@ async def start_packet_trace(cluster: Cluster, asked: EvidenceRequest) -> bool:
             await trio.sleep(WATCHED_S)
         finally:
             with trio.CancelScope(shield=True):
-                await cluster.reconciler.in_kernel_thread(packets.end, asked.watch)
+                await cluster.reconciler.in_kernel_thread(packets.end, request.watch)
 
     cluster.tasks.background(expire)
     return True
 
 
-async def stop_packet_trace(cluster: Cluster, asked: EvidenceRequest) -> dict[str, Seen]:
+async def stop_packet_trace(cluster: Cluster, request: EvidenceRequest) -> dict[str, Seen]:
     """Stop tracing packets, and return what happened to each group of packets (``nft_matches_by_flow``).
 
     "out" and "back" cover the probes of both the container and the daemon. "out_container" and
     "back_container" cover only the container's.
     """
-    found = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, asked.watch)
-    seen = {flow: to_observed_probes(result) for flow, result in found.items()}
+    results = await cluster.reconciler.in_kernel_thread(cluster.kernel.packets.end, request.watch)
+    seen = {flow: to_observed_probes(result) for flow, result in results.items()}
     # Take the packet counts from the daemon's probes only. Those are all sent while both hosts are tracing,
     # so the two hosts' counts are comparable.
     for flow in ("out", "back"):
-        real = seen.get(flow, Seen())
-        counted = seen.pop(f"{flow}_counted", Seen())
-        if real.stages:
-            seen[f"{flow}_container"] = real
-        if real.stages or real.dropped or counted.stages or counted.dropped:
-            chosen = real if real.dropped or (real.stages and not counted.dropped) else counted
+        container = seen.get(flow, Seen())
+        daemon = seen.pop(f"{flow}_counted", Seen())
+        if container.stages:
+            seen[f"{flow}_container"] = container
+        if container.stages or container.dropped or daemon.stages or daemon.dropped:
+            chosen = container if container.dropped or (container.stages and not daemon.dropped) else daemon
             seen[flow] = msgspec.structs.replace(
-                chosen, stages=real.stages | counted.stages, counts=counted.counts
+                chosen, stages=container.stages | daemon.stages, counts=daemon.counts
             )
     return seen
 
 
-def nft_matches_by_flow(cluster: Cluster, asked: EvidenceRequest) -> dict[str, list[str]]:
+def nft_matches_by_flow(cluster: Cluster, request: EvidenceRequest) -> dict[str, list[str]]:
     """Return the nft matches for each flow (a named group of packets) that this host should trace.
 
     "out" is the probes from source to target inside VXLAN, and "back" is the reverse. Each direction also has
@@ -81,49 +81,57 @@ def nft_matches_by_flow(cluster: Cluster, asked: EvidenceRequest) -> dict[str, l
     other daemon, "control_asked" is that daemon's connections to this host, and "host_arp" is ARP between the
     two hosts.
     """
-    found: dict[str, list[str]] = {}
-    source, target = asked.ends
-    other = bytes.fromhex(asked.other(cluster.me).host)
-    for word, sender, receiver in (("out", source, target), ("back", target, source)):
+    matches: dict[str, list[str]] = {}
+    source, target = request.ends
+    peer = bytes.fromhex(request.other(cluster.me).host)
+    for direction, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
-            ips = ip_address(sender.ip).packed, ip_address(receiver.ip).packed
-            *found[word], counted = packetwatch.match_vxlan_probes(
-                *ips, cluster.settings.vxlan.port, asked.port * asked.udp
-            )
-            found[f"{word}_counted"] = [counted]
-            # For replies from outside the cluster, match any destination address: because of masquerading
-            # they are addressed to the host, not the container.
-            to = ips[1] if sender.host else b""
-            found[f"{word}_bare"] = packetwatch.match_plain_probes(
-                ips[0], to, asked.port, answer=word == "back", udp=asked.udp
-            )
-            for address, port in asked.translated:
-                pair = ip_address(source.ip).packed, ip_address(address).packed
-                found[f"{word}_bare"] += packetwatch.match_plain_probes(
-                    *(pair if word == "out" else pair[::-1]), port, answer=word == "back", udp=asked.udp
-                )
-            if sender.host:
-                found[f"{word}_arp"] = packetwatch.match_neighbour_discovery(ips[0])
+            matches |= _probe_matches(request, direction, sender, receiver, cluster.settings.vxlan.port)
         sent = sender.host == cluster.me.hex()
-        for kind, (address, here, there) in gossip_and_wireguard_ports(cluster, asked).items():
-            match = packetwatch.match_udp_between_hosts(address, there if sent else here, sent=sent)
-            if sent and sites.is_translated(cluster.node, other):  # the other host's router chose its port
-                match = packetwatch.match_udp_from_port(address, here)
-            found[f"{kind}_{word}"] = [match]
-    if asked.handshake and source.ip and target.ip:
-        found["acknowledged"] = [packetwatch.match_client_acks(source.ip, target.ip, asked.port)]
-    if gossip := gossip_and_wireguard_ports(cluster, asked).get("gossip"):
-        address, port = stream_address(cluster.node, other) or gossip[::2]
-        own_port = gossip[1]
-        found["control_asked"] = [packetwatch.match_syns_from(address, own_port)]
-        found["control_out"] = [packetwatch.match_syns_to(address, port, sent=True)]
-        found["control_in"] = [packetwatch.match_syns_to(address, port, sent=False)]
-        found["host_arp"] = packetwatch.match_peer_neighbour_discovery(gossip[0])
-    for server in (ip_address(each).packed for each in asked.upstream):
-        found.setdefault("relay_out", []).append(
+        for kind, (address, own_port, peer_port) in gossip_and_wireguard_ports(cluster, request).items():
+            match = packetwatch.match_udp_between_hosts(address, peer_port if sent else own_port, sent=sent)
+            if sent and sites.is_translated(cluster.node, peer):  # the other host's router chose its port
+                match = packetwatch.match_udp_from_port(address, own_port)
+            matches[f"{kind}_{direction}"] = [match]
+    if request.handshake and source.ip and target.ip:
+        matches["acknowledged"] = [packetwatch.match_client_acks(source.ip, target.ip, request.port)]
+    if gossip := gossip_and_wireguard_ports(cluster, request).get("gossip"):
+        gossip_address, own_port, peer_port = gossip
+        address, port = stream_address(cluster.node, peer) or (gossip_address, peer_port)
+        matches["control_asked"] = [packetwatch.match_syns_from(address, own_port)]
+        matches["control_out"] = [packetwatch.match_syns_to(address, port, sent=True)]
+        matches["control_in"] = [packetwatch.match_syns_to(address, port, sent=False)]
+        matches["host_arp"] = packetwatch.match_peer_neighbour_discovery(gossip_address)
+    for server in (ip_address(each).packed for each in request.upstream):
+        matches.setdefault("relay_out", []).append(
             packetwatch.match_udp_between_hosts(text_ip(server), 53, sent=True)
         )
-        found.setdefault("relay_back", []).extend(
+        matches.setdefault("relay_back", []).extend(
             packetwatch.match_plain_probes(server, b"", 53, answer=True, udp=True)
         )
-    return found
+    return matches
+
+
+def _probe_matches(
+    request: EvidenceRequest, direction: str, sender: End, receiver: End, vxlan_port: int
+) -> dict[str, list[str]]:
+    """Return the nft matches, by flow, for the probes ("out") or their answers ("back")."""
+    sender_ip = ip_address(sender.ip).packed
+    receiver_ip = ip_address(receiver.ip).packed
+    is_answer = direction == "back"
+    udp_port = request.port if request.udp else 0
+    *tunnelled, counted = packetwatch.match_vxlan_probes(sender_ip, receiver_ip, vxlan_port, udp_port)
+    # For replies from outside the cluster, match any destination address: because of masquerading they are
+    # addressed to the host, not the container.
+    destination = receiver_ip if sender.host else b""
+    bare = packetwatch.match_plain_probes(
+        sender_ip, destination, request.port, answer=is_answer, udp=request.udp
+    )
+    for address, port in request.translated:
+        backend_ip = ip_address(address).packed
+        ips = (backend_ip, receiver_ip) if is_answer else (sender_ip, backend_ip)
+        bare += packetwatch.match_plain_probes(*ips, port, answer=is_answer, udp=request.udp)
+    matches = {direction: tunnelled, f"{direction}_counted": [counted], f"{direction}_bare": bare}
+    if sender.host:
+        matches[f"{direction}_arp"] = packetwatch.match_neighbour_discovery(sender_ip)
+    return matches

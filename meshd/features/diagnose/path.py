@@ -3,7 +3,7 @@
 The checks of the two ends are in container_checks.py and host_checks.py, those of partial loss in
 loss_checks.py, and those of each leg between the ends in checks.py.
 
-A check reports a fault only if the evidence shows it. If none does, the outcome says that the cause is
+A check reports a fault only if the evidence shows it. If none does, the verdict says that the cause is
 unknown, where the probes were last seen, and what was ruled out.
 """
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.features.diagnose import causes
-from meshd.features.diagnose.checks import TRACE_AGAIN, follow, remote_trace_advice
+from meshd.features.diagnose.checks import TRACE_AGAIN, check_legs, remote_trace_advice
 from meshd.features.diagnose.container_checks import (
     check_application_responds,
     check_interface,
@@ -54,68 +54,69 @@ from meshd.features.diagnose.loss_checks import (
 
 def check_container_path(path: Path) -> list[Finding]:
     """Run all checks on the path from a container."""
-    found = [*check_membership(path), *_nat_and_relay_findings(path), *check_remote_site_mtu(path)]
+    findings = [*check_membership(path), *_nat_and_relay_findings(path), *check_remote_site_mtu(path)]
     if path.reply is not None and path.reply.well:
-        found += [
-            *check_daemons_answer(path, works=True),
-            *locate_partial_loss(path),
-            *check_traffic_shaping(path),
-            *check_application_responds(path),
-        ]
+        findings += check_daemons_answer(path, works=True)
+        findings += locate_partial_loss(path)
+        findings += check_traffic_shaping(path)
+        findings += check_application_responds(path)
     else:
-        found += [
-            each for end in dict.fromkeys((path.source, path.target)) for each in check_interface(path, end)
-        ]
-        found += [
-            *check_source_address_port(path),
-            *check_records_match(path),
-            *check_devices(path),
-            *check_kernel_objects(path),
-        ]
-        found += [
-            *check_large_packet_loss(path),
-            *_check_probe_legs(path),
-            *check_blocking_chains(path),
-            *check_target_port(path),
-        ]
-        found += [*locate_partial_loss(path), *check_checksum_offload(path)]
-        found += [*check_path_mtu(path), *check_application_responds(path)] if path.reply is None else ()
-        found += check_daemons_answer(path)
-        found += _unexplained_loss_faults(path, found) if path.reply is None else ()
-    return [*found, *_known_problem_findings(path, found)]
+        for end in dict.fromkeys((path.source, path.target)):
+            findings += check_interface(path, end)
+        findings += check_source_address_port(path)
+        findings += check_records_match(path)
+        findings += check_devices(path)
+        findings += check_kernel_objects(path)
+        findings += check_large_packet_loss(path)
+        findings += _check_probe_legs(path)
+        findings += check_blocking_chains(path)
+        findings += check_target_port(path)
+        findings += locate_partial_loss(path)
+        findings += check_checksum_offload(path)
+        if path.reply is None:
+            findings += check_path_mtu(path)
+            findings += check_application_responds(path)
+        findings += check_daemons_answer(path)
+        if path.reply is None:
+            findings += _unexplained_loss_faults(path, findings)
+    return [*findings, *_known_problem_findings(path, findings)]
 
 
-def outcome(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
-    """Say whether the target answered. ``found`` has the findings so far."""
+def reply_findings(path: Path, findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Say whether the target answered. ``findings`` are those of the earlier checks."""
     reply = path.reply
     source = path.source
     target = path.target
-    there = target.name + f" {path.service}" * bool(path.port)
+    destination = f"{target.name} {path.service}" if path.port else target.name
     if reply is None:
-        to = target.ip if ":" in target.ip else target.name  # a name would select IPv4
+        target_argument = target.ip if ":" in target.ip else target.name  # a name would select IPv4
         yield no_probe_sent_step(
-            source, to, *path.options, inconclusive=path.remote and most_likely_fault(found) is not None
+            source,
+            target_argument,
+            *path.options,
+            inconclusive=path.remote and most_likely_fault(findings) is not None,
         )
-        yield Summary(f"nothing wrong was found up to {there}")
+        yield Summary(f"nothing wrong was found up to {destination}")
     elif reply.well:
-        covers = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
-        yield PassedCheck("reply", f"{target.name} answers {source.name}{covers}", source.host_name)
-        yield Summary(f"{source.name} reaches {there}{_relay_suffix_text(path)}")
+        caveat = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
+        yield PassedCheck("reply", f"{target.name} answers {source.name}{caveat}", source.host_name)
+        yield Summary(f"{source.name} reaches {destination}{_relay_suffix_text(path)}")
     elif _were_udp_probes_delivered(path):
-        how = f"to check the socket and firewall in {target.name}, {remote_trace_advice(path, target)}"
-        how *= target.id not in path.inside
-        yield Step("reply", "unknown", f"{target.name} sends no answer", source.host_name, how)
-        yield Summary(f"datagrams from {source.name} reach {there}, which does not answer them")
+        remedy = ""
+        if target.id not in path.inside:
+            remedy = f"to check the socket and firewall in {target.name}, {remote_trace_advice(path, target)}"
+        yield Step("reply", "unknown", f"{target.name} sends no answer", source.host_name, remedy)
+        yield Summary(f"datagrams from {source.name} reach {destination}, which does not answer them")
     else:
-        what = f"{target.name} does not answer {source.name}"
+        detail = f"{target.name} does not answer {source.name}"
         if reply.lossy:
-            what = f"{target.name} answers only some packets"
+            detail = f"{target.name} answers only some packets"
             share = f"{reply.lost} of {reply.sent} pings ({reply.lost / reply.sent:.0%})"
             yield Summary("", prefix=f"{share} are lost: ")
         elif reply.answer == "answered":
-            what = f"{target.name} answers small packets, and none of {path.mtu} bytes"
-        symptom = Fault(Cause.REPLY, what, source.host_name, certainty=Certainty.SYMPTOM)
-        yield symptom if most_likely_fault(found) else _unknown_cause_fault(path, symptom, found)
+            detail = f"{target.name} answers small packets, and none of {path.mtu} bytes"
+        symptom = Fault(Cause.REPLY, detail, source.host_name, certainty=Certainty.SYMPTOM)
+        yield symptom if most_likely_fault(findings) else _unknown_cause_fault(path, symptom, findings)
 
 
 def check_host_path(path: Path, *, endpoint: bool) -> list[Finding]:
@@ -125,56 +126,67 @@ def check_host_path(path: Path, *, endpoint: bool) -> list[Finding]:
     user pinged a host, the path's endpoints only serve to test the tunnel, so the hosts' names are shown.
     """
     if not endpoint:
-        source, target = (replace(end, name=end.host_name) for end in (path.source, path.target))
+        source = replace(path.source, name=path.source.host_name)
+        target = replace(path.target, name=path.target.host_name)
         path = replace(path, source=source, target=target)
     ways = (Way(path, "out"), Way(path, "back"))
     target = path.target
-    if not (found := [*check_membership(path)]):
-        found += [*_nat_and_relay_findings(path), *check_remote_site_mtu(path)]
-        for way in ways if path.direct else ():
-            found += follow(way.between_hosts(f"gossip_{way.direction}", path.gossip_port, "control"))
-        found += check_tunnel(path)
-        for way in ways if path.tunnelled else ():
-            found += follow(way.endpoint_to_endpoint_legs())
-        found += [*locate_partial_loss(path), *check_path_mtu(path), *check_daemon_tcp(path)]
+    findings = [*check_membership(path)]
+    if not findings:
+        findings += [*_nat_and_relay_findings(path), *check_remote_site_mtu(path)]
+        if path.direct:
+            for way in ways:
+                findings += check_legs(
+                    way.underlay_legs(f"gossip_{way.direction}", path.gossip_port, "control")
+                )
+        findings += check_tunnel(path)
+        if path.tunnelled:
+            for way in ways:
+                findings += check_legs(way.endpoint_to_endpoint_legs())
+        findings += [*locate_partial_loss(path), *check_path_mtu(path), *check_daemon_tcp(path)]
         if not path.tunnelled and path.source.host != target.host:
-            why = "not tried: no overlay has endpoints on both hosts"
-            found.append(Step(f"UDP {path.vxlan_port}", "unknown", why))
-        found += [*check_interface(path, target), *check_target_port(path)] if endpoint else []
-        found += check_daemons_answer(path)
-        found += _missing_trace_warnings(path) or _unexplained_loss_faults(path, found)
+            detail = "not tried: no overlay has endpoints on both hosts"
+            findings.append(Step(f"UDP {path.vxlan_port}", "unknown", detail))
+        if endpoint:
+            findings += [*check_interface(path, target), *check_target_port(path)]
+        findings += check_daemons_answer(path)
+        findings += _missing_trace_warnings(path) or _unexplained_loss_faults(path, findings)
     if not endpoint:
         success = f"{path.source.name} and {target.name} reach each other{_relay_suffix_text(path)}"
-        success += "" if path.tunnelled else " on the gossip port; no tunnel was tested"
+        if not path.tunnelled:
+            success += " on the gossip port; no tunnel was tested"
     elif path.of(target).answer == "answered":
         success = f"{target.name} answers {target.host_name}"
     else:
         success = f"nothing wrong was found up to {target.name}"
-        if not most_likely_fault(found):
-            found.append(Step("reply", "unknown", f"{target.name} was not seen to answer", target.host_name))
-    return [*found, *_known_problem_findings(path, found), Summary(success)]
+        if not most_likely_fault(findings):
+            findings.append(
+                Step("reply", "unknown", f"{target.name} was not seen to answer", target.host_name)
+            )
+    return [*findings, *_known_problem_findings(path, findings), Summary(success)]
 
 
-def _known_problem_findings(path: Path, found: Sequence[Finding]) -> Iterator[Finding]:
+def _known_problem_findings(path: Path, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Report the problems that the two daemons know of (known.py), if they can explain the best fault."""
-    top = most_likely_fault(found)
+    best = most_likely_fault(findings)
     steps = dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles))
     # Gossip finds its way around a wrong address as it does through NAT, so its probes show no fault.
     detour = any(step.step == Cause.RELAY for step in steps)
     for step in steps:
-        known = Fault.reported(step, Certainty.REPORTED)
-        if known.cause is Cause.RELAY or (detour and known.cause is Cause.ADDRESS):
+        problem = Fault.reported(step, Certainty.REPORTED)
+        if problem.cause is Cause.RELAY or (detour and problem.cause is Cause.ADDRESS):
             works = path.reply is not None and path.reply.well
-            if not works and (top is None or top.cause not in (Cause.MEMBER, Cause.INTERFACE, Cause.PORT)):
-                yield replace(known, certainty=Certainty.ROOT)
-        elif top is None:  # probes may still pass for a host that was forgotten
-            yield from [known.step("warn")] if known.cause is Cause.MEMBER else ()
-        elif known.cause in (Cause.ADDRESS, Cause.MEMBER):
+            if not works and (best is None or best.cause not in (Cause.MEMBER, Cause.INTERFACE, Cause.PORT)):
+                yield replace(problem, certainty=Certainty.ROOT)
+        elif best is None:  # probes may still pass for a host that was forgotten
+            if problem.cause is Cause.MEMBER:
+                yield problem.step("warn")
+        elif problem.cause in (Cause.ADDRESS, Cause.MEMBER):
             # A wrong address also explains missing routes, unexpected MACs and rejected tunnel packets.
-            if top.cause not in (Cause.MEMBER, Cause.INTERFACE, Cause.PORT):
-                yield replace(known, certainty=Certainty.ROOT)
-        elif top.certainty >= Certainty.SILENCE:
-            yield known if step.state == "wrong" else step
+            if best.cause not in (Cause.MEMBER, Cause.INTERFACE, Cause.PORT):
+                yield replace(problem, certainty=Certainty.ROOT)
+        elif best.certainty >= Certainty.SILENCE:
+            yield problem if step.state == "wrong" else step
 
 
 def _nat_and_relay_findings(path: Path) -> Iterator[Finding]:
@@ -206,50 +218,64 @@ def _check_probe_legs(path: Path) -> Iterator[Finding]:
     """Follow the probes and their answers."""
     source = path.source
     target = path.target
-    yield from follow(legs_of(path))
+    yield from check_legs(legs_of(path))
     if path.reply is not None and path.reply.answer == "unreachable" and source.id not in path.inside:
-        what = f"{source.name} has no route to {target.ip}, or a router reports that it has none"
-        yield Fault(Cause.ROUTE, what, source.host_name, f"look at the routes in {source.name}: ip route")
+        detail = f"{source.name} has no route to {target.ip}, or a router reports that it has none"
+        yield Fault(Cause.ROUTE, detail, source.host_name, f"look at the routes in {source.name}: ip route")
 
 
 def no_probe_sent_step(source: End, *arguments: object, inconclusive: bool = False) -> Step:
     """Report that the source sent no probe. ``arguments`` follow FROM in the command that sends one."""
-    how = f"for a proof, as root on {source.host_name}: {shell.meshctl('trace', source.name, *arguments)}"
+    remedy = f"for a proof, as root on {source.host_name}: {shell.meshctl('trace', source.name, *arguments)}"
     if inconclusive:
-        what = f"no probe was sent from {source.name} itself, so this trace may have missed the cause"
-        return Step("reply", "warn", what, source.host_name, how)
-    return Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, how)
+        detail = f"no probe was sent from {source.name} itself, so this trace may have missed the cause"
+        return Step("reply", "warn", detail, source.host_name, remedy)
+    return Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, remedy)
 
 
 def _missing_trace_warnings(path: Path) -> list[Step]:
     """Return a warning for each host of a ping that answered, but whose packet trace is missing."""
-    ends = (path.source, path.target) if path.source.host != path.target.host else ()
-    what = "delivered no packet trace, so the UDP ports were not tested"
+    if path.source.host == path.target.host:
+        return []
+    ends = (path.source, path.target)
+    detail = "delivered no packet trace, so the UDP ports were not tested"
     missing = [end.host_name for end in ends if path.answered(end) and not path.watched(end)]
-    return [Step("untested", "warn", f"{host} {what}", host, TRACE_AGAIN) for host in missing]
+    return [Step("untested", "warn", f"{host} {detail}", host, TRACE_AGAIN) for host in missing]
 
 
-def _unexplained_loss_faults(path: Path, found: Sequence[Finding]) -> list[Fault]:
+def _unexplained_loss_faults(path: Path, findings: Sequence[Finding]) -> list[Fault]:
     """Return a fault if the daemons' probes disappeared, and no check has named the cause."""
-    lost = most_likely_fault(found) is None and any(isinstance(each, LastSeenLocation) for each in found)
+    lost = most_likely_fault(findings) is None and any(
+        isinstance(each, LastSeenLocation) for each in findings
+    )
     symptom = Fault(Cause.PROBES, "the probes are lost", certainty=Certainty.SYMPTOM)
-    return [_unknown_cause_fault(path, symptom, found)] if lost else []
+    return [_unknown_cause_fault(path, symptom, findings)] if lost else []
 
 
-def _unknown_cause_fault(path: Path, symptom: Fault, found: Sequence[Finding]) -> Fault:
+def _unknown_cause_fault(path: Path, symptom: Fault, findings: Sequence[Finding]) -> Fault:
     """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
-    lost = next((each for each in found if isinstance(each, LastSeenLocation)), LastSeenLocation(""))
+    last_seen = next((each for each in findings if isinstance(each, LastSeenLocation)), LastSeenLocation(""))
     suspects = causes.possible_packet_droppers(path.devices())
-    if symptom.cause is Cause.REPLY and not suspects and (overlap := path.route_overlap_on_host(lost.host)):
-        detail = f"{symptom.detail}: {lost.detail}; the likely cause is that {overlap.detail}"
+    if (
+        symptom.cause is Cause.REPLY
+        and not suspects
+        and (overlap := path.route_overlap_on_host(last_seen.host))
+    ):
+        detail = f"{symptom.detail}: {last_seen.detail}; the likely cause is that {overlap.detail}"
         return replace(Fault.reported(overlap), detail=detail)
     ruled_out = dict.fromkeys(
-        each.rules_out for each in found if isinstance(each, PassedCheck) and each.rules_out
+        each.rules_out for each in findings if isinstance(each, PassedCheck) and each.rules_out
     )
-    detail = f"{symptom.detail}; the cause is unknown" + (f": {lost.detail}" if lost.detail else "")
-    detail += f"; suspected: {', '.join(suspects)}" if suspects else ""
-    detail += f"; ruled out: {', '.join(ruled_out)}" if ruled_out else ""
-    return replace(symptom, detail=detail, host=lost.host, remedy=lost.remedy or _next_step_advice(path))
+    detail = f"{symptom.detail}; the cause is unknown"
+    if last_seen.detail:
+        detail += f": {last_seen.detail}"
+    if suspects:
+        detail += f"; suspected: {', '.join(suspects)}"
+    if ruled_out:
+        detail += f"; ruled out: {', '.join(ruled_out)}"
+    return replace(
+        symptom, detail=detail, host=last_seen.host, remedy=last_seen.remedy or _next_step_advice(path)
+    )
 
 
 def _next_step_advice(path: Path) -> str:

@@ -27,7 +27,7 @@ from meshd.features.diagnose import (
     policy,
     relay,
 )
-from meshd.features.diagnose.checks import TRACE_AGAIN, follow
+from meshd.features.diagnose.checks import TRACE_AGAIN, check_legs
 from meshd.features.diagnose.facts import End, HostEvidence, NoAnswerReason, Path, Seen, State, Step, Survey
 from meshd.features.diagnose.faults import (
     Cause,
@@ -200,7 +200,7 @@ async def diagnose(trace: Trace, entry: IngressHost) -> list[Finding]:
     found += (
         []
         if most_likely_fault(found)
-        else follow(_target_host_legs(path, published=publisher is not None, outsider=outsider))
+        else check_legs(_target_host_legs(path, published=publisher is not None, outsider=outsider))
     )
     # A container that ignores its own host explains nothing if the probes never got as far as the container.
     if publisher is not None and not most_likely_fault(found) and (not path.facts or "leaves" in seen.stages):

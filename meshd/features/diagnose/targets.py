@@ -104,43 +104,49 @@ async def resolve(context: TraceContext, request: TraceRequest, *, any_replica: 
     cluster = context.cluster
     text = request.target
     ip = parse_packed_address(request.target)
-    on = context.cluster.endpoints
+    endpoints = context.cluster.endpoints
     sources = await endpoints_named(cluster, request.source)
-    named = await endpoints_named(cluster, text)
+    namesakes = await endpoints_named(cluster, text)
     # Endpoints may be removed during each await.
-    networks = frozenset(on[id_].network for id_ in named).union(_services_named(context, text))
+    networks = frozenset(endpoints[id_].network for id_ in namesakes).union(_services_named(context, text))
     sources = await absent.sources_in_intended_project(
         context, request, _existing_endpoint_ids(cluster, sources), networks
     )
-    if ip is None and (sources := _existing_endpoint_ids(cluster, sources)):
-        await _check_not_stopped(context, text, sources, _existing_endpoint_ids(cluster, named))
     sources = _existing_endpoint_ids(cluster, sources)
-    named = _existing_endpoint_ids(cluster, named)
+    if ip is None and sources:
+        await _check_not_stopped(context, text, sources, _existing_endpoint_ids(cluster, namesakes))
+    sources = _existing_endpoint_ids(cluster, sources)
+    namesakes = _existing_endpoint_ids(cluster, namesakes)
     if not sources:
         return await _resolve_external_source(context, request)
-    if service := _resolve_service_target(context, request, sources, named):
+    if service := _resolve_service_target(context, request, sources, namesakes):
         return service
-    shared = {on[id_].network for id_ in sources} & {on[id_].network for id_ in named}
-    sources, targets = ([id_ for id_ in ids if on[id_].network in shared] or ids for ids in (sources, named))
-    from_id = _choose_source_endpoint(cluster, request.source, sources, ip)
-    source = on[from_id]
+    shared = {endpoints[id_].network for id_ in sources} & {endpoints[id_].network for id_ in namesakes}
+    sources = [id_ for id_ in sources if endpoints[id_].network in shared] or sources
+    targets = [id_ for id_ in namesakes if endpoints[id_].network in shared] or namesakes
+    source_id = _choose_source_endpoint(cluster, request.source, sources, ip)
+    source = endpoints[source_id]
     project = compose.identity_from_labels(source.labels).project
-    targets, named = (
-        compose.resolve_short_name(project, {}, _labels(cluster, ids))[1] for ids in (targets, named)
-    )
+    _, targets = compose.resolve_short_name(project, {}, _labels_by_endpoint(cluster, targets))
+    _, namesakes = compose.resolve_short_name(project, {}, _labels_by_endpoint(cluster, namesakes))
     if targets:
-        beside = [id_ for id_ in targets if on[id_].network == source.network and id_ != from_id]
-        preferred = _prefer_local_replicas(cluster, beside or targets)
-        replicas = beside and all(_has_name(on[id_], text) for id_ in preferred)
-        to_id = (
-            min(preferred) if replicas and any_replica else require_single_endpoint(cluster, text, preferred)
-        )
-        ends = path_ends_for_endpoints(cluster, from_id, to_id, ip)
-        return Trace(context, request, *ends, source.network, barred(cluster, from_id, to_id), named)
+        on_same_network = [
+            id_ for id_ in targets if endpoints[id_].network == source.network and id_ != source_id
+        ]
+        preferred = _prefer_local_replicas(cluster, on_same_network or targets)
+        are_replicas = on_same_network and all(_has_name(endpoints[id_], text) for id_ in preferred)
+        if are_replicas and any_replica:
+            target_id = min(preferred)
+        else:
+            target_id = require_single_endpoint(cluster, text, preferred)
+        ends = path_ends_for_endpoints(cluster, source_id, target_id, ip)
+        fault = network_separation_fault(cluster, source_id, target_id)
+        return Trace(context, request, *ends, source.network, barred=fault, namesakes=namesakes)
     if ip is None:
-        raise _unknown_target(cluster, endpoint_as_path_end(cluster, from_id), text)
-    ends = endpoint_as_path_end(cluster, from_id, len(ip)), End(text_ip(ip), text_ip(ip))
-    return Trace(context, request, *ends, source.network, _external_access_fault(cluster, from_id, ip))
+        raise _unknown_target(cluster, endpoint_as_path_end(cluster, source_id), text)
+    ends = endpoint_as_path_end(cluster, source_id, len(ip)), End(text_ip(ip), text_ip(ip))
+    fault = _external_access_fault(cluster, source_id, ip)
+    return Trace(context, request, *ends, source.network, barred=fault)
 
 
 def _existing_endpoint_ids(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
@@ -148,53 +154,62 @@ def _existing_endpoint_ids(tables: Tables, ids: Sequence[EndpointId]) -> list[En
 
 
 async def _check_not_stopped(
-    context: TraceContext, name: str, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+    context: TraceContext, name: str, sources: Sequence[EndpointId], namesakes: Sequence[EndpointId]
 ) -> None:
     """Raise NotFound if a name means a stopped container, unless the source's own service has the name."""
-    on = context.cluster.endpoints
+    endpoints = context.cluster.endpoints
     services = _services_named(context, name)
-    project = compose.identity_from_labels(on[sources[0]].labels).project
-    ids = [services[on[id_].network] for id_ in sources if on[id_].network in services]
+    project = compose.identity_from_labels(endpoints[sources[0]].labels).project
+    ids = [services[endpoints[id_].network] for id_ in sources if endpoints[id_].network in services]
     if all("/" not in name and context.services.is_foreign(id_, project) for id_ in ids):
-        await absent.check_target_running(context, name, sources, named, is_service=bool(ids))
+        await absent.check_target_running(context, name, sources, namesakes, is_service=bool(ids))
 
 
 def _services_named(context: TraceContext, text: str) -> dict[NetworkId, bytes]:
     """Return the ids of the services with an address, NAME or NETWORK/NAME, by network."""
     ip = parse_packed_address(text)
-    shown = context.cluster.networks.display_name
+    display_name = context.cluster.networks.display_name
     network, _, name = text.rpartition("/")
     return {
         service.network: id_
         for id_, service in context.services.items()
-        if ip in service.ips or (service.name == name.lower() and network in ("", shown(service.network)))
+        if ip in service.ips
+        or (service.name == name.lower() and network in ("", display_name(service.network)))
     }
 
 
-def _labels(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId, Labels]]:
+def _labels_by_endpoint(tables: Tables, ids: Sequence[EndpointId]) -> list[tuple[EndpointId, Labels]]:
     return [(id_, tables.endpoints[id_].labels) for id_ in ids]
 
 
 def _resolve_service_target(
-    context: TraceContext, request: TraceRequest, sources: Sequence[EndpointId], named: Sequence[EndpointId]
+    context: TraceContext,
+    request: TraceRequest,
+    sources: Sequence[EndpointId],
+    namesakes: Sequence[EndpointId],
 ) -> Trace | None:
     """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
     cluster = context.cluster
     table = context.services
     ip = parse_packed_address(request.target)
     ids = _services_named(context, request.target)
-    if not (sources := [id_ for id_ in sources if cluster.endpoints[id_].network in ids]):
+    sources = [id_ for id_ in sources if cluster.endpoints[id_].network in ids]
+    if not sources:
         return None
-    source = cluster.endpoints[from_id := _choose_source_endpoint(cluster, request.source, sources, None)]
-    service = table[id_ := ids[source.network]]
-    rivals = [each for each in named if cluster.endpoints[each].network == source.network]
+    source_id = _choose_source_endpoint(cluster, request.source, sources, None)
+    source = cluster.endpoints[source_id]
+    id_ = ids[source.network]
+    service = table[id_]
+    rivals = [each for each in namesakes if cluster.endpoints[each].network == source.network]
     project = compose.identity_from_labels(source.labels).project
     foreign = not (ip or "/" in request.target) and table.is_foreign(id_, project)
-    if not compose.resolve_short_name(project, {id_: foreign}, _labels(cluster, rivals)).services:
+    if not compose.resolve_short_name(project, {id_: foreign}, _labels_by_endpoint(cluster, rivals)).services:
         return None
-    ip = ip or next((a for a in service.ips for b in source.ips if len(a) == len(b)), service.ips[0])
+    if ip is None:
+        source_families = {len(each) for each in source.ips}
+        ip = next((each for each in service.ips if len(each) in source_families), service.ips[0])
     backends = sorted(table.backends(id_), key=attrgetter("active", "endpoint.name", "endpoint.host"))
-    ends = endpoint_as_path_end(cluster, from_id, len(ip)), End(service.name, text_ip(ip))
+    ends = endpoint_as_path_end(cluster, source_id, len(ip)), End(service.name, text_ip(ip))
     return Trace(context, request, *ends, source.network, service=service, backends=backends)
 
 
@@ -210,15 +225,18 @@ async def _resolve_external_source(context: TraceContext, request: TraceRequest)
     )
     if is_inside and (runs := await absent.last_runs_by_name(cluster, name)):
         raise absent.not_running_error(cluster, name, runs[0])
-    removed = _removed_endpoint_hint(cluster.events, name)
-    if client and ip and len(client) == len(ip) and not removed:
-        source, target = (End(text_ip(each), text_ip(each)) for each in (client, ip))
-        if len(hosts := await hosts_with_address(context, target.ip)) == 1:
+    removal_hint = _removed_endpoint_hint(cluster.events, name)
+    if client and ip and len(client) == len(ip) and not removal_hint:
+        source = End(text_ip(client), text_ip(client))
+        target = End(text_ip(ip), text_ip(ip))
+        hosts = await hosts_with_address(context, target.ip)
+        if len(hosts) == 1:
             target = replace(target, host=hosts[0].hex(), host_name=cluster.host_name(hosts[0]))
             return Trace(context, request, source, target)
     hint = "meshctl endpoint ls lists them"
-    hint += "; for a client outside the cluster, trace to a host's cluster address with --port" * bool(client)
-    raise NotFound(f"no endpoint {request.source[:80]!r}", removed or hint)
+    if client:
+        hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
+    raise NotFound(f"no endpoint {request.source[:80]!r}", removal_hint or hint)
 
 
 def host_addresses(tables: Tables, host: HostId) -> list[str]:
@@ -232,11 +250,9 @@ def host_addresses(tables: Tables, host: HostId) -> list[str]:
 
 def lan_address(context: TraceContext, address: str) -> bytes | None:
     """Return an address in packed form if it is a service's LAN address, and otherwise None."""
-    return (
-        parse_packed_address(address)
-        if address in lancheck.lan_addresses_in_use(context.services.values())
-        else None
-    )
+    if address in lancheck.lan_addresses_in_use(context.services.values()):
+        return parse_packed_address(address)
+    return None
 
 
 async def hosts_with_address(context: TraceContext, address: str, *, ask: bool = True) -> list[HostId]:
@@ -246,7 +262,9 @@ async def hosts_with_address(context: TraceContext, address: str, *, ask: bool =
         holder = lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
         return [] if holder is None else [holder]
     hosts = [host for host in cluster.members if address in host_addresses(cluster, host)]
-    return hosts or (await hostports.hosts_with_address(cluster, context.served, address) if ask else [])
+    if hosts or not ask:
+        return hosts
+    return await hostports.hosts_with_address(cluster, context.served, address)
 
 
 def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
@@ -256,7 +274,7 @@ def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
     if "." in text and source.host != cluster.me.hex():
         hint += f". A DNS name is resolved only as root on {source.host_name}: "
         hint += shell.meshctl("trace", source.name, text[:253])
-    if name := _failed_host(cluster):
+    if name := _failed_host_name(cluster):
         hint += f". New endpoints on {name} are not known here, because gossip does not reach that host: "
         hint += shell.meshctl("ping", name)
     return NotFound(f"no endpoint {text[:80]!r}", hint)
@@ -264,7 +282,8 @@ def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
 
 def same_container(tables: Tables, one: str, other: str) -> bool:
     """Return whether two endpoint ids are equal, or belong to one network namespace on this host."""
-    first, second = (tables.attachments.get(bytes.fromhex(id_)) for id_ in (one, other))
+    first = tables.attachments.get(bytes.fromhex(one))
+    second = tables.attachments.get(bytes.fromhex(other))
     if first is None or second is None or first.netns_cookie == UNKNOWN_NETNS:
         return bool(one) and one == other
     return first.netns_cookie == second.netns_cookie
@@ -287,35 +306,35 @@ def _removed_endpoint_hint(events: EventBus, text: str) -> str:
     return ""
 
 
-def _failed_host(tables: Tables) -> str:
+def _failed_host_name(tables: Tables) -> str:
     """Return the name of a host that gossip does not reach, or "" if it reaches all."""
     failed = (each.id for each in tables.members.values() if each.state == State.FAILED)
     return next(map(tables.host_name, failed), "")
 
 
-def add_missing_record_caveat(tables: Tables, what: str, remedy: str) -> tuple[str, str]:
+def add_missing_record_caveat(tables: Tables, detail: str, remedy: str) -> tuple[str, str]:
     """Qualify the finding that an endpoint does not exist, if this host may only lack its record."""
-    if not (name := _failed_host(tables)):
-        return what, remedy
+    if not (name := _failed_host_name(tables)):
+        return detail, remedy
     return (
-        f"{what}, unless it is new on {name}, which gossip does not reach",
+        f"{detail}, unless it is new on {name}, which gossip does not reach",
         f"if it is on {name}: {shell.meshctl('ping', name)}; otherwise {remedy}",
     )
 
 
 def _choose_source_endpoint(
-    tables: Tables, text: str, found: Sequence[EndpointId], ip: bytes | None
+    tables: Tables, text: str, candidates: Sequence[EndpointId], ip: bytes | None
 ) -> EndpointId:
     """Choose the source among the endpoints that ``text`` names. Raises Conflict.
 
     If they all belong to one local container, choose an endpoint from which it can reach the address ``ip``.
     """
-    found = _prefer_local_replicas(tables, found)
-    first = tables.attachments.get(found[0])
-    if first is None or not tables.attachments.in_same_namespace(first) >= {*found}:
-        return (
-            min(found) if "/" in text else require_single_endpoint(tables, text, found)
-        )  # any replica of PROJECT/SERVICE
+    candidates = _prefer_local_replicas(tables, candidates)
+    first = tables.attachments.get(candidates[0])
+    if first is None or not tables.attachments.in_same_namespace(first) >= {*candidates}:
+        if "/" in text:
+            return min(candidates)  # any replica of PROJECT/SERVICE
+        return require_single_endpoint(tables, text, candidates)
 
     def rank(id_: EndpointId) -> tuple[bool, bool, bool, str]:
         endpoint = tables.endpoints[id_]
@@ -325,25 +344,28 @@ def _choose_source_endpoint(
             return True, True, True, ""
         return not (ip and network_contains_ip(network, ip)), not has_family, network.internal, network.name
 
-    return min(found, key=rank)
+    return min(candidates, key=rank)
 
 
 async def endpoints_named(tables: Tables, text: str) -> list[EndpointId]:
     """Find endpoints by full id, or else by name, alias or address, or else by id prefix."""
     ip = parse_packed_address(text)
-    start = text.lower()
+    id_prefix = text.lower()
     by_id: list[EndpointId] = []
-    named: list[EndpointId] = []
+    by_name: list[EndpointId] = []
     by_prefix: list[EndpointId] = []
     for number, (id_, endpoint) in enumerate(list(tables.endpoints.items()), 1):
         if _has_name(endpoint, text) or ip in endpoint.ips:
-            named.append(id_)
-        if id_.hex().startswith(start):
-            (by_id if len(start) == 2 * len(id_) else by_prefix).append(id_)
+            by_name.append(id_)
+        hex_id = id_.hex()
+        if hex_id == id_prefix:
+            by_id.append(id_)
+        elif hex_id.startswith(id_prefix) and len(id_prefix) >= ID_PREFIX_MIN_CHARS:
+            by_prefix.append(id_)
         if not number % SEARCHED_AT_ONCE:
             await trio.lowlevel.checkpoint()
-    found = by_id or named or (by_prefix if len(start) >= ID_PREFIX_MIN_CHARS else [])
-    return _existing_endpoint_ids(tables, found)  # some may have gone meanwhile
+    candidates = by_id or by_name or by_prefix
+    return _existing_endpoint_ids(tables, candidates)  # some may have gone meanwhile
 
 
 def _has_name(endpoint: Endpoint, text: str) -> bool:
@@ -359,18 +381,20 @@ def _prefer_local_replicas(tables: Tables, replicas: Sequence[EndpointId]) -> Se
     return [id_ for id_ in replicas if tables.endpoints[id_].host == tables.me] or replicas
 
 
-def require_single_endpoint(tables: Tables, text: str, found: Sequence[EndpointId]) -> EndpointId:
-    """Return the only endpoint in ``found``. Raises NotFound, Conflict."""
-    if not found:
+def require_single_endpoint(tables: Tables, text: str, candidates: Sequence[EndpointId]) -> EndpointId:
+    """Return the only endpoint in ``candidates``. Raises NotFound, Conflict."""
+    if not candidates:
         hint = "meshctl members and meshctl endpoint ls list them"
         raise NotFound(f"no host or endpoint {text[:80]!r}", hint)
-    if len(found) > 1:
-        on = tables.endpoints
-        shown = tables.networks.display_name
-        each = [f"{i.hex()[:8]} on {shown(on[i].network)}, {tables.host_name(on[i].host)}" for i in found]
-        listed = text_first(each, NAMED_MAX, str)
-        raise Conflict(f"{text[:80]} means {len(found)} endpoints: {listed}", "give the id")
-    return found[0]
+    if len(candidates) > 1:
+        descriptions = []
+        for id_ in candidates:
+            endpoint = tables.endpoints[id_]
+            network = tables.networks.display_name(endpoint.network)
+            descriptions.append(f"{id_.hex()[:8]} on {network}, {tables.host_name(endpoint.host)}")
+        listed = text_first(descriptions, NAMED_MAX, str)
+        raise Conflict(f"{text[:80]} means {len(candidates)} endpoints: {listed}", "give the id")
+    return candidates[0]
 
 
 def parse_packed_address(text: str) -> bytes | None:
@@ -405,26 +429,38 @@ def host_as_path_end(tables: Tables, host: HostId) -> End:
     """Describe a host itself, rather than one of its endpoints, as one end of a path."""
     member = tables.members.get(host)
     name = tables.host_name(host)
-    state = "forgotten" if host in tables.forgotten else "unknown" if member is None else str(member.state)
+    if host in tables.forgotten:
+        state = "forgotten"
+    elif member is None:
+        state = "unknown"
+    else:
+        state = str(member.state)
     return End(name, "", host=host.hex(), host_name=name, host_state=state)
 
 
-def barred(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | None:
+def network_separation_fault(tables: Tables, source: EndpointId, target: EndpointId) -> Fault | None:
     """Return a fault if the networks' settings keep two endpoints apart."""
     if same_container(tables, source.hex(), target.hex()):
         return None
-    one = tables.endpoints[source]
-    other = tables.endpoints[target]
-    mine, theirs = (tables.networks.display_name(each.network) or each.network.hex() for each in (one, other))
-    if one.network != other.network:
-        what = f"{one.name} is on network {mine}, {other.name} on {theirs}: networks do not reach each other"
-        return Fault(
-            Cause.RULES, what, "", f"attach {one.name} to {theirs} too, or publish a port of {other.name}"
+    sender = tables.endpoints[source]
+    receiver = tables.endpoints[target]
+    source_network = tables.networks.display_name(sender.network) or sender.network.hex()
+    target_network = tables.networks.display_name(receiver.network) or receiver.network.hex()
+    if sender.network != receiver.network:
+        detail = (
+            f"{sender.name} is on network {source_network}, {receiver.name} on {target_network}: "
+            "networks do not reach each other"
         )
-    network = tables.networks.get(one.network)
+        return Fault(
+            Cause.RULES,
+            detail,
+            "",
+            f"attach {sender.name} to {target_network} too, or publish a port of {receiver.name}",
+        )
+    network = tables.networks.get(sender.network)
     if network is not None and isolates_ports(network):
-        what = f"network {mine} keeps its endpoints from each other (isolate-ports)"
-        return Fault(Cause.RULES, what, "", "use another network")
+        detail = f"network {source_network} keeps its endpoints from each other (isolate-ports)"
+        return Fault(Cause.RULES, detail, "", "use another network")
     return None
 
 
@@ -435,22 +471,26 @@ def _external_access_fault(tables: Tables, source: EndpointId, ip: bytes) -> Fau
     name = tables.networks.display_name(endpoint.network)
     address = ip_address(ip)
     if all(len(each) != len(ip) for each in endpoint.ips):
-        what = f"{endpoint.name} has no IPv{address.version} address on network {name}"
+        detail = f"{endpoint.name} has no IPv{address.version} address on network {name}"
         return Fault(
-            Cause.RULES, what, "", f"attach {endpoint.name} to a network with an IPv{address.version} subnet"
+            Cause.RULES,
+            detail,
+            "",
+            f"attach {endpoint.name} to a network with an IPv{address.version} subnet",
         )
     if network is None or ip in vips.packed_vips(network):  # any endpoint may have taken a virtual address
         return None
-    for subnet in network.subnets if meshd_assigns_all_addresses(network) else ():
-        if address in ip_network(subnet.cidr) and str(address) != subnet.gateway:
-            listing = shell.meshctl("endpoint", "ls", "--network", name)
-            what, remedy = add_missing_record_caveat(
-                tables, f"no endpoint on {name} has the address {address}", listing
-            )
-            return Fault(Cause.RULES, what, "", remedy)
+    if meshd_assigns_all_addresses(network):
+        for subnet in network.subnets:
+            if address in ip_network(subnet.cidr) and str(address) != subnet.gateway:
+                listing = shell.meshctl("endpoint", "ls", "--network", name)
+                detail, remedy = add_missing_record_caveat(
+                    tables, f"no endpoint on {name} has the address {address}", listing
+                )
+                return Fault(Cause.RULES, detail, "", remedy)
     if network.internal:
-        what = f"network {name} is internal: nothing leaves it"
-        return Fault(Cause.RULES, what, "", f"attach {endpoint.name} to another network too")
+        detail = f"network {name} is internal: nothing leaves it"
+        return Fault(Cause.RULES, detail, "", f"attach {endpoint.name} to another network too")
     return None
 
 

@@ -34,7 +34,7 @@ from meshd.features.diagnose import (
 from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.facts import Path, Verdict
 from meshd.features.diagnose.faults import Cause, Fault, Finding, PassedCheck, Summary, most_likely_fault
-from meshd.features.diagnose.path import check_container_path, outcome
+from meshd.features.diagnose.path import check_container_path, reply_findings
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.diagnose.targets import Trace
 from meshd.features.policy.explain.kubeservices import ServiceCall
@@ -47,27 +47,33 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     trace = await targets.resolve(context, request)
     if request.lookup is not None:
         return faults.verdict([await lookup.diagnose(trace, request.lookup)])
-    if blocked := clients.client_restriction_fault(trace) or await _stopped_target(trace):
-        return faults.verdict([*_source_and_target_findings(trace), blocked])
+    if fault := clients.client_restriction_fault(trace) or await _stopped_target_fault(trace):
+        return faults.verdict([*_source_and_target_findings(trace), fault])
     answered = request.reply is not None and request.reply.answer == "answered"
-    entry = await published.find_ingress_host(trace, ask=not answered)
-    call = None if entry and entry.publisher else await kubeservices.find_service_call(trace)
+    ingress = await published.find_ingress_host(trace, ask=not answered)
+    call = None
+    if not (ingress and ingress.publisher):
+        call = await kubeservices.find_service_call(trace)
     if isinstance(call, ServiceCall):
         return faults.verdict(
             [*_source_and_target_findings(trace), *await kubeservices.diagnose(trace, call)]
         )
-    found = [*_source_and_target_findings(trace), *lanaddress.diagnose(trace, answered=answered)]
+    findings = [*_source_and_target_findings(trace), *lanaddress.diagnose(trace, answered=answered)]
     # If the target may be a Service, the policies' verdicts on its address mean nothing.
-    found += [call] if call else await policy.diagnose(trace)
-    found += [] if most_likely_fault(found) else await _examine_paths(trace, entry, answered=answered)
-    behind = entry.publisher.endpoints if entry and entry.publisher else []
-    behind = [each.id for each in trace.backends] if trace.service and not services.active(trace) else behind
-    return faults.verdict(
-        await paused.add_paused_findings(trace, behind, await clients.adjust_client_findings(trace, found))
-    )
+    if call:
+        findings.append(call)
+    else:
+        findings += await policy.diagnose(trace)
+    if not most_likely_fault(findings):
+        findings += await _examine_paths(trace, ingress, answered=answered)
+    backend_ids = ingress.publisher.endpoints if ingress and ingress.publisher else []
+    if trace.service and not services.active(trace):
+        backend_ids = [each.id for each in trace.backends]
+    adjusted = await clients.adjust_client_findings(trace, findings)
+    return faults.verdict(await paused.add_paused_findings(trace, backend_ids, adjusted))
 
 
-async def _stopped_target(trace: Trace) -> Fault | None:
+async def _stopped_target_fault(trace: Trace) -> Fault | None:
     """Return a fault for a stopped container's address, or for a service whose backends have all stopped."""
     cluster = trace.cluster
     service = trace.service
@@ -86,8 +92,8 @@ async def _stopped_target(trace: Trace) -> Fault | None:
         return None
     for run in runs:
         if run.network == trace.network:
-            what, remedy = absent.describe_last_run(cluster, run)
-            return Fault(cause, f"{symptom}: {what}", run.container.host, remedy)
+            detail, remedy = absent.describe_last_run(cluster, run)
+            return Fault(cause, f"{symptom}: {detail}", run.container.host, remedy)
     return None
 
 
@@ -100,13 +106,14 @@ def _source_and_target_findings(trace: Trace) -> Iterator[Finding]:
     else:
         network = trace.cluster.networks.display_name(trace.network)
         yield PassedCheck("from", f"{source.name} ({source.ip}) on {network}", source.host_name)
-    called = target.ip if target.name == target.ip else f"{target.name} ({target.ip})"
-    called = f"service {called}, {', '.join(service.ports)}" if service else called
-    yield PassedCheck("to", called, target.host_name)
+    target_text = target.ip if target.name == target.ip else f"{target.name} ({target.ip})"
+    if service:
+        target_text = f"service {target_text}, {', '.join(service.ports)}"
+    yield PassedCheck("to", target_text, target.host_name)
 
 
 async def _examine_paths(
-    trace: Trace, entry: published.IngressHost | None, *, answered: bool
+    trace: Trace, ingress: published.IngressHost | None, *, answered: bool
 ) -> list[Finding]:
     """Examine the paths that the packets take, in their order."""
     if trace.barred is not None:
@@ -114,27 +121,29 @@ async def _examine_paths(
     if trace.service is not None:
         return await services.diagnose(trace, trace.service)
     if trace.network is None:
-        if entry is None:
+        if ingress is None:
             hint = "for a client outside the cluster, give a published TCP port with --port"
             raise NotFound(f"no endpoint {trace.source.ip!r}", hint)
-        return await published.diagnose(trace, entry)
-    path = replace(collect.describe_probe_path(trace), onward=entry is not None and not answered)
-    found = check_container_path(path := await _collect_probe_evidence(trace, path))
-    if entry is not None and path.onward and not most_likely_fault(found):
-        found += await published.diagnose(trace, entry)
-        if most_likely_fault(found) and path.reply is not None:
-            return found
-    found += published.untested_backends(entry) if entry is not None and answered else ()
-    found += [*outcome(path, found)]
+        return await published.diagnose(trace, ingress)
+    path = replace(collect.describe_probe_path(trace), onward=ingress is not None and not answered)
+    path = await _collect_probe_evidence(trace, path)
+    findings = check_container_path(path)
+    if ingress is not None and path.onward and not most_likely_fault(findings):
+        findings += await published.diagnose(trace, ingress)
+        if most_likely_fault(findings) and path.reply is not None:
+            return findings
+    if ingress is not None and answered:
+        findings += published.untested_backends(ingress)
+    findings += [*reply_findings(path, findings)]
     if (
-        entry
-        and entry.publisher
-        and entry.client
-        and not most_likely_fault(found)
-        and isinstance(found[-1], Summary)
+        ingress
+        and ingress.publisher
+        and ingress.client
+        and not most_likely_fault(findings)
+        and isinstance(findings[-1], Summary)
     ):
-        found.append(published.add_single_source_caveat(trace, entry, found[-1]))
-    return found
+        findings.append(published.add_single_source_caveat(trace, ingress, findings[-1]))
+    return findings
 
 
 async def _collect_probe_evidence(trace: Trace, path: Path) -> Path:
@@ -145,12 +154,13 @@ async def _collect_probe_evidence(trace: Trace, path: Path) -> Path:
     """
     cluster = trace.cluster
     sender = trace.sender
-    if not (path.target.id or sender == path.source or (path.reply is not None and path.reply.well)):
-        left = "leaves" in path.inside[sender.id].seen["out"].stages
-        if not (left and await targets.endpoints_named(cluster, sender.ip)):
+    works = path.reply is not None and path.reply.well
+    if not path.target.id and sender != path.source and not works:
+        left_container = "leaves" in path.inside[sender.id].seen["out"].stages
+        if not (left_container and await targets.endpoints_named(cluster, sender.ip)):
             # Without the endpoint's id and network, the host ignores meshd's devices, which are not in use.
-            other = replace(path, source=replace(sender, id=""), subnet="", gateway="", routed=True)
-            other = await collect.with_evidence(cluster, other, None)
-            if not left or "arrives" in other.seen(sender, "out_bare").stages:
-                return replace(other, source=sender, network="a network that meshd does not manage")
+            foreign_path = replace(path, source=replace(sender, id=""), subnet="", gateway="", routed=True)
+            foreign_path = await collect.with_evidence(cluster, foreign_path, None)
+            if not left_container or "arrives" in foreign_path.seen(sender, "out_bare").stages:
+                return replace(foreign_path, source=sender, network="a network that meshd does not manage")
     return await collect.with_evidence(cluster, path, trace.network)

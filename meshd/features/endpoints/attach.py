@@ -51,40 +51,42 @@ log = structlog.get_logger("meshd.attach")
 OTHER_MAC = "choose another MAC address, or omit --mac"
 
 
-async def attach(ctx: EndpointContext, wanted: CheckedRequest) -> AttachedEndpoint:
+async def attach(ctx: EndpointContext, checked: CheckedRequest) -> AttachedEndpoint:
     """Attach a namespace to a network, or return the existing endpoint if it matches the request.
 
     Raises BadRequest, NotFound, Conflict (naming the difference, or the holder of a requested resource),
     Unavailable (no free address, or a disk error) or KernelError. Nothing is left behind on failure.
     """
     cluster = ctx.cluster
-    request = wanted.request
+    request = checked.request
     if request.netns.boot_id not in ("", cluster.boot_id):
-        what = "netns.boot_id: the namespace belongs to another boot or host"
-        raise BadRequest(what, "send the request to the daemon on the namespace's host")
-    place = namespace_and_ifname(request.netns.cookie, request.ifname, wanted.owner)
-    async with cluster.locks.interface_lock(place):
+        message = "netns.boot_id: the namespace belongs to another boot or host"
+        raise BadRequest(message, "send the request to the daemon on the namespace's host")
+    interface_key = namespace_and_ifname(request.netns.cookie, request.ifname, checked.owner)
+    async with cluster.locks.interface_lock(interface_key):
         await twins.wait_for_isolations(cluster, request.network)
         network = networks.resolve(cluster, request.network)
-        await inherited.refresh_from_parent(cluster, [*cluster.attachments.at(cluster.boot_id, place)])
-        for there in cluster.attachments.at(cluster.boot_id, place):
-            if there in cluster.endpoints:
-                found = matching_endpoint(cluster, there, network, wanted)
-                return (
-                    await renew_device(cluster, ctx.adoption, found)
-                    if there in cluster.reconciler.orphans()
-                    else found
-                )
+        await inherited.refresh_from_parent(
+            cluster, [*cluster.attachments.at(cluster.boot_id, interface_key)]
+        )
+        for existing_id in cluster.attachments.at(cluster.boot_id, interface_key):
+            if existing_id in cluster.endpoints:
+                existing = matching_endpoint(cluster, existing_id, network, checked)
+                if existing_id in cluster.reconciler.orphans():
+                    return await renew_device(cluster, ctx.adoption, existing)
+                return existing
         facts = networks.facts(network)
         networks.check_takes_endpoints(cluster, facts)
         await firstsync.wait_until_attach_allowed(cluster, network)
         await encryption.check(cluster, facts)
         check_ports(cluster, network.id, facts.name, facts.driver)
-        if wanted.allow and facts.driver not in allowed.DRIVERS:
-            what = f"allow: {with_article(facts.driver)} network like {facts.name} is not filtered by meshd"
-            raise BadRequest(what, "omit it")
+        if checked.allow and facts.driver not in allowed.DRIVERS:
+            message = (
+                f"allow: {with_article(facts.driver)} network like {facts.name} is not filtered by meshd"
+            )
+            raise BadRequest(message, "omit it")
         try:
-            return await _create(ctx, network, wanted)
+            return await _create(ctx, network, checked)
         except BaseException:
             if facts.host_access:
                 cluster.tasks.background(hostaccess.reconcile_endpoint, ctx, network)
@@ -97,130 +99,136 @@ class _ReservedResources(NamedTuple):
     id: EndpointId
     allocation: Allocation
     mac: bytes
-    where: lan.ChosenParent | None  # the parent interface, on a macvlan or ipvlan network
+    uplink: lan.ChosenParent | None  # the parent interface, on a macvlan or ipvlan network
     warnings: tuple[str, ...]
 
 
-async def _create(ctx: EndpointContext, network: Item, wanted: CheckedRequest) -> AttachedEndpoint:
+async def _create(ctx: EndpointContext, network: Item, checked: CheckedRequest) -> AttachedEndpoint:
     """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
-        reserved = await _reserve(ctx, network, wanted, until_recorded)
-        new = _build_records(cluster, network, wanted, reserved)
-        where = reserved.where
+        reserved = await _reserve(ctx, network, checked, until_recorded)
+        new = _build_records(cluster, network, checked, reserved)
+        uplink = reserved.uplink
         try:
             await hostaccess.reconcile_endpoint(ctx, network)
             async with cluster.locks.endpoint_lock(new.id):
                 if endpoint_record(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
                     await delete_link(cluster, new.attachment.host_if)
-                if where is None:
-                    await _create_devices_and_records(cluster, new, wanted.request.netns.pid)
+                if uplink is None:
+                    await _create_devices_and_records(cluster, new, checked.request.netns.pid)
                 else:
-                    await lan.create(cluster, new, where, partial(_build_store_items, cluster, new))
+                    await lan.create(cluster, new, uplink, partial(_build_store_items, cluster, new))
         except BaseException:
             if new.id not in cluster.endpoints:
                 cluster.usage.unreserve(new.id)
             raise
-        kept = await keep_if_in_use(cluster, network)
-        on_lan_with_host = where is not None and networks.facts(network).host_access
+        network_restored = await keep_if_in_use(cluster, network)
+        on_lan_with_host = uplink is not None and networks.facts(network).host_access
         # Writing the endpoint's records causes further kernel changes in two cases: if the network was
         # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
         # --host-access.
-        if kept or on_lan_with_host:
+        if network_restored or on_lan_with_host:
             await _check_programmed(cluster, ctx.former_addresses, new)
-        if wanted.caller:
-            cluster.locks.callers[new.id] = wanted.caller
+        if checked.caller:
+            cluster.locks.callers[new.id] = checked.caller
     space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return new
 
 
 async def _reserve(
-    ctx: EndpointContext, network: Item, wanted: CheckedRequest, until_recorded: AsyncExitStack
+    ctx: EndpointContext, network: Item, checked: CheckedRequest, until_recorded: AsyncExitStack
 ) -> _ReservedResources:
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     cluster = ctx.cluster
     facts = networks.facts(network)
     layout = Layout.of(network)
-    earlier = wanted.reserved
-    id_ = earlier.endpoint if earlier else fresh_endpoint_id(cluster)
+    reservation = checked.reserved
+    id_ = reservation.endpoint if reservation else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
     until_recorded.enter_context(
-        publish.reserve_ports(cluster, ctx.address_ctx.served, wanted.published, id_)
+        publish.reserve_ports(cluster, ctx.address_ctx.served, checked.published, id_)
     )
-    warnings = await publish.check(cluster, network, wanted.published, wanted.own_sockets)
+    warnings = await publish.check(cluster, network, checked.published, checked.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
-    ips = layout.parse_requested(wanted.request.ips)
-    mac = wanted.mac
-    where = None
+    ips = layout.parse_requested(checked.request.ips)
+    mac = checked.mac
+    uplink = None
     if mac is not None:
         _check_mac(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
-    to = AddressRecipient(ctx.address_ctx, network, layout, id_)
+    recipient = AddressRecipient(ctx.address_ctx, network, layout, id_)
     if facts.driver in LAN_DRIVERS:
-        where = await until_recorded.enter_async_context(
+        uplink = await until_recorded.enter_async_context(
             lan.choose_parent(cluster, ctx.adoption, network, mac)
         )
-        warnings += where.warnings
-    allot = partial(lan.claim, to, parent=where.parent) if where else partial(per_family.allocate, to)
-    if earlier is not None:
-        allotted = earlier.allocation
-        is_chosen = earlier.named
-    elif not ips and (recovered := await former.recover(to, wanted.requester.formers, allot)):
-        allotted = recovered
-        is_chosen = True
+        warnings += uplink.warnings
+    if uplink:
+        allocate = partial(lan.claim, recipient, parent=uplink.parent)
     else:
-        allotted = await allot(ips)
-        is_chosen = bool(ips)
-    if is_chosen and (former_id := _reusable_endpoint_id(cluster, network, allotted)) is not None:
+        allocate = partial(per_family.allocate, recipient)
+    if reservation is not None:
+        allocation = reservation.allocation
+        has_fixed_address = reservation.named
+    elif not ips and (recovered := await former.recover(recipient, checked.requester.formers, allocate)):
+        allocation = recovered
+        has_fixed_address = True
+    else:
+        allocation = await allocate(ips)
+        has_fixed_address = bool(ips)
+    if has_fixed_address and (former_id := _reusable_endpoint_id(cluster, network, allocation)) is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))
         cluster.usage.transfer_reservation(id_, former_id)
         id_ = former_id
-    return _ReservedResources(id_, allotted, mac or names.endpoint_mac(id_), where, warnings)
+    return _ReservedResources(id_, allocation, mac or names.endpoint_mac(id_), uplink, warnings)
 
 
 def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
     """Raise Conflict if the MAC is already in use on the network."""
-    what = f"mac: {text_mac(mac)} is"
+    subject = f"mac: {text_mac(mac)} is"
     if mac == names.gateway_mac(network.id):
-        raise Conflict(f"{what} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
+        raise Conflict(f"{subject} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
     for id_ in cluster.endpoints.on(network.id):
         other = cluster.endpoints[id_]
         if other.mac == mac:
-            whose = f"used by endpoint {other.name} on {cluster.host_name(other.host)}"
-            raise InUse(f"{what} {whose}", OTHER_MAC, [id_])
+            usage = f"used by endpoint {other.name} on {cluster.host_name(other.host)}"
+            raise InUse(f"{subject} {usage}", OTHER_MAC, [id_])
     if (attaching := cluster.locks.macs.get((network.id, mac))) is not None:
-        raise InUse(f"{what} used by an endpoint that is being attached", OTHER_MAC, [attaching])
+        raise InUse(f"{subject} used by an endpoint that is being attached", OTHER_MAC, [attaching])
 
 
-def _reusable_endpoint_id(tables: Tables, network: Item, allotted: Allocation) -> EndpointId | None:
+def _reusable_endpoint_id(tables: Tables, network: Item, allocation: Allocation) -> EndpointId | None:
     """Return the id of the last endpoint that had these addresses, or None if there is none to reuse.
 
     An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
     This matters because other containers cache the MAC in their neighbour tables for up to a minute.
     """
     kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
-    where, index = tombstone_index(network.id, reuse_index(allotted))
-    ids = tables.usage.of(where).former.get(index, ())
-    found = [item for id_ in ids if (item := tables.store.get(kind, id_)) is not None]
-    last = max(found, key=lambda item: item.version, default=None)
+    usage_key, index = tombstone_index(network.id, reuse_index(allocation))
+    ids = tables.usage.of(usage_key).former.get(index, ())
+    records = (tables.store.get(kind, id_) for id_ in ids)
+    tombstones = [item for item in records if item is not None]
+    last = max(tombstones, key=lambda item: item.version, default=None)
     if last is None or has_device(tables, last.id):
         return None
     # If an endpoint's record was rebuilt from the kernel (adopt.py), its id encodes its MAC. Do not reuse
     # such an id while a container still has that MAC.
-    adopted = names.mac_in_id(last.id)
-    if adopted and any(tables.endpoints[id_].mac == adopted for id_ in tables.endpoints.on(network.id)):
+    adopted_mac = names.mac_in_id(last.id)
+    if adopted_mac and any(
+        tables.endpoints[id_].mac == adopted_mac for id_ in tables.endpoints.on(network.id)
+    ):
         return None
     return last.id
 
 
 def _build_records(
-    cluster: Cluster, network: Item, wanted: CheckedRequest, reserved: _ReservedResources
+    cluster: Cluster, network: Item, checked: CheckedRequest, reserved: _ReservedResources
 ) -> AttachedEndpoint:
-    request = wanted.request
+    request = checked.request
     id_ = reserved.id
-    where = reserved.where
+    uplink = reserved.uplink
     endpoint = Endpoint(
         network=network.id,
         host=cluster.me,
@@ -230,35 +238,35 @@ def _build_records(
         mac=reserved.mac,
         ifname=request.ifname,
         aliases=tuple(dict.fromkeys(request.aliases)),
-        published=tuple(map(str, wanted.published)),
+        published=tuple(map(str, checked.published)),
         created_ms=cluster.clock.wall_ms(),
         apart=reserved.allocation.apart,
-        labels=wanted.labels,
-        labels_pending=wanted.labels_pending,
-        pod_uid=wanted.pod_uid,
+        labels=checked.labels,
+        labels_pending=checked.labels_pending,
+        pod_uid=checked.pod_uid,
     )
     attachment = Attachment(
         boot_id=cluster.boot_id,
         netns_cookie=request.netns.cookie,
         netns_path=request.netns.path,
         ifname=request.ifname,
-        host_if=names.container_device(id_) if where else names.veth(id_),
-        peer_if=names.container_device(id_) if where else names.peer(id_),
-        owner=wanted.owner,
-        parent=where.parent.name if where else "",
-        parent_index=where.parent.index if where else 0,
-        allow=wanted.allow,
+        host_if=names.container_device(id_) if uplink else names.veth(id_),
+        peer_if=names.container_device(id_) if uplink else names.peer(id_),
+        owner=checked.owner,
+        parent=uplink.parent.name if uplink else "",
+        parent_index=uplink.parent.index if uplink else 0,
+        allow=checked.allow,
         cluster_search=request.cluster_search,
-        container=wanted.requester.container,
-        pod_labels=wanted.pod_labels,
+        container=checked.requester.container,
+        pod_labels=checked.pod_labels,
     )
     facts = networks.facts(network)
     warnings = reserved.warnings
-    if where is not None:
-        endpoint = inherited.with_parent_values(endpoint, facts, where.parent)
+    if uplink is not None:
+        endpoint = inherited.with_parent_values(endpoint, facts, uplink.parent)
         if is_routed(facts):
             warnings += tuple(
-                lanroutes.lan_routing_advice(where.parent.name, endpoint.next_hops, endpoint.ips)
+                lanroutes.lan_routing_advice(uplink.parent.name, endpoint.next_hops, endpoint.ips)
             )
     return AttachedEndpoint(id_, endpoint, attachment, network, warnings=warnings)
 
@@ -272,13 +280,12 @@ async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, p
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
     peer = PeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
-    for tried in (False, True):
+    for is_retry in (False, True):
         try:
             async with cluster.reconciler.attaching(new.id, new.endpoint, attachment, peer):
-                if (
-                    trouble := encryption.tunnel_error(cluster.reconciler, networks.facts(new.network))
-                ) is not None:
-                    raise trouble  # first, because it explains why the kernel may have refused the rest
+                tunnel_error = encryption.tunnel_error(cluster.reconciler, networks.facts(new.network))
+                if tunnel_error is not None:
+                    raise tunnel_error  # first, because it explains why the kernel may have refused the rest
                 for op, error in failures_of(cluster.reconciler, new.network, attachment):
                     if pid and device_of(op) == attachment.host_if:
                         raise _veth_peer_error(new, peer, error)
@@ -286,7 +293,7 @@ async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, p
                 await cluster.writer.commit(_build_store_items(cluster, new))
                 return
         except _NameTaken:
-            if tried or not await delete_leftover_interface(cluster, pid, peer.peer):
+            if is_retry or not await delete_leftover_interface(cluster, pid, peer.peer):
                 raise
 
 
@@ -299,11 +306,11 @@ def _veth_peer_error(new: AttachedEndpoint, peer: PeerSpec, error: KernelError) 
     # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
     # the container. Otherwise it is that of the veth's host end.
     if error.errno == errno.EEXIST and not error.hint:
-        where = new.attachment.netns_path or "the namespace"
-        return _NameTaken(f"{where} already has an interface {peer.peer}", "use another ifname")
+        namespace = new.attachment.netns_path or "the namespace"
+        return _NameTaken(f"{namespace} already has an interface {peer.peer}", "use another ifname")
     if error.errno == errno.ESRCH:
-        what = f"netns.pid: there is no process {peer.pid} here"
-        return BadRequest(what, "the process must keep running until the request is answered")
+        message = f"netns.pid: there is no process {peer.pid} here"
+        return BadRequest(message, "the process must keep running until the request is answered")
     return error
 
 
@@ -345,8 +352,9 @@ def _build_store_items(cluster: Cluster, new: AttachedEndpoint) -> list[Item]:
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
         raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
-    if (there := endpoint_record(cluster, new.id)) is not None and not there.dead:
-        where = cluster.host_name(cluster.endpoints[new.id].host)
-        raise Conflict(f"{new.endpoint.name}'s address was attached on {where} in the meantime")
+    existing = endpoint_record(cluster, new.id)
+    if existing is not None and not existing.dead:
+        host_name = cluster.host_name(cluster.endpoints[new.id].host)
+        raise Conflict(f"{new.endpoint.name}'s address was attached on {host_name} in the meantime")
     endpoint = new_endpoint_record(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
     return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

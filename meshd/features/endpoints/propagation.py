@@ -22,7 +22,7 @@ from meshd.system.agent.tables import Tables
 WAIT_S = 0.5  # a wait ends when no host has answered for this long
 RETRY_S = 0.1  # the requests are repeated when no host has answered for this long, since one may be lost
 RETRY_HOSTS = 16  # more silent hosts than this are busy rather than unlucky, so they are asked less often
-LOOK_S = 0.002  # first interval for polling the local bridge port; doubles each time
+PORT_POLL_S = 0.002  # first interval for polling the local bridge port; doubles each time
 
 
 def unreachable_hosts(tables: Tables, endpoint: EndpointId) -> list[HostId]:
@@ -34,15 +34,17 @@ def unreachable_hosts(tables: Tables, endpoint: EndpointId) -> list[HostId]:
     network = tables.endpoints[endpoint].network
     if tables.networks[network].driver != "overlay":
         return []
-    living = {member.facts.address for member in tables.members.values() if member.state == State.ALIVE}
-    there = (tables.members.get(host) for host in sorted(tables.endpoints.count_by_host(network)))
-    return [
-        member.id
-        for member in there
-        if member is not None
-        and member.state != State.ALIVE
-        and (member.facts.hidden or member.facts.address not in living)
-    ]
+    live_addresses = {
+        member.facts.address for member in tables.members.values() if member.state == State.ALIVE
+    }
+    unreachable = []
+    for host in sorted(tables.endpoints.count_by_host(network)):
+        member = tables.members.get(host)
+        if member is None or member.state == State.ALIVE:
+            continue
+        if member.facts.hidden or member.facts.address not in live_addresses:
+            unreachable.append(member.id)
+    return unreachable
 
 
 class _PendingPropagation(NamedTuple):
@@ -70,32 +72,36 @@ class Propagation:
         """
         cluster = self._cluster
         if endpoint not in cluster.attachments:
-            where = cluster.host_name(cluster.endpoints[endpoint].host)
-            raise Conflict(f"endpoint {text_id(endpoint)} is on host {where}", "ask there")
+            host_name = cluster.host_name(cluster.endpoints[endpoint].host)
+            raise Conflict(f"endpoint {text_id(endpoint)} is on host {host_name}", "ask there")
         item = cluster.store.get(Kind.ENDPOINT, endpoint)
-        users = (
-            cluster.endpoints.count_by_host(cluster.endpoints[endpoint].network) if item is not None else ()
-        )
-        silent = {host for host in cluster.alive() if host in users and host != cluster.me}
-        wait = _PendingPropagation(
-            RowsTold(endpoint, item.seq if item is not None else 0), silent, trio.Semaphore(0)
-        )
+        unacknowledged: set[HostId] = set()
+        sequence = 0
+        if item is not None:
+            network_hosts = cluster.endpoints.count_by_host(cluster.endpoints[endpoint].network)
+            unacknowledged = {
+                host for host in cluster.alive() if host in network_hosts and host != cluster.me
+            }
+            sequence = item.seq
+        wait = _PendingPropagation(RowsTold(endpoint, sequence), unacknowledged, trio.Semaphore(0))
         self._waits.append(wait)
         try:
-            await self._ask(item, silent)
+            await self._request_acks(item, unacknowledged)
             with trio.move_on_after(patience_s) as patience:
                 await self._wait_until_port_forwards(endpoint)
-                while silent:
-                    with trio.move_on_after(RETRY_S * max(1, len(silent) / RETRY_HOSTS)) as lull:
+                while unacknowledged:
+                    with trio.move_on_after(
+                        RETRY_S * max(1, len(unacknowledged) / RETRY_HOSTS)
+                    ) as retry_timer:
                         await wait.answered.acquire()
                         patience.deadline = trio.current_time() + patience_s
-                    if lull.cancelled_caught:
-                        await self._ask(item, silent)
+                    if retry_timer.cancelled_caught:
+                        await self._request_acks(item, unacknowledged)
         finally:
             self._waits.remove(wait)
-        return sorted(silent)
+        return sorted(unacknowledged)
 
-    async def _ask(self, item: Item | None, hosts: set[HostId]) -> None:
+    async def _request_acks(self, item: Item | None, hosts: set[HostId]) -> None:
         """Ask each host to acknowledge that it has programmed the endpoint ``item``.
 
         This yields after each request, because sending 1,000 at once would block the event loop for 40 ms.
@@ -110,22 +116,22 @@ class Propagation:
         network = cluster.endpoints[endpoint].network
         port = cluster.attachments[endpoint].host_if
         bridge = names.bridge(network)
-        pause = LOOK_S  # poll, because the kernel sends no event when the port starts to pass packets
+        pause = PORT_POLL_S  # poll, because the kernel sends no event when the port starts to pass packets
         while not await cluster.reconciler.in_kernel_thread(cluster.kernel.passes, port, bridge):
             await trio.sleep(pause)
             pause *= 2  # back off, so that many waiting attaches do not monopolise the kernel thread
 
-    def handle_ack(self, peer: HostId, told: RowsTold) -> None:
+    def handle_ack(self, peer: HostId, ack: RowsTold) -> None:
         """Record that a peer has programmed one of our endpoints."""
         for wait in self._waits:
-            if wait.awaited == told and peer in wait.unacknowledged:
+            if wait.awaited == ack and peer in wait.unacknowledged:
                 wait.unacknowledged.remove(peer)
                 wait.answered.release()
 
-    async def handle_request(self, peer: HostId, ask: RowsAsk) -> None:
+    async def handle_request(self, peer: HostId, request: RowsAsk) -> None:
         """Acknowledge a peer's endpoint once it is programmed here. Unknown endpoints get no answer."""
-        item = self._cluster.store.get(Kind.ENDPOINT, ask.endpoint)
-        if item is None or item.dead or (item.origin, item.seq) != (peer, ask.seq):
+        item = self._cluster.store.get(Kind.ENDPOINT, request.endpoint)
+        if item is None or item.dead or (item.origin, item.seq) != (peer, request.seq):
             return
         await self._cluster.reconciler.settled()
-        self._cluster.peers.send(peer, [RowsTold(ask.endpoint, ask.seq)])
+        self._cluster.peers.send(peer, [RowsTold(request.endpoint, request.seq)])

@@ -52,19 +52,19 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
         inside.Default(FAMILIES[each.version], each.ifindex, b"", each.metric)
         for each in state.default_routes
     )
-    holders = {
+    ifindex_by_address = {
         ipaddress.ip_address(way.rules[0].source).packed: state.interfaces.get(way.ifname, 0)
         for way in plumb.ways
     }
-    seen = inside.ContainerState(index, b"", False, frozenset(), defaults, holders)
-    routes = list(_missing_routes(plumb, seen))
-    addresses = map(ipaddress.ip_interface, filter(None, [*plumb.addresses, plumb.link_local]))
+    container = inside.ContainerState(index, b"", False, frozenset(), defaults, ifindex_by_address)
+    routes = list(_missing_routes(plumb, container))
+    addresses = [ipaddress.ip_interface(text) for text in (*plumb.addresses, plumb.link_local) if text]
     packed = [(each.ip.packed, each.network.prefixlen) for each in addresses]
-    steps = [
-        *([inside.set_mtu(plumb.ifname, plumb.mtu)] if state.moved else []),
-        *inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved),
-        *inside.source_routing_steps(plumb.ifname, plumb.ways, routes, seen),
-    ]
+    steps: list[inside.Step] = []
+    if state.moved:
+        steps.append(inside.set_mtu(plumb.ifname, plumb.mtu))
+    steps += inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved)
+    steps += inside.source_routing_steps(plumb.ifname, plumb.ways, routes, container)
     # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
     records = (step.record() for step in steps if step.message or step.optional)
     return [StepShape(kind.decode(), data.hex()) for kind, data in records]
@@ -79,15 +79,16 @@ def steps_from_json(plumb: object, state: object) -> Any:
     return msgspec.to_builtins(steps)
 
 
-def _missing_routes(plumb: PlumbShape, seen: inside.ContainerState) -> Iterator[inside.Route]:
+def _missing_routes(plumb: PlumbShape, container: inside.ContainerState) -> Iterator[inside.Route]:
     """Yield an interface's routes, without the default routes that it already has.
 
     The network that was attached first provides the default route. Each later network's default route gets a
     higher metric, so it takes over automatically when the earlier networks are detached.
     """
     for route in (inside.parse_route(each.dst, each.via) for each in plumb.routes):
-        others = [each for each in seen.defaults if each.family == FAMILIES[route.dst.version]]
-        if route.dst.prefixlen or not others:
+        defaults = [each for each in container.defaults if each.family == FAMILIES[route.dst.version]]
+        if route.dst.prefixlen or not defaults:
             yield route
-        elif all(each.ifindex != seen.ifindex for each in others):
-            yield route._replace(metric=min(max(each.metric for each in others) + 1, METRIC_MAX))
+        elif all(each.ifindex != container.ifindex for each in defaults):
+            highest_metric = max(each.metric for each in defaults)
+            yield route._replace(metric=min(highest_metric + 1, METRIC_MAX))

@@ -32,7 +32,9 @@ async def write_root_grants(cluster: Cluster, creators: Collection[HostId]) -> N
     network's creator initially owns them all without a grant, but a successor can inherit only addresses that
     a grant records.
     """
-    for item in list(cluster.store.live(Kind.NETWORK)) if creators else ():
+    if not creators:
+        return
+    for item in list(cluster.store.live(Kind.NETWORK)):
         if network_creator(cluster, item.id) in creators:
             await write_root_grant(cluster, item.id)
 
@@ -51,18 +53,18 @@ def describe_grants(tables: Tables, grants: Iterable[Grant]) -> list[Handed]:
 
     Grants of individually owned addresses (state/addresses/singles.py) are left out.
     """
-    found: list[Grant] = []
+    merged: list[Grant] = []
     singles = {pseudo_network_id(item.id) for item in tables.store.live(Kind.NETWORK)}
     for grant in grants:
         if grant.network in singles:
             continue
-        last = found[-1] if found else None
+        last = merged[-1] if merged else None
         begins = (grant.network, grant.start, grant.owner)
         if last is not None and (last.network, last.start + last.size, last.owner) == begins:
-            found[-1] = msgspec.structs.replace(last, size=last.size + grant.size)
+            merged[-1] = msgspec.structs.replace(last, size=last.size + grant.size)
         else:
-            found.append(grant)
-    return [_describe_grant(tables, grant) for grant in found]
+            merged.append(grant)
+    return [_describe_grant(tables, grant) for grant in merged]
 
 
 def _describe_grant(tables: Tables, grant: Grant) -> Handed:

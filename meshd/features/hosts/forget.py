@@ -47,11 +47,11 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
         hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
     if not request.fenced:
-        what = (
+        message = (
             f"host {name} may still be running, and other hosts would reuse its addresses; "
             "nothing was changed"
         )
-        raise BadRequest(what, "make sure that the host is off, then confirm with --fenced")
+        raise BadRequest(message, "make sure that the host is off, then confirm with --fenced")
     at_ms = cluster.clock.wall_ms()
     forgotten = Forgotten(member.facts.name, cluster.bare_name(cluster.me), at_ms)
     record = Item(Kind.FORGOTTEN, member.id, Version(0, at_ms, cluster.me), forgotten)
@@ -82,10 +82,10 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     """
     book = tables.grants
     forgotten = tables.forgotten
-    due = transfer_grants(
+    pending = transfer_grants(
         book, grant_network_ids(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten)
     )
-    return describe_grants(tables, map(grant_body, due)) + _blocks_inherited_from(tables, giver)
+    return describe_grants(tables, map(grant_body, pending)) + _blocks_inherited_from(tables, giver)
 
 
 def awaited_members(cluster: Cluster) -> list[str]:
@@ -96,12 +96,12 @@ def awaited_members(cluster: Cluster) -> list[str]:
 
 
 def _blocks_inherited_from(tables: Tables, host: HostId) -> list[Handed]:
-    mine = [
+    grants = [
         tables.grants.grant(block.grant)
         for network in grant_network_ids(tables)
         for block in tables.grants.owned(network, tables.me)
     ]
-    return describe_grants(tables, [grant for grant in mine if grant is not None and grant.donor == host])
+    return describe_grants(tables, [grant for grant in grants if grant is not None and grant.donor == host])
 
 
 def find_member(tables: Tables, host: str) -> Member:
@@ -110,15 +110,15 @@ def find_member(tables: Tables, host: str) -> Member:
     A reinstalled host has the same name as its predecessor. If several hosts match, forgotten ones are
     ignored. Hosts that left are ignored too if a failed host matches.
     """
-    meant = matching_hosts(host, {member.id: member.facts.name for member in tables.members.values()})
-    named = [tables.members[each] for each in sorted(meant - tables.forgotten.keys() or meant)]
-    if not named:
+    host_ids = matching_hosts(host, {member.id: member.facts.name for member in tables.members.values()})
+    candidates = [tables.members[each] for each in sorted(host_ids - tables.forgotten.keys() or host_ids)]
+    if not candidates:
         raise NotFound(f"no host {host[:64]!r}", "meshctl members lists them")
-    if any(member.state == State.FAILED for member in named):
-        named = [member for member in named if member.state != State.LEFT]
-    if len(named) > 1:
-        ids = ", ".join(f"{text_id(member.id)} ({member.state})" for member in named)
-        failed = [text_id(member.id) for member in named if member.state == State.FAILED]
+    if any(member.state == State.FAILED for member in candidates):
+        candidates = [member for member in candidates if member.state != State.LEFT]
+    if len(candidates) > 1:
+        ids = ", ".join(f"{text_id(member.id)} ({member.state})" for member in candidates)
+        failed = [text_id(member.id) for member in candidates if member.state == State.FAILED]
         hint = f"specify the host by id: {shell.forget(failed[0])}" if failed else "specify the host by id"
-        raise Conflict(f"{host} matches {len(named)} hosts: {ids}; nothing was changed", hint)
-    return named[0]
+        raise Conflict(f"{host} matches {len(candidates)} hosts: {ids}; nothing was changed", hint)
+    return candidates[0]

@@ -69,20 +69,20 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
             await _wait_for_attaches(cluster.locks)
             stop_adoption(cluster, endpoint_ctx.adoption)
             await detach_all(endpoint_ctx, [*cluster.attachments])
-            handed = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
+            farewell = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
         except BaseException:
             cluster.alarms.resume_allocation()
             raise
-    for each in handed.handed_on:
+    for each in farewell.handed_on:
         log.info("addresses transferred", network=each.network, block=each.block, to=each.to)
-    if handed.unconfirmed:
+    if farewell.unconfirmed:
         log.warning(
-            "left the cluster before these hosts confirmed the address transfer", hosts=handed.unconfirmed
+            "left the cluster before these hosts confirmed the address transfer", hosts=farewell.unconfirmed
         )
     with trio.CancelScope(shield=True):  # the addresses are transferred, so there is no way back
         warnings = await cluster.hooks.hand_over(leaving=True)
     _announce_and_stop(cluster)
-    return msgspec.structs.replace(handed, warnings=warnings)
+    return msgspec.structs.replace(farewell, warnings=warnings)
 
 
 async def _wait_for_attaches(locks: Locks) -> None:
@@ -137,16 +137,16 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
     def successor(key: bytes) -> HostId | None:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
-    before = _earlier_transfers(cluster)
+    earlier_grants = _earlier_transfers(cluster)
     await write_root_grants(cluster, {cluster.me})
     grants = transfer_grants(cluster.grants, grant_network_ids(cluster), cluster.me, successor)
     if grants:
         await cluster.writer.commit(grants)
-    asked: dict[HostId, list[Item]] = {}
-    for item in [*before, *grants]:
+    grants_by_host: dict[HostId, list[Item]] = {}
+    for item in [*earlier_grants, *grants]:
         for host in {*line_of_succession(cluster.grants, item.id), grant_body(item).owner} & {*alive}:
-            asked.setdefault(host, []).append(item)
-    silent = await grant_requests.held_by(asked, LEAVE_CONFIRM_S)
+            grants_by_host.setdefault(host, []).append(item)
+    silent = await grant_requests.held_by(grants_by_host, LEAVE_CONFIRM_S)
     return Farewell(describe_grants(cluster, map(grant_body, grants)), sorted(map(cluster.host_name, silent)))
 
 
@@ -156,14 +156,14 @@ def _earlier_transfers(tables: Tables) -> list[Item]:
     Peers may not have received these grants yet. They are recognised as this host's grants in networks where
     it now owns no addresses.
     """
-    given = [
+    grant_ids = [
         block.grant
         for network in grant_network_ids(tables)
         if not tables.grants.owned(network, tables.me)
         for _, block in tables.grants.blocks(network)
     ]
-    known = [tables.grants.grant(key) for key in dict.fromkeys(given)]
-    return [grant_item(grant) for grant in known if grant is not None and grant.donor == tables.me]
+    grants = [tables.grants.grant(key) for key in dict.fromkeys(grant_ids)]
+    return [grant_item(grant) for grant in grants if grant is not None and grant.donor == tables.me]
 
 
 def removal_message(forgotten: Forgotten) -> str:

@@ -38,13 +38,13 @@ async def take_over_inherited_blocks(cluster: Cluster) -> None:
     alarm = None
     if cluster.forgotten and not cluster.alarms.allocation_stopped:
         await write_root_grants(cluster, cluster.forgotten)
-        due = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
-        if due(grant_network_ids(cluster)):
+        pending_records = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
+        if pending_records(grant_network_ids(cluster)):
             if await peer_waits.members_blocking_takeover(cluster):
                 alarm = _takeover_alarm(peer_waits.failed_member_names(cluster))
             elif not cluster.alarms.allocation_stopped:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
-                await cluster.writer.commit(due(grant_network_ids(cluster)))
+                await cluster.writer.commit(pending_records(grant_network_ids(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
@@ -87,25 +87,23 @@ async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) ->
     hosts = {*grant_recipients(cluster)}
     gone = cluster.gone()
 
-    def due(network: bytes) -> Item | None:
-        return (
-            None
-            if cluster.alarms.allocation_stopped
-            else appointment_grant(book, network, cluster.me, hosts, gone)
-        )
+    def next_appointment(network: bytes) -> Item | None:
+        if cluster.alarms.allocation_stopped:
+            return None
+        return appointment_grant(book, network, cluster.me, hosts, gone)
 
     for network in grant_network_ids(cluster):
-        while (item := due(network)) is not None:
-            known = book.uncontested_grants(network)
-            if any(cluster.store.get(Kind.GRANT, key) is None for key in known):
+        while (item := next_appointment(network)) is not None:
+            grant_ids = book.uncontested_grants(network)
+            if any(cluster.store.get(Kind.GRANT, key) is None for key in grant_ids):
                 break  # a grant that is still being written must not leave this host; try at the next call
             if silent := await _unconfirming_hosts(
-                cluster, grant_requests, grant_body(item).successors, known
+                cluster, grant_requests, grant_body(item).successors, grant_ids
             ):
                 hosts -= silent
                 continue
             # If the grants changed during the wait, try again at the next call.
-            if due(network) == item and book.uncontested_grants(network) == known:
+            if next_appointment(network) == item and book.uncontested_grants(network) == grant_ids:
                 # Add the grant now, so that tasks that run during the commit see the new successors.
                 book.add(item)
                 await cluster.writer.commit([item])
@@ -116,10 +114,10 @@ async def _unconfirming_hosts(
     tables: Tables, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
 ) -> set[HostId]:
     """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
-    for some in range(0, len(grants), GRANTS_ASKED):
-        found = map(tables.grants.grant, grants[some : some + GRANTS_ASKED])
-        asked = [grant_item(grant) for grant in found if grant is not None]
-        silent = await grant_requests.held_by(dict.fromkeys(hosts, asked), BLOCK_ASK_TIMEOUT_S)
+    for offset in range(0, len(grants), GRANTS_ASKED):
+        batch = map(tables.grants.grant, grants[offset : offset + GRANTS_ASKED])
+        records = [grant_item(grant) for grant in batch if grant is not None]
+        silent = await grant_requests.held_by(dict.fromkeys(hosts, records), BLOCK_ASK_TIMEOUT_S)
         if silent:
             return {*silent}
     return set()

@@ -49,137 +49,147 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     owner = owner_of(call, config)
     netns = Netns(call.cookie, path=netns_path(call), pid=call.pid)
     args = parse.parse_cni_args(call.environment)
-    asked = parse.parse_add(config, args, owner.ifname, netns, owner.container)
+    add_request = parse.parse_add(config, args, owner.ifname, netns, owner.container)
     previous_result(config)
-    if asked.netavark is not None:
-        asked = await _with_saved_labels(cluster.settings, owner, asked)
-    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    if add_request.netavark is not None:
+        add_request = await _with_saved_labels(cluster.settings, owner, add_request)
+    container = inside.parse_state(call.link, call.addresses, call.routes)
     await inherited.refresh_from_parent(cluster, [*cluster.attachments.by_runtime_owner(str(owner))])
-    there = find_endpoint(cluster, owner)
-    if there is not None and not await _is_in_namespace(cluster, there, seen, call.cookie):
+    existing_id = find_endpoint(cluster, owner)
+    if existing_id is not None and not await _is_in_namespace(cluster, existing_id, container, call.cookie):
         # The existing endpoint is unusable: the container has a new namespace, or an earlier ADD was
         # interrupted before it moved the interface into the container.
-        await detach(ctx.endpoint_ctx, there)
-        there = None
-    if there is None and seen.ifindex:
+        await detach(ctx.endpoint_ctx, existing_id)
+        existing_id = None
+    if existing_id is None and container.ifindex:
         async with cluster.locks.interface_lock((call.cookie, owner.ifname)):  # wait for a detach in progress
             if call.pid:
                 await delete_leftover_interface(cluster, call.pid, owner.ifname)
         if call.turn == 1:
             return records.recheck_response()
-        what = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
-        raise CniRefusal(CniErrorCode.CONFLICT, what, "choose another name")
-    network = networks.facts(networks.resolve(cluster, asked.request.network))
-    _check_network(network, asked)
-    wanted = await check(asked.request)
-    warnings = [*asked.warnings]
-    requested = wanted.published
+        message = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
+        raise CniRefusal(CniErrorCode.CONFLICT, message, "choose another name")
+    network = networks.facts(networks.resolve(cluster, add_request.request.network))
+    _check_network(network, add_request)
+    checked = await check(add_request.request)
+    warnings = [*add_request.warnings]
+    requested_ports = checked.published
     siblings = sibling_endpoints(cluster, owner, call.cookie)
-    if requested and (why := publish.unsupported_error(network)) is not None:
+    if requested_ports and (unsupported := publish.unsupported_error(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
-        warnings.append(f"ports are not published on this network: {why.what}")
-        requested = ()
-    wanted = wanted._replace(
-        published=ports.unpublished_ports(cluster, siblings, requested),
+        warnings.append(f"ports are not published on this network: {unsupported.what}")
+        requested_ports = ()
+    checked = checked._replace(
+        published=ports.unpublished_ports(cluster, siblings, requested_ports),
         owner=str(owner),
         caller=call.pid,
         own_sockets=call.sockets,
         requester=identify_container(
-            cluster, ctx.endpoint_ctx.former_addresses, asked, args, owner.container
+            cluster, ctx.endpoint_ctx.former_addresses, add_request, args, owner.container
         ),
     )
     try:
-        async with pod.admitted(ctx.enforcer, network, wanted, args) as admitted:
-            found = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
+        async with pod.admitted(ctx.enforcer, network, checked, args) as admitted:
+            attached = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
             return records.ask_socket_owner(taken.inodes)
         raise
-    if pods.is_primary(found.endpoint) and not is_kubernetes(network):
+    if pods.is_primary(attached.endpoint) and not is_kubernetes(network):
         warnings.append(f"network {network.name} was created without --kubernetes: Services can fail on it")
     for warning in warnings:
         _log.warning(warning, container=owner.container)
     try:
-        former_ways = EndpointView(cluster, ctx.resolver).attached(found).plumb.ways if siblings else []
-        await ports.take_over_ports(cluster, found.id, siblings, requested)
-        if asked.netavark is None:
-            await chain.exempt_for_bandwidth(cluster, config.name, found.attachment.host_if)
-        steps, given = _configuration_steps(cluster, ctx.resolver, call, found, seen, asked, former_ways)
+        former_ways = EndpointView(cluster, ctx.resolver).attached(attached).plumb.ways if siblings else []
+        await ports.take_over_ports(cluster, attached.id, siblings, requested_ports)
+        if add_request.netavark is None:
+            await chain.exempt_for_bandwidth(cluster, config.name, attached.attachment.host_if)
+        steps, network_config = _configuration_steps(
+            cluster, ctx.resolver, call, attached, container, add_request, former_ways
+        )
         return records.success_response(
-            result(config, given), steps, created=found.created, warnings=warnings
+            result(config, network_config), steps, created=attached.created, warnings=warnings
         )
     except BaseException:
-        if found.created:
+        if attached.created:
             with trio.CancelScope(shield=True):
-                await detach(ctx.endpoint_ctx, found.id)
+                await detach(ctx.endpoint_ctx, attached.id)
         raise
 
 
-async def _with_saved_labels(settings: Settings, owner: RuntimeEndpointKey, asked: AddRequest) -> AddRequest:
+async def _with_saved_labels(
+    settings: Settings, owner: RuntimeEndpointKey, add_request: AddRequest
+) -> AddRequest:
     """Save a podman container's labels, or restore those that podman has dropped. Raises CniRefusal."""
-    kept = saved_labels_of(settings, owner)
+    store = saved_labels_of(settings, owner)
     try:
-        if asked.request.labels:
-            await trio.to_thread.run_sync(kept.save, asked.request.labels)
-            return asked
-        found = await trio.to_thread.run_sync(kept.load_labels)
+        if add_request.request.labels:
+            await trio.to_thread.run_sync(store.save, add_request.request.labels)
+            return add_request
+        labels = await trio.to_thread.run_sync(store.load_labels)
     except StateError as error:
-        why = error.cause
-        what = f"cannot keep the container's labels, on which its isolation may depend: {why}"
-        raise CniRefusal(CniErrorCode.AGAIN, what, "repair the disk, or recreate the container") from None
-    return msgspec.structs.replace(asked, request=msgspec.structs.replace(asked.request, labels=found))
+        cause = error.cause
+        message = f"cannot keep the container's labels, on which its isolation may depend: {cause}"
+        raise CniRefusal(CniErrorCode.AGAIN, message, "repair the disk, or recreate the container") from None
+    return msgspec.structs.replace(
+        add_request, request=msgspec.structs.replace(add_request.request, labels=labels)
+    )
 
 
-def _check_network(network: Network, asked: AddRequest) -> None:
+def _check_network(network: Network, add_request: AddRequest) -> None:
     """Raise CniRefusal if the network cannot provide a requested ingress limit or IPv6 address."""
-    if asked.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
+    if add_request.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
             CniErrorCode.UNSUPPORTED,
-            f"runtimeConfig.bandwidth.ingressRate: {asked.bandwidth.ingressrate}: "
+            f"runtimeConfig.bandwidth.ingressRate: {add_request.bandwidth.ingressrate}: "
             "an endpoint directly on the LAN has no host-side interface to limit",
             "limit it at the switch, or use an overlay or bridge network",
         )
-    if asked.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
-        what = f"the task asks for an IPv6 address, but network {network.name} has no IPv6 subnet"
-        raise CniRefusal(CniErrorCode.INVALID, what, "use a network that was created with --ipv6")
+    if add_request.needs_ipv6 and not any(":" in subnet.cidr for subnet in network.subnets):
+        message = f"the task asks for an IPv6 address, but network {network.name} has no IPv6 subnet"
+        raise CniRefusal(CniErrorCode.INVALID, message, "use a network that was created with --ipv6")
 
 
 async def _is_in_namespace(
-    cluster: Cluster, id_: EndpointId, seen: inside.ContainerState, cookie: int
+    cluster: Cluster, id_: EndpointId, container: inside.ContainerState, cookie: int
 ) -> bool:
     """Return whether an endpoint's interface is in the namespace ``cookie``, or waits to be moved there."""
     endpoint = cluster.endpoints.get(id_)
     attachment = cluster.attachments[id_]
     if endpoint is None or (attachment.netns_cookie, attachment.boot_id) != (cookie, cluster.boot_id):
         return False
-    if seen.ifindex:
-        return seen.mac == endpoint.mac
+    if container.ifindex:
+        return container.mac == endpoint.mac
     return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
-def _default_metric(found: AttachedEndpoint, asked: AddRequest) -> tuple[int | None, bool]:
+def _default_metric(attached: AttachedEndpoint, add_request: AddRequest) -> tuple[int | None, bool]:
     """Return the metric of an endpoint's default routes, and whether the container should prefer them."""
-    podman = asked.netavark
-    ifname = found.attachment.ifname
+    podman = add_request.netavark
+    ifname = attached.attachment.ifname
     if podman is not None and podman.metric is not None:
         # at least 1, because the kernel turns an IPv6 metric of 0 into 1024
         return max(podman.metric, 1), False
     # If this network cannot publish the requested ports, make its default route secondary. Replies must leave
     # through the network that publishes them.
-    ports_elsewhere = asked.request.published and publish.unsupported_error(networks.facts(found.network))
+    ports_elsewhere = add_request.request.published and publish.unsupported_error(
+        networks.facts(attached.network)
+    )
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
-    return None if podman is None else routes.PODMAN_PRIMARY_METRIC, True
+    if podman is None:
+        return None, True
+    return routes.PODMAN_PRIMARY_METRIC, True
 
 
 def _configuration_steps(
     cluster: Cluster,
     resolver: Resolver,
     call: CniCall,
-    found: AttachedEndpoint,
-    seen: inside.ContainerState,
-    asked: AddRequest,
+    attached: AttachedEndpoint,
+    container: inside.ContainerState,
+    add_request: AddRequest,
     former: Sequence[Way],
 ) -> tuple[list[inside.Step], ContainerNetworkConfig]:
     """Return the steps that the CNI executable runs to configure the interface, and the outcome.
@@ -187,48 +197,53 @@ def _configuration_steps(
     ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
     published ports from the container's other endpoints.
     """
-    plumb = EndpointView(cluster, resolver).attached(found).plumb
-    host_if = found.attachment.host_if
+    plumb = EndpointView(cluster, resolver).attached(attached).plumb
+    host_if = attached.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
-    metric, is_way_out = _default_metric(found, asked)
-    ranked = routes.with_metric(
-        [inside.parse_route(each.dst, each.via) for each in plumb.routes], metric, seen
+    metric, is_preferred = _default_metric(attached, add_request)
+    main_routes = routes.with_metric(
+        [inside.parse_route(each.dst, each.via) for each in plumb.routes], metric, container
     )
-    static = [
-        inside.parse_route(each.destination, each.gateway, metric if each.metric is None else each.metric)
-        for each in (asked.netavark.routes if asked.netavark else ())
-    ]
-    ranked += static
+    static_routes = []
+    if add_request.netavark:
+        for each in add_request.netavark.routes:
+            route_metric = metric if each.metric is None else each.metric
+            static_routes.append(inside.parse_route(each.destination, each.gateway, route_metric))
+    main_routes += static_routes
     # With source routing, replies use a separate routing table for this interface. So copy podman's static
     # routes into that table.
     own_ways = [way for way in plumb.ways if way.ifname == plumb.ifname]
-    copies = [route._replace(table=way.table) for way in own_ways[:1] for route in static]
-    created_there = found.created and call.pid and host_if != plumb.link
-    configured = [*addresses, *([ipaddress.ip_interface(plumb.link_local)] if plumb.link_local else [])]
-    steps = inside.plumb(
-        plumb.link, plumb.ifname, plumb.mtu, [(a.ip.packed, a.network.prefixlen) for a in configured],
-        [*ranked, *copies],
-        moved=bool(seen.ifindex or created_there),
-    )  # fmt: skip
+    all_routes = list(main_routes)
+    if own_ways:
+        all_routes += [route._replace(table=own_ways[0].table) for route in static_routes]
+    configured = list(addresses)
+    if plumb.link_local:
+        configured.append(ipaddress.ip_interface(plumb.link_local))
+    packed = [(address.ip.packed, address.network.prefixlen) for address in configured]
+    created_inside = attached.created and call.pid and host_if != plumb.link
+    moved = bool(container.ifindex or created_inside)
+    steps = inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, all_routes, moved=moved)
     steps += routes.delete_stale_rules(former, plumb.ways)
     # Always set up source routing if this interface does not have the preferred default route. Even if it is
     # the only interface now, another with a better default route may be added later.
-    ways = inside.source_routing_steps(plumb.ifname, plumb.ways, ranked, seen, always=not is_way_out)
+    source_routing = inside.source_routing_steps(
+        plumb.ifname, plumb.ways, main_routes, container, always=not is_preferred
+    )
     # podman 4's bridge plugin adds a default route that beats ours at any metric, so force source routing.
-    if not ways and asked.is_podman_4:
-        ways = inside.source_routing_steps(
-            plumb.ifname, routes.without_overriding_rules(own_ways), ranked, seen, always=True
+    if not source_routing and add_request.is_podman_4:
+        source_routing = inside.source_routing_steps(
+            plumb.ifname, routes.without_overriding_rules(own_ways), main_routes, container, always=True
         )
-    steps += ways
-    limits = asked.bandwidth
-    into = (limits.ingressrate, limits.ingressburst)
-    out = (limits.egressrate, limits.egressburst)
-    steps += inside.rate_limit_steps(host_if, plumb.ifname, into, out)
-    dns = asked.dns
+    steps += source_routing
+    limits = add_request.bandwidth
+    ingress = (limits.ingressrate, limits.ingressburst)
+    egress = (limits.egressrate, limits.egressburst)
+    steps += inside.rate_limit_steps(host_if, plumb.ifname, ingress, egress)
+    dns = add_request.dns
     if plumb.name_server and not dns.nameservers:
         dns = msgspec.structs.replace(dns, nameservers=(plumb.name_server,))
     gateways = {ipaddress.ip_address(route.via).version: route.via for route in plumb.routes if route.via}
     host_end = [] if host_if == plumb.link else [Interface(host_if, mtu=plumb.mtu)]
     interfaces = [*host_end, Interface(plumb.ifname, plumb.mac, plumb.mtu, call.environment["CNI_NETNS"])]
     ips = [(str(address), gateways.get(address.version, "")) for address in addresses]
-    return steps, ContainerNetworkConfig(interfaces, ips, ranked, dns)
+    return steps, ContainerNetworkConfig(interfaces, ips, main_routes, dns)

@@ -26,24 +26,29 @@ async def handle_check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     await cluster.reconciler.settled()
     id_ = await find_or_claim_endpoint(cluster, call, config)
     if id_ is None or id_ not in cluster.endpoints:
-        place = owner.container, owner.ifname
-        other = next(
-            (one.network for one in cni_endpoints(cluster) if (one.container, one.ifname) == place), None
+        interface = owner.container, owner.ifname
+        other_config = next(
+            (key.network for key in cni_endpoints(cluster) if (key.container, key.ifname) == interface), None
         )
-        what = f"container {owner.container} has no endpoint {owner.ifname}"
-        hint = f"it is attached through {other}" if other else "meshctl endpoint ls lists all endpoints"
-        raise CniRefusal(CniErrorCode.UNKNOWN_CONTAINER, what, hint)
+        message = f"container {owner.container} has no endpoint {owner.ifname}"
+        hint = (
+            f"it is attached through {other_config}"
+            if other_config
+            else "meshctl endpoint ls lists all endpoints"
+        )
+        raise CniRefusal(CniErrorCode.UNKNOWN_CONTAINER, message, hint)
     if not previous_result(config):
         raise CniRefusal(CniErrorCode.INVALID, "prevResult: missing; CHECK needs the result of ADD")
     attachment = cluster.attachments[id_]
-    wrong = _endpoint_mismatches(cluster, ctx.resolver, call, config, id_)
+    mismatches = _endpoint_mismatches(cluster, ctx.resolver, call, config, id_)
     if attachment.host_if != attachment.peer_if:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
-        wrong += [] if exists else [f"the host-side interface {attachment.host_if} is gone"]
+        if not exists:
+            mismatches.append(f"the host-side interface {attachment.host_if} is gone")
     network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
-    wrong += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
-    if wrong:
-        raise CniRefusal(CniErrorCode.DIFFERENT, "; ".join(wrong), "reattach the container")
+    mismatches += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
+    if mismatches:
+        raise CniRefusal(CniErrorCode.DIFFERENT, "; ".join(mismatches), "reattach the container")
     return records.success_response()
 
 
@@ -52,33 +57,35 @@ def _endpoint_mismatches(
 ) -> list[str]:
     """List the differences between an endpoint's record, its namespace and the result of ADD."""
     endpoint = cluster.endpoints[id_]
-    shown = EndpointView(cluster, resolver).show(id_, endpoint)
-    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    view = EndpointView(cluster, resolver).show(id_, endpoint)
+    container = inside.parse_state(call.link, call.addresses, call.routes)
     ifname = call.environment["CNI_IFNAME"]
     mac, ips, defaults = parse_result(previous_result(config), call.environment.get("CNI_NETNS", ""), ifname)
     network = cluster.networks.get(endpoint.network)
     # A MAC shared with the parent interface is not checked, because it may change at any time.
     own_mac = network is None or not shares_parents_mac(network)
-    wrong: list[str] = []
+    mismatches: list[str] = []
     if cluster.attachments[id_].netns_cookie != call.cookie:
-        wrong.append("it is attached in another namespace")
-    if not seen.ifindex:
-        wrong.append(f"there is no interface {ifname}")
-    elif own_mac and seen.mac != endpoint.mac:
-        has = f"{ifname} has MAC {text_mac(seen.mac)}, not {shown.mac}"
-        wrong.append(f"{has}, and the firewall drops what it sends")
-    elif not seen.up:
-        wrong.append(f"{ifname} is down")
-    if own_mac and mac and mac != shown.mac:
-        wrong.append(f"prevResult says MAC {mac}, not {shown.mac}")
-    for text in shown.ips:
+        mismatches.append("it is attached in another namespace")
+    if not container.ifindex:
+        mismatches.append(f"there is no interface {ifname}")
+    elif own_mac and container.mac != endpoint.mac:
+        mismatch = f"{ifname} has MAC {text_mac(container.mac)}, not {view.mac}"
+        mismatches.append(f"{mismatch}, and the firewall drops what it sends")
+    elif not container.up:
+        mismatches.append(f"{ifname} is down")
+    if own_mac and mac and mac != view.mac:
+        mismatches.append(f"prevResult says MAC {mac}, not {view.mac}")
+    for text in view.ips:
         address = ipaddress.ip_interface(text)
         if text not in ips:
-            wrong.append(f"prevResult does not list {text}")
-        if seen.ifindex and (address.ip.packed, address.network.prefixlen) not in seen.addresses:
-            wrong.append(f"{ifname} does not have {text}")
-    there = {(text_ip(default.via) if default.via else "") for default in seen.defaults}
-    return wrong + [f"the default route via {via} is missing" for _, via in defaults if via not in there]
+            mismatches.append(f"prevResult does not list {text}")
+        if container.ifindex and (address.ip.packed, address.network.prefixlen) not in container.addresses:
+            mismatches.append(f"{ifname} does not have {text}")
+    gateways = {(text_ip(default.via) if default.via else "") for default in container.defaults}
+    return mismatches + [
+        f"the default route via {via} is missing" for _, via in defaults if via not in gateways
+    ]
 
 
 ANY_ENDPOINT = Attachment("", 0, "", "", host_if="", peer_if="")
@@ -100,7 +107,7 @@ async def handle_status(ctx: CniContext, _call: CniCall, config: Config) -> byte
         raise CniRefusal(CniErrorCode.UNAVAILABLE, error.what, error.hint) from None
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
-    for _, refused in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
-        what = f"the kernel refused a change: {refused.what}"
-        raise CniRefusal(CniErrorCode.LIMITED, what, "meshctl diff lists what is missing")
+    for _, failure in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
+        message = f"the kernel refused a change: {failure.what}"
+        raise CniRefusal(CniErrorCode.LIMITED, message, "meshctl diff lists what is missing")
     return records.success_response()

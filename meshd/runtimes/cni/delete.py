@@ -29,11 +29,12 @@ async def handle_del(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     cluster = ctx.cluster
     owner = owner_of(call, config)
     id_ = await find_or_claim_endpoint(cluster, call, config)
-    if NETAVARK in config.raw and id_ and (endpoint := cluster.endpoints.get(id_)) and endpoint.labels:
+    endpoint = cluster.endpoints.get(id_) if id_ else None
+    if NETAVARK in config.raw and endpoint and endpoint.labels:
         # An earlier version may have attached the container, or the file may have been displaced since.
-        kept = saved_labels_of(cluster.settings, owner)
+        store = saved_labels_of(cluster.settings, owner)
         with contextlib.suppress(StateError):
-            await trio.to_thread.run_sync(kept.refresh, labels.to_mapping(endpoint.labels))
+            await trio.to_thread.run_sync(store.refresh, labels.to_mapping(endpoint.labels))
         id_ = find_endpoint(cluster, owner)
     if id_ is not None:
         # podman's published ports belong to the container, so move them to another of its endpoints.
@@ -49,32 +50,32 @@ async def handle_del(ctx: CniContext, call: CniCall, config: Config) -> bytes:
 def _endpoints_of_config(tables: Tables, config: Config) -> dict[tuple[str, str], EndpointId]:
     """Return the endpoints attached through this CNI configuration, by container id and interface name."""
     return {
-        (of.container, of.ifname): id_
-        for of, id_ in cni_endpoints(tables).items()
-        if of.network == config.name
+        (owner.container, owner.ifname): id_
+        for owner, id_ in cni_endpoints(tables).items()
+        if owner.network == config.name
     }
 
 
 async def handle_gc(ctx: CniContext, _call: CniCall, config: Config) -> bytes:
     """Detach this configuration's endpoints that the runtime does not list as valid."""
-    # Parse in a thread, because the request may list 10,000 containers.
     cluster = ctx.cluster
-    kept = await trio.to_thread.run_sync(parse.valid_attachments, config)
+    # Parse in a thread, because the request may list 10,000 containers.
+    valid = await trio.to_thread.run_sync(parse.valid_attachments, config)
     # If the runtime lists containers that this host has no record of, the records may have been restored from
     # a backup. An endpoint that looks stale may then serve a newer container.
-    unknown = kept - _endpoints_of_config(cluster, config).keys()
+    unknown = valid - _endpoints_of_config(cluster, config).keys()
     spared = await adopted.in_use_since_start(ctx.endpoint_ctx) if unknown else set()
     # Call _endpoints_of_config again, because endpoints may have changed while the kernel was being queried.
     stale = [
         id_
-        for of, id_ in _endpoints_of_config(cluster, config).items()
-        if of not in kept and id_ not in spared
+        for owner, id_ in _endpoints_of_config(cluster, config).items()
+        if owner not in valid and id_ not in spared
     ]
     try:
         await detach_all_nowait(ctx.endpoint_ctx, stale)
     except MeshdError as error:
-        left = sum(id_ in cluster.attachments for id_ in stale)
+        remaining = sum(id_ in cluster.attachments for id_ in stale)
         raise CniRefusal(
-            CniErrorCode.AGAIN, f"{left} of {len(stale)} stale endpoints were not freed: {error.what}"
+            CniErrorCode.AGAIN, f"{remaining} of {len(stale)} stale endpoints were not freed: {error.what}"
         ) from None
     return records.success_response()

@@ -56,11 +56,13 @@ class Cni:
         await self.catch_up()
         started = trio.current_time()
         code, error, body = await self._run_request(call)
-        said = call.environment
-        command = said.get("CNI_COMMAND", "")[:8].lower()
+        environment = call.environment
+        command = environment.get("CNI_COMMAND", "")[:8].lower()
         if error or command in ("add", "del", "gc"):
-            what = f"{said.get('CNI_CONTAINERID', '')} {said.get('CNI_IFNAME', '')}".strip()[:200]
-            audit(self.log, request.peer, f"cni-{command}", what, started, code or "ok", error)
+            container = environment.get("CNI_CONTAINERID", "")
+            ifname = environment.get("CNI_IFNAME", "")
+            subject = f"{container} {ifname}".strip()[:200]
+            audit(self.log, request.peer, f"cni-{command}", subject, started, code or "ok", error)
         return Response(body=body, content_type=BINARY)
 
     async def catch_up(self) -> None:
@@ -74,13 +76,14 @@ class Cni:
             for path, body in records.queued(self.run_dir):
                 try:
                     code, error, _ = await self._run_request(records.read(body))
-                except MeshdError as refused:
-                    code, error = cni_error_code(refused), refused.what
-                again = code == CniErrorCode.AGAIN
+                except MeshdError as refusal:
+                    code = cni_error_code(refusal)
+                    error = refusal.what
+                must_retry = code == CniErrorCode.AGAIN
                 self.log.info(
-                    "queued request done", file=path.name, result=code or "ok", error=error, seldom=again
+                    "queued request done", file=path.name, result=code or "ok", error=error, seldom=must_retry
                 )
-                if again:
+                if must_retry:
                     return
                 path.unlink(missing_ok=True)
 
@@ -88,9 +91,9 @@ class Cni:
         """Run a request, and return its error code (0 for success), error message and response."""
         try:
             return 0, "", await self.answer(call)
-        except MeshdError as refused:
-            code = cni_error_code(refused)
-            return code, refused.what, records.refused(code, refused.what, refused.hint)
+        except MeshdError as refusal:
+            code = cni_error_code(refusal)
+            return code, refusal.what, records.refused(code, refusal.what, refusal.hint)
         except Exception as fault:
             self.log.error("cni request failed", exc_info=fault)
             body = records.refused(
@@ -102,8 +105,8 @@ class Cni:
         """Run the requested operation. Raises MeshdError."""
         command = call.environment.get("CNI_COMMAND", "")
         if (operation := OPERATIONS.get(command)) is None:
-            what = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
-            raise CniRefusal(CniErrorCode.ENVIRONMENT, what)
+            message = f"CNI_COMMAND: {command[:20]!r} is not one of {', '.join(OPERATIONS)}"
+            raise CniRefusal(CniErrorCode.ENVIRONMENT, message)
         config = parse.read_config(call.config, command)
         if command == "ADD":
             await self._wait_for_start()
@@ -123,8 +126,8 @@ class Cni:
                     return await operation(self._ctx, call, config)
                 finally:
                     del self._adding[owner]
-        what = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"
-        raise CniRefusal(CniErrorCode.AGAIN, what)
+        message = "a DEL for the same interface arrived in the meantime; this attempt was rolled back"
+        raise CniRefusal(CniErrorCode.AGAIN, message)
 
     async def _wait_for_start(self) -> None:
         """Wait up to START_S for the daemon to be ready, because podman does not retry a failed ADD."""
@@ -137,7 +140,10 @@ def cni_error_code(error: MeshdError) -> int:
     """Return CNI's code for an error."""
     if isinstance(error, CniRefusal):
         return int(error.number)
-    return int(next((code for form, code in CODES if isinstance(error, form)), CniErrorCode.FAULT))
+    for error_type, code in CODES:
+        if isinstance(error, error_type):
+            return int(code)
+    return int(CniErrorCode.FAULT)
 
 
 OPERATIONS = {

@@ -36,10 +36,12 @@ class RuntimeEndpointKey(NamedTuple):
 
 def cni_endpoints(tables: Tables) -> dict[RuntimeEndpointKey, EndpointId]:
     """Return this host's endpoints that CNI runtimes asked for."""
-    named = ((id_, attachment.owner.split("/")) for id_, attachment in tables.attachments.items())
-    return {
-        RuntimeEndpointKey(*words[1:]): id_ for id_, words in named if words[0] == "cni" and len(words) == 4
-    }
+    endpoints = {}
+    for id_, attachment in tables.attachments.items():
+        runtime, *names = attachment.owner.split("/")
+        if runtime == "cni" and len(names) == 3:
+            endpoints[RuntimeEndpointKey(*names)] = id_
+    return endpoints
 
 
 def find_endpoint(tables: Tables, owner: RuntimeEndpointKey) -> EndpointId | None:
@@ -49,12 +51,13 @@ def find_endpoint(tables: Tables, owner: RuntimeEndpointKey) -> EndpointId | Non
 
 def sibling_endpoints(tables: Tables, owner: RuntimeEndpointKey, cookie: int) -> list[EndpointId]:
     """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
-    return [
-        id_
-        for id_ in tables.attachments.in_namespace(tables.boot_id, cookie)
-        if (name := tables.attachments[id_].owner) != str(owner)
-        and name.split("/")[::2] == ["cni", owner.container]
-    ]
+    siblings = []
+    for id_ in tables.attachments.in_namespace(tables.boot_id, cookie):
+        other_owner = tables.attachments[id_].owner  # cni/NETWORK/CONTAINER/IFNAME
+        runtime_and_container = other_owner.split("/")[::2]
+        if other_owner != str(owner) and runtime_and_container == ["cni", owner.container]:
+            siblings.append(id_)
+    return siblings
 
 
 def owner_of(call: CniCall, config: Config) -> RuntimeEndpointKey:

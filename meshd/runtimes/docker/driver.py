@@ -58,7 +58,7 @@ ENDPOINT_OPTIONS = ("name", "alias", "allow", f"{labels.OPTION_PREFIX}KEY")
 """The keys accepted in an endpoint's ``--driver-opt``."""
 
 
-async def activate(ctx: DockerContext, _ask: cnm.EmptyBody) -> dict[str, object]:
+async def activate(ctx: DockerContext, _request: cnm.EmptyBody) -> dict[str, object]:
     """Answer Plugin.Activate with the list of drivers.
 
     dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
@@ -69,28 +69,27 @@ async def activate(ctx: DockerContext, _ask: cnm.EmptyBody) -> dict[str, object]
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
 
-async def refuse_swarm_call(ctx: DockerContext, _ask: cnm.EmptyBody) -> None:
+async def refuse_swarm_call(ctx: DockerContext, _request: cnm.EmptyBody) -> None:
     """Refuse a call from a Swarm manager. Swarm manages only drivers with global scope, unlike meshd's."""
-    what = "meshd's networks have scope local: Swarm does not manage them"
-    raise BadRequest(what, "run docker network create on each engine, with the same -o network=NAME")
+    message = "meshd's networks have scope local: Swarm does not manage them"
+    raise BadRequest(message, "run docker network create on each engine, with the same -o network=NAME")
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-async def create_network(ctx: DockerContext, ask: cnm.CreateNetwork) -> None:
+async def create_network(ctx: DockerContext, request: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
-    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(ask))
+    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(request))
     await ctx.requesters.hold()
 
 
-def _create_arguments(ask: cnm.CreateNetwork) -> CreateArguments:
-    options = ask.Options or {}
+def _create_arguments(request: cnm.CreateNetwork) -> CreateArguments:
+    options = request.Options or {}
     generic = convert(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
-    pools = [
-        pool for pool in [*(ask.IPv4Data or []), *(ask.IPv6Data or [])] if pool.Pool not in ("", *ANY_POOLS)
-    ]
+    pools = [*(request.IPv4Data or []), *(request.IPv6Data or [])]
+    pools = [pool for pool in pools if pool.Pool not in ("", *ANY_POOLS)]
     aux = [address for pool in pools for address in (pool.AuxAddresses or {}).values()]
     return CreateArguments(
-        docker_id=ask.NetworkID,
+        docker_id=request.NetworkID,
         options=generic,
         subnets=tuple(
             Subnet(str(parse_prefix(pool.Pool, "subnet")), _without_prefix_length(pool.Gateway))
@@ -107,111 +106,125 @@ def _without_prefix_length(text: str) -> str:
     return text.partition("/")[0]
 
 
-async def delete_network(ctx: DockerContext, ask: cnm.NetworkIdRequest) -> None:
+async def delete_network(ctx: DockerContext, request: cnm.NetworkIdRequest) -> None:
     """Delete a Docker network's mapping. An unknown network counts as already deleted."""
-    await docker.unbind(ctx.endpoint_ctx, ask.NetworkID)
+    await docker.unbind(ctx.endpoint_ctx, request.NetworkID)
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
-async def create_endpoint(ctx: DockerContext, ask: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
+async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
     """Attach a container that is starting or being connected to the network."""
     cluster = ctx.cluster
-    given = ask.Interface or cnm.Addresses()
+    interface = request.Interface or cnm.Addresses()
     await docker.rebuild_binding(
-        cluster, ask.NetworkID, _without_prefix_length(given.Address or given.AddressIPv6)
+        cluster, request.NetworkID, _without_prefix_length(interface.Address or interface.AddressIPv6)
     )
-    network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, ask.NetworkID)
+    network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, request.NetworkID)
     layout = Layout.of(network)
-    said: dict[str, object] = {
+    body: dict[str, object] = {
         "network": cluster.networks.display_name(network.id) or text_id(network.id),
         "netns": {"cookie": UNKNOWN_NETNS},
         "ifname": PREFIX,
-        "ips": [_without_prefix_length(ip) for ip in (given.Address, given.AddressIPv6) if ip],
-        "mac": given.MacAddress or None,
+        "ips": [_without_prefix_length(ip) for ip in (interface.Address, interface.AddressIPv6) if ip],
+        "mac": interface.MacAddress or None,
     }
-    options = _parse_endpoint_options(ask)
-    if docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID) not in cluster.endpoints:
+    options = _parse_endpoint_options(request)
+    if docker.endpoint_of(cluster, request.NetworkID, request.EndpointID) not in cluster.endpoints:
         # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
-        said |= options
-    wanted = await check(decode(msgspec.json.encode(said), AttachRequest))
-    ips = layout.parse_requested(wanted.request.ips)
-    await _detach_stale_holders(ctx.endpoint_ctx, network, ips, ask)
-    owner = docker.owner(ask.NetworkID, ask.EndpointID)
-    kept = await reserved.pop_reservation(ctx.endpoint_ctx, network, ips)
-    requester = Requester(kept.requester if kept else None)
+        body |= options
+    checked = await check(decode(msgspec.json.encode(body), AttachRequest))
+    ips = layout.parse_requested(checked.request.ips)
+    await _detach_stale_holders(ctx.endpoint_ctx, network, ips, request)
+    owner = docker.owner(request.NetworkID, request.EndpointID)
+    reservation = await reserved.pop_reservation(ctx.endpoint_ctx, network, ips)
+    requester = Requester(reservation.requester if reservation else None)
     if not ips and not cluster.attachments.by_runtime_owner(owner):  # --ipam-driver null
         requester = await ctx.requesters.identify(network.id)
-    wanted = wanted._replace(owner=owner, reserved=kept, labels_pending=True, requester=requester)
-    if kept is not None and kept.container and "name" not in (ask.Options or {}):
-        wanted = wanted._replace(request=msgspec.structs.replace(wanted.request, name=kept.container))
+    checked = checked._replace(owner=owner, reserved=reservation, labels_pending=True, requester=requester)
+    if reservation is not None and reservation.container and "name" not in (request.Options or {}):
+        checked = checked._replace(
+            request=msgspec.structs.replace(checked.request, name=reservation.container)
+        )
     try:
-        found = await attach(ctx.endpoint_ctx, wanted)
+        attached = await attach(ctx.endpoint_ctx, checked)
     except InUse as error:
-        raise _with_ipam_hint(cluster, ask, error) from None
+        raise _with_ipam_hint(cluster, request, error) from None
     finally:
-        if kept is not None:
-            reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, kept.endpoint)
-    has = {len(ip): f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in found.endpoint.ips}
+        if reservation is not None:
+            reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, reservation.endpoint)
+    cidr_by_length = {len(ip): f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in attached.endpoint.ips}
     # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
     fixed_mac = networks.facts(network).driver == "ipvlan"
     return cnm.CreatedEndpoint(
         cnm.Addresses(
-            Address="" if given.Address else has.get(4, ""),
-            AddressIPv6="" if given.AddressIPv6 else has.get(16, ""),
-            MacAddress="" if given.MacAddress or fixed_mac else text_mac(found.endpoint.mac),
+            Address="" if interface.Address else cidr_by_length.get(4, ""),
+            AddressIPv6="" if interface.AddressIPv6 else cidr_by_length.get(16, ""),
+            MacAddress="" if interface.MacAddress or fixed_mac else text_mac(attached.endpoint.mac),
         )
     )
 
 
-def _parse_endpoint_options(ask: cnm.CreateEndpoint) -> dict[str, object]:
+def _parse_endpoint_options(request: cnm.CreateEndpoint) -> dict[str, object]:
     """Read the endpoint's name, aliases, labels and allowed traffic from --driver-opt. Raises BadRequest."""
-    said = ask.Options or {}
-    if said.get(cnm.IFNAME):
-        what = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
-        raise BadRequest(what, "omit it (in Compose: interface_name)")
-    labelled = {key: value for key, value in said.items() if key.startswith(labels.OPTION_PREFIX)}
+    all_options = request.Options or {}
+    if all_options.get(cnm.IFNAME):
+        message = f"driver-opt {cnm.IFNAME}: Docker does not let a plugin choose the name of an interface"
+        raise BadRequest(message, "omit it (in Compose: interface_name)")
+    labelled = {key: value for key, value in all_options.items() if key.startswith(labels.OPTION_PREFIX)}
     others = non_docker_options(
-        {key: said[key] for key in said.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS
+        {key: all_options[key] for key in all_options.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS
     )
     texts = convert(others | labelled, cnm.Strings, "--driver-opt")
-    aliases, allow = (
-        [*filter(None, map(str.strip, texts.get(key, "").split(",")))] for key in ("alias", "allow")
-    )
     return {
-        "name": texts.get("name", ask.EndpointID[:SHORT_ID]),
-        "aliases": aliases,
-        "allow": allow,
+        "name": texts.get("name", request.EndpointID[:SHORT_ID]),
+        "aliases": _split_commas(texts.get("alias", "")),
+        "allow": _split_commas(texts.get("allow", "")),
         "labels": labels.extract_prefixed_options(texts, labels.OPTION_PREFIX),
     }
 
 
-def non_docker_options(said: Mapping[str, Any] | None, flag: str, known: Sequence[str]) -> dict[str, Any]:
+def _split_commas(text: str) -> list[str]:
+    return [word.strip() for word in text.split(",") if word.strip()]
+
+
+def non_docker_options(
+    all_options: Mapping[str, Any] | None, flag: str, known: Sequence[str]
+) -> dict[str, Any]:
     """Return the options that are not Docker's own (com.docker.*). Raises BadRequest for an unknown one."""
-    options = {key: value for key, value in (said or {}).items() if not key.startswith(cnm.DOCKERS_OWN)}
-    for key in sorted(options.keys() - set(known)):
-        raise BadRequest(f"{flag} {key[:80]} is not a meshd option", f"known: {', '.join(known)}")
+    options = {
+        key: value for key, value in (all_options or {}).items() if not key.startswith(cnm.DOCKERS_OWN)
+    }
+    if unknown := options.keys() - set(known):
+        raise BadRequest(f"{flag} {min(unknown)[:80]} is not a meshd option", f"known: {', '.join(known)}")
     return options
 
 
 async def _detach_stale_holders(
-    endpoint_ctx: EndpointContext, network: Item, ips: Iterable[bytes], ask: cnm.CreateEndpoint
+    endpoint_ctx: EndpointContext, network: Item, ips: Iterable[bytes], request: cnm.CreateEndpoint
 ) -> None:
     """Detach the Docker network's other endpoints that hold any of ``ips``.
 
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
     tables = endpoint_ctx.cluster
-    others = docker.owner(ask.NetworkID)
-    mine = docker.owner(ask.NetworkID, ask.EndpointID)
-    for id_ in dict.fromkeys(id_ for ip in ips for id_ in endpoints_with_address(tables, network, ip)):
+    owner_prefix = docker.owner(request.NetworkID)
+    new_owner = docker.owner(request.NetworkID, request.EndpointID)
+    holders: list[EndpointId] = []
+    for ip in ips:
+        holders += endpoints_with_address(tables, network, ip)
+    for id_ in dict.fromkeys(holders):
         attachment = tables.attachments.get(id_)
-        if attachment is not None and attachment.owner.startswith(others) and attachment.owner != mine:
+        if (
+            attachment is not None
+            and attachment.owner.startswith(owner_prefix)
+            and attachment.owner != new_owner
+        ):
             await detach(endpoint_ctx, id_, force=True)
 
 
-def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> InUse:
+def _with_ipam_hint(tables: Tables, request: cnm.CreateEndpoint, error: InUse) -> InUse:
     """Add an explanation to an address conflict if Docker's own IPAM assigned the address."""
-    binding = docker.binding_of(tables, ask.NetworkID)
+    binding = docker.binding_of(tables, request.NetworkID)
     if binding is None or binding.ours or not isinstance(error, AddressInUse):
         return error
     return InUse(
@@ -222,19 +235,16 @@ def _with_ipam_hint(tables: Tables, ask: cnm.CreateEndpoint, error: InUse) -> In
     )
 
 
-async def delete_endpoint(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> cnm.EmptyBody:
+async def delete_endpoint(ctx: DockerContext, request: cnm.EndpointIdRequest) -> cnm.EmptyBody:
     """Detach an endpoint.
 
     Returns once the tombstone is on disk, without waiting tens of milliseconds for the link to be deleted.
     """
     cluster = ctx.cluster
-    id_ = docker.endpoint_of(cluster, ask.NetworkID, ask.EndpointID)
+    id_ = docker.endpoint_of(cluster, request.NetworkID, request.EndpointID)
     if id_ is None:
-        return (
-            cnm.EmptyBody()
-            if await _release_returned_devices(ctx.endpoint_ctx, ask.NetworkID)
-            else cnm.UNCHANGED
-        )
+        released = await _release_returned_devices(ctx.endpoint_ctx, request.NetworkID)
+        return cnm.EmptyBody() if released else cnm.UNCHANGED
     container = cluster.attachments[id_].container
     await detach_nowait(ctx.endpoint_ctx, id_)
     await ctx.requesters.hold(container)
@@ -252,49 +262,54 @@ async def _release_returned_devices(endpoint_ctx: EndpointContext, docker_networ
     have the id of an earlier container. Returns whether any endpoint was released.
     """
     cluster = endpoint_ctx.cluster
-    mine = docker.owner(docker_network)
+    owner_prefix = docker.owner(docker_network)
     inherited = endpoint_ctx.adoption.inherited
-    peers = {
-        at.peer_if: id_
-        for id_, at in cluster.attachments.items()
-        if is_recovered(at) or (at.owner.startswith(mine) and at.netns_path and inherited.get(id_) == at)
-    }
-    back = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*peers]) if peers else ()
-    await release_vanished(endpoint_ctx, [peers[name] for name in back])
-    return bool(back)
+    endpoint_by_device = {}
+    for id_, attachment in cluster.attachments.items():
+        has_joined = attachment.owner.startswith(owner_prefix) and attachment.netns_path
+        if is_recovered(attachment) or (has_joined and inherited.get(id_) == attachment):
+            endpoint_by_device[attachment.peer_if] = id_
+    returned = []
+    if endpoint_by_device:
+        devices = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*endpoint_by_device])
+        returned = [endpoint_by_device[name] for name in devices]
+    await release_vanished(endpoint_ctx, returned)
+    return bool(returned)
 
 
-async def oper_info(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> dict[str, object]:
+async def oper_info(ctx: DockerContext, request: cnm.EndpointIdRequest) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
     tables = ctx.cluster
-    id_ = docker.endpoint_of(tables, ask.NetworkID, ask.EndpointID)
+    id_ = docker.endpoint_of(tables, request.NetworkID, request.EndpointID)
     if id_ is None or (endpoint := tables.endpoints.get(id_)) is None:
         return {"Value": {}}
     network = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
     return {"Value": {"meshd.endpoint": text_id(id_), "meshd.network": network}}
 
 
-async def join(ctx: DockerContext, ask: cnm.Join) -> cnm.JoinResponse:
+async def join(ctx: DockerContext, request: cnm.Join) -> cnm.JoinResponse:
     """Return the device that dockerd must move into the container, and the container's routes."""
     cluster = ctx.cluster
-    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    id_ = live_endpoint(cluster, request.NetworkID, request.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
-    await ctx.requesters.confirm(id_, ask.NetworkID, ask.EndpointID)
-    await amend.update_attachment(cluster, id_, netns_path=SANDBOX_PREFIX + ask.SandboxKey)
-    await ctx.dns_proxies.prepare(ask.SandboxKey)
-    await ctx.container_names.label_starting_endpoint(id_, ask.NetworkID, ask.EndpointID)
-    live_endpoint(cluster, ask.NetworkID, ask.EndpointID)  # it may have been detached meanwhile
+    await ctx.requesters.confirm(id_, request.NetworkID, request.EndpointID)
+    await amend.update_attachment(cluster, id_, netns_path=SANDBOX_PREFIX + request.SandboxKey)
+    await ctx.dns_proxies.prepare(request.SandboxKey)
+    await ctx.container_names.label_starting_endpoint(id_, request.NetworkID, request.EndpointID)
+    live_endpoint(cluster, request.NetworkID, request.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
     network = networks.facts(networks.by_id(cluster, endpoint.network))
     gateway = {4: "", 6: ""}
     static = []
-    there = _existing_routes(cluster, id_)
+    existing_routes = _existing_routes(cluster, id_)
     for route in (*on_link_routes(network, endpoint), *default_routes(network, endpoint)):
-        via = route.via or (_nominal_gateway(network, endpoint, route.dst) if route.dst in ANY_POOLS else "")
+        via = route.via
+        if not via and route.dst in ANY_POOLS:
+            via = _nominal_gateway(network, endpoint, route.dst)
         if via:
             gateway[ipaddress.ip_address(via).version] = via
-        elif route.dst not in there:
+        elif route.dst not in existing_routes:
             static.append(cnm.StaticRoute(route.dst, 1))
     if _needs_name_server_route(cluster, ctx.resolver, id_):
         static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
@@ -317,15 +332,15 @@ def _needs_name_server_route(tables: Tables, resolver: Resolver, id_: EndpointId
     The host's resolvers get no such route. It would divert all traffic for them, not only DNS queries, and
     Docker would refuse to connect the container to any network whose subnet contains a resolver.
     """
-    suitable = {
-        each
-        for each in {id_, *tables.attachments.in_same_namespace(tables.attachments[id_])}
-        & tables.endpoints.keys()
-        if (network := tables.networks.get(tables.endpoints[each].network)) is not None
-        and network.driver not in LAN_DRIVERS
-        and has_default_route(network)
-        and any(len(ip) == 4 for ip in tables.endpoints[each].ips)
-    }
+    container_endpoints = {id_, *tables.attachments.in_same_namespace(tables.attachments[id_])}
+    suitable = set()
+    for candidate in container_endpoints & tables.endpoints.keys():
+        endpoint = tables.endpoints[candidate]
+        network = tables.networks.get(endpoint.network)
+        if network is None or network.driver in LAN_DRIVERS:
+            continue
+        if has_default_route(network) and any(len(ip) == 4 for ip in endpoint.ips):
+            suitable.add(candidate)
     return suitable == {id_} and bool(resolver.redirected)
 
 
@@ -335,9 +350,11 @@ def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
     Without a gateway, the default route would have to be a static route, and Docker fails if that is the
     container's second default route. If several networks offer a gateway instead, Docker simply picks one.
     """
-    mine = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
-    around = (each for each in network.subnets if any(ip in ipaddress.ip_network(each.cidr) for ip in mine))
-    return next((subnet.gateway for subnet in around), "")
+    addresses = [ip for ip in map(ipaddress.ip_address, endpoint.ips) if ip in ipaddress.ip_network(default)]
+    for subnet in network.subnets:
+        if any(ip in ipaddress.ip_network(subnet.cidr) for ip in addresses):
+            return subnet.gateway
+    return ""
 
 
 def _existing_routes(tables: Tables, id_: EndpointId) -> set[str]:
@@ -346,32 +363,33 @@ def _existing_routes(tables: Tables, id_: EndpointId) -> set[str]:
     Docker refuses to start a container that is given the same route twice.
     """
     others = tables.attachments.in_same_namespace(tables.attachments[id_]) - {id_}
-    return {
-        route.dst
-        for other in others & tables.endpoints.keys()
-        if (network := tables.networks.get(tables.endpoints[other].network)) is not None
-        for route in on_link_routes(network, tables.endpoints[other])
-    }
+    destinations: set[str] = set()
+    for other in others & tables.endpoints.keys():
+        endpoint = tables.endpoints[other]
+        network = tables.networks.get(endpoint.network)
+        if network is not None:
+            destinations.update(route.dst for route in on_link_routes(network, endpoint))
+    return destinations
 
 
 def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId:
     """Find a live endpoint by Docker's ids. Raises NotFound."""
     id_ = docker.endpoint_of(tables, docker_network, docker_endpoint)
     if id_ is None or id_ not in tables.endpoints:
-        what = (
+        message = (
             f"meshd has no endpoint {docker_endpoint[:SHORT_ID]}: "
             "it was released because its link had disappeared"
         )
-        raise NotFound(what, "restart the container with docker restart, or disconnect and reconnect it")
+        raise NotFound(message, "restart the container with docker restart, or disconnect and reconnect it")
     return id_
 
 
-async def leave(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> None:
+async def leave(ctx: DockerContext, request: cnm.EndpointIdRequest) -> None:
     """Handle Leave: note that Docker is moving the container's interface back to the host's namespace.
 
     If DeleteEndpoint never follows, a periodic job finds the device there and releases the endpoint.
     """
-    id_ = docker.endpoint_of(ctx.cluster, ask.NetworkID, ask.EndpointID)
+    id_ = docker.endpoint_of(ctx.cluster, request.NetworkID, request.EndpointID)
     if id_ is not None:
         ctx.cluster.locks.left.add(id_)
         # That job may also come first, and DeleteEndpoint then no longer knows the container.

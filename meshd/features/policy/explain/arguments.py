@@ -46,10 +46,13 @@ def parse_test_arguments(
     ends = parse_operator_selector(source), parse_operator_selector(destination)
     requests.check_source_selector(ends[0])
     ports = parse_port(port) if port else ALL_PORTS
-    among = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
-    scenes = {id_: snapshot_of(ctx, id_) for id_ in among}
-    ends = _resolve_node_selector(ends[0], scenes.values()), _resolve_node_selector(ends[1], scenes.values())
-    homes = [{id_ for id_ in among if _is_selector_on_network(end, scenes[id_])} for end in ends]
+    network_ids = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
+    snapshots = {id_: snapshot_of(ctx, id_) for id_ in network_ids}
+    ends = (
+        _resolve_node_selector(ends[0], snapshots.values()),
+        _resolve_node_selector(ends[1], snapshots.values()),
+    )
+    homes = [{id_ for id_ in network_ids if _is_selector_on_network(end, snapshots[id_])} for end in ends]
     for end, home in zip(ends, homes, strict=True):
         if not home and end.form in BY_NAME and not future:
             where = f" on network {network}" if network else ""
@@ -59,22 +62,22 @@ def parse_test_arguments(
             )
     if all(homes) and not homes[0] & homes[1]:
         return Judgement(False, f"{source} and {destination} share no network, and networks are kept apart")
-    found = set(among) if network else homes[0] & homes[1] or homes[0] | homes[1]
-    if len(found) != 1:
-        choices = " or ".join(sorted(f"--network {cluster.networks.display_name(id_)}" for id_ in found))
+    candidates = set(network_ids) if network else homes[0] & homes[1] or homes[0] | homes[1]
+    if len(candidates) != 1:
+        choices = " or ".join(sorted(f"--network {cluster.networks.display_name(id_)}" for id_ in candidates))
         raise Conflict(
             f"cannot tell which network {source} and {destination} are on", f"add {choices or '--network'}"
         )
-    (id_,) = found
+    (id_,) = candidates
     if not future and (
-        absent := unmatched_selectors(ends, scenes[id_].endpoints, scenes[id_].policy.services)
+        absent := unmatched_selectors(ends, snapshots[id_].endpoints, snapshots[id_].policy.services)
     ):
         raise NotFound(
             no_match_message(cluster.networks.display_name(id_) or "", absent)
             + selector_mistake_hint(absent[0]),
             "to test an endpoint that is not running, add --future",
         )
-    return id_, scenes[id_], ends, ports
+    return id_, snapshots[id_], ends, ports
 
 
 def unmatched_selector_notes(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> list[str]:
@@ -83,13 +86,13 @@ def unmatched_selector_notes(tables: Tables, policies: Policies, entries: Sequen
     network = entries[0].network
     if network not in tables.networks:
         return []
-    shown = tables.networks.display_name(network) or ""
+    network_name = tables.networks.display_name(network) or ""
     services = policies.of(network).services
     endpoints = [tables.endpoints[id_] for id_ in tables.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]
         return keyword_note(ends, endpoints, services) + [
-            f"{no_match_message(shown, [each])}, so this allows only endpoints "
+            f"{no_match_message(network_name, [each])}, so this allows only endpoints "
             f"that start later{selector_mistake_hint(each)}"
             for each in unmatched_selectors(ends, endpoints, services)
         ]
@@ -98,31 +101,33 @@ def unmatched_selector_notes(tables: Tables, policies: Policies, entries: Sequen
     if unmatched_selectors(selectors, endpoints, {}) != selectors:
         return []
     later = "so this isolates only endpoints that start later"
-    return [f"{no_match_message(shown, selectors)}, {later}{selector_mistake_hint(selectors[0])}"]
+    return [f"{no_match_message(network_name, selectors)}, {later}{selector_mistake_hint(selectors[0])}"]
 
 
-def _resolve_node_selector(selector: Selector, scenes: Collection[PolicySnapshot]) -> Selector:
+def _resolve_node_selector(selector: Selector, snapshots: Collection[PolicySnapshot]) -> Selector:
     """Return a node's first address on the pod network if the selector is its name, and nothing else's."""
     if selector.form is not SelectorKind.NAME_OR_SERVICE or any(
-        _is_selector_on_network(selector, each) for each in scenes
+        _is_selector_on_network(selector, each) for each in snapshots
     ):
         return selector
-    endpoints = (each for scene in scenes if is_kubernetes(scene.network) for each in scene.endpoints)
+    endpoints = (
+        each for snapshot in snapshots if is_kubernetes(snapshot.network) for each in snapshot.endpoints
+    )
     ips = [each.ips[0] for each in endpoints if each.name.lower() == selector.value]
     return parse_selector(text_ip(ips[0])) if len(ips) == 1 else selector
 
 
-def _is_selector_on_network(selector: Selector, scene: PolicySnapshot) -> bool:
+def _is_selector_on_network(selector: Selector, snapshot: PolicySnapshot) -> bool:
     """Return whether a selector refers to any of a network's endpoints, services, rules or subnets."""
     if selector.form is SelectorKind.PREFIX:
         prefix = prefix_of(selector)
-        subnets = (ipaddress.ip_network(each.cidr) for each in scene.network.subnets)
+        subnets = (ipaddress.ip_network(each.cidr) for each in snapshot.network.subnets)
         return any(prefix.network_address in each and prefix.broadcast_address in each for each in subnets)
     if selector.form not in (*BY_NAME, SelectorKind.LABELS):
         return False
     in_rules = Selector(SelectorKind.NAME if selector.form in BY_NAME else selector.form, selector.value)
     return (
-        (selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in scene.policy.services)
-        or in_rules in scene.policy.selectors
-        or any(matches(selector, endpoint_peer(endpoint)) for endpoint in scene.endpoints)
+        (selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in snapshot.policy.services)
+        or in_rules in snapshot.policy.selectors
+        or any(matches(selector, endpoint_peer(endpoint)) for endpoint in snapshot.endpoints)
     )

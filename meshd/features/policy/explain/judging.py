@@ -53,49 +53,47 @@ def judge(
 
     Unless ``future`` is set, a name, service or label selector must match a running endpoint.
     """
-    if isinstance(
-        asked := parse_test_arguments(ctx, source, destination, port, network, future=future), Judgement
-    ):
-        return asked
-    id_, scene, ends, ports = asked
-    return summarize_outcomes(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    arguments = parse_test_arguments(ctx, source, destination, port, network, future=future)
+    if isinstance(arguments, Judgement):
+        return arguments
+    id_, snapshot, ends, ports = arguments
+    return summarize_outcomes(ctx.cluster, id_, snapshot, snapshot.examine(*ends, ports), ends, ports)
 
 
 async def judge_with_lookups(
     ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
     """Like ``judge``, but with callers' DNS lookups and the other policy. Also raises Unavailable."""
-    if isinstance(
-        asked := parse_test_arguments(ctx, source, destination, port, network, future=future), Judgement
-    ):
-        return asked
-    id_, scene, ends, ports = asked
-    if ctx.other.covers(id_) and (call := await _service_call(ctx.cluster, id_, scene, ends, ports)):
+    arguments = parse_test_arguments(ctx, source, destination, port, network, future=future)
+    if isinstance(arguments, Judgement):
+        return arguments
+    id_, snapshot, ends, ports = arguments
+    if ctx.other.covers(id_) and (call := await _service_call(ctx.cluster, id_, snapshot, ends, ports)):
         return (await judge_call(ctx, call, source))[0]
     service = (
-        scene.policy.services.get(ends[0].value) if ends[0].form is SelectorKind.NAME_OR_SERVICE else None
+        snapshot.policy.services.get(ends[0].value) if ends[0].form is SelectorKind.NAME_OR_SERVICE else None
     )
-    meant = [ends[0], *([service.backends] if service else [])]
+    selectors = [ends[0], *([service.backends] if service else [])]
     callers = [
         each
-        for each in scene.endpoints
-        if any(matches(one, endpoint_peer(each, ip)) for one in meant for ip in each.ips)
+        for each in snapshot.endpoints
+        if any(matches(one, endpoint_peer(each, ip)) for one in selectors for ip in each.ips)
     ]
-    scene = scene._replace(resolved=await fetch_resolved_names(ctx, id_, callers, ends[1]))
-    own = summarize_outcomes(ctx.cluster, id_, scene, scene.examine(*ends, ports), ends, ports)
+    snapshot = snapshot._replace(resolved=await fetch_resolved_names(ctx, id_, callers, ends[1]))
+    own = summarize_outcomes(ctx.cluster, id_, snapshot, snapshot.examine(*ends, ports), ends, ports)
     if not ctx.other.covers(id_):
-        return await _judge_published_ports(ctx, own, scene, callers, single_address(ends[1]), ports)
-    found = combine_policy_verdicts(
+        return await _judge_published_ports(ctx, own, snapshot, callers, single_address(ends[1]), ports)
+    judgement = combine_policy_verdicts(
         own,
-        await ctx.other.test(id_, _address_flows(scene, ends, ports)),
+        await ctx.other.test(id_, _address_flows(snapshot, ends, ports)),
         f"{source} to {destination}, {ports}",
     )
-    if not found.allowed:
-        return found
+    if not judgement.allowed:
+        return judgement
     unknown = "the NetworkPolicy verdict is not known"
     address = single_address(ends[1])
     if ctx.other.is_active() and (
-        absent := unmatched_selectors(ends, scene.endpoints, scene.policy.services)
+        absent := unmatched_selectors(ends, snapshot.endpoints, snapshot.policy.services)
     ):
         hint = "meshd's own policy allows the flow; start the pod, and test again"
         raise NotFound(f"{unknown}, because {absent[0]} does not run", hint)
@@ -103,24 +101,24 @@ async def judge_with_lookups(
         raise Conflict(f"{unknown}, because that is a hostPort of {pod}", "test it with meshctl trace")
     if (
         address
-        and (peer := address_peer(scene.network, address)).role is PeerRole.OUTSIDE
+        and (peer := address_peer(snapshot.network, address)).role is PeerRole.OUTSIDE
         and not peer.internet
     ):
         note = "judged as an outside address, because kube-proxy's rules have no Service for it"
-        return msgspec.structs.replace(found, reason=f"{found.reason} ({note})")
-    return found
+        return msgspec.structs.replace(judgement, reason=f"{judgement.reason} ({note})")
+    return judgement
 
 
 async def _judge_published_ports(
     ctx: PolicyContext,
     own: Judgement,
-    scene: PolicySnapshot,
+    snapshot: PolicySnapshot,
     callers: Sequence[Endpoint],
     ip: bytes,
     ports: Ports,
 ) -> Judgement:
     """Follow calls to an address that may have published ports, or say that they were not followed."""
-    if not ip or (peer := address_peer(scene.network, ip)).role is not PeerRole.OUTSIDE:
+    if not ip or (peer := address_peer(snapshot.network, ip)).role is not PeerRole.OUTSIDE:
         return own
     if arrivals := await published.published_port_calls(ctx, callers, ip, ports):
         return await _combine_published_verdicts(ctx, own, arrivals, ports)
@@ -136,25 +134,36 @@ async def _combine_published_verdicts(
     ctx: PolicyContext, leaving: Judgement, arrivals: Sequence[published.PublishedPortCall], ports: Ports
 ) -> Judgement:
     """Combine the verdict on calls to an outside address with those behind its published ports."""
-    found = []
-    for each in arrivals:
-        source = parse_selector(text_ip(each.source)) if each.source else OUTSIDE
-        scene = snapshot_of(ctx, each.network)
-        ends = (source, parse_selector(text_ip(each.destination)))
-        one = summarize_outcomes(
-            ctx.cluster, each.network, scene, scene.examine(*ends, each.ports), ends, each.ports
+    judgements = []
+    for arrival in arrivals:
+        source = parse_selector(text_ip(arrival.source)) if arrival.source else OUTSIDE
+        snapshot = snapshot_of(ctx, arrival.network)
+        ends = (source, parse_selector(text_ip(arrival.destination)))
+        judgement = summarize_outcomes(
+            ctx.cluster,
+            arrival.network,
+            snapshot,
+            snapshot.examine(*ends, arrival.ports),
+            ends,
+            arrival.ports,
         )
-        found.append(msgspec.structs.replace(one, reason=f"{one.reason} ({each.note})") if each.note else one)
+        judgements.append(
+            msgspec.structs.replace(judgement, reason=f"{judgement.reason} ({arrival.note})")
+            if arrival.note
+            else judgement
+        )
         await trio.lowlevel.checkpoint()
     # A service's own ports on its LAN address need no rule for that address.
     width = ports.last - ports.first if ports.first else None
-    if not arrivals or any(each.note or each.ports.last - each.ports.first != width for each in arrivals):
-        found.append(leaving)
-    return min(found, key=lambda each: (each.allowed, not each.audit))
+    if not arrivals or any(
+        arrival.note or arrival.ports.last - arrival.ports.first != width for arrival in arrivals
+    ):
+        judgements.append(leaving)
+    return min(judgements, key=lambda arrival: (arrival.allowed, not arrival.audit))
 
 
 async def _service_call(
-    cluster: Cluster, network: NetworkId, scene: PolicySnapshot, ends: Sequence[Selector], ports: Ports
+    cluster: Cluster, network: NetworkId, snapshot: PolicySnapshot, ends: Sequence[Selector], ports: Ports
 ) -> ServiceCall | None:
     """Return the call, if the destination is a Kubernetes Service. Raises NotFound, Unavailable."""
     source, called = ends
@@ -165,8 +174,8 @@ async def _service_call(
     if not (address := single_address(called)):
         return None
     # A gateway's address stands for the hosts, which call Services from their own endpoints.
-    gateways = {ipaddress.ip_address(each.gateway).packed for each in scene.network.subnets}
-    sources = [each.peer.ip for each in scene.matching_flow_ends(source) if each.peer.ip not in gateways]
+    gateways = {ipaddress.ip_address(each.gateway).packed for each in snapshot.network.subnets}
+    sources = [each.peer.ip for each in snapshot.matching_flow_ends(source) if each.peer.ip not in gateways]
     call = await kubeservices.find_service_call(cluster, network, sources, address, ports)
     if call and source.form is SelectorKind.PREFIX and not single_address(source):
         return call._replace(source_range=str(prefix_of(source)))
@@ -176,33 +185,34 @@ async def _service_call(
 async def judge_call(ctx: PolicyContext, call: ServiceCall, source: str) -> tuple[Judgement, str]:
     """Judge a call to a Kubernetes Service by both policies, and say how to allow it. Raises Unavailable."""
     cluster = ctx.cluster
-    scene = snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
+    snapshot = snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
     if call.problem:
         network = cluster.networks.display_name(call.network) or ""
         return Judgement(False, f"{call.problem}; {call.remedy}", network), call.remedy
     parties = {
         text_ip(ip): FlowEnd(each.name, endpoint_peer(each, ip))
-        for each in scene.endpoints
+        for each in snapshot.endpoints
         for ip in each.ips
     }
 
     async def judge_ways(ways: Sequence[Way]) -> tuple[Judgement, str]:
         samples: dict[object, FlowOutcome] = {}  # callers and backends multiply, so keep one of each kind
         for way in ways:
-            for each in kubecalls.own_policy_outcomes(scene, parties, call, way):
+            for each in kubecalls.own_policy_outcomes(snapshot, parties, call, way):
                 samples.setdefault((each.verdict, each.source.peer.role, each.destination.peer.role), each)
             await trio.lowlevel.checkpoint()
         own = summarize_outcomes(
-            cluster, call.network, scene, [*samples.values()], (None, None), ways[0].ports
+            cluster, call.network, snapshot, [*samples.values()], (None, None), ways[0].ports
         )
         opinion = await ctx.other.test(call.network, kubecalls.network_policy_flows(call, ways))
-        found = combine_policy_verdicts(own, opinion, f"{source} to {call.backends(cluster)}")
-        return found, "; and ".join(filter(None, (found.remedy, opinion.remedy if opinion else "")))
+        judgement = combine_policy_verdicts(own, opinion, f"{source} to {call.backends(cluster)}")
+        return judgement, "; and ".join(filter(None, (judgement.remedy, opinion.remedy if opinion else "")))
 
-    found, remedy = await judge_ways(call.ways)
+    judgement, remedy = await judge_ways(call.ways)
     backends = sorted({each.backend for each in call.ways})
-    note = f"through {call.title}, which has {len(backends)} backend{'s' * (len(backends) > 1)}"
-    if not found.allowed and 1 < len(backends) <= COUNTED_MAX:
+    noun = "backends" if len(backends) > 1 else "backend"
+    note = f"through {call.title}, which has {len(backends)} {noun}"
+    if not judgement.allowed and 1 < len(backends) <= COUNTED_MAX:
         each, unknown = await queries.run_queries_concurrently(
             backends, lambda ip: judge_ways([way for way in call.ways if way.backend == ip])
         )
@@ -214,15 +224,15 @@ async def judge_call(ctx: PolicyContext, call: ServiceCall, source: str) -> tupl
             note += f"; only the calls to {len(denied)} of them are denied: {named}"
     if seen_as := sorted({each.seen_as for each in call.ways if each.seen_as not in ("", *each.sources)}):
         note += f"; NAT gives the caller the address {text_first(seen_as, kubeservices.NAMED_MAX)}"
-    return msgspec.structs.replace(found, reason=f"{found.reason} ({note})"), remedy
+    return msgspec.structs.replace(judgement, reason=f"{judgement.reason} ({note})"), remedy
 
 
-def _address_flows(scene: PolicySnapshot, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
+def _address_flows(snapshot: PolicySnapshot, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
     """Spell out the flows between two selectors as addresses, with a service's backends in its place."""
 
     def addresses(end: Selector) -> Iterator[tuple[str, Ports]]:
-        for party in scene.matching_flow_ends(end):
-            service = scene.policy.services.get(party.service) if end is ends[1] else None
+        for party in snapshot.matching_flow_ends(end):
+            service = snapshot.policy.services.get(party.service) if end is ends[1] else None
             target = service.targets.get((ports.protocol, ports.first)) if service else None
             if party.peer.ip:
                 yield text_ip(party.peer.ip), Ports(ports.protocol, target, target) if target else ports
@@ -249,25 +259,27 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> PolicyVerdict | None:
     if (end := source or target) is None or not ctx.policies.of(end.network).isolations:
         return None
     if source is None:
-        found = judge(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
-        return PolicyVerdict(found.allowed, found.reason, found.remedy)
-    scene = snapshot_of(ctx, source.network, None if target is None else [target])
+        judgement = judge(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
+        return PolicyVerdict(judgement.allowed, judgement.reason, judgement.remedy)
+    snapshot = snapshot_of(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
-        scene = scene._replace(
+        snapshot = snapshot._replace(
             resolved=await fetch_resolved_names(ctx, source.network, [source], parse_selector(ip))
         )
-    called = scene.parties(parse_selector(ip))
+    called = snapshot.parties(parse_selector(ip))
     if any(each.imagined for each in called):
         return None
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
     caller = FlowEnd(source.name, endpoint_peer(source, own))
     ports = Ports(UDP if flow.udp else TCP, flow.port, flow.port) if flow.port else Ports(ICMP)
-    outcomes = [outcome for each in called for outcome in scene.outcomes(caller, each, ports)]
-    found = summarize_outcomes(ctx.cluster, source.network, scene, outcomes, (None, None), ports)
+    outcomes = [outcome for each in called for outcome in snapshot.outcomes(caller, each, ports)]
+    judgement = summarize_outcomes(ctx.cluster, source.network, snapshot, outcomes, (None, None), ports)
     try:
         arrivals = await published.published_port_calls(ctx, [source], ipaddress.ip_address(ip).packed, ports)
     except Unavailable:
         return None
     # The trace follows the other calls to the host that publishes the port, and asks again there.
-    found = await _combine_published_verdicts(ctx, found, [each for each in arrivals if not each.note], ports)
-    return PolicyVerdict(found.allowed, found.reason, found.remedy)
+    judgement = await _combine_published_verdicts(
+        ctx, judgement, [each for each in arrivals if not each.note], ports
+    )
+    return PolicyVerdict(judgement.allowed, judgement.reason, judgement.remedy)

@@ -69,14 +69,14 @@ def combine_policy_verdicts(own: Judgement, opinion: OtherPolicyVerdict | None, 
 def summarize_outcomes(
     tables: Tables,
     id_: NetworkId,
-    scene: PolicySnapshot,
+    snapshot: PolicySnapshot,
     outcomes: list[FlowOutcome],
-    asked: Sequence[Selector | None],
+    selectors: Sequence[Selector | None],
     ports: Ports,
 ) -> Judgement:
     """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
     network = tables.networks.display_name(id_) or ""
-    if isolates_ports(scene.network) and any(
+    if isolates_ports(snapshot.network) and any(
         each.source.peer.role is each.destination.peer.role is PeerRole.ENDPOINT for each in outcomes
     ):
         return Judgement(False, f"network {network} keeps its endpoints apart (isolate-ports)", network)
@@ -86,22 +86,22 @@ def summarize_outcomes(
     remedy = ""
     if verdict.dropped or verdict.audited:
         reason += _describe_near_miss(
-            scene.policy, worst, [tables.endpoints[each] for each in tables.endpoints.on(id_)]
+            snapshot.policy, worst, [tables.endpoints[each] for each in tables.endpoints.on(id_)]
         )
     if verdict.dropped and any(each.verdict.allowed for each in outcomes):
         reason += "; other flows between them are allowed"
-    by_name = any(scene.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
+    by_name = any(snapshot.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
     if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not by_name:
         reason += ", if the name has a public address"
     if note := unmatched_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
     known = (endpoint_peer(tables.endpoints[each]) for each in tables.endpoints.on(id_))
-    suggester = Suggester(scene.policy, known if verdict.dropped or verdict.audited else ())
+    suggester = Suggester(snapshot.policy, known if verdict.dropped or verdict.audited else ())
     chosen = suggester.caller(worst.source.peer), suggester.called(worst.destination.peer, *worst.ports[:2])
     ends = [
         spelling.selector_text(end) if party.peer.role is PeerRole.OUTSIDE and end else selector
-        for party, end, selector in zip(worst[:2], asked, chosen, strict=True)
+        for party, end, selector in zip(worst[:2], selectors, chosen, strict=True)
     ]
     port = worst.ports if ports.protocol and ports.first == ports.last else ports
     if (verdict.dropped or verdict.audited) and all(ends):
@@ -119,26 +119,23 @@ def _describe_near_miss(policy: Policy, denied: FlowOutcome, endpoints: Sequence
     """
     source, destination, ports, _ = denied
     sides = (destination, source, policy.permits_from, 1), (source, destination, policy.permits_to, 0)
-    misses = [
-        (
-            labels.mistyped(selector.value.split(","), party.peer.names + party.peer.labels),
-            selector,
-            party.name,
-            permit,
-        )
-        for party, other, permits, side in sides
-        for matched in policy.selectors.matching(other.peer)
-        for permit in permits(matched)
-        if party.peer.role is PeerRole.ENDPOINT
-        and (selector := permit[:2][side]).form in (SelectorKind.NAME, SelectorKind.LABELS)
-        and selector.value not in policy.services
-        and permit.ports.covers(ports.protocol, ports.first)
-    ]
-    used = (
-        {each for endpoint in endpoints for each in policy.selectors.matching(endpoint_peer(endpoint))}
-        if misses
-        else set()
-    )
+    misses = []
+    for party, other, permits, side in sides:
+        if party.peer.role is not PeerRole.ENDPOINT:
+            continue
+        for matched in policy.selectors.matching(other.peer):
+            for permit in permits(matched):
+                selector = permit[:2][side]
+                if (
+                    selector.form in (SelectorKind.NAME, SelectorKind.LABELS)
+                    and selector.value not in policy.services
+                    and permit.ports.covers(ports.protocol, ports.first)
+                ):
+                    similar = labels.mistyped(selector.value.split(","), party.peer.names + party.peer.labels)
+                    misses.append((similar, selector, party.name, permit))
+    if not misses:
+        return ""
+    used = {each for endpoint in endpoints for each in policy.selectors.matching(endpoint_peer(endpoint))}
     for similar, selector, name, permit in sorted(
         misses, key=lambda each: (not each[0], each[1] in used, each)
     ):

@@ -35,7 +35,7 @@ async def ends(host, source, target):
 def judge(evidence):
     """Return the verdict on one path from a container."""
     found = path.check_container_path(evidence)
-    return faults.verdict([*found, *path.outcome(evidence, found)])
+    return faults.verdict([*found, *path.reply_findings(evidence, found)])
 
 
 def judge_hosts(evidence, *, endpoint):
