@@ -175,7 +175,7 @@ async def test_a_new_key_needs_no_body(monkeypatch, body, leave_out):
 
 @pytest.mark.parametrize(
     ("module", "verb", "more"),
-    [(host_routes.leave, "forget", {}), (host_routes.expel, "expel", {"number": 1, "signature": "0" * 128})],
+    [(host_routes.forget, "forget", {}), (host_routes.expel, "expel", {"number": 1, "signature": "0" * 128})],
 )
 async def test_a_host_that_is_put_out_is_answered_with_id_name_and_blocks(monkeypatch, module, verb, more):
     site = Site()
