@@ -11,7 +11,7 @@ from meshd.features.diagnose import known
 from meshd.features.diagnose.evidence_request import EvidenceRequest, is_local_bridged_container
 from meshd.features.diagnose.facts import Answer
 from meshd.system.agent.cluster import Cluster
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import probe_matches
 
 # The number of probes that the daemon sends, and their interval. There are enough to reveal partial loss, and
 # they span more than 1 s, so that the kernel retries ARP meanwhile.
@@ -47,7 +47,7 @@ async def send_probes(cluster: Cluster, request: EvidenceRequest) -> None:
                     source.ip, names.bridge(bytes.fromhex(request.network))
                 ) as sock,
             ):
-                sock.sendto(b"", (target.ip, packetwatch.PROBE_PORT))
+                sock.sendto(b"", (target.ip, probe_matches.PROBE_PORT))
         await trio.sleep(PROBE_EVERY_S)
 
 
@@ -69,6 +69,6 @@ def _socket_with_container_source(ip: str, device: str) -> socket.socket:
 async def probe_local_container(ip: str, port: int) -> Answer:
     """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
     # Mark the probe as a health check, so that network policy lets it reach an isolated container.
-    answer = await known.connect(ip, port or packetwatch.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
+    answer = await known.connect(ip, port or probe_matches.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
     # If no port was requested, a timeout proves nothing: a firewall may block our default port.
     return answer if port else _WITHOUT_PORT.get(answer, answer)

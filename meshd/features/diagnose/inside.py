@@ -18,7 +18,7 @@ from meshd.errors import KernelError
 from meshd.features.diagnose import routing, survey
 from meshd.features.diagnose.facts import Seen, Survey
 from meshd.model import text_ip
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import packetwatch, probe_matches
 from meshd.system.kernel.firewall.nft import Firewall
 from meshd.system.kernel.host import freezer, sockets
 from meshd.system.kernel.interfaces import name_of
@@ -68,9 +68,9 @@ def survey_container(asked: ContainerSurveyRequest) -> Survey:
         indexes = [each["index"] for each in ip.get_addr(address=asked.address)]
     device = name_of(indexes[0]) if indexes else ""
     flows = {
-        "out": packetwatch.match_plain_probes(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
-        "in": packetwatch.match_plain_probes(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
-        "arp": packetwatch.match_neighbour_discovery(own) + packetwatch.match_neighbour_discovery(peer),
+        "out": probe_matches.match_plain_probes(own, peer, asked.port, answer=asked.serves, udp=asked.udp),
+        "in": probe_matches.match_plain_probes(peer, own, asked.port, answer=not asked.serves, udp=asked.udp),
+        "arp": probe_matches.match_neighbour_discovery(own) + probe_matches.match_neighbour_discovery(peer),
     }
     if asked.name and ip_address(asked.peer).is_loopback:
         flows = _dns_forwarder_matches(asked)

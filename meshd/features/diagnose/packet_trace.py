@@ -18,7 +18,7 @@ from meshd.features.diagnose.inside import to_observed_probes
 from meshd.features.diagnose.sites import stream_address
 from meshd.model import text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import probe_matches
 
 log = structlog.get_logger("meshd.trace")
 
@@ -89,25 +89,25 @@ def nft_matches_by_flow(cluster: Cluster, request: EvidenceRequest) -> dict[str,
             matches |= _probe_matches(request, direction, sender, receiver, cluster.settings.vxlan.port)
         sent = sender.host == cluster.me.hex()
         for kind, (address, own_port, peer_port) in gossip_and_wireguard_ports(cluster, request).items():
-            match = packetwatch.match_udp_between_hosts(address, peer_port if sent else own_port, sent=sent)
+            match = probe_matches.match_udp_between_hosts(address, peer_port if sent else own_port, sent=sent)
             if sent and sites.is_translated(cluster.node, peer):  # the other host's router chose its port
-                match = packetwatch.match_udp_from_port(address, own_port)
+                match = probe_matches.match_udp_from_port(address, own_port)
             matches[f"{kind}_{direction}"] = [match]
     if request.handshake and source.ip and target.ip:
-        matches["acknowledged"] = [packetwatch.match_client_acks(source.ip, target.ip, request.port)]
+        matches["acknowledged"] = [probe_matches.match_client_acks(source.ip, target.ip, request.port)]
     if gossip := gossip_and_wireguard_ports(cluster, request).get("gossip"):
         gossip_address, own_port, peer_port = gossip
         address, port = stream_address(cluster.node, peer) or (gossip_address, peer_port)
-        matches["control_asked"] = [packetwatch.match_syns_from(address, own_port)]
-        matches["control_out"] = [packetwatch.match_syns_to(address, port, sent=True)]
-        matches["control_in"] = [packetwatch.match_syns_to(address, port, sent=False)]
-        matches["host_arp"] = packetwatch.match_peer_neighbour_discovery(gossip_address)
+        matches["control_asked"] = [probe_matches.match_syns_from(address, own_port)]
+        matches["control_out"] = [probe_matches.match_syns_to(address, port, sent=True)]
+        matches["control_in"] = [probe_matches.match_syns_to(address, port, sent=False)]
+        matches["host_arp"] = probe_matches.match_peer_neighbour_discovery(gossip_address)
     for server in (ip_address(each).packed for each in request.upstream):
         matches.setdefault("relay_out", []).append(
-            packetwatch.match_udp_between_hosts(text_ip(server), 53, sent=True)
+            probe_matches.match_udp_between_hosts(text_ip(server), 53, sent=True)
         )
         matches.setdefault("relay_back", []).extend(
-            packetwatch.match_plain_probes(server, b"", 53, answer=True, udp=True)
+            probe_matches.match_plain_probes(server, b"", 53, answer=True, udp=True)
         )
     return matches
 
@@ -120,18 +120,18 @@ def _probe_matches(
     receiver_ip = ip_address(receiver.ip).packed
     is_answer = direction == "back"
     udp_port = request.port if request.udp else 0
-    *tunnelled, counted = packetwatch.match_vxlan_probes(sender_ip, receiver_ip, vxlan_port, udp_port)
+    *tunnelled, counted = probe_matches.match_vxlan_probes(sender_ip, receiver_ip, vxlan_port, udp_port)
     # For replies from outside the cluster, match any destination address: because of masquerading they are
     # addressed to the host, not the container.
     destination = receiver_ip if sender.host else b""
-    bare = packetwatch.match_plain_probes(
+    bare = probe_matches.match_plain_probes(
         sender_ip, destination, request.port, answer=is_answer, udp=request.udp
     )
     for address, port in request.translated:
         backend_ip = ip_address(address).packed
         ips = (backend_ip, receiver_ip) if is_answer else (sender_ip, backend_ip)
-        bare += packetwatch.match_plain_probes(*ips, port, answer=is_answer, udp=request.udp)
+        bare += probe_matches.match_plain_probes(*ips, port, answer=is_answer, udp=request.udp)
     matches = {direction: tunnelled, f"{direction}_counted": [counted], f"{direction}_bare": bare}
     if sender.host:
-        matches[f"{direction}_arp"] = packetwatch.match_neighbour_discovery(sender_ip)
+        matches[f"{direction}_arp"] = probe_matches.match_neighbour_discovery(sender_ip)
     return matches

@@ -25,7 +25,7 @@ from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.firewall.packetwatch import PROBE_PORT
+from meshd.system.kernel.firewall.probe_matches import PROBE_PORT
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from meshd.core.plan.elements import element, set_declarations
 from meshd.core.plan.firewall import render, script
 from meshd.core.plan.firewall_elements import member_vtep_elements
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall import nftelements, nfttool, packetwatch
+from meshd.system.kernel.firewall import nftelements, nfttool, probe_matches
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import frames, netlink
@@ -368,8 +368,8 @@ def test_no_rule_needs_the_file_of_protocols_names_that_minimal_systems_lack(net
     """Debian has it in netbase. nft itself knows tcp, udp, icmp and icmpv6."""
     tables = TEXT
     for match in (
-        *packetwatch.match_plain_probes(FIRST, FIRST),
-        *packetwatch.match_plain_probes(bytes(16), bytes(16)),
+        *probe_matches.match_plain_probes(FIRST, FIRST),
+        *probe_matches.match_plain_probes(bytes(16), bytes(16)),
     ):
         tables += f"add rule inet meshd m_input {match}\n"
     load = "mount --bind /dev/null /etc/protocols && exec nft -f -"

@@ -26,7 +26,7 @@ from meshd.features.services.ports import hostaccess
 from meshd.features.services.ports.rules import Tables
 from meshd.runtimes.docker import intercept
 from meshd.runtimes.kubernetes.tables import PodTables
-from meshd.system.kernel.firewall import nftelements, nftsocket, nfttool, packetwatch
+from meshd.system.kernel.firewall import nftelements, nftsocket, nfttool, packetwatch, probe_matches
 from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -228,8 +228,10 @@ def test_other_versions_of_nft_read_all_tables(netns, start, monkeypatch, writer
         netns.call(firewall.socket.run, form.text(f"meshd_form{number}"))
     matches = []
     for ip in ends:
-        matches += packetwatch.match_vxlan_probes(ip, ip, 4789) + packetwatch.match_plain_probes(ip, ip, 80)
-        matches += packetwatch.match_neighbour_discovery(ip)
+        matches += probe_matches.match_vxlan_probes(ip, ip, 4789) + probe_matches.match_plain_probes(
+            ip, ip, 80
+        )
+        matches += probe_matches.match_neighbour_discovery(ip)
     watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
     netns.call(watch.begin, "1", {"probes": matches}, ["lo"])
     try:

@@ -9,7 +9,7 @@ import handmade as frames
 import pytest
 
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import packetwatch, probe_matches
 from meshd.system.kernel.firewall.packetwatch import FlowTrace
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.onehost import WAIT_S, packet_socket
@@ -37,7 +37,7 @@ def ended(netns, kernel, name):
 def probe(family, source, target, protocol=17):
     """A probe as it is within a VXLAN packet."""
     payload = (
-        struct.pack("!HHHH", 1234, packetwatch.PROBE_PORT, 8, 0)
+        struct.pack("!HHHH", 1234, probe_matches.PROBE_PORT, 8, 0)
         if protocol == 17
         else bytes(13) + b"\x02" + bytes(6)
     )
@@ -58,8 +58,8 @@ def test_a_probe_in_a_tunnel_is_seen_up_to_the_rule_that_drops_it(host, family):
     netns, kernel = host
     source, target = ENDS[family]
     flows = {
-        "out": packetwatch.match_vxlan_probes(source, target, PORT),
-        "back": packetwatch.match_vxlan_probes(target, source, PORT),
+        "out": probe_matches.match_vxlan_probes(source, target, PORT),
+        "back": probe_matches.match_vxlan_probes(target, source, PORT),
     }
     for rules, stages, dropped in (
         ("", {"sent", "leaves", "arrives", "taken"}, ""),
@@ -81,7 +81,7 @@ def test_a_policy_that_drops_is_named_and_two_watches_do_not_disturb_each_other(
     netns.run("nft", "add table inet meshd_watch_dead")  # a killed daemon's
     here = bytes([127, 0, 0, 1])
     for name in "ab":
-        netns.call(kernel.packets.begin, name, {"plain": packetwatch.match_plain_probes(here, here)})
+        netns.call(kernel.packets.begin, name, {"plain": probe_matches.match_plain_probes(here, here)})
     assert "_watch_dead" not in netns.run("nft", "list", "tables").stdout
     netns.run("ping", "-c", "1", "-W", "1", "127.0.0.1", check=False)
     for name in "ab":
@@ -121,7 +121,7 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
         "-",
         input="table ip nat {\n chain out {\n type nat hook postrouting priority 100; masquerade\n }\n}\n",
     )
-    flows = {"out": packetwatch.match_plain_probes(bytes([10, 1, 0, 2]), bytes([10, 2, 0, 2]))}
+    flows = {"out": probe_matches.match_plain_probes(bytes([10, 1, 0, 2]), bytes([10, 2, 0, 2]))}
     reject = DROP.replace("input", "forward").replace(
         "udp dport 4789 drop", "ip daddr 10.2.0.2 reject with icmp admin-prohibited"
     )
@@ -140,8 +140,10 @@ def test_a_routed_probe_is_seen_until_it_leaves_or_is_rejected(host, make_netns)
 
 
 def test_packets_between_hosts_are_matched_by_the_peers_address_and_the_receivers_port():
-    assert packetwatch.match_udp_between_hosts("192.0.2.2", 7, sent=True) == "ip daddr 192.0.2.2 udp dport 7"
-    assert packetwatch.match_udp_between_hosts("fd00::2", 7, sent=False) == "ip6 saddr fd00::2 udp dport 7"
+    assert (
+        probe_matches.match_udp_between_hosts("192.0.2.2", 7, sent=True) == "ip daddr 192.0.2.2 udp dport 7"
+    )
+    assert probe_matches.match_udp_between_hosts("fd00::2", 7, sent=False) == "ip6 saddr fd00::2 udp dport 7"
 
 
 FLOWS = {"out": [f"udp dport {PORT}"]}

@@ -5,7 +5,7 @@ import pytest
 
 from meshd.core.plan.elements import FIELDS, PREFIX, SETS, data, element
 from meshd.core.plan.firewall import render
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import packetwatch, probe_matches
 from meshd.system.kernel.firewall.nft import Firewall
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
@@ -30,8 +30,8 @@ def host(netns):
     watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
     netns.call(firewall.set, TEXT, ELEMENTS)
     flows = {
-        "tunnel": packetwatch.match_vxlan_probes(bytes(4), bytes(4), 4789),
-        "vxlan": packetwatch.match_plain_probes(bytes(16), bytes(16)),
+        "tunnel": probe_matches.match_vxlan_probes(bytes(4), bytes(4), 4789),
+        "vxlan": probe_matches.match_plain_probes(bytes(16), bytes(16)),
     }
     netns.call(watch.begin, "a", flows)
     yield netns

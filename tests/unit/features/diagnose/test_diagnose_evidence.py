@@ -21,7 +21,7 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import queries
 from meshd.features.networks.networks import create_network
 from meshd.model import HOST_NETNS, Kind, text_id, text_ip
-from meshd.system.kernel.firewall import packetwatch
+from meshd.system.kernel.firewall import packetwatch, probe_matches
 from tests.support.cluster import BOOT
 from tests.support.traced import WATCH, web_and_db
 from tests.support.world import World, attach
@@ -101,8 +101,8 @@ async def test_another_host_begins_a_watch_and_is_told_at_its_end_what_was_seen(
     assert await queries.ask(one, two.me, BEGIN, asked) is True
     web, db = bytes((10, 1, 0, 2)), bytes((10, 1, 0, 3))
     flows = two.kernel.packets[WATCH]
-    assert flows["out"] + flows["out_counted"] == packetwatch.match_vxlan_probes(web, db, 4790)
-    assert flows["back_bare"] == packetwatch.match_plain_probes(db, web, answer=True)
+    assert flows["out"] + flows["out_counted"] == probe_matches.match_vxlan_probes(web, db, 4790)
+    assert flows["back_bare"] == probe_matches.match_plain_probes(db, web, answer=True)
     flows = [flow for flow in flows if not flow.endswith("_counted")] + ["out_container", "back_container"]
     seen = await queries.ask(one, two.me, END, asked)
     assert (seen, two.kernel.packets) == (dict.fromkeys(flows, Seen(frozenset({"sent"}), "a rule")), {})
