@@ -107,9 +107,6 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     """
     if not wanted["ports"]:
         raise click.UsageError("a service needs at least one --port, such as --port 80:8000")
-    for key in ("https", "spread", "lan_addresses"):
-        if not wanted[key]:
-            del wanted[key]  # a daemon that has not been restarted since an upgrade would refuse the key
     wanted["check"] = checkoptions.pop_check_options(wanted) or ""
     response = invocation.client.for_all_hosts().post("services", body=wanted)
     _print_service(

@@ -12,7 +12,7 @@ from typing import Any
 
 from meshcni import plugin
 from meshctl.client import Client
-from meshctl.errors import Failed, NotFound
+from meshctl.errors import Failed
 from meshctl.namespaces import netns
 
 RTM_NEWLINK = 16
@@ -90,14 +90,5 @@ def _default_routes(inside: Any) -> list[dict[str, int]]:
 def _fetch_netlink_steps(
     client: Client, endpoint: dict[str, Any], state: dict[str, Any]
 ) -> list[tuple[bytes, bytes]]:
-    try:
-        _, steps = client.post("endpoints", "steps", endpoint["id"], body=state)
-    except NotFound as error:
-        if not error.what.startswith("no such path"):
-            raise
-        # The package was upgraded, but the old daemon still runs and lacks this API route. Build the netlink
-        # messages here instead. The import is slow, so it is done only in this case.
-        from meshd.features.endpoints.steps import steps_from_json
-
-        steps = steps_from_json(endpoint["plumb"], state)
+    _, steps = client.post("endpoints", "steps", endpoint["id"], body=state)
     return [(step["kind"].encode(), bytes.fromhex(step["data"])) for step in steps]

@@ -49,8 +49,6 @@ VXLAN_PORT = 4789  # the daemon's default VXLAN port, which init does not change
 SEEN_WITHIN_S = 30.0
 LOOK_EVERY_S = 0.2
 PATH_WITHIN_S = 5.0
-# The start of the daemon's warning that an untrusted operator key signed the ring key.
-OTHER_OPERATOR = "the cluster's key is signed by an operator's key"
 
 ADVERTISE_HELP = (
     "Address at which all other hosts reach this one, even those on its LAN. For other sites only, "
@@ -342,8 +340,7 @@ def _check_token_accepted(client: Client, given: Token) -> None:
     Also, if the daemon reports that it does not trust the operator key that signed the ring key, tell it to
     trust the operator key in the token.
     """
-    status = client.get("status")
-    refusal = status["join_refusal"] if "join_refusal" in status else _refusal_of_earlier_daemon(status)
+    refusal = client.get("status").get("join_refusal")
     if refusal and refusal["cause"] == "token":
         raise Failed(refusal["error"], refusal["hint"])
     if refusal and refusal["cause"] == "operator" and given.operator:
@@ -355,16 +352,6 @@ def _check_nat(client: Client) -> None:
     refusal = client.get("status").get("join_refusal")
     if refusal and refusal["cause"] == "nat":
         raise Failed(refusal["error"], refusal["hint"])
-
-
-def _refusal_of_earlier_daemon(status: dict[str, Any]) -> dict[str, str] | None:
-    """Derive ``join_refusal`` from the warnings of a daemon that lacks this field, as after an upgrade."""
-    for line in status.get("health") or ():
-        for cause, beginning in (("token", "the token "), ("operator", OTHER_OPERATOR)):
-            if line.startswith(beginning):
-                error, _, hint = line.partition("; ")
-                return {"cause": cause, "error": error, "hint": hint}
-    return None
 
 
 def _heard_since(member: dict[str, Any], since: float) -> bool:

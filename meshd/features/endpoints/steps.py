@@ -3,7 +3,7 @@
 import ipaddress
 import socket
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -68,15 +68,6 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
     records = (step.record() for step in steps if step.message or step.optional)
     return [StepShape(kind.decode(), data.hex()) for kind, data in records]
-
-
-def steps_from_json(plumb: object, state: object) -> Any:
-    """Return the steps that configure an interface, with arguments and result as decoded JSON.
-
-    meshctl calls this function directly if the daemon is too old to return the steps through its API.
-    """
-    steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
-    return msgspec.to_builtins(steps)
 
 
 def _missing_routes(plumb: PlumbShape, container: inside.ContainerState) -> Iterator[inside.Route]:

@@ -394,14 +394,6 @@ def test_a_warning_of_the_daemon_is_said_and_changes_nothing_else(daemon, meshct
     )
 
 
-def test_attach_works_while_an_older_daemon_still_runs(daemon, meshctl, pair):
-    daemon.answers["POST /v1/endpoints"] = (201, pair.endpoint())
-    daemon.answers[STEPS] = (404, {"error": "no such path: /v1/endpoints/steps/ab", "code": "not-found"})
-    result = meshctl("attach", "blue", "--netns", pair.netns)
-    assert (result.exit_code, result.stderr) == (0, "")
-    assert f"DELETE /v1/endpoints/{ENDPOINT}" not in daemon.asked()
-
-
 def test_this_host_s_own_namespace_is_refused_before_the_daemon_is_asked(daemon, meshctl):
     result = meshctl("attach", "--pid", str(os.getpid()))
     assert (result.exit_code, daemon.asked()) == (1, [])

@@ -521,20 +521,6 @@ def test_an_earlier_daemon_tells_only_seeds_and_key(daemon, meshctl):
     assert decode(meshctl("token").stdout) == Token(CARRIED.seeds, KEY)
 
 
-@pytest.mark.parametrize(
-    ("health", "said"),
-    [
-        (None, []),
-        (["the disk is full"], []),
-        (["the disk is full", "the token was used"], ["error: the token was used"]),
-    ],
-)
-def test_join_fails_where_its_invitation_is_refused(daemon, meshctl, health, said):
-    daemon.answers |= {"GET /v1/members": (200, [ME, OTHER]), "GET /v1/status": (200, {"health": health})}
-    result = meshctl("join", encode(INVITED))
-    assert (result.exit_code, result.stderr.splitlines()[:1]) == (len(said), said)
-
-
 def test_join_reports_a_refused_token_whatever_its_wording(daemon, meshctl):
     status = {"health": [], "join_refusal": {"cause": "token", "error": "too late", "hint": "get another"}}
     daemon.answers |= {"GET /v1/members": (200, [ME, OTHER]), "GET /v1/status": (200, status)}
