@@ -66,7 +66,7 @@ def main(argv: list[str] | None = None) -> int:
             program.main(options.kubernetes_watcher)
         settings = config.parse(files.read_config_text(Path(options.config)), options.config)
         if options.check:
-            _check_keys(Path(settings.gossip.keyring))
+            _check_keyring_files(Path(settings.gossip.keyring))
             _write(f"{escaped(options.config)}: ok\n", sys.stdout)
             return 0
         if options.acceleration_loader:
@@ -89,7 +89,8 @@ def main(argv: list[str] | None = None) -> int:
         with imports.sparingly():
             from meshd.system.process import fips
 
-            fips.check()  # before importing the daemon, which uses a hash that FIPS mode may forbid
+            # Before importing the daemon, which uses a hash that FIPS mode may forbid.
+            fips.require_crypto_algorithms()
             from meshd import daemon  # imported late, because --check does not need them
             from meshd.system.process import codecopy
 
@@ -105,14 +106,14 @@ def main(argv: list[str] | None = None) -> int:
     return 0
 
 
-def _check_keys(keyring: Path) -> None:
+def _check_keyring_files(keyring: Path) -> None:
     """Validate the keyring file and cluster.toml, if they exist. --check must also work before setup."""
     from meshd.core.wire.keys import parse_keyring
     from meshd.system.storage import founding
 
     if os.path.lexists(keyring):
         parse_keyring(files.read_config_text(keyring), str(keyring))
-    founding.read(keyring)
+    founding.read_cluster_toml(keyring)
 
 
 def _print_error(error: MeshdError, code: int) -> int:

@@ -3,7 +3,7 @@
 Declare an ``AlarmKind`` in the module that detects the problem, and call it to describe one occurrence:
 
     EXPOSED = AlarmKind("exposed-secrets", check="keys")
-    alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.command("chmod", "600", path)))
+    alarms.report(EXPOSED(f"other users can read {path}", remedy=shell.quote_command("chmod", "600", path)))
 
 The alarm then appears in ``meshctl status``, ``meshctl doctor``, the metrics, the events and the log. These
 types do no I/O, so the gossip core can use them too. agent/alarms.py holds the alarms that are active.

@@ -40,11 +40,11 @@ class EventsFeature(Feature):
     """Logs changes to the cluster and the kernel, and publishes them as events."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.event_log = eventlog.EventLog(cluster)
+        self.event_log = eventlog.ClusterEventReporter(cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Connect the event log to the changes that it reports."""
-        yield eventlog.hooks(self.event_log)
+        yield eventlog.event_log_hooks(self.event_log)
 
 
 class Features(NamedTuple):
@@ -78,7 +78,7 @@ FEATURES: tuple[type[Feature], ...] = tuple(Features.__annotations__.values())
 """The features' classes, which list the routes, metrics and editable records."""
 
 
-def build(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
+def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     """Create the features of one daemon. A feature can only use objects that were created before it."""
     grant_requests = GrantRequests(cluster)
     cluster_lock = ClusterLock(cluster)

@@ -378,7 +378,7 @@ def _check_addresses(gossip: GossipSettings) -> None:
     """Validate the bind, advertise and seed addresses, and check that their families are compatible."""
     bind = gossip.bind
     bound = None  # the IP version of ``bind``; None if it is unset or names an interface
-    if bind is not None and not is_interface(bind):
+    if bind is not None and not is_interface_name(bind):
         hint = "see `ip address` for this host's addresses, or leave it unset"
         bound = _parse_underlay_address(bind, "gossip.bind", hint).version
     if (advertise := gossip.advertise) is not None:
@@ -407,7 +407,7 @@ def _check_addresses(gossip: GossipSettings) -> None:
         if seed.family:
             hint = "give the address of a cluster member as `meshctl members` shows it"
             _parse_underlay_address(seed.host, "gossip.seeds", hint)
-    family = seeds_family(gossip.seeds)
+    family = seeds_ip_version(gossip.seeds)
     if bound is not None and family not in (0, bound):
         key = "gossip.bind" if gossip.advertise is None else "gossip.advertise"
         raise ConfigError(
@@ -417,7 +417,7 @@ def _check_addresses(gossip: GossipSettings) -> None:
         )
 
 
-def own_name(settings: Settings, hostname: str, source: str) -> str:
+def own_host_name(settings: Settings, hostname: str, source: str) -> str:
     """Return this host's name in the cluster: the configured name, or else the machine's hostname.
 
     Unlike a configured name, the hostname may contain an underscore. Raises ConfigError if it is empty or not
@@ -433,13 +433,13 @@ def own_name(settings: Settings, hostname: str, source: str) -> str:
     return name
 
 
-def is_interface(text: str) -> bool:
+def is_interface_name(text: str) -> bool:
     """Return whether ``text`` is an interface name rather than an address: it has a letter and no colon."""
     fits = re.fullmatch(r"[^\s/:]{1,127}", text)  # an interface's altname can have 127 characters
     return fits is not None and re.search("[A-Za-z]", text) is not None
 
 
-def seeds_family(seeds: tuple[str, ...]) -> int:
+def seeds_ip_version(seeds: tuple[str, ...]) -> int:
     """Return 4 or 6 if all seeds (the hosts to join) are addresses of that IP version, and otherwise 0.
 
     A host gossips over one family and cannot reach seeds of the other.

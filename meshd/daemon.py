@@ -25,18 +25,18 @@ from meshd.errors import MeshdError, Unavailable
 from meshd.features.endpoints import adopt, detach, hostaccess, lan
 from meshd.features.hosts import invitations, ownaddress, vm_snapshot
 from meshd.features.hosts.feature import HostsFeature
-from meshd.features.hosts.health import status_line, update_status_line
-from meshd.features.networks.ensure import ensure_bridge
+from meshd.features.hosts.health import systemd_status_line, update_status_line
+from meshd.features.networks.ensure import try_ensure_default_bridge
 from meshd.features.policy.enforce import ledger
 from meshd.model import HostFacts, Kind
-from meshd.runtimes.cni.server import open_cni
+from meshd.runtimes.cni.server import open_cni_server
 from meshd.runtimes.docker.feature import DockerFeature
 from meshd.runtimes.docker.server import DockerServer
 from meshd.system.agent import housekeeping
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Job
+from meshd.system.agent.hooks import PeriodicJob
 from meshd.system.agent.notify import notify, notify_reliably
-from meshd.system.agent.watchdog import Watchdog, period_of
+from meshd.system.agent.watchdog import Watchdog, period_from_environment
 from meshd.system.http import activation
 from meshd.system.http.activation import PassedSockets
 from meshd.system.kernel.namespace import Namespace
@@ -90,31 +90,33 @@ def main(settings: Settings, source: Path) -> bool:
 
 
 async def _run(settings: Settings, source: Path) -> bool:
-    watchdog = Watchdog(period_of(os.environ, os.getpid()))
+    watchdog = Watchdog(period_from_environment(os.environ, os.getpid()))
     notify("STATUS=loading the state")
     with _unwrap_exception_group(), contextlib.ExitStack() as stack:
         passed = stack.enter_context(activation.inherit_systemd_sockets())
-        stack.callback(os.close, identity.lock(Path(settings.host.state_dir)))
+        stack.callback(os.close, identity.lock_state_dir(Path(settings.host.state_dir)))
         namespace = Namespace(settings.vxlan.port)
         stack.callback(namespace.close)
         watch = stack.enter_context(namespace.watch())
         # Start reading the FDB while the state loads, because the kernel needs 2 s for 100,000 endpoints.
         namespace.read_ahead()
-        host = startup.load(settings, stack)
+        host = startup.load_host_state(settings, stack)
         place = await startup.bind_underlay_sockets(settings, host, namespace, stack)
         host = await startup.replace_cloned_identity(settings, host, place, stack)
         daemon = startup.build_daemon(settings, source, host, place, namespace, watch, watchdog)
         cluster = daemon.cluster
         gc.freeze()  # the loaded objects are long-lived, so the collector can skip them
         gc.enable()  # __main__.py paused garbage collection to speed up the start
-        startup.report_state(cluster, daemon.features.endpoints.adoption, host)
+        startup.report_lost_or_cloned_state(cluster, daemon.features.endpoints.adoption, host)
         facts = ownaddress.host_facts(cluster, place.underlay)
         await _serve(daemon, facts, passed, watchdog)
         return cluster.left.is_set()
     raise AssertionError("unreachable: an error is raised, never swallowed")
 
 
-async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog) -> None:
+async def _serve(
+    daemon: startup.DaemonComponents, facts: HostFacts, passed: PassedSockets, watchdog: Watchdog
+) -> None:
     cluster = daemon.cluster
     features = daemon.features
     run_dir = Path(cluster.settings.host.run_dir)
@@ -131,7 +133,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         await _run_tolerating_disk_error(
             ledger.remove_restored_rules, cluster, features.policy.enforcer, features.policy.ledger
         )
-        await ensure_bridge(cluster)
+        await try_ensure_default_bridge(cluster)
         await _run_tolerating_disk_error(hostaccess.resume_after_boot, cluster)
         await _run_tolerating_disk_error(
             detach.release_from_earlier_boots, cluster, features.addresses.former_addresses
@@ -143,11 +145,15 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             await features.bridges.recover()
         if any(cluster.store.live(Kind.DOCKER_NETWORK)):
             await features.docker.reserve_aux_addresses()
-        api = await server.open_api(daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api"))
+        api = await server.open_api_server(
+            daemon.api.served, run_dir, passed.take("api"), watchdog.loop("api")
+        )
         await nursery.start(api.serve)
         if cluster.settings.metrics.listen:
             nursery.start_soon(metricsport.serve, cluster, daemon.api.metrics_page)
-        cni_server, cni = await open_cni(features.cni.ctx, run_dir, passed.take("cni"), watchdog.loop("cni"))
+        cni_server, cni = await open_cni_server(
+            features.cni.ctx, run_dir, passed.take("cni"), watchdog.loop("cni")
+        )
         await nursery.start(cni_server.serve)
         plugin = _create_docker_server(features.docker, passed, watchdog)
         if plugin is not None:
@@ -160,7 +166,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         nursery.start_soon(cluster.reconciler.run)
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
         cluster.hooks.start_tasks(cluster.tasks.spawn)
-        cluster.hooks.jobs.insert(0, Job(cni.catch_up))
+        cluster.hooks.jobs.insert(0, PeriodicJob(cni.catch_up))
         nursery.start_soon(housekeeping.run, cluster.hooks.jobs, cluster.node.in_sync, cluster.activity)
         await cni.catch_up()
         _release_freed_memory()
@@ -172,7 +178,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
             config=str(cluster.source),
             endpoints=len(cluster.attachments),
         )
-        await notify_reliably("READY=1", status_line(cluster, features.hosts.mtu_watch))
+        await notify_reliably("READY=1", systemd_status_line(cluster, features.hosts.mtu_watch))
         resolver = features.dns.resolver
         # Start DNS last, because indexing 100,000 names takes 0.25 s. Queries wait in the socket meanwhile.
         nursery.start_soon(resolver.run, dns)
@@ -192,7 +198,7 @@ async def _serve(daemon: startup.Daemon, facts: HostFacts, passed: PassedSockets
         if cluster.left.is_set():
             for undo in cluster.hooks.on_leave:
                 await undo()
-            await cluster.reconciler.remove_rulesets()
+            await cluster.reconciler.clean_up_after_leave()
         else:
             await cluster.reconciler.release_forwarding()
         nursery.cancel_scope.cancel()

@@ -20,7 +20,7 @@ class Seed(NamedTuple):
     @property
     def family(self) -> int:
         """The seed's IP version, 4 or 6. It is 0 for a DNS name, which may have addresses of both."""
-        return 0 if _is_name(self.host) else 6 if ":" in self.host else 4
+        return 0 if _is_dns_name(self.host) else 6 if ":" in self.host else 4
 
 
 def parse(text: str, port: int) -> Seed:
@@ -44,7 +44,7 @@ def parse(text: str, port: int) -> Seed:
             raise ValueError(f"is not HOST:PORT, {FORM}")
         port = int(named)
     host = str(bare if bracketed is None else bracketed)
-    if bracketed is not None or not _is_name(host):
+    if bracketed is not None or not _is_dns_name(host):
         try:
             version = ipaddress.ip_address(host).version
         except ValueError:
@@ -54,7 +54,7 @@ def parse(text: str, port: int) -> Seed:
     return Seed(host, port)
 
 
-def _is_name(host: str) -> bool:
+def _is_dns_name(host: str) -> bool:
     """Return whether ``host`` is a DNS name. A name cannot end in a numeric label (RFC 3696, section 2)."""
     last = host.rstrip(".").rpartition(".")[2]
     return _NAME.fullmatch(host) is not None and _NUMBER.fullmatch(last) is None

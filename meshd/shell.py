@@ -6,17 +6,17 @@ Host, network and interface names may contain characters that a shell interprets
 import shlex
 
 
-def command(*words: object) -> str:
+def quote_command(*words: object) -> str:
     """Return a command line in which each of ``words`` is one argument."""
     return shlex.join(map(str, words))
 
 
 def meshctl(*words: object) -> str:
     """Return a meshctl command line."""
-    return command("meshctl", *words)
+    return quote_command("meshctl", *words)
 
 
-def forget(host: str = "HOST") -> str:
+def forget_host_command(host: str = "HOST") -> str:
     """Return the command that removes a host that is permanently off."""
     if host.startswith("-"):  # meshctl would read such a host name as an option
         return meshctl("forget", "--fenced", "--", host)

@@ -19,8 +19,8 @@ import trio
 from meshd import __version__
 from meshd.alarms import AlarmKind
 from meshd.api.feature import ApiFeature
-from meshd.assembly import Features, build
-from meshd.config import Settings, own_name
+from meshd.assembly import Features, build_features
+from meshd.config import Settings, own_host_name
 from meshd.core.node import Node, TrustCredentials
 from meshd.core.node.expulsion import FORMER_MAX
 from meshd.core.plan import names
@@ -28,9 +28,9 @@ from meshd.core.state import capabilities
 from meshd.core.state.store import Store
 from meshd.core.wire import hostkeys, keys
 from meshd.core.wire.proofs import Signer
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.stream import EncryptedStream
 from meshd.errors import ConfigError, Expelled, StateError
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.hosts import admission_checks, duplicate_id, leave, ownaddress, queries
 from meshd.features.hosts.seeds import FIRST_S, Seeds
 from meshd.model import HOST_NETNS, Address, Attachment, Forgotten, HostId, Kind, MemberFacts
@@ -38,17 +38,17 @@ from meshd.system.agent.clock import Clock
 from meshd.system.agent.cluster import Cluster, IoDrivers, cluster_id
 from meshd.system.agent.diskwriter import DiskWriter
 from meshd.system.agent.events import EventBus
-from meshd.system.agent.gossip import Gossip, bind
+from meshd.system.agent.gossip import GossipDriver, bind
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.streams import Streams
+from meshd.system.agent.streams import PeerStreamManager
 from meshd.system.agent.tunnels import Tunnels
 from meshd.system.agent.watchdog import Watchdog
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.host.underlay import Underlay
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.netlink.watch import Watch
+from meshd.system.kernel.netlink.watch import KernelEventStream
 from meshd.system.storage import files, founding, identity, restore
-from meshd.system.storage.bootcopy import BootCopy, replay
+from meshd.system.storage.bootcopy import RunDirStateCopy, build_store_from_entries
 from meshd.system.storage.identity import Identity
 from meshd.system.storage.journal import Journal
 
@@ -69,7 +69,7 @@ class LoadedHostState(NamedTuple):
     former_operators: tuple[bytes, ...] = ()
 
 
-class Sockets(NamedTuple):
+class UnderlaySockets(NamedTuple):
     """This host's underlay address, seeds and bound sockets."""
 
     underlay: Underlay
@@ -79,7 +79,7 @@ class Sockets(NamedTuple):
     tcp: socket.socket
 
 
-def load(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
+def load_host_state(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
     """Load the keys, identity and state.
 
     Raises StateError or ConfigError, or Expelled if this host was forgotten.
@@ -87,20 +87,22 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
     state_dir = Path(settings.host.state_dir)
     run_dir = Path(settings.host.run_dir)
     keyring = Path(settings.gossip.keyring)
-    left = BootCopy.find_in(run_dir)
+    left = RunDirStateCopy.find_in(run_dir)
     restored = (
-        restore.RestoreResult() if left is None else restore.restore(state_dir, left, keyring, boot_id())
+        restore.RestoreResult()
+        if left is None
+        else restore.restore_identity_and_keys(state_dir, left, keyring, boot_id())
     )
     ring = load_keyring(keyring, state_dir)
-    told = founding.read(keyring)
-    who = identity.load(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
-    journal = Journal(state_dir, BootCopy(run_dir, who.host))
+    told = founding.read_cluster_toml(keyring)
+    who = identity.load_or_create(state_dir, told.cluster_secret(ring.primary), os.urandom, machine_id())
+    journal = Journal(state_dir, RunDirStateCopy(run_dir, who.host))
     with files.as_state_errors(state_dir / "journal"):
         entries = journal.load()
     if restored.problem and not who.new:
         journal.restored, journal.was_empty = restored
     stack.callback(journal.close)
-    store = replay(entries, who.secret)
+    store = build_store_from_entries(entries, who.secret)
     forgotten = store.get(Kind.FORGOTTEN, who.host)
     if forgotten is not None and isinstance(forgotten.body, Forgotten):
         raise Expelled(
@@ -108,7 +110,7 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
             f"to rejoin as a new host: move {state_dir} away, then start meshd; "
             "if the cluster's key has changed since: meshctl join TOKEN",
         )
-    facts = ownaddress.own_facts(store, who.host)
+    facts = ownaddress.stored_own_host_facts(store, who.host)
     if facts is not None and facts.operator:
         return LoadedHostState(who, ring, journal, store, facts.operator, facts.former_operators)
     former = tuple(map(bytes.fromhex, told.former[-FORMER_MAX:]))
@@ -117,42 +119,48 @@ def load(settings: Settings, stack: contextlib.ExitStack) -> LoadedHostState:
 
 async def bind_underlay_sockets(
     settings: Settings, host: LoadedHostState, namespace: Namespace, stack: contextlib.ExitStack
-) -> Sockets:
+) -> UnderlaySockets:
     """Choose this host's address and bind the gossip ports. Raises ConfigError or KernelError."""
     me = host.who.host
     store = host.store
-    seeds = Seeds([*settings.gossip.seeds, *founding.read(Path(settings.gossip.keyring)).extra_names])
+    seeds = Seeds(
+        [*settings.gossip.seeds, *founding.read_cluster_toml(Path(settings.gossip.keyring)).extra_names]
+    )
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
         await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
     want = ownaddress.address_criteria(store, me, settings.gossip.bind, seeds.addresses)
-    mark = names.cluster_mark(cluster_id(host.who.secret))
-    underlay = ownaddress.find_initial_underlay(namespace, want, ownaddress.own_facts(store, me), mark)
+    mark = names.cluster_alias_mark(cluster_id(host.who.secret))
+    underlay = ownaddress.find_initial_underlay(
+        namespace, want, ownaddress.stored_own_host_facts(store, me), mark
+    )
     bound = Address(underlay.address, settings.gossip.port)
     seeds.family = 4 if len(bound.packed) == 4 else 6
     udp = stack.enter_context(bind(bound, socket.SOCK_DGRAM))
     tcp = stack.enter_context(bind(bound, socket.SOCK_STREAM))
-    return Sockets(underlay, bound, seeds, udp, tcp)
+    return UnderlaySockets(underlay, bound, seeds, udp, tcp)
 
 
 async def replace_cloned_identity(
-    settings: Settings, host: LoadedHostState, place: Sockets, stack: contextlib.ExitStack
+    settings: Settings, host: LoadedHostState, place: UnderlaySockets, stack: contextlib.ExitStack
 ) -> LoadedHostState:
     """Switch to a new identity and empty state if this disk is a copy of a running host's disk."""
     published = ownaddress.advertised_address(settings, place.bound)
-    there = duplicate_id.former_address(host.store.get(Kind.MEMBER, host.who.host), published)
-    if there is None or not await duplicate_id.duplicate_answers(place.udp, host.who.host, host.ring, there):
+    there = duplicate_id.stored_own_address(host.store.get(Kind.MEMBER, host.who.host), published)
+    if there is None or not await duplicate_id.probe_for_duplicate(
+        place.udp, host.who.host, host.ring, there
+    ):
         return host
     log.warning("this disk is a clone of a running host's disk: moving its state aside", at=str(there))
     host.journal.close()
     state_dir = Path(settings.host.state_dir)
-    who = identity.load(state_dir, host.who.secret, os.urandom, machine_id(), copied=True)
-    journal = Journal(state_dir, BootCopy(Path(settings.host.run_dir), who.host))
+    who = identity.load_or_create(state_dir, host.who.secret, os.urandom, machine_id(), copied=True)
+    journal = Journal(state_dir, RunDirStateCopy(Path(settings.host.run_dir), who.host))
     journal.load()
     stack.callback(journal.close)
     return host._replace(who=who, journal=journal, store=Store(who.secret))
 
 
-class Daemon(NamedTuple):
+class DaemonComponents(NamedTuple):
     """Everything that daemon.py runs."""
 
     cluster: Cluster
@@ -164,47 +172,51 @@ def build_daemon(
     settings: Settings,
     source: Path,
     host: LoadedHostState,
-    place: Sockets,
+    place: UnderlaySockets,
     namespace: Namespace,
-    watch: Watch,
+    watch: KernelEventStream,
     watchdog: Watchdog,
-) -> Daemon:
+) -> DaemonComponents:
     """Build the cluster object and the features, without starting them."""
     who = host.who
     writer = DiskWriter(host.journal)
     writer.reserve_space()
     cluster = Cluster(
         me=who.host, settings=settings, source=source, store=host.store, disk=writer, clock=Clock(),
-        events=EventBus(time.time), entropy=os.urandom, boot_id=current_boot(host.store),
-        mark=names.cluster_mark(cluster_id(who.secret)), secret=who.secret,
+        events=EventBus(time.time), entropy=os.urandom, boot_id=attachment_boot_id(host.store),
+        mark=names.cluster_alias_mark(cluster_id(who.secret)), secret=who.secret,
         operator=host.operator, former_operators=host.former_operators, bound=place.bound, kernel=namespace,
-        tunnel_key=hostkeys.public_key(hostkeys.tunnel_secret(who.key)),
-        connect=partial(_drivers, host, place, watch, watchdog),
+        tunnel_key=hostkeys.public_key(hostkeys.wireguard_private_key(who.key)),
+        connect=partial(_create_io_drivers, host, place, watch, watchdog),
     )  # fmt: skip
-    daemon = assemble(cluster, place.seeds, who.key)
+    daemon = assemble_daemon(cluster, place.seeds, who.key)
     daemon.features.hosts.offload.devices = namespace.offload(place.underlay.nics)
     return daemon
 
 
-def assemble(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Daemon:
+def assemble_daemon(cluster: Cluster, seeds: Seeds, host_key: bytes) -> DaemonComponents:
     """Build the features of ``cluster``, and load the stored records into them."""
-    features = build(cluster, seeds, host_key)
+    features = build_features(cluster, seeds, host_key)
     api = ApiFeature(cluster, features)
     cluster.load(hooks for feature in (*features, api) for hooks in feature.hooks())
-    return Daemon(cluster, features, api)
+    return DaemonComponents(cluster, features, api)
 
 
-def _drivers(
-    host: LoadedHostState, place: Sockets, watch: Watch, watchdog: Watchdog, cluster: Cluster
+def _create_io_drivers(
+    host: LoadedHostState,
+    place: UnderlaySockets,
+    watch: KernelEventStream,
+    watchdog: Watchdog,
+    cluster: Cluster,
 ) -> IoDrivers:
     """Create the objects that connect ``cluster`` to the gossip sockets and the kernel."""
     who = host.who
     settings = cluster.settings
     bound = place.bound
     namespace = cluster.kernel
-    wireguard = namespace.wireguard(hostkeys.tunnel_secret(who.key))
+    wireguard = namespace.wireguard(hostkeys.wireguard_private_key(who.key))
     facts = MemberFacts(
-        name=own_name(settings, socket.gethostname(), str(cluster.source)),
+        name=own_host_name(settings, socket.gethostname(), str(cluster.source)),
         address=ownaddress.advertised_address(settings, bound).packed,
         port=bound.port,
         session=os.urandom(16),
@@ -224,11 +236,11 @@ def _drivers(
         wall_offset_s=time.time() - now,
         seeds=place.seeds.addresses,
     )  # fmt: skip
-    if (token := admission_checks.read_token(Path(settings.gossip.keyring))) is not None:
+    if (token := admission_checks.read_rejoin_token(Path(settings.gossip.keyring))) is not None:
         node.key_exchange.rejoin_with_token(*token, now)
-    gossip = Gossip(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
+    gossip = GossipDriver(node, place.udp, cluster.on_event, watchdog.loop("gossip"))
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(place.tcp))
-    streams = Streams(
+    streams = PeerStreamManager(
         gossip,
         lambda peer: _new_stream_channel(node, peer),
         listener,
@@ -238,7 +250,7 @@ def _drivers(
 
     reconciler = Reconciler(
         namespace, watch, cluster.view,
-        deletions_allowed=cluster.deletions_allowed,
+        deletions_allowed=cluster.may_delete_unrecorded,
         report=cluster.hooks.on_event,
         tunnels=Tunnels(wireguard, who.host, cluster.mark, cluster.tunnel),
         loop=watchdog.loop("netlink"),
@@ -246,7 +258,7 @@ def _drivers(
     return IoDrivers(gossip, streams, reconciler, wireguard)
 
 
-def report_state(cluster: Cluster, adoption: Adoption, host: LoadedHostState) -> None:
+def report_lost_or_cloned_state(cluster: Cluster, adoption: AdoptionState, host: LoadedHostState) -> None:
     """Report if this host's stored state was lost, restored from a backup or cloned.
 
     After a loss, the host must also sync with its peers again.
@@ -266,8 +278,8 @@ def report_state(cluster: Cluster, adoption: Adoption, host: LoadedHostState) ->
     # ruled out.
     if not journal.had_copy or journal.lost:
         cluster.node.freshness.require_comparison(now)
-    if not journal.found and not cluster.node.is_established():
-        cluster.node.freshness.start_empty(now)
+    if not journal.found and not cluster.node.has_joined_cluster():
+        cluster.node.freshness.note_empty_start(now)
     if journal.lost:
         cluster.node.distrust(f"part of this host's state was lost: {journal.lost}", now)
     if journal.restored:
@@ -277,7 +289,7 @@ def report_state(cluster: Cluster, adoption: Adoption, host: LoadedHostState) ->
         )
         hint = "check that disk for faults, then restart meshd to clear this warning"
         if journal.was_empty:
-            anew = duplicate_id.reset_instructions(cluster.settings)
+            anew = duplicate_id.identity_reset_commands(cluster.settings)
             hint += f"; to start as a new host instead (containers may lose their names): {anew}"
         cluster.alarms.report(RESTORED(summary, hint))
     if who.cloned:
@@ -304,12 +316,12 @@ def load_keyring(path: Path, state_dir: Path) -> keys.Keyring:
     return ring
 
 
-def _new_stream_channel(node: Node, peer: HostId | None) -> Channel:
+def _new_stream_channel(node: Node, peer: HostId | None) -> EncryptedStream:
     ring = node.sealer.keyring
     session = node.sealer.session
     if peer is None:
-        return Channel.responder(node.me, session, ring, os.urandom, node.why_refused)
-    return Channel.initiator(node.me, session, ring, os.urandom, peer)
+        return EncryptedStream.responder(node.me, session, ring, os.urandom, node.why_refused)
+    return EncryptedStream.initiator(node.me, session, ring, os.urandom, peer)
 
 
 def read_text_or_empty(path: str) -> str:
@@ -325,7 +337,7 @@ def boot_id() -> str:
     return read_text_or_empty("/proc/sys/kernel/random/boot_id")
 
 
-def current_boot(store: Store) -> str:
+def attachment_boot_id(store: Store) -> str:
     """Return the id under which this boot's attachments are recorded. Raises KernelError.
 
     On a host that is itself a container, the id can change without a reboot: systemd 252 shows the unit the
@@ -336,7 +348,7 @@ def current_boot(store: Store) -> str:
     attached = [each for each in bodies if isinstance(each, Attachment) and each.netns_cookie != HOST_NETNS]
     if not attached or any(each.boot_id == shown for each in attached):
         return shown
-    devices = set(interfaces.names().values())
+    devices = set(interfaces.names_by_ifindex().values())
     return next((each.boot_id for each in attached if each.host_if in devices), shown)
 
 

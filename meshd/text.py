@@ -42,12 +42,12 @@ def ascii_equivalent(character: str) -> str | None:
     return {"Cf": "", "Zs": " ", "Pd": "-"}.get(category, ALSO.get(character))
 
 
-def plain(text: str) -> str:
+def replace_ascii_lookalikes(text: str) -> str:
     """Replace lookalikes of ASCII, such as curly quotes, with ASCII. Use only for pure ASCII formats."""
     return "".join(c if (meant := ascii_equivalent(c)) is None else meant for c in text)
 
 
-def first_lookalike(text: str) -> str:
+def describe_first_lookalike(text: str) -> str:
     """Describe the first character that only looks like ASCII, and its replacement, or return ""."""
     for character in text:
         meant = ascii_equivalent(character)

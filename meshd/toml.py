@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from meshd.errors import ConfigError
-from meshd.text import first_lookalike
+from meshd.text import describe_first_lookalike
 
 SHOWN_CHARS = 20
 QUOTES = 'strings need straight quotes: name = "host1"; numbers, true and false need none'
@@ -48,19 +48,19 @@ def parse(text: str, source: str) -> dict[str, Any]:
         # The added newline makes tomllib give the position of an error in the last line.
         return tomllib.loads(text + "\n")
     except (ValueError, RecursionError) as error:  # a number with thousands of digits also raises ValueError
-        there = _quote_position(text, str(error))
+        there = _quote_text_at_error(text, str(error))
         hint = QUOTES if "Invalid value" in str(error) and "U+" not in there else ""
         raise ConfigError(f"{source}: not TOML: {error}{there}", hint) from None
 
 
-def _quote_position(text: str, message: str) -> str:
+def _quote_text_at_error(text: str, message: str) -> str:
     """Quote the text at a TOML error's position, or name a lookalike of an ASCII character in that line."""
     place = re.search(r"at line (\d+), column (\d+)", message)
     if not place:
         return ""
     line = text.split("\n")[int(place[1]) - 1]
     column = int(place[2]) - 1
-    if odd := first_lookalike(line.partition("#")[0]):
+    if odd := describe_first_lookalike(line.partition("#")[0]):
         return f": found {odd}"
     return f": found {line[column:][:SHOWN_CHARS]!r}" if line[column:] else ""
 
@@ -73,15 +73,15 @@ def _describe_lookalike_strings(value: Any, key: tuple[str, ...] = ()) -> Iterat
     elif isinstance(value, list):
         for inner in value:
             yield from _describe_lookalike_strings(inner, key)
-    elif isinstance(value, str) and (wrong := encoding_problem(value)):
+    elif isinstance(value, str) and (wrong := describe_stray_character(value)):
         yield f"{'.'.join(key)}: {value!r} has {wrong}"
 
 
-def encoding_problem(value: str) -> str:
+def describe_stray_character(value: str) -> str:
     """Describe a stray space or a lookalike of an ASCII character in ``value``, or return "".
 
     In a path, only invisible characters count as lookalikes.
     """
     is_path = value.startswith("/")
-    odd = first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))
+    odd = describe_first_lookalike("".join(c for c in value if not (is_path and c.isprintable())))
     return odd or ("leading or trailing white space: remove it" if value != value.strip() else "")

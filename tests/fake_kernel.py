@@ -8,7 +8,7 @@ import errno
 import msgspec
 
 from meshd.core.plan.changes import ops
-from meshd.core.plan.objects import Dump, Kernel, Link
+from meshd.core.plan.objects import KernelDump, KernelObjects, Link
 from meshd.errors import KernelError
 
 
@@ -142,7 +142,7 @@ class FakeKernel:
     """``state`` is the namespace; ``log`` what was applied, call by call; ``refuse`` maps ops to errors."""
 
     def __init__(self, state=None):
-        self.state = state or Kernel()
+        self.state = state or KernelObjects()
         self.log = []
         self.tables = {}
         self.dumps = 0
@@ -169,13 +169,13 @@ class FakeKernel:
 
     def dump(self, cluster_mark, firewall="", expected=()):
         self.dumps += 1
-        return Dump(copy.deepcopy(self.state), list(self.foreign), dict(self.devices))
+        return KernelDump(copy.deepcopy(self.state), list(self.foreign), dict(self.devices))
 
     def apply(self, todo, peers=None):
         self.log.append(list(todo))
         peers = peers or {}
         failures = []
-        for op in ops.expand_bulk(todo):
+        for op in ops.expand_batch_ops(todo):
             try:
                 if op in self.refuse:
                     raise self.refuse[op]
@@ -268,7 +268,7 @@ class FakeKernel:
                 have = s.fdb.get(key)
                 if have is not None and (have.nhid is None) != (target.nhid is None):
                     raise refused(errno.EOPNOTSUPP)
-                if isinstance(op, ops.MoveFdb) and (have is None or have.dst is None):
+                if isinstance(op, ops.RetargetFdb) and (have is None or have.dst is None):
                     raise refused(errno.ENOENT)
                 s.fdb[key] = target
             case ops.DelFdb(key):

@@ -50,7 +50,7 @@ class CniError(Exception):
         self.details = details
 
 
-class NoAnswer(CniError):
+class DaemonNotAnswering(CniError):
     """The daemon did not answer. ``asked`` is true if it may have received and carried out the request."""
 
     def __init__(self, msg: str, details: str, asked: bool) -> None:
@@ -58,7 +58,7 @@ class NoAnswer(CniError):
         self.asked = asked
 
 
-class DecoderSettings:
+class JsonScannerSettings:
     """A stand-in for json.JSONDecoder, with only the attributes that _json.make_scanner reads."""
 
     strict, object_hook, object_pairs_hook = True, None, None
@@ -79,7 +79,7 @@ def main() -> int:
     output = b""
     status = 0
     try:
-        raw = convert_to_utf8(read_input())
+        raw = convert_to_utf8(read_config_from_stdin())
         config = parse_config(raw)
         command = posix.environ.get(b"CNI_COMMAND", b"").decode(errors="replace")
         if command not in COMMANDS:
@@ -107,7 +107,7 @@ def write_stderr(line: bytes) -> None:
         pass
 
 
-def read_input() -> bytes:
+def read_config_from_stdin() -> bytes:
     """Read the network configuration from standard input. Raises CniError if it is too large."""
     found = b""
     while len(found) <= INPUT_MAX_BYTES:
@@ -129,7 +129,7 @@ def parse_config(raw: bytes) -> "dict[str, Any]":
     """Parse the configuration. Raises CniError."""
     try:
         text = raw.decode().strip(" \t\r\n")
-        found, end = _json.make_scanner(DecoderSettings)(text, 0)  # type: ignore[arg-type]
+        found, end = _json.make_scanner(JsonScannerSettings)(text, 0)  # type: ignore[arg-type]
         if end == len(text) and type(found) is dict:
             return found
     except (ValueError, StopIteration, RecursionError, SystemError):
@@ -192,7 +192,7 @@ def add(config: "dict[str, Any]", raw: bytes) -> bytes:
                 path,
                 [*request(raw), (b"T", turn), (b"K", cookie), (b"S", own), *read_interface_state(inside)],
             )
-        except NoAnswer as error:
+        except DaemonNotAnswering as error:
             if error.asked:
                 undo_add(path, raw)
             raise
@@ -282,7 +282,7 @@ def configure_interface(
         # errors. d enables IPv6, and g makes the kernel announce the addresses (gratuitous ARP and NA).
         if tag not in b"hitdg":
             continue
-        words, message = unpack_step(value, namespace, index)
+        words, message = unpack_netlink_step(value, namespace, index)
         try:
             if tag == b"d":
                 set_sysctl(ifname, b"ipv6", b"disable_ipv6", b"0")
@@ -359,7 +359,7 @@ def packed_ip(text: str) -> bytes:
     return _socket.inet_pton(_socket.AF_INET6 if ":" in text else _socket.AF_INET, text) if text else b""
 
 
-def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
+def handle_del(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Detach the container. If the daemon is unreachable, queue the request in a file and report success."""
     path = daemon_socket_path(config)
     try:
@@ -367,7 +367,7 @@ def delete(config: "dict[str, Any]", raw: bytes) -> bytes:
         if answer[0][0] == b"a" and (seen := optional_namespace_fields()):
             answer = call_daemon(path, [*request(raw), (b"T", b"2"), *seen])
         return stdout_from_response(answer)
-    except NoAnswer:
+    except DaemonNotAnswering:
         queue_request(path, pack_records(request(raw)))
         return b""
 
@@ -386,15 +386,22 @@ def gc(config: "dict[str, Any]", raw: bytes) -> bytes:
     return stdout_from_response(call_daemon(daemon_socket_path(config), request(raw)))
 
 
-def check_status(config: "dict[str, Any]", raw: bytes) -> bytes:
+def handle_status(config: "dict[str, Any]", raw: bytes) -> bytes:
     """Handle STATUS: ask the daemon whether the network works on this host."""
     try:
         return stdout_from_response(call_daemon(daemon_socket_path(config), request(raw)))
-    except NoAnswer as error:
+    except DaemonNotAnswering as error:
         raise CniError(LIMITED, error.msg, error.details) from None
 
 
-COMMANDS = {"ADD": add, "DEL": delete, "CHECK": check, "GC": gc, "STATUS": check_status, "VERSION": version}
+COMMANDS = {
+    "ADD": add,
+    "DEL": handle_del,
+    "CHECK": check,
+    "GC": gc,
+    "STATUS": handle_status,
+    "VERSION": version,
+}
 
 
 def undo_add(path: str, raw: bytes) -> None:
@@ -402,7 +409,7 @@ def undo_add(path: str, raw: bytes) -> None:
     request_ = request(raw, b"DEL")
     try:
         call_daemon(path, request_)
-    except NoAnswer:
+    except DaemonNotAnswering:
         queue_request(path, pack_records(request_))
 
 
@@ -486,18 +493,20 @@ def call_daemon(path: str, records: "list[Record]") -> "list[Record]":
                 raise
     except (BlockingIOError, TimeoutError):
         what = "did not answer" if sent else "is busy: it did not accept the request"
-        raise NoAnswer(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
+        raise DaemonNotAnswering(f"meshd at {path} {what} within {ANSWER_S:.0f} s", LOOK, sent) from None
     except OSError as error:
-        raise NoAnswer(f"meshd is not reachable at {path}: {error.strerror or error}", START, sent) from None
+        raise DaemonNotAnswering(
+            f"meshd is not reachable at {path}: {error.strerror or error}", START, sent
+        ) from None
     header, _, body = answer.partition(b"\r\n\r\n")
     found = unpack_records(body)
     status = header[9:12].decode(errors="replace")
     if status == "503":  # the daemon has reached its connection limit (meshd/system/http/server.py)
-        raise NoAnswer(
+        raise DaemonNotAnswering(
             f"meshd at {path} is busy: too many concurrent requests", "try again in a moment", False
         )
     if status != "200" or not found or found[-1][0] != b".":
-        raise NoAnswer(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
+        raise DaemonNotAnswering(f"meshd at {path} sent an incomplete response, status {status}", LOOK, True)
     return found
 
 
@@ -636,7 +645,7 @@ def parse_netlink_dump(reply: bytes, head_bytes: int) -> "Iterator[tuple[bytes, 
         at += (length + 3) & ~3
 
 
-def unpack_step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
+def unpack_netlink_step(record: bytes, namespace: int, index: int) -> tuple[str, bytes]:
     """Unpack one of the daemon's configuration steps, and return its description and netlink message.
 
     The daemon knows neither the interface's ifindex nor the namespace's descriptor, so both are filled in

@@ -8,7 +8,7 @@ import click
 
 from meshctl.errors import Failed
 from meshctl.params import WORD, ParsedParamType
-from meshctl.report import removed, report
+from meshctl.report import delete_or_note_missing, report
 
 
 def names_argument(
@@ -42,19 +42,22 @@ def run_for_each_name(
             if single:
                 raise
             status = report(error)
-    join = chain.from_iterable if as_list else _join_blocks
+    join = chain.from_iterable if as_list else _join_with_blank_lines
     ctx.obj.emit(answers[0] if single else answers, lambda: join(map(lines, answers)))
     ctx.exit(status)
 
 
-def remove(ctx: click.Context, route: str, given: Sequence[str]) -> None:
+def delete_each_and_exit(ctx: click.Context, route: str, given: Sequence[str]) -> None:
     """Send DELETE /v1/ROUTE/NAME for each name, and exit. A name that does not exist is not an error."""
     run_for_each_name(
-        ctx, given, lambda name: removed(lambda: ctx.obj.client.delete(route, name)), lambda _: []
+        ctx,
+        given,
+        lambda name: delete_or_note_missing(lambda: ctx.obj.client.delete(route, name)),
+        lambda _: [],
     )
 
 
-def _join_blocks(blocks: Iterable[Iterable[str]]) -> list[str]:
+def _join_with_blank_lines(blocks: Iterable[Iterable[str]]) -> list[str]:
     """Join blocks of lines, with an empty line between blocks."""
     together: list[str] = []
     for block in blocks:

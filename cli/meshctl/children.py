@@ -4,7 +4,7 @@ import os
 import sys
 
 
-def command(module: str, *arguments: str) -> list[str]:
+def module_command_line(module: str, *arguments: str) -> list[str]:
     """Return a command line that runs a module with this process's interpreter and module path.
 
     A new interpreter would not find the Debian package's modules, which only its scripts add to the path.

@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, TypedDict
 from urllib.parse import quote, urlencode
 
-from meshctl.errors import Failed, InvalidRequest, NotFound, NotReady, Unreachable, reason
+from meshctl.errors import Failed, InvalidRequest, NotFound, NotReady, Unreachable, os_error_text
 from meshctl.progress import progress
 
 ALL_HOSTS_S = 600.0  # timeout of a request that waits for every host, a few dozen at a time
@@ -195,7 +195,7 @@ class Client:
             return Unreachable(f"{what}: it is not a socket", NAMES_IT)
         no_config = error.errno == errno.ENOENT and _file_type(CONFIG) == 0
         hint = NO_CONFIG if no_config else CONNECT_HINTS.get(error.errno, "")
-        return Unreachable(f"{what}: {reason(error)}", hint)
+        return Unreachable(f"{what}: {os_error_text(error)}", hint)
 
     def _interrupted_error(self, error: Exception, method: str) -> Unreachable:
         """Build the error for a connection that failed before the response was complete."""

@@ -21,7 +21,7 @@ UNREACHABLE = ("Cannot connect to the Docker daemon", "failed to connect to the 
 """How the docker client reports that no engine answers: up to version 28, and from version 29."""
 
 
-def check_dns(client: Client) -> None:
+def print_dns_setup_note(client: Client) -> None:
     """Print a note if Docker's containers may not resolve the cluster's names."""
     with contextlib.suppress(Failed):  # the note is optional
         found = client.get("docker", "dns")
@@ -73,12 +73,12 @@ def remove_network(network: dict[str, Any], host: str | None) -> None:
     """Remove a Docker network. Raises Failed if any container uses it."""
     name = network["Name"]
     if users := containers_on_network(network, host):
-        disconnect = shlex.join(_argv(host, "network", "disconnect", name, "CONTAINER"))
+        disconnect = shlex.join(_docker_argv(host, "network", "disconnect", name, "CONTAINER"))
         raise Failed(
             f"containers use Docker's network {name}: {', '.join(users)}; it was not removed",
             f"remove them, or disconnect each one: {disconnect}",
         )
-    done = run(dockernetworks.with_driver(_argv(host, "network", "rm", network["Id"])))
+    done = run(dockernetworks.wrap_removal_command(_docker_argv(host, "network", "rm", network["Id"])))
     if done.returncode:
         raise _docker_error(done)
 
@@ -90,7 +90,7 @@ def meshd_networks(host: str | None) -> list[dict[str, Any]]:
     return [each for each in found if "network" in (each.get("Options") or {})]
 
 
-def is_obsolete(client: Client, network: dict[str, Any]) -> bool:
+def is_network_obsolete(client: Client, network: dict[str, Any]) -> bool:
     """Return whether a Docker network's meshd network was removed, or now has other subnets or gateways."""
     try:
         found = client.get("networks", network["Options"]["network"])
@@ -104,14 +104,14 @@ def is_obsolete(client: Client, network: dict[str, Any]) -> bool:
     )
 
 
-def _argv(host: str | None, *args: str) -> list[str]:
+def _docker_argv(host: str | None, *args: str) -> list[str]:
     """Return a docker command for the engine at ``host``, or for the default engine."""
     return ["docker", *(["--host", host] if host else []), *args]
 
 
 def run_for_output(host: str | None, *args: str) -> str:
     """Run docker and return its output. Raises Failed."""
-    done = run(_argv(host, *args))
+    done = run(_docker_argv(host, *args))
     if done.returncode:
         raise _docker_error(done)
     return done.stdout
@@ -132,7 +132,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
 
     Raises Failed if its settings differ from those of the cluster's network ``found``.
     """
-    done = run(_argv(host, "network", "inspect", name))
+    done = run(_docker_argv(host, "network", "inspect", name))
     try:
         (present,) = json.loads(done.stdout)
         options = present.get("Options") or {}
@@ -154,7 +154,7 @@ def _existing_network_id(host: str | None, name: str, found: dict[str, Any]) -> 
     if differing:
         raise Failed(
             f"Docker has a different network named {name}: {'; '.join(differing)}; nothing was changed",
-            f"{shlex.join(_argv(host, 'network', 'rm', name))}, or choose another name with --name",
+            f"{shlex.join(_docker_argv(host, 'network', 'rm', name))}, or choose another name with --name",
         )
     return str(present["Id"])
 
@@ -172,7 +172,7 @@ def network_create_command(found: dict[str, Any], host: str | None, name: str | 
         what = f"Docker has a built-in network named {name or network}; nothing was created"
         raise Failed(what, f"choose another name for it in Docker: --name {shlex.quote(f'meshd-{network}')}")
     option = f"network={network}"
-    command = _argv(host, "network", "create")
+    command = _docker_argv(host, "network", "create")
     command += ["--driver", "meshd", "--ipam-driver", "meshd", "--ipam-opt", option, "--opt", option]
     for cidr, gateway in zip(found["subnets"], found["gateways"], strict=True):
         command += ["--subnet", cidr, "--gateway", gateway]

@@ -51,7 +51,7 @@ class Unreachable(CommandError):
     exit_status = EXIT_UNREACHABLE
 
 
-def reason(error: OSError) -> str:
+def os_error_text(error: OSError) -> str:
     """Return the system's message for ``error``, starting in lower case like our own messages."""
     words = error.strerror or str(error) or type(error).__name__
     return words if words[1:2].isupper() else words[:1].lower() + words[1:]

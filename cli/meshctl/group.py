@@ -18,7 +18,7 @@ SAME = {"list": "ls", "ls": "list", "delete": "rm", "remove": "rm"}
 """Alias -> command name. Aliases are not listed in the help."""
 
 
-class Group(click.Group):
+class SuggestingGroup(click.Group):
     """A click group that suggests the closest command for a typo, and shows its help if run without one.
 
     ``roots`` maps a subcommand's name to the top-level command that it is an alias of. For example, `network
@@ -57,7 +57,7 @@ class Group(click.Group):
         return super().resolve_command(ctx, args)
 
 
-class LazyGroup(Group):
+class LazyGroup(SuggestingGroup):
     """The root group, which imports a command only when it is used.
 
     ``sections`` has each command's module and summary under a heading, so that ``--help`` needs no imports.
@@ -134,7 +134,7 @@ def add_output_options(command: click.Command) -> click.Command:
         if not command.invoke_without_command:
             return command
     if not any("-o" in param.opts for param in command.params):
-        option = partial(click.Option, expose_value=False, callback=_set_output)
+        option = partial(click.Option, expose_value=False, callback=_set_output_format)
         command.params += [
             option(["-o", "--output"], type=click.Choice(FORMATS), help="Output format."),
             option(["--json"], is_flag=True, help=JSON_HELP),
@@ -142,6 +142,6 @@ def add_output_options(command: click.Command) -> click.Command:
     return command
 
 
-def _set_output(ctx: click.Context, param: click.Parameter, value: Any) -> None:
+def _set_output_format(ctx: click.Context, param: click.Parameter, value: Any) -> None:
     if value and (invocation := ctx.find_object(Invocation)):
         invocation.output = "json" if param.name == "json" else value

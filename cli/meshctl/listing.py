@@ -1,7 +1,7 @@
 """Formatting, filtering and sorting for all commands that print a list.
 
-A command describes its columns once, in a Listing. All lists have the same options, which refer to columns by
-their headings.
+A command describes its columns once, in a ListTable. All lists have the same options, which refer to columns
+by their headings.
 """
 
 import functools
@@ -43,12 +43,12 @@ class Column(NamedTuple):
         return [record.get(value) for record in records] if isinstance(value, str) else [*map(value, records)]
 
 
-def labels_of(record: Record) -> list[str]:
+def format_labels(record: Record) -> list[str]:
     """Return a record's labels as KEY=VALUE."""
     return [f"{key}={value}" for key, value in record.get("labels", {}).items()]
 
 
-LABELS = Column("LABELS", labels_of, wide=True)
+LABELS = Column("LABELS", format_labels, wide=True)
 
 
 class ListOptions(NamedTuple):
@@ -64,7 +64,7 @@ class ListOptions(NamedTuple):
         return self.order(found) if self.order else found
 
 
-class Listing:
+class ListTable:
     """The columns of one list command's table. ``quiet`` is the heading of the column that -q prints."""
 
     def __init__(self, *columns: Column, quiet: str = "NAME") -> None:
@@ -77,7 +77,7 @@ class Listing:
 
         @functools.wraps(function)
         def run(invocation: Invocation, /, *, choice: ListOptions, **rest: Any) -> None:
-            self.show_all(invocation, choice.select(function(invocation, **rest)), choice)
+            self.print_records(invocation, choice.select(function(invocation, **rest)), choice)
 
         return self.options(run)
 
@@ -131,7 +131,7 @@ class Listing:
         """Print one record, as JSON or as a table with one row."""
         invocation.emit(record, lambda: self.lines(invocation, [record]))
 
-    def show_all(self, invocation: Invocation, records: list[Record], choice: ListOptions) -> None:
+    def print_records(self, invocation: Invocation, records: list[Record], choice: ListOptions) -> None:
         """Print records as JSON, with the chosen template, or as a table."""
         write = choice.write or functools.partial(self.lines, invocation)
         invocation.emit(records, lambda: write(records))

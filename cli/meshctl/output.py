@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Literal
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.table import EscapedText, escape_unprintable
 
 if TYPE_CHECKING:
@@ -65,7 +65,7 @@ def write(text: str) -> None:
         os.close(null)
         if isinstance(error, BrokenPipeError):
             raise StdoutClosed from None
-        raise Failed(f"standard output cannot be written: {reason(error)}") from None
+        raise Failed(f"standard output cannot be written: {os_error_text(error)}") from None
 
 
 def forget_host_command_line(host: str) -> str:

@@ -69,7 +69,7 @@ class Name(ParsedParamType):
         return [CompletionItem(name) for name in sorted(names) if name.startswith(incomplete)]
 
 
-class Folder(click.Path):
+class DirectoryPathType(click.Path):
     """A directory path. An empty string is rejected: it usually comes from an unset shell variable."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -211,4 +211,4 @@ KEY_VALUE = ParsedParamType("key=value", _parse_key_value)
 LISTENER = ParsedParamType("address:port", _parse_listen_address)
 PUBLICATION = ParsedParamType("publish", _parse_published_port)
 PORT = click.IntRange(1, 65535)
-FOLDER = Folder(readable=False, path_type=Path)
+FOLDER = DirectoryPathType(readable=False, path_type=Path)

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from meshctl.errors import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, NotFound, reason
+from meshctl.errors import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, NotFound, os_error_text
 from meshctl.output import StdoutClosed
 from meshctl.table import escape_unprintable
 
@@ -37,7 +37,9 @@ def report(error: BaseException) -> int:
             print_error(error.format_message())
             return EXIT_FAILED
         case OSError():  # an I/O error that the command did not handle
-            print_error(f"{error.filename}: {reason(error)}" if error.filename else reason(error))
+            print_error(
+                f"{error.filename}: {os_error_text(error)}" if error.filename else os_error_text(error)
+            )
             return EXIT_FAILED
     raise error
 
@@ -63,7 +65,7 @@ def note(what: str) -> None:
     _write_stderr_line("note", what)
 
 
-def created(response: tuple[int, Any], existed: str) -> Any:
+def body_noting_if_existed(response: tuple[int, Any], existed: str) -> Any:
     """Return a POST's response body. If the object already existed, print the note ``existed``."""
     status, document = response
     if status == 200:
@@ -71,7 +73,7 @@ def created(response: tuple[int, Any], existed: str) -> Any:
     return document
 
 
-def removed(delete: Callable[[], Any]) -> Any:
+def delete_or_note_missing(delete: Callable[[], Any]) -> Any:
     """Call ``delete`` and return the daemon's response. If the object does not exist, only print a note."""
     try:
         return delete()

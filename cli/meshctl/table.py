@@ -98,10 +98,10 @@ def table(
     widths = [max(map(len, column)) for column in columns]
     room = width - len(GAP) * (len(widths) - 1)
     if width and sum(widths) > room:
-        columns = [_format_column(tuple(map(_first_element, column))) for column in cells]
+        columns = [_format_column(tuple(map(_abbreviate_list_cell, column))) for column in cells]
         widths = [max(map(len, column)) for column in columns]
     if width and sum(widths) > room:
-        most = _column_limit(
+        most = _max_column_width(
             [widths[at] for at in cut], room - sum(w for at, w in enumerate(widths) if at not in cut)
         )
         for at in cut:
@@ -116,12 +116,12 @@ def table(
     return lines
 
 
-def _first_element(cell: object) -> object:
+def _abbreviate_list_cell(cell: object) -> object:
     """Reduce a list to its first element and an ellipsis. Other cells are returned unchanged."""
     return [cell[0], ELLIPSIS] if isinstance(cell, list) and len(cell) > 1 else cell
 
 
-def _column_limit(widths: Sequence[int], room: int) -> int:
+def _max_column_width(widths: Sequence[int], room: int) -> int:
     """Return the largest per-column width limit that makes the columns fit in ``room`` characters."""
     left = len(widths)
     for each in sorted(widths):

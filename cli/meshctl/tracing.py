@@ -60,7 +60,7 @@ class Tracer:
             fields = stack.enter_context(evidence.probe_name_lookup(end, name)) if "." in name else {}
             # A name that the resolver does not know may still be in /etc/hosts or in a search domain.
             silent = fields.get("lookup", {}).get("answer", "unknown") != "unknown"
-            resolved = None if silent else evidence.resolve(end, name)
+            resolved = None if silent else evidence.resolve_in_container(end, name)
             if "lookup" in fields and not (resolved and resolved.addresses):
                 return dict(self._client.post("trace", body=fields)[1])
         if resolved is None or not resolved.addresses:
@@ -102,7 +102,7 @@ class Tracer:
         with evidence.probe_name_lookup(source, fqdn) as fields:
             if "lookup" in fields:
                 return _failure_as_warning("name", self._client.post("trace", body=fields)[1]), ()
-        if not fields or (resolved := evidence.resolve(source, name)) is None:
+        if not fields or (resolved := evidence.resolve_in_container(source, name)) is None:
             return [], ()
         source_name = source["name"]
         addresses = resolved.addresses
@@ -149,7 +149,7 @@ class Tracer:
             return  # only a service that fails for an unknown cause needs a further search
         source = ends["source"]
         others = [each for each in replicas if each["end"]["id"] not in (source["id"], ends["target"]["id"])]
-        steps = [self._replica_step(source, each, resolved_ips) for each in others[:REPLICAS_MAX]]
+        steps = [self._trace_replica(source, each, resolved_ips) for each in others[:REPLICAS_MAX]]
         if untested := others[REPLICAS_MAX:]:
             detail = f"{len(untested)} of the {len(replicas)} replicas were not tested"
             steps.append(_diagnosis_step("replica", source, detail, "warn", "trace each of them by its id"))
@@ -165,7 +165,7 @@ class Tracer:
         if verdict["ok"] or failures:
             verdict["steps"] += sorted(steps, key=lambda step: step["state"] == "wrong")
 
-    def _replica_step(self, source: Json, replica: Json, resolved_ips: Sequence[str]) -> Json:
+    def _trace_replica(self, source: Json, replica: Json, resolved_ips: Sequence[str]) -> Json:
         end = replica["end"]
         port = replica["port"] or self._port
         name = f"{end['name']} ({end['ip']})"
@@ -212,13 +212,13 @@ def _trace_path(
         request |= {"from": ends["source"]["id"], "to": ends["target"]["id"]}
     if ends.get("watch_s"):
         listeners = evidence.backend_tcp_listeners(ends)
-        return ends, None, _watch_client(client, ends, request | {"inside": listeners})
+        return ends, None, _trace_outside_client(client, ends, request | {"inside": listeners})
     with evidence.collect_container_evidence(ends, request["port"], udp=udp) as fields:
         verdict = client.post("trace", body=request | fields)[1]
         return ends, fields.get("reply"), verdict
 
 
-def _watch_client(client: Client, ends: Json, request: Json) -> Json:
+def _trace_outside_client(client: Client, ends: Json, request: Json) -> Json:
     """Ask the operator to connect from an outside client while the host watches, and return the verdict."""
     source = ends["source"]
     target = ends["target"]

@@ -13,12 +13,12 @@ from meshd.features.base import Feature, load_routes
 from meshd.system.http.body import decode
 from meshd.system.http.credentials import AccessPolicy
 from meshd.system.http.errors import WrongMethod
-from meshd.system.http.exchange import Request, Response, audit
+from meshd.system.http.exchange import Request, Response, write_audit_entry
 from meshd.system.http.route import QUOTED_MAX_CHARS, RequestContext, Route
 from meshd.system.process.ondemand import DeferredHandlers
 
 
-class Api:
+class ApiDispatcher:
     """Serves the routes of ``features``. ``handle`` is the handler for http.Server."""
 
     def __init__(self, features: Sequence[Feature], access: AccessPolicy, *, log: Any = None) -> None:
@@ -44,11 +44,19 @@ class Api:
 
         def write_audit_log(result: str, error: str = "") -> None:
             if route.verb:
-                audit(
-                    self.log, request.peer, route.verb, audit_object(request, route), started, result, error
+                write_audit_entry(
+                    self.log,
+                    request.peer,
+                    route.verb,
+                    audited_object_name(request, route),
+                    started,
+                    result,
+                    error,
                 )
             elif result == Forbidden.code:
-                audit(self.log, request.peer, request.method.lower(), request.path, started, result, error)
+                write_audit_entry(
+                    self.log, request.peer, request.method.lower(), request.path, started, result, error
+                )
 
         try:
             self._authorise(route, request)
@@ -65,7 +73,7 @@ class Api:
     def _authorise(self, route: Route, request: Request) -> None:
         """Raise Forbidden if the caller may not use the route."""
         peer = request.peer
-        if not self.access.may_read(peer):
+        if not self.access.may_use_api(peer):
             raise Forbidden(
                 f"uid {peer.uid} may not use this socket", "run it as root or as a member of the group meshd"
             )
@@ -85,7 +93,7 @@ class _AuditFields(msgspec.Struct):
     host: Any = None
 
 
-def audit_object(request: Request, route: Route) -> str:
+def audited_object_name(request: Request, route: Route) -> str:
     """Name the object of a request for the audit log: the path's variable, or else names from the body."""
     if route.path_variable_name:
         return request.path.rpartition("/")[2][:QUOTED_MAX_CHARS]

@@ -17,11 +17,11 @@ from meshd.api.status import status
 from meshd.assembly import Features
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.expiry import FailedHostExpiry
-from meshd.features.hosts.health import health, problems
+from meshd.features.hosts.health import collect_alarms, health
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.eventlog import EventLog
+from meshd.system.agent.eventlog import ClusterEventReporter
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
@@ -75,7 +75,8 @@ METRICS: tuple[Metric["ApiFeature"], ...] = (
            "Unix time at which this host first saw each failed host as failed.",
            lambda api: host_failure_times(api.cluster, api.expiry), ("host",)),
     Metric("alarm", "1 for each active alarm. `meshctl doctor` explains them.",
-           lambda api: {alarm.kind.code: 1 for alarm in problems(api.cluster, api.mtu_watch)}, ("kind",)),
+           lambda api: {alarm.kind.code: 1 for alarm in collect_alarms(api.cluster, api.mtu_watch)},
+           ("kind",)),
     Metric("network_endpoints", "Number of this host's endpoints on each network.",
            lambda api: local_endpoint_counts(api.cluster), ("network",)),
 )  # fmt: skip
@@ -90,7 +91,7 @@ class ApiFeature(Feature):
     def __init__(self, cluster: Cluster, features: Features) -> None:
         self.cluster: Cluster = cluster
         self.events = cluster.events
-        self.event_log: EventLog = features.events.event_log
+        self.event_log: ClusterEventReporter = features.events.event_log
         self.expiry: FailedHostExpiry = features.hosts.expiry
         self.resolver = features.dns.resolver
         self.mtu_watch: MtuWatch = features.hosts.mtu_watch
@@ -120,6 +121,11 @@ class ApiFeature(Feature):
         from meshd.api import report
 
         files = partial(
-            report.local_files, self.cluster, self.resolver, self.status, self.metrics_page, self.examiner
+            report.local_diagnostic_files,
+            self.cluster,
+            self.resolver,
+            self.status,
+            self.metrics_page,
+            self.examiner,
         )
-        return [report.QUERY.answered_by(lambda _: files())]
+        return [report.QUERY.make_handler(lambda _: files())]

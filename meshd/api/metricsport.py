@@ -10,13 +10,13 @@ from meshd.errors import NotFound
 from meshd.model import Address
 from meshd.system.agent import sockets
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.http.exchange import Request, Response
 from meshd.system.http.server import Server
 
 ALARM = AlarmKind("metrics", check="settings")
 # A TCP client has no uid or gid on this host, so it is treated as the user `nobody`.
-SOMEBODY = Peer(uid=65534, gid=65534, pid=0)
+SOMEBODY = PeerCredentials(uid=65534, gid=65534, pid=0)
 
 
 async def serve(cluster: Cluster, metrics_page: MetricsPage) -> None:

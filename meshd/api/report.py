@@ -13,7 +13,7 @@ from meshd.features.diagnose.routes import diff
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.views import EndpointFilter, endpoints
 from meshd.features.hosts import queries, ringkeys
-from meshd.features.hosts.views import members
+from meshd.features.hosts.views import list_members
 from meshd.features.networks.views import all_networks
 from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
@@ -23,7 +23,7 @@ TEXT_MAX_CHARS = 1024 * 1024
 QUERY = Query("report", NoneType, dict[str, str], timeout_s=doctor.EXAMINE.timeout_s)
 
 
-async def local_files(
+async def local_diagnostic_files(
     cluster: Cluster,
     resolver: Resolver,
     status: Callable[[], StatusShape],
@@ -34,7 +34,7 @@ async def local_files(
     here = EndpointFilter(hosts=frozenset({cluster.me}))
     documents: dict[str, object] = {
         "status": status(),
-        "members": members(cluster),
+        "members": list_members(cluster),
         "networks": all_networks(cluster),
         "diff": await diff(cluster),
         "doctor": await doctor.run_local_checks(examiner),
@@ -53,9 +53,9 @@ def _pretty_json(document: bytes) -> str:
     return msgspec.json.format(document).decode() + "\n"
 
 
-async def collect(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
+async def collect_files_from_hosts(cluster: Cluster, hosts: Sequence[HostId]) -> dict[str, dict[str, str]]:
     """Return the files of these hosts, by host name. A host that does not answer gets only an error.txt."""
     queries.check_survey_size(hosts, "reports", "on each host of interest, run: meshctl report FILE")
-    answers, errors = await queries.ask_all(cluster, hosts, QUERY, None)
+    answers, errors = await queries.query_hosts(cluster, hosts, QUERY, None)
     answers |= {host: {"error.txt": f"{why}\n"} for host, why in errors.items()}
     return {cluster.host_name(host): files for host, files in answers.items()}

@@ -106,7 +106,7 @@ async def _get_report(cluster: Cluster, call: RequestContext) -> dict[str, dict[
     from meshd.api import report
 
     hosts = cluster.alive() if call.switch("all") else [cluster.me]
-    return await report.collect(cluster, hosts)
+    return await report.collect_files_from_hosts(cluster, hosts)
 
 
 OWN_ROUTES = (

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import trio
 
-from meshd.api.dispatch import Api
+from meshd.api.dispatch import ApiDispatcher
 from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.features.base import Feature
 from meshd.system.agent.watchdog import Heartbeat
@@ -25,7 +25,7 @@ SOCKET_MODE = 0o660
 GROUP = "meshd"
 
 
-async def open_api(
+async def open_api_server(
     features: Sequence[Feature],
     run_dir: Path,
     passed: Sequence[socket.socket] = (),
@@ -44,8 +44,8 @@ async def open_api(
     group = readers if readers in mine or os.geteuid() == 0 else None
     standing = open_listeners(str(run_dir / SOCKET_NAME), SOCKET_MODE, group, passed)
     server = Server(
-        Api(features, access).handle,
-        access.may_read,
+        ApiDispatcher(features, access).handle,
+        access.may_use_api,
         body_max_bytes=BODY_MAX_BYTES,
         larger_body=lambda peer, path: APPLY_MAX_BYTES * (path == "/v1/apply" and access.may_change(peer)),
         loop=loop,

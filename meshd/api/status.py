@@ -6,7 +6,7 @@ import msgspec
 
 from meshd import __version__
 from meshd.core.swim.members import State
-from meshd.features.acceleration.feature import Accelerator
+from meshd.features.acceleration.feature import AccelerationSwitch
 from meshd.features.acceleration.status import AccelerationShape
 from meshd.features.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.features.hosts.checksums import ChecksumOffloadTester
@@ -120,7 +120,7 @@ def status(
     offload: ChecksumOffloadTester,
     service_table: ServiceTable,
     pod_enforcer: PodEnforcer,
-    accelerator: Accelerator,
+    accelerator: AccelerationSwitch,
 ) -> StatusShape:
     """Summarise this host, the cluster and the kernel."""
     me = cluster.members[cluster.me]
@@ -149,11 +149,11 @@ def status(
         services=len(service_table),
         network_policy=network_policy(pod_enforcer),
         acceleration=accelerator.status(),
-        unhealthy=unhealthy(cluster),
+        unhealthy=unhealthy_containers(cluster),
     )
 
 
-def unhealthy(tables: Tables) -> list[UnhealthyShape]:
+def unhealthy_containers(tables: Tables) -> list[UnhealthyShape]:
     """List each unhealthy container once, although it may have several endpoints."""
     endpoints = tables.endpoints.unhealthy.values()
     return sorted({UnhealthyShape(each.name, tables.host_name(each.host)) for each in endpoints})

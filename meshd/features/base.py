@@ -83,7 +83,7 @@ class LazyPart(Generic[P]):
             self._part = self._build()
             yield from self._part.hooks()
         else:
-            yield Hooks(on_record=dict.fromkeys(self._needed_by, self._record_changed))
+            yield Hooks(on_record=dict.fromkeys(self._needed_by, self._load_if_record_needs_it))
 
     async def get(self) -> P:
         """Return the part. The first call adds it to the running daemon."""
@@ -95,7 +95,7 @@ class LazyPart(Generic[P]):
                 self._cluster.add_hooks(hooks)
         return self._part
 
-    def _record_changed(self, change: RecordUpdate) -> None:
+    def _load_if_record_needs_it(self, change: RecordUpdate) -> None:
         if self._part is None and change.body is not None and self._needed_by[change.key.kind](change.body):
             self._cluster.tasks.background(self.get)
 

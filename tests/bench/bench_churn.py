@@ -39,7 +39,7 @@ from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshctl.namespaces.process import signals_raised
 from meshd.core.state.store import HISTORY_KEYS
 from meshd.core.wire.codec import encode_item
-from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.bootcopy import build_store_from_entries
 from meshd.system.storage.journal import Journal
 from tests.lab.cnitools import Runtime
 from tests.support import churn
@@ -191,7 +191,7 @@ class Site:
         for host in self.lab.hosts:
             host.stop()
             journal = Journal(host.dir / "state")
-            store = replay(journal.load(), bytes(32))
+            store = build_store_from_entries(journal.load(), bytes(32))
             sizes.append(sum(len(encode_item(item)) for item in store.everything()) / 1024)
             journal.compact(store.snapshot())
             journal.close()

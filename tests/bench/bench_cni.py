@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent))
 
 from benchlib import CLONE_NEWNET, show
 
-from meshctl.commands.cni import build, source, write_executable
+from meshctl.commands.cni import build_executable, plugin_source_path, write_executable
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.namespaces.process import signals_raised
@@ -185,7 +185,7 @@ def main():
         lab = Lab.up(1, Path(folder) / "lab")
         own = os.open("/proc/self/ns/net", os.O_RDONLY)
         try:
-            write_executable(build(source()), Path(folder))
+            write_executable(build_executable(plugin_source_path()), Path(folder))
             host = lab.hosts[0]
             host.json("network", "create", "plain", "-d", "bridge", "--internal")
             host.json("network", "create", "masq", "-d", "bridge")

@@ -64,7 +64,7 @@ def measure(lab: Lab, encrypting: Sequence[int], rounds: int) -> None:
             (ns, host.json("attach", "blue", "--netns", f"/run/netns/{ns}")["ips"][0].partition("/")[0])
         )
     cluster = bytes.fromhex(second.status()["cluster"]["id"])
-    there = tunnel.address(names.cluster_mark(cluster), bytes.fromhex(second.status()["host"]["id"]))
+    there = tunnel.address(names.cluster_alias_mark(cluster), bytes.fromhex(second.status()["host"]["id"]))
     (client, _), (server, address) = ends
     pairs = {
         MESHD: Pair(client, server, address),

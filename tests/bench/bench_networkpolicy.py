@@ -32,7 +32,7 @@ from realtools import Image
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from meshctl.namespaces.process import signals_raised
-from meshd.core.state.pods import full_name
+from meshd.core.state.pods import pod_endpoint_name
 from meshd.runtimes.kubernetes import protocol
 from tests.lab.podtools import add_pod
 from tests.support.netpolicies import Party, policy
@@ -96,7 +96,7 @@ def as_daemon(cluster, pods):
     host = cluster.control
     with cluster.socket_unit(host), socket.socket(socket.AF_UNIX) as connection:
         connection.connect(str(host.dir / "run" / protocol.SOCKET))
-        keys = tuple(full_name(each.name, each.namespace) for each in tracked)
+        keys = tuple(pod_endpoint_name(each.name, each.namespace) for each in tracked)
         connection.sendall(protocol.encode(protocol.Hello(protocol.VERSION, keys)))
         thread = threading.Thread(target=receive)
         thread.start()

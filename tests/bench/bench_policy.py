@@ -29,7 +29,7 @@ from meshctl.client import Client
 from meshctl.commands.attach import attach_namespace, remove_endpoint
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
-from meshctl.namespaces.netns import inside, open_namespace
+from meshctl.namespaces.netns import call_in_namespace, open_namespace
 from meshctl.namespaces.process import signals_raised
 from meshd.system.kernel.namespace import Namespace
 from tests.support.policy import Model, port
@@ -81,7 +81,7 @@ def allow(lab, source, destination, *ports):
 
 def call_in(ns, function):
     with open_namespace(f"/run/netns/{ns}") as namespace:
-        return inside(namespace.fd, namespace.path, function)
+        return call_in_namespace(namespace.fd, namespace.path, function)
 
 
 def compare_trips(folder, title, baseline, others):

@@ -48,13 +48,13 @@ def cases():
     entries = [(FdbKey("vx0", mac, "self"), FdbTarget(dst=VTEP)) for mac in MACS]
     yield (
         "encode an FDB entry",
-        lambda: neighbours.put_fdb(entries, {"vx0": 7}),
+        lambda: neighbours.pack_put_fdb(entries, {"vx0": 7}),
         lambda: [
             encode(ndmsg, ifindex=7, attrs=[("NDA_LLADDR", mac.hex(":")), ("NDA_DST", "10.0.0.2")])
             for mac in MACS
         ],
     )
-    events = neighbours.put_neigh([(NeighKey("br0", VTEP), mac) for mac in MACS], {"br0": 7})
+    events = neighbours.pack_put_neigh([(NeighKey("br0", VTEP), mac) for mac in MACS], {"br0": 7})
     yield (
         "decode a neighbour event",
         lambda: [list(neighbours.parse(event)) for event in events],
@@ -63,14 +63,14 @@ def cases():
     info = ("IFLA_LINKINFO", {"attrs": [("IFLA_INFO_KIND", "veth")]})
     yield (
         "encode a new interface",
-        lambda: [linkwrite.new_device("mh0", "veth", mtu=1450, mac=mac, master=7) for mac in MACS],
+        lambda: [linkwrite.pack_new_device("mh0", "veth", mtu=1450, mac=mac, master=7) for mac in MACS],
         lambda: [
             encode(ifinfmsg, attrs=[("IFLA_IFNAME", "mh0"), ("IFLA_MTU", 1450), ("IFLA_ADDRESS", mac.hex(":")), info, ("IFLA_MASTER", 7)])
             for mac in MACS
         ],
     )  # fmt: skip
     with closing(netlink.Netlink()) as link:
-        (loopback,) = link.get([linkdump.get_request("lo")])
+        (loopback,) = link.get([linkdump.pack_get_request("lo")])
     yield (
         "decode an interface",
         lambda: [linkdump.parse(loopback) for _ in MACS],

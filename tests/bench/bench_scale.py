@@ -47,12 +47,12 @@ from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.ops import PutLink
 from meshd.core.plan.objects import Link
 from meshd.core.plan.view import View
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.daemon import GC_THRESHOLDS
 from meshd.model import Attachment, Endpoint, HostFacts, Item, Kind, Network, Subnet, Version
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.bootcopy import build_store_from_entries
 from meshd.system.storage.journal import Journal
 
 MARK = "aabbccdd"
@@ -133,9 +133,9 @@ def programmed_namespace(local: bytes):
     enter(f"/run/netns/{fresh.name}")
     namespace = Namespace()
     try:
-        link = Link(names.veth(local), "veth", names.alias(MARK, NETWORK), 1450)
+        link = Link(names.veth(local), "veth", names.ownership_alias(MARK, NETWORK), 1450)
         namespace.apply(
-            [PutLink(link)], {link.name: PeerSpec(names.peer(local), names.endpoint_mac(local), 1450)}
+            [PutLink(link)], {link.name: VethPeerSpec(names.peer(local), names.endpoint_mac(local), 1450)}
         )
         yield namespace
     finally:
@@ -170,10 +170,10 @@ def cold(count: int) -> None:
         with timed("snapshot: read, check, decode"):
             entries = journal.load()
         with timed("store: merge, digest"):
-            store = replay(entries, bytes(32))
+            store = build_store_from_entries(entries, bytes(32))
         del entries
         with timed("usage: indices in use"):
-            usage = Usage()
+            usage = IndexUsageTracker()
             for item in store.everything():
                 usage.observe(item, 0.0)
         view = view_of([*store.everything()])
@@ -473,7 +473,7 @@ def give_endpoints(host: Host, count: int, network: bytes) -> None:
 def give(host: Host, items: list[Item]) -> None:
     """Write more items into a stopped daemon's snapshot. The copy that it keeps until a reboot goes: it would win."""
     journal = Journal(host.dir / "state")
-    journal.compact([*replay(journal.load(), bytes(32)).everything(), *items])
+    journal.compact([*build_store_from_entries(journal.load(), bytes(32)).everything(), *items])
     journal.close()
     daemon.chown_to_daemon(host.dir / "state")
     shutil.rmtree(host.dir / "run" / "state")

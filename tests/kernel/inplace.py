@@ -66,17 +66,21 @@ class Tapped(netlink.Netlink):
 
     def _disguised(self, message):
         if isinstance(message, bytes) and kind_of(message) == NEWLINK and self.kinds:
-            name = frames.attributes(message, 32, len(message))[3][:-1].decode()
+            name = frames.parse_attributes(message, 32, len(message))[3][:-1].decode()
             if name in self.kinds:
-                info = frames.attribute(18, frames.attribute(1, self.kinds[name].encode()))
-                return frames.request(NEWLINK, 0, message[16:] + info)
+                info = frames.pack_attribute(18, frames.pack_attribute(1, self.kinds[name].encode()))
+                return frames.pack_request(NEWLINK, 0, message[16:] + info)
         return message
 
     def _as_bridge(self, message):
         for kind in filter(None, self.kinds.values()):
-            if kind_of(message) == NEWLINK and frames.attribute(1, kind.encode() + b"\0") in message:
-                info = frames.attribute(18, frames.attribute(1, b"bridge\0"))  # the later attribute counts
-                return frames.request(NEWLINK, frames.HEADER.unpack_from(message)[2], message[16:] + info)
+            if kind_of(message) == NEWLINK and frames.pack_attribute(1, kind.encode() + b"\0") in message:
+                info = frames.pack_attribute(
+                    18, frames.pack_attribute(1, b"bridge\0")
+                )  # the later attribute counts
+                return frames.pack_request(
+                    NEWLINK, frames.HEADER.unpack_from(message)[2], message[16:] + info
+                )
         return message
 
     def transact(self, messages):
@@ -95,7 +99,9 @@ class Tapped(netlink.Netlink):
             raise refusal
 
         def disguise(chunk):
-            first, *rest = (self._disguised(chunk[start:end]) for _, _, start, end in frames.split(chunk))
+            first, *rest = (
+                self._disguised(chunk[start:end]) for _, _, start, end in frames.split_messages(chunk)
+            )
             take(first)  # in several buffers, as a long dump comes
             take(b"".join(rest))
 

@@ -15,17 +15,17 @@ from meshd.core.plan.objects import (
     BridgePortFlags,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelObjects,
     Link,
     NeighKey,
-    Vxlan,
+    VxlanDeviceSettings,
 )
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.namespace import Namespace
 
 NETWORK = bytes(range(16))
 MARK = "0badcafe"
-ALIAS = names.alias(MARK, NETWORK)
+ALIAS = names.ownership_alias(MARK, NETWORK)
 BRIDGE, VXLAN = names.bridge(NETWORK), names.vxlan(NETWORK)
 HOSTS = [bytes([0xA0 + n]) * 16 for n in range(2)]
 ENDPOINTS = [bytes([0xE0 + n]) * 16 for n in range(2)]
@@ -56,7 +56,7 @@ def kernel(n, family=4):
     """What host ``n`` should have, its own veth included."""
     other = 1 - n
     quiet = BridgePortFlags(mcast_flood=False, bcast_flood=False, neigh_suppress=True, locked=True)
-    desired = Kernel(firewall=FIREWALL, elements=member_vtep_elements(VTEPS[family]))
+    desired = KernelObjects(firewall=FIREWALL, elements=member_vtep_elements(VTEPS[family]))
     local = VTEPS[family][n]
     for link in (
         Link(BRIDGE, "bridge", ALIAS, MTU, mac=names.gateway_mac(NETWORK)),
@@ -68,7 +68,7 @@ def kernel(n, family=4):
             mac=names.vtep_mac(NETWORK, HOSTS[n]),
             master=BRIDGE,
             port=quiet,
-            vxlan=Vxlan(4097, local, 4789),
+            vxlan=VxlanDeviceSettings(4097, local, 4789),
         ),
         host_end(n),
     ):
@@ -85,7 +85,9 @@ def kernel(n, family=4):
 
 def make_pair(namespace, link, peer, peer_mac, peer_mtu, pid=0):
     """Make an endpoint's veth pair as attach does; raise what the kernel says."""
-    for _, error in namespace.apply([PutLink(link)], {link.name: PeerSpec(peer, peer_mac, peer_mtu, pid)}):
+    for _, error in namespace.apply(
+        [PutLink(link)], {link.name: VethPeerSpec(peer, peer_mac, peer_mtu, pid)}
+    ):
         raise error
 
 

@@ -28,7 +28,7 @@ def no_sockets(monkeypatch, number):
 
 def several_buffers(monkeypatch):
     """Have every dump begin with a buffer, and each buffer with a message, that is of no interest."""
-    dump, noop = netlink.Netlink.dump, frames.request(1, 0, bytes(16))
+    dump, noop = netlink.Netlink.dump, frames.pack_request(1, 0, bytes(16))
 
     def padded(*args, **more):
         return [noop + chunk for chunk in (b"", *dump(*args, **more))]

@@ -6,7 +6,17 @@ import pytest
 import trio
 
 from meshd.core.plan.changes.ops import DelRoute, PutAddr, PutFdb, PutNeigh, PutRoute
-from meshd.core.plan.objects import BROADCAST, Addr, Dump, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
+from meshd.core.plan.objects import (
+    BROADCAST,
+    Addr,
+    FdbKey,
+    FdbTarget,
+    Finding,
+    KernelDump,
+    KernelObjects,
+    NeighKey,
+    Route,
+)
 from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.namespace import Namespace
@@ -48,7 +58,7 @@ def foreign(host):
 
 def test_an_empty_namespace_holds_nothing(netns):
     with netns.call(Namespace) as namespace:
-        assert netns.call(namespace.dump, MARK) == Dump(ours=Kernel(), devices={1: "lo"})
+        assert netns.call(namespace.dump, MARK) == KernelDump(ours=KernelObjects(), devices={1: "lo"})
 
 
 def test_all_that_was_programmed_is_ours_and_nothing_is_foreign(host):
@@ -339,6 +349,6 @@ def test_rows_that_are_as_expected_are_crossed_off_and_left_out_but_for_the_rows
     assert marked.call(marked.kernel.apply, todo) == []
     expected = dump(marked).ours
     expected.fdb[wrong], expected.neigh[v6] = other, mac(1)
-    found = marked.call(lambda: marked.kernel.dump(MARK, expected=[Kernel(), expected])).ours
+    found = marked.call(lambda: marked.kernel.dump(MARK, expected=[KernelObjects(), expected])).ours
     assert (found.fdb, found.neigh) == ({wrong: host, for_all: host}, {v6: mac(0)})
     assert (expected.fdb, expected.neigh) == ({wrong: other, for_all: host}, {v6: mac(1)})

@@ -5,7 +5,7 @@ import errno
 import pytest
 
 from meshd.config import NETLINK_BATCH
-from meshd.core.plan.changes.kinds import text
+from meshd.core.plan.changes.kinds import format_object_name
 from meshd.core.plan.changes.ops import (
     DelAddr,
     DelElement,
@@ -13,7 +13,6 @@ from meshd.core.plan.changes.ops import (
     DelLink,
     DelNeigh,
     DelNexthop,
-    MoveFdb,
     PutAddr,
     PutElement,
     PutFdb,
@@ -21,10 +20,11 @@ from meshd.core.plan.changes.ops import (
     PutLink,
     PutNeigh,
     RemakeLink,
+    RetargetFdb,
     SetFirewall,
 )
-from meshd.core.plan.elements import element
-from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey
+from meshd.core.plan.elements import build_element
+from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, KernelObjects, NeighKey
 from meshd.errors import KernelError
 from meshd.system.kernel.apply import PACKED_ROWS, RUN_ROWS
 from meshd.system.kernel.namespace import Namespace
@@ -80,7 +80,7 @@ def test_everything_can_be_put_twice_and_deleted_twice(host):
         assert differences(ours(host), desired) == []
     for _ in range(2):
         assert apply(host, *delete_all(desired)) == []
-        assert ours(host) == Kernel()
+        assert ours(host) == KernelObjects()
     assert [link["ifname"] for link in host.json("ip", "-j", "link")] == ["lo"]
 
 
@@ -161,7 +161,7 @@ def test_a_self_row_becomes_what_it_should_whatever_it_was(host):
         assert ours(host).fdb[put.key] == put.value
 
 
-@pytest.mark.parametrize("how", [PutFdb, MoveFdb])
+@pytest.mark.parametrize("how", [PutFdb, RetargetFdb])
 def test_a_self_row_that_is_replaced_by_its_like_is_never_absent(host, how):
     (put,) = kinds(DST)
     wait_for_address_event(host, "fd77::1")
@@ -203,9 +203,9 @@ def test_each_failure_names_its_object_and_the_rest_is_done(host):
     failed = apply(host, *bad[:2], good, *bad[2:])
     assert sorted(op.named for op, _ in failed) == sorted(op.named for op in bad)
     for op, error in failed:
-        assert error.what.startswith(text(op.named) + ": ")
+        assert error.what.startswith(format_object_name(op.named) + ": ")
         assert error.errno
-    words = {text(op.named): error.words for op, error in failed}
+    words = {format_object_name(op.named): error.words for op, error in failed}
     assert words["fdb 02:00:00:00:00:32 dev nosuch0 self"] == "device nosuch0 does not exist"
     assert ours(host).fdb[good.key] == DST
 
@@ -213,8 +213,8 @@ def test_each_failure_names_its_object_and_the_rest_is_done(host):
 def test_a_port_that_is_not_deleted_stays_guarded(host, monkeypatch):
     """Else whoever is behind it could pretend to be anybody, until the kernel lets it go."""
     veth = host_end(0).name
-    guards = {element("ports", veth.encode()): b"", element("macs", veth.encode(), mac(0)): b""}
-    other = element("members4", ip("192.0.2.7"))
+    guards = {build_element("ports", veth.encode()): b"", build_element("macs", veth.encode(), mac(0)): b""}
+    other = build_element("members4", ip("192.0.2.7"))
     assert apply(host, *(PutElement(of, data) for of, data in guards.items()), PutElement(other, b"")) == []
     busy = KernelError(veth, errno=errno.EBUSY, words="busy")
     delete = [DelLink(veth), *map(DelElement, guards), DelElement(other), SetFirewall("")]
@@ -239,7 +239,7 @@ def test_more_rows_than_a_batch_are_all_written_and_all_deleted(host):
     assert apply(host, *(PutFdb(key, DST) for key in keys)) == []
     assert ours(host).fdb == before | dict.fromkeys(keys, DST)
     there = [FdbTarget(dst=ip(f"192.0.2.{n % 2 + 2}")) for n in range(count)]
-    assert apply(host, *map(MoveFdb, keys, there)) == []
+    assert apply(host, *map(RetargetFdb, keys, there)) == []
     assert ours(host).fdb == before | dict(zip(keys, there, strict=True))
     assert apply(host, *map(DelFdb, keys)) == []
     assert ours(host).fdb == before
@@ -345,7 +345,7 @@ def test_every_op_can_be_named():
         DelNeigh(key): "neigh fd77::1 dev mo1",
         SetFirewall(""): "nft tables inet meshd and bridge meshd",
     }
-    assert {op: text(op.named) for op in named} == named
+    assert {op: format_object_name(op.named) for op in named} == named
 
 
 def test_a_link_that_cannot_be_made_fails_alone(host):

@@ -7,11 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
-from meshd.core.plan.changes.stale_flows import FlowChanges, PublishedPort
-from meshd.core.plan.elements import data, element
+from meshd.core.plan.changes.stale_flows import FlowInvalidatingChanges, PublishedPort
+from meshd.core.plan.elements import build_element, pack_map_data
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Link, NeighKey, Route
 from meshd.errors import KernelError
-from meshd.system.kernel.apply import Applier
+from meshd.system.kernel.apply import KernelOpApplier
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -36,7 +36,7 @@ class Rig(Scripted):
         self.firewall.learned, self.firewall.foreign = lambda _: {}, set()
         self.own_events, self.sends, self.filled, self.answers = OwnEvents(), [], [], []
         self.own_events.has_listener, self.own_events.fill = True, self.filled.append
-        self.applier = Applier(self, self.links, self.firewall, self.own_events, Conntrack())
+        self.applier = KernelOpApplier(self, self.links, self.firewall, self.own_events, Conntrack())
 
     def transact(self, messages):
         assert self.own_events.is_applying
@@ -44,7 +44,7 @@ class Rig(Scripted):
         return [self.answers.pop(0) if self.answers else None for _ in super().transact(messages)]
 
     def transact_run(self, packed, count, batch):
-        messages = [bytes(packed[start:end]) for _, _, start, end in frames.split(packed)]
+        messages = [bytes(packed[start:end]) for _, _, start, end in frames.split_messages(packed)]
         return [each for at in range(0, count, batch) for each in self.transact(messages[at : at + batch])]
 
     def apply(self, *todo, errors=()):
@@ -84,7 +84,7 @@ def test_a_refusal_is_a_failure_unless_there_was_nothing_to_delete(rig, op, numb
 def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_decides(rig, number):
     op = ops.PutFdb(SELF, DST)
     assert rig.apply(op, errors=[errno.EEXIST, errno.ENOENT, number]) == ({op: number} if number else {})
-    assert rig.changes[1:] == neighbours.del_fdb([SELF], INDEX) + neighbours.put_fdb(
+    assert rig.changes[1:] == neighbours.pack_del_fdb([SELF], INDEX) + neighbours.pack_put_fdb(
         [(SELF, DST)], INDEX, replace=True
     )
     assert rig.own_events.consume_entry_event(("self", False, 5, MAC, None))
@@ -95,7 +95,7 @@ def test_a_row_in_the_way_that_cannot_be_read_is_deleted_and_the_second_write_de
     [
         (ops.PutFdb(SELF, DST), ("self", True, 5, MAC, IP)),
         (ops.PutFdb(SELF, FdbTarget(nhid=7)), ("self", True, 5, MAC, 7)),
-        (ops.MoveFdb(SELF, DST), ("self", True, 5, MAC, IP)),
+        (ops.RetargetFdb(SELF, DST), ("self", True, 5, MAC, IP)),
         (ops.DelFdb(MASTER), ("master", False, 5, MAC, None)),
         (ops.DelNeigh(NEIGHBOUR), ("neigh", False, 5, IP, None)),
         (ops.PutAddr(ADDR), ("addr", True, 5, IP, 24)),
@@ -114,17 +114,20 @@ def many(count, *targets):
 
 def test_of_rows_in_the_way_ours_is_written_over_and_a_strangers_or_a_nexthops_is_deleted_first(rig):
     pairs = many(3, DST)
-    ours, theirs, former = neighbours.put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
+    ours, theirs, former = neighbours.pack_put_fdb(many(3, DST, DST, FdbTarget(nhid=7)), INDEX)
     there = [ours, theirs[:26] + bytes([neighbours.NTF_SELF]) + theirs[27:], former]
     rig.get = lambda asked: there[: len(asked)]
     todo = [ops.PutFdb(*pair) for pair in pairs]
     failed = rig.apply(*todo, errors=[*[errno.EEXIST] * 3, errno.ENOMEM, 0, 0, 0, errno.EPERM])
     assert failed == {todo[0]: errno.ENOMEM, todo[2]: errno.EPERM}
-    puts, deletes = neighbours.put_fdb(pairs, INDEX, replace=True), neighbours.del_fdb(dict(pairs), INDEX)
+    puts, deletes = (
+        neighbours.pack_put_fdb(pairs, INDEX, replace=True),
+        neighbours.pack_del_fdb(dict(pairs), INDEX),
+    )
     assert rig.changes[3:] == [puts[0], deletes[1], puts[1], deletes[2], puts[2]]
 
 
-@pytest.mark.parametrize("kind", [ops.PutFdb, ops.MoveFdb])
+@pytest.mark.parametrize("kind", [ops.PutFdb, ops.RetargetFdb])
 @pytest.mark.parametrize(
     "targets", [[DST], [FdbTarget(nhid=7)], [DST, FdbTarget(dst=OTHER)], [DST, FdbTarget(dst=bytes(16))]]
 )
@@ -133,7 +136,7 @@ def test_many_rows_go_200_in_a_send_in_their_order_and_their_events_are_expected
     todo = [ops.PutAddr(ADDR), ops.DelFdb(SELF), *(kind(*pair) for pair in pairs), ops.DelAddr(ADDR)]
     assert rig.apply(*todo, errors=[0, 0, 0, errno.ENOMEM]) == {todo[3]: errno.ENOMEM}
     assert (rig.sends, rig.filled) == ([2, 200, 1, 1], [])
-    assert rig.changes[2:-1] == neighbours.put_fdb(pairs, INDEX, replace=kind is ops.MoveFdb)
+    assert rig.changes[2:-1] == neighbours.pack_put_fdb(pairs, INDEX, replace=kind is ops.RetargetFdb)
     assert all(
         rig.own_events.consume_entry_event(("self", True, 5, key.mac, to.nhid or to.dst)) for key, to in pairs
     )
@@ -149,7 +152,10 @@ def test_ops_behind_rows_in_bulk_are_carried_out_too(rig):
         )
         == {}
     )
-    assert rig.changes == [*neighbours.put_fdb([first, second], INDEX), *neighbours.del_fdb([SELF], INDEX)]
+    assert rig.changes == [
+        *neighbours.pack_put_fdb([first, second], INDEX),
+        *neighbours.pack_del_fdb([SELF], INDEX),
+    ]
 
 
 def test_events_of_10_000_fdb_rows_on_one_device_are_kept_in_the_kernel_and_not_expected(rig):
@@ -192,17 +198,17 @@ def test_each_of_several_ops_of_one_class_has_its_own_outcome(rig):
 
 def test_only_the_guards_of_a_device_that_was_not_deleted_stay(rig):
     rig.links.delete.return_value = rig.links.ensure.return_value = [BUSY]
-    guard, other = (ops.DelElement(element("ports", name)) for name in (b"mh1", b"mh2"))
+    guard, other = (ops.DelElement(build_element("ports", name)) for name in (b"mh1", b"mh2"))
     failing = [ops.PutLink(Link("mh2", "veth", "", 0)), ops.DelLink("mh1"), ops.SetFirewall(""), guard]
     assert [*rig.apply(*failing, other, ops.SetFirewall("text"))] == failing
     assert rig.firewall.mock_calls == [call.change({}, {other.key: b""}), call.set("text", {})]
 
 
 def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig):
-    port, leads = element("everywhere4", b"\6", b"\0\7"), data("everywhere4", IP, b"\0\x08")
-    own, virtual = (element("targets4", b"mh1", each) for each in (IP, OTHER))
-    rig.listed = addresses.put([ADDR, Addr("mv2", OTHER, 24)], INDEX)
-    rig.firewall.elements = {element("vips4", OTHER): b""}
+    port, leads = build_element("everywhere4", b"\6", b"\0\7"), pack_map_data("everywhere4", IP, b"\0\x08")
+    own, virtual = (build_element("targets4", b"mh1", each) for each in (IP, OTHER))
+    rig.listed = addresses.pack_put([ADDR, Addr("mv2", OTHER, 24)], INDEX)
+    rig.firewall.elements = {build_element("vips4", OTHER): b""}
     todo = [
         ops.PutElement(port, leads),
         *map(ops.DelElement, (own, virtual)),
@@ -213,8 +219,8 @@ def test_connections_are_doubted_once_the_firewall_has_changed_and_only_then(rig
     rig.firewall.change, rig.firewall.set.return_value = raising(BUSY), False
     assert rig.apply(*todo) == dict.fromkeys(todo[:3], errno.EBUSY)
     doubts = [
-        FlowChanges((PublishedPort(None, 6, 7, IP, 8),)),
-        FlowChanges(released_ips={IP}),
-        FlowChanges(unmasqueraded_ips={IP}, subnets=((IP, 24), (OTHER, 24))),
+        FlowInvalidatingChanges((PublishedPort(None, 6, 7, IP, 8),)),
+        FlowInvalidatingChanges(released_ips={IP}),
+        FlowInvalidatingChanges(unmasqueraded_ips={IP}, subnets=((IP, 24), (OTHER, 24))),
     ]
     assert rig.doubts == [(each, {IP, OTHER}) for each in doubts]

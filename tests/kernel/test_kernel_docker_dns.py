@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from meshd.features.dns import message, proxy, standby
-from meshd.features.dns.shares import FairSlots
-from meshd.features.dns.snapshot import ContainerView, NetworkNames, Snapshot
+from meshd.features.dns.shares import FairSlotPool
+from meshd.features.dns.snapshot import ContainerView, NameSnapshot, NetworkNames
 from meshd.runtimes.docker import dnshelper, intercept
 from meshd.runtimes.docker.dnshelper import DnsHelper
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
@@ -76,7 +76,7 @@ async def proxied(sandbox):
             await link.ask("await", sandbox.key)
             sandbox.mount()
             listeners = [*map(stack.enter_context, await link.sockets("listeners", sandbox.key))]
-            shares = FairSlots(8, trio.CancelScope.cancel)
+            shares = FairSlotPool(8, trio.CancelScope.cancel)
             made = proxy.Proxy(Container(link, sandbox.key), listeners[:2], shares, lambda: None)
             nursery.start_soon(made.run)
             yield made
@@ -190,7 +190,7 @@ async def abandon(sandbox, nursery, *, hangs=False):
     async with trio.open_nursery() as daemon:
         daemon.start_soon(link.run, lambda _: None)
         await link.ask("intercept", sandbox.key)
-        for part in (msgspec.json.encode(Snapshot(SNAPSHOT, [], {sandbox.key: view})).decode(), ""):
+        for part in (msgspec.json.encode(NameSnapshot(SNAPSHOT, [], {sandbox.key: view})).decode(), ""):
             await link.ask("snapshot", part)
         daemon.cancel_scope.cancel()
     if not hangs:

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.runtimes.docker import fanotify, start_queue, starts
-from meshd.runtimes.docker.fanotify import OpenWatch
+from meshd.runtimes.docker.fanotify import FileOpenInterceptor
 from tests.privileges import require_namespaces
 from tests.unit.runtimes.docker.datadirs import DataDir, id_of
 from tests.unit.runtimes.docker.dockerd import NET
@@ -70,7 +70,7 @@ def data(request, tmp_path):
     data = DataDir(tmp_path, request.param)
     try:
         with contextlib.ExitStack() as stack:
-            OpenWatch(data.installation, stack)
+            FileOpenInterceptor(data.installation, stack)
     except OSError as error:
         require_namespaces()  # a missing privilege is the better explanation
         pytest.skip(f"needs fanotify's permission events: {error}")
@@ -81,7 +81,7 @@ def data(request, tmp_path):
 async def engine(data, nursery, monkeypatch):
     engine = Engine(data, nursery)
     monkeypatch.setattr(start_queue, "TURN_S", 60)
-    monkeypatch.setattr(starts.engine, "fetch", engine.fetch)
+    monkeypatch.setattr(starts.engine, "get_bytes", engine.fetch)
     return engine
 
 
@@ -109,7 +109,7 @@ async def test_a_container_waits_until_the_turn_of_another_ends(engine, second, 
 async def test_the_helper_has_a_timer_only_while_it_watches_a_container(engine, monkeypatch):
     timer = []
     monkeypatch.setattr(fanotify, "REVIEW_S", 0.01)
-    monkeypatch.setattr(OpenWatch, "_kill_after", lambda _, seconds: timer.append(seconds))
+    monkeypatch.setattr(FileOpenInterceptor, "_kill_after", lambda _, seconds: timer.append(seconds))
     await engine.ask("hold")
     for name in ("web", "db"):
         engine.data.save(name, running=True)

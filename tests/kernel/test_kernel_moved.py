@@ -10,7 +10,7 @@ import pytest
 
 from meshd.core.plan import elements, names
 from meshd.core.plan.changes.kernelcache import KernelCache
-from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement
+from meshd.core.plan.changes.ops import DelElement, PutElement, RetargetFdb
 from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL
@@ -115,10 +115,10 @@ def test_a_hosts_new_address_moves_each_of_its_rows(pair):
     world.hosts[B] = facts(ip4("192.0.2.22"))
     todo, refused = here.change()
     assert refused == []
-    members = {elements.element("members4", ip4(f"192.0.2.{n}")) for n in (2, 22)}
+    members = {elements.build_element("members4", ip4(f"192.0.2.{n}")) for n in (2, 22)}
     of_tables = [op for op in todo if isinstance(op, (PutElement, DelElement))]
     assert {op.key for op in of_tables} == members
-    assert [type(op) for op in todo if op not in of_tables] == [MoveFdb] * (1 + len(MORE))
+    assert [type(op) for op in todo if op not in of_tables] == [RetargetFdb] * (1 + len(MORE))
     todo, refused = there.change()
     assert refused == []
     assert {op.key for op in todo if isinstance(op, (PutElement, DelElement))} == members
@@ -139,9 +139,9 @@ def test_rows_of_an_earlier_version_are_turned_into_these_and_no_packet_is_lost(
 
     def turn_back():
         """As an earlier version does where it finds addresses; between the two a packet may be lost."""
-        row = functools.partial(neighbours.put_fdb, index=index)
+        row = functools.partial(neighbours.pack_put_fdb, index=index)
         pairs = [
-            (neighbours.del_fdb([key], index)[0], row([(key, FdbTarget(nhid=group))])[0]) for key in keys
+            (neighbours.pack_del_fdb([key], index)[0], row([(key, FdbTarget(nhid=group))])[0]) for key in keys
         ]
         assert set(here.namespace._netlink.transact([*itertools.chain(*pairs)])) == {None}
 

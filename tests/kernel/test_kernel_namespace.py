@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelElement, PutLink, PutNeigh
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import Link, NeighKey
 from meshd.errors import KernelError
 from meshd.system.kernel.namespace import Namespace
@@ -22,7 +22,7 @@ def test_closing_leaves_no_socket(netns, monkeypatch):
     monkeypatch.setattr(Wireguard, "close", lambda tunnel: closed.append(tunnel) or close(tunnel))
     with netns.call(Namespace) as kernel:
         netns.call(kernel.dump, MARK)
-        assert netns.call(kernel.apply, [DelElement(element("targets4", b"mh1", bytes(4)))]) == []
+        assert netns.call(kernel.apply, [DelElement(build_element("targets4", b"mh1", bytes(4)))]) == []
         assert netlink_sockets(netns) == 3, "for devices, tables and connections"
         tunnel = netns.call(kernel.wireguard, bytes(32))
     assert (netlink_sockets(netns), closed) == (0, [tunnel])

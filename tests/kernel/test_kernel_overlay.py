@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from meshd.core.plan import names
-from meshd.core.plan.changes.ops import DelElement, MoveFdb, PutElement, PutFdb, PutLink, PutNeigh
-from meshd.core.plan.elements import element
+from meshd.core.plan.changes.ops import DelElement, PutElement, PutFdb, PutLink, PutNeigh, RetargetFdb
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import BridgePortFlags, FdbKey, FdbTarget, Link, NeighKey
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel import layout
@@ -198,7 +198,7 @@ def test_a_row_that_is_moved_leads_to_a_hosts_new_address_at_once(make_cluster):
     cluster.hosts[1].run("ip", "addr", "add", "192.0.2.12/24", "dev", "eth0")
 
     def move(address):
-        return MoveFdb(FdbKey(VXLAN, mac(1), "self"), FdbTarget(dst=address))
+        return RetargetFdb(FdbKey(VXLAN, mac(1), "self"), FdbTarget(dst=address))
 
     assert cluster.apply(0, move(layout.ip("192.0.2.12"))) == []
     cluster.wire.frames()
@@ -229,7 +229,7 @@ def test_a_host_sends_from_its_own_new_address_at_once_though_it_still_has_the_o
     device = kernel(0, family).links[VXLAN]
     moved = msgspec.structs.replace(device, vxlan=msgspec.structs.replace(device.vxlan, local=layout.ip(new)))
     assert cluster.apply(0, PutLink(moved)) == []
-    members = [element(f"members{family}", address) for address in (layout.ip(new), VTEPS[family][0])]
+    members = [build_element(f"members{family}", address) for address in (layout.ip(new), VTEPS[family][0])]
     assert cluster.apply(1, PutElement(members[0], b""), DelElement(members[1])) == []
     assert cluster.ping("10.77.0.3")
 

@@ -114,7 +114,9 @@ class Router:
             "nft",
             "-f",
             "-",
-            input=firewall.script(firewall.render(gossip_port=7947, vxlan_port=4789), self.elements()),
+            input=firewall.script_with_elements(
+                firewall.render(gossip_port=7947, vxlan_port=4789), self.elements()
+            ),
         )
         deadline = time.monotonic() + WAIT_S
         while any(
@@ -147,9 +149,11 @@ class Router:
         for name, more in NETWORKS.items():
             found |= firewall_elements.network_elements(DEVICES[name], Network(name, "bridge", (), **more))
         for name, port in PUBLISHED.items():
-            found |= firewall_elements.published_elements(endpoint(name, f"{port}:80/udp", f"{port}:80/tcp"))
+            found |= firewall_elements.published_port_elements(
+                endpoint(name, f"{port}:80/udp", f"{port}:80/tcp")
+            )
         lan1 = self.texts["lan1"] if self.v4 else f"[{self.texts['lan1']}]"
-        found |= firewall_elements.published_elements(endpoint("red2", f"{lan1}:8005:80/udp"))
+        found |= firewall_elements.published_port_elements(endpoint("red2", f"{lan1}:8005:80/udp"))
         return found | firewall_elements.no_masquerade_elements(endpoint("routed2", "8002:80/udp"), {4, 16})
 
     def send(self, way):

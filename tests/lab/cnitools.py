@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from meshctl.commands.cni import build, source, write_executable
+from meshctl.commands.cni import build_executable, plugin_source_path, write_executable
 from meshctl.lab.host import Host
 
 REFERENCE = Path("/usr/lib/cni")  # Debian's containernetworking-plugins
@@ -40,7 +40,11 @@ class Runtime:
     def folder(self) -> Path:
         """Where our executable is."""
         folder = self.host.dir.parent / "cni-bin"
-        return folder if (folder / "meshd").exists() else write_executable(build(source()), folder)[0].parent
+        return (
+            folder
+            if (folder / "meshd").exists()
+            else write_executable(build_executable(plugin_source_path()), folder)[0].parent
+        )
 
     def run(self, command: str, plugin: dict[str, Any], **said: str) -> subprocess.CompletedProcess[str]:
         """Run one plugin once, whatever comes of it."""

@@ -20,7 +20,7 @@ import dns.rrset
 
 from meshctl.lab import wires
 from meshctl.lab.host import wait_for
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 
 FIRST, SECOND, FIRST6, CLOSED, CLOSED6 = (
     "192.0.2.101",
@@ -48,7 +48,7 @@ RECORDS = {
 
 def within(ns, work):
     with open(f"/run/netns/{ns}") as file:
-        return inside(file.fileno(), ns, work)
+        return call_in_namespace(file.fileno(), ns, work)
 
 
 def family_of(address):

@@ -92,7 +92,7 @@ def pod_network(lab, places):
 def open_socket(ns, ip, kind):
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with netns.open_namespace(f"/run/netns/{ns}") as there:
-        made = netns.inside(there.fd, there.path, lambda: socket.socket(family, kind))
+        made = netns.call_in_namespace(there.fd, there.path, lambda: socket.socket(family, kind))
     made.settimeout(ARRIVAL_S)
     made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     return made

@@ -166,7 +166,9 @@ def cni() -> Iterator[str]:
             cniconfig.Dns(("10.1.0.1",), "example", ("example",), ("ndots:1",)),
         )
         result = msgspec.json.decode(
-            cniresult.result(cniconfig.Config(version, "blue", "blue", {"cniVersion": version}), given)
+            cniresult.encode_add_result(
+                cniconfig.Config(version, "blue", "blue", {"cniVersion": version}), given
+            )
         )
         yield from (f"result {version}: {path}" for path in lists.paths(result))
 

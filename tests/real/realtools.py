@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc
 
-from meshctl.commands.cni import build, source, write_executable
+from meshctl.commands.cni import build_executable, plugin_source_path, write_executable
 from meshctl.lab.host import Host, wait_for
 
 NAME = "localhost/busybox:1"
@@ -93,7 +93,7 @@ class Place:
         self.folder = folder
         for name in ("bin", "net.d"):
             (folder / name).mkdir(parents=True)
-        write_executable(build(source()), folder / "bin")
+        write_executable(build_executable(plugin_source_path()), folder / "bin")
         others = {key for plugin in more_plugins for key in plugin.get("capabilities", {})}
         capabilities = {key: can for key, can in CAPABILITIES.items() if key not in others}
         ours = {"type": "meshd", "socket": str(host.dir / "run" / "cni.sock"), "capabilities": capabilities}

@@ -19,7 +19,7 @@ import pytest
 from realdocker import IMAGE, Engine
 
 from meshctl.lab.host import wait_for
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from meshd.runtimes.docker.intercept import ALIVE_S
 from tests.lab import dnssite
 from tests.lab.dnssite import ANSWERS, CLOSED, FIRST, FIRST6
@@ -103,7 +103,7 @@ def namespace(world, container):
 
 def socket_in(world, container, kind):
     with open(namespace(world, container)) as file:
-        return inside(file.fileno(), container, partial(socket.socket, socket.AF_INET, kind))
+        return call_in_namespace(file.fileno(), container, partial(socket.socket, socket.AF_INET, kind))
 
 
 def connect(world, container, *, tcp=False):

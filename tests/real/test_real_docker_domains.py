@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from realdocker import IMAGE, Engine
 
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from tests.lab import dnssite
 from tests.lab.dnssite import FIRST, SECOND
 from tests.lab.outsidesite import PORT, PUBLIC, PUBLIC6, outside_of
@@ -55,7 +55,9 @@ def worker(world):
         pid = world.engine.well("inspect", "-f", "{{.State.Pid}}", "worker")
         netns = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY)
         stack.callback(os.close, netns)
-        return lambda *kind: stack.enter_context(inside(netns, "worker", partial(socket.socket, *kind)))
+        return lambda *kind: stack.enter_context(
+            call_in_namespace(netns, "worker", partial(socket.socket, *kind))
+        )
 
     with contextlib.ExitStack() as stack:
         stack.callback(world.engine.docker, "rm", "-f", "worker")

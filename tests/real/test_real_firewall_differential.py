@@ -14,7 +14,7 @@ from bootedmesh import UNIT_S, VERSION, ask, install, released_deb, wait_in_sync
 from realdocker import image
 
 from meshctl.lab import wires
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from tests.support.safety import promise
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -92,7 +92,7 @@ class Site:
 
     def _socket(self, place, version):
         family = socket.AF_INET if version == 4 else socket.AF_INET6
-        return inside(self.places[place].fileno(), place, lambda: socket.socket(family))
+        return call_in_namespace(self.places[place].fileno(), place, lambda: socket.socket(family))
 
     def attach_app(self):
         """Start the container `app` on a network of meshd's."""

@@ -12,7 +12,7 @@ from browser import Browser, browser
 from mapdata import BLUE, MARKUP, documents, host_id
 
 from meshctl.commands import mappolicy
-from meshctl.commands.map import page
+from meshctl.commands.map import render_page
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
 from tests.support.answers_policy import DENIED, ENTRIES, SERVICES
@@ -30,7 +30,7 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 def show(window: Browser, folder: Path, told: dict[str, Any], width: int = 1280, tab: str = "hosts") -> None:
     file = folder / "map.html"
-    file.write_text(page(told), "utf-8")
+    file.write_text(render_page(told), "utf-8")
     window.open(file.as_uri(), width)
     window.click(f"[data-tab={tab}]")
 

@@ -7,7 +7,7 @@ import pytest
 from browser import browser
 from mapdata import MARKUP, Scene, applications, documents, host_id
 
-from meshctl.commands.map import page
+from meshctl.commands.map import render_page
 
 pytestmark = pytest.mark.long
 
@@ -21,7 +21,7 @@ class Map:
         self.window, self.file = window, file
 
     def open(self, scene, width=1366):
-        self.file.write_text(page(scene.parts), "utf-8")
+        self.file.write_text(render_page(scene.parts), "utf-8")
         self.window.open(self.file.as_uri(), width, 768)
         self.window.ask("remember(said.traffic)")
 

@@ -20,7 +20,7 @@ from bootedmesh import (
 )
 
 from meshd.config import Settings
-from meshd.features.hosts.duplicate_id import reset_instructions
+from meshd.features.hosts.duplicate_id import identity_reset_commands
 from tests.lab import wireguard
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -93,7 +93,7 @@ def test_a_forgotten_host_rejoins_with_a_new_identity(lan: BootedLan) -> None:
     second.sh("systemctl kill --signal=SIGCONT meshd")
     wait_for("host2 to learn it", lambda: "was forgotten" in second.sh("journalctl -u meshd"), 60)
     token = json.loads(first.sh("meshctl -o json token"))["token"]
-    second.sh(f"{reset_instructions(Settings())}; meshctl join {token}")
+    second.sh(f"{identity_reset_commands(Settings())}; meshctl join {token}")
     wait_ready(second)
     after = ask(second, "status")
     assert isinstance(before, dict)

@@ -14,7 +14,7 @@ from booted import WRITABLE_CGROUPS, BootedLan, wait_for
 from bootedmesh import NEXT, VERSION, ask, form, install, main_pid, released_deb, wait_ready
 from realdocker import image
 
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from tests.lab import dnssite
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
@@ -72,7 +72,7 @@ def resolver_of(host, container):
 
     def look_up(name):
         with open(host.path(path)) as file:
-            sock = inside(file.fileno(), container, partial(socket.socket, type=socket.SOCK_DGRAM))
+            sock = call_in_namespace(file.fileno(), container, partial(socket.socket, type=socket.SOCK_DGRAM))
         with sock:
             sock.settimeout(5)
             sock.connect((server, 53))

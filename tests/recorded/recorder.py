@@ -45,7 +45,10 @@ def query_key(query, host, request):
 
 
 def install():
-    trace.diagnose, ping.ping = _recorded("trace", trace.diagnose), _recorded("ping", ping.ping)
+    trace.diagnose, ping.diagnose_path_from_host = (
+        _recorded("trace", trace.diagnose),
+        _recorded("ping", ping.diagnose_path_from_host),
+    )
     ask_hosts, ask, any_answers = relay.Hosts.ask, queries.ask, outage.any_server_answers
 
     async def recorded_ask_hosts(hosts, query, asked, **options):

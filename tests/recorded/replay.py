@@ -17,7 +17,7 @@ from meshd.features.diagnose.requests import PingRequest, TraceRequest
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.hosts import queries
-from meshd.features.monitor.prober import Outage
+from meshd.features.monitor.prober import PathOutage
 from meshd.model import Kind
 from tests.recorded import files
 from tests.recorded.recorder import path_key, query_key
@@ -45,7 +45,7 @@ def _context(recording):
     services.set_silent_backends(
         {bytes.fromhex(id_): readiness.ProbeSilenceLevel[each] for id_, each in recording["silent"].items()}
     )
-    outages = [Outage(*map(bytes.fromhex, ends), encrypted) for *ends, encrypted in recording["outages"]]
+    outages = [PathOutage(*map(bytes.fromhex, ends), encrypted) for *ends, encrypted in recording["outages"]]
     context.prober.outages = lambda: outages
     resolver._upstream = recording["upstream"]
     resolver._resolvers.redirected = recording["redirected"]
@@ -87,7 +87,7 @@ async def replay(recording):
     await context.resolver.directory.load()
     diagnose, form = {
         "trace": (trace.diagnose, TraceRequest),
-        "ping": (ping.ping, PingRequest),
+        "ping": (ping.diagnose_path_from_host, PingRequest),
     }[recording["command"]]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(relay.Hosts, "ask", ask_hosts)

@@ -6,15 +6,15 @@ hosts can reach each other.
 
 from meshd.core.node import takeover
 from meshd.core.state.addresses import blocks
-from meshd.core.state.addresses.allocation import NeedBlock, choose
+from meshd.core.state.addresses.allocation import NeedBlock, choose_address_index
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import MeshdError
 from meshd.model import Endpoint, Item, Kind, Network, Subnet, Version
 
 NET = b"N" * 16
-SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]
+SPACE = AddressLayout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/26", "10.1.0.1"),))).spaces[0]
 
 
 class Addressing:
@@ -38,7 +38,7 @@ class Addressing:
         return book
 
     def usage(self, host):
-        usage = Usage()
+        usage = IndexUsageTracker()
         for item in host.store.all(Kind.ENDPOINT):
             usage.observe(item, self.world.now)
         for index in (index for each, index in self.containers if each is host):
@@ -55,7 +55,7 @@ class Addressing:
 
     def reached(self, host):
         """Return the hosts that answer ``host``, by id."""
-        alive = {*host.node.swim.alive_ids()} - {host.id}
+        alive = {*host.node.swim.alive_and_suspect_ids()} - {host.id}
         return {
             other.id: other
             for other in self.world.running()
@@ -71,7 +71,9 @@ class Addressing:
         for _ in range(len(reached) + 1 if self.allocates(host) else 0):
             try:
                 book, usage = self.book(host), self.usage(host)
-                index = choose(SPACE, book, usage, host.id, self.world.now, want=want, tried=tried)
+                index = choose_address_index(
+                    SPACE, book, usage, host.id, self.world.now, want=want, tried=tried
+                )
             except NeedBlock as need:
                 tried.add(need.owners[0])
                 if need.owners[0] in reached:
@@ -88,7 +90,9 @@ class Addressing:
             return
         busy = self.usage(owner).of(NET).unavailable_indices(self.world.now)
         try:
-            given = blocks.transfer(self.book(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2)
+            given = blocks.create_transfer_grants(
+                self.book(owner), SPACE, owner.id, host.id, exact=want, busy=busy, live=2
+            )
         except MeshdError:
             return
         self.commit(owner, given)
@@ -97,7 +101,7 @@ class Addressing:
     def _start(self, host, index):
         self.containers.append((host, index))
         body = Endpoint(NET, host.id, "web", index, SPACE.ips(index), bytes(6), "eth0")
-        seq, id_ = host.store.own_sequence(host.id) + 1, self.world.random.randbytes(16)
+        seq, id_ = host.store.highest_own_sequence(host.id) + 1, self.world.random.randbytes(16)
         self.world.put(host, Item(Kind.ENDPOINT, id_, Version(1, 1, host.id), body, origin=host.id, seq=seq))
 
     def stop_containers(self, host):

@@ -14,4 +14,4 @@ def _cached_cryptography(monkeypatch):
     signed = cache(hostkeys.verify_signature)
     monkeypatch.setattr(proofs, "verify_signature", signed)
     monkeypatch.setattr(authority, "verify_signature", signed)
-    monkeypatch.setattr(ringkeys, "pair_key", cache(hostkeys.pair_key))
+    monkeypatch.setattr(ringkeys, "derive_pairwise_key", cache(hostkeys.derive_pairwise_key))

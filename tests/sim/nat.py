@@ -7,13 +7,13 @@ import msgspec
 
 from meshd.config import RESTART_MAX_S
 from meshd.core.plan import names, tunnel
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.model import Address
 from tests.sim.world import CLUSTER, World
 
 TARGET_S = 30  # traffic must resume this soon after a fault
 MAPPING_S = 30.0  # how long a router remembers an idle UDP flow
-MARK = names.cluster_mark(CLUSTER)
+MARK = names.cluster_alias_mark(CLUSTER)
 
 
 class Router:
@@ -140,11 +140,11 @@ class Internet(World):
             if to.packed == tunnel.address(MARK, host.id) and self.linked(source, host):
                 return host, None
             for relay in self.hosts:
-                if to.packed == tunnel.relayed(relay.id, host.id):
-                    three = (self.kernels.get(each, Topology()) for each in (source, relay, host))
+                if to.packed == tunnel.address_via_relay(relay.id, host.id):
+                    three = (self.kernels.get(each, NatTopology()) for each in (source, relay, host))
                     ready = all(relay.id in each.relays for each in three)
                     if ready and self.linked(source, relay) and self.linked(relay, host):
-                        return host, Address.unpack(tunnel.relayed(relay.id, source.id), 7947)
+                        return host, Address.unpack(tunnel.address_via_relay(relay.id, source.id), 7947)
         return None, None
 
     def _send(self, source, datagram, to):
@@ -155,7 +155,9 @@ class Internet(World):
         if destination is None or not (tunnelled or self.passes(source, destination)):
             return
         self.tap(source, destination, datagram, seen)
-        relay = [host for host in self.hosts if to.packed == tunnel.relayed(host.id, destination.id)]
+        relay = [
+            host for host in self.hosts if to.packed == tunnel.address_via_relay(host.id, destination.id)
+        ]
         way_s = sum(self.distance_s(*leg) for leg in itertools.pairwise([source, *relay, destination])) / 2
         if self.random.random() >= self.loss:
             self.at(self._delay() + way_s, lambda: self._arrive(destination, datagram, seen))

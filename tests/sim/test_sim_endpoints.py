@@ -19,7 +19,7 @@ class Host:
         self.store.merge(Item(Kind.HOST, self.id, Version(0, 1, self.id), HostFacts("h", bytes(4), 1, 1500)))
 
     def write(self, id_, version, body, *, dead=False):
-        seq = self.store.own_sequence(self.id) + 1
+        seq = self.store.highest_own_sequence(self.id) + 1
         self.store.merge(Item(Kind.ENDPOINT, id_, version, body, dead, self.id, seq))
 
     def attach(self, id_, now):

@@ -8,8 +8,8 @@ from addressing import NET, Addressing
 from msgspec.structs import replace
 from world import CLUSTER, OPERATOR, OPERATORS_KEY, cluster
 
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, verify_signature
 from meshd.features.policy.model import records
 from meshd.model import (
     Forgotten,
@@ -77,15 +77,20 @@ def test_expulsion_keeps_the_hosts_earlier_policy_and_reverts_its_later_changes(
     thief = world.hosts[1]
     entries = Isolation(BLUE, "*"), Rule(BLUE, "web", "db"), Rule(BLUE, "old", "db"), Rule(BLUE, "*", "db")
     isolation, kept, removed, later = (
-        records.entry_record(each, None, thief.id, local=False) for each in entries
+        records.build_policy_record(each, None, thief.id, local=False) for each in entries
     )
-    for item in (isolation, kept, removed, records.tombstone(removed, thief.id)):
+    for item in (isolation, kept, removed, records.build_tombstone(removed, thief.id)):
         world.put(thief, item)
     world.run(1)
     world.split(world.hosts[:1], world.hosts[1:])
     world.expel(world.hosts[0], thief.id)
     revived = replace(removed, version=Version(0, 2, thief.id))
-    for item in (later, revived, records.tombstone(isolation, thief.id), records.tombstone(kept, thief.id)):
+    for item in (
+        later,
+        revived,
+        records.build_tombstone(isolation, thief.id),
+        records.build_tombstone(kept, thief.id),
+    ):
         world.put(thief, item)
     world.run(1)
     assert world.hosts[2].store.get(Kind.ISOLATION, isolation.id).dead
@@ -97,7 +102,7 @@ def test_expulsion_keeps_the_hosts_earlier_policy_and_reverts_its_later_changes(
 def test_unsigned_policy_rule_from_a_peer_is_refused():
     world = cluster(1, 2)
     first, second = world.hosts
-    rule = records.entry_record(Rule(BLUE, "*", "db"), None, first.id, local=False)
+    rule = records.build_policy_record(Rule(BLUE, "*", "db"), None, first.id, local=False)
     first.node.merge(rule, None, world.now)  # bypasses signing
     world.run(2)
     assert second.node.counters["refused record"]
@@ -106,7 +111,7 @@ def test_unsigned_policy_rule_from_a_peer_is_refused():
 
 def test_only_subnets_added_by_a_remaining_member_survive_an_expulsion(world):
     _, thief, unaware, _ = world.hosts
-    grants = [grant_item(Grant(BLUE, n, 1, BLUE, BLUE, BLUE, opens=(Subnet("", ""),))) for n in range(3)]
+    grants = [grant_to_record(Grant(BLUE, n, 1, BLUE, BLUE, BLUE, opens=(Subnet("", ""),))) for n in range(3)]
     world.put(thief, grants[0])
     world.put(unaware, unaware.node.authority.countersign(grants[1]))
     world.put(unaware, grants[2])
@@ -211,14 +216,14 @@ def test_expulsion_notice_omits_the_signature_that_would_authorise_a_ring_key():
         item.body for item in thief.store.everything() if isinstance(item.body, Forgotten | RingKeyFacts)
     ]
     assert not any(
-        verify_signature(OPERATORS_KEY, body.signature, expulsion_text(CLUSTER, thief.id, 1))
+        verify_signature(OPERATORS_KEY, body.signature, expulsion_text_to_sign(CLUSTER, thief.id, 1))
         for body in bodies
     )
 
 
 def test_ring_key_forged_with_a_leaked_signature_is_replaced(world):
     first, thief, unaware, _ = world.hosts
-    body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion_text(CLUSTER, thief.id, 1)))
+    body = Forgotten("", "", 1, 1, OPERATOR.sign(expulsion_text_to_sign(CLUSTER, thief.id, 1)))
     forged = SimpleNamespace(expelled={thief.id: body}, without=b"", stamp=b"")
     world.run(1)
     world.put(thief, thief.node.ring.make(forged, world.now, world.wall_ms()))

@@ -6,7 +6,7 @@ import pytest
 from meshd.config import INCARNATION_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.relaychoice import LINGER_S
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.swim.events import MemberChanged, MemberFailed
 from meshd.messages import Suspect
 from meshd.model import Address, Item, Kind, Rank, Route, Version
@@ -84,7 +84,7 @@ def test_host_that_gets_a_public_address_is_reached_directly(seed):
     one.address = Address("10.9.9.9", 7947)
     world._by_address[one.address] = one
     one.node.move(one.address, world.now)
-    world.run_until(lambda: all(host.node.routes.topology == Topology() for host in world.hosts), TARGET_S)
+    world.run_until(lambda: all(host.node.routes.topology == NatTopology() for host in world.hosts), TARGET_S)
     assert kinds(world, server, one) == {"direct"}
 
 
@@ -129,7 +129,7 @@ def test_a_cut_link_is_relayed_until_it_works_again(seed):
     world.heal()
     world.run_until(lambda: kinds(world, one, two) == {"direct"}, 15)
     world.run(LINGER_S + 1)
-    assert [host.node.routes.topology for host in world.hosts] == [Topology()] * 3
+    assert [host.node.routes.topology for host in world.hosts] == [NatTopology()] * 3
     assert not world.accused()
 
 
@@ -250,7 +250,7 @@ def test_cut_link_is_not_relayed_without_wireguard(seed):
     world.cut(one, two)
     world.run(30)
     assert one.node.swim.members[two.id].cut_off
-    assert [host.node.routes.topology for host in world.hosts] == [Topology()] * 3
+    assert [host.node.routes.topology for host in world.hosts] == [NatTopology()] * 3
 
 
 @pytest.mark.parametrize("silent", long_except(range(4), 0, 3))

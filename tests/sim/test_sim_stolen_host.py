@@ -10,7 +10,7 @@ from meshd.core.node import Node
 from meshd.core.node.authority import MembershipAuthority
 from meshd.core.node.dismissal import RemovalConfirmation
 from meshd.core.node.gate import AdmissionGate
-from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, verify_signature
 from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.model import Forgotten
 
@@ -32,7 +32,7 @@ def verified_under_the_present_key(self, item):
         return False
     operator, *_ = self._trust.operators()
     return verify_signature(
-        operator, item.body.signature, expulsion_text(self._trust.cluster, item.id, item.body.number)
+        operator, item.body.signature, expulsion_text_to_sign(self._trust.cluster, item.id, item.body.number)
     )
 
 

@@ -448,7 +448,8 @@ class Theft:
     def agreed(self):
         ids = {host.id for host in self.honest}
         together = all(
-            host.node.gate.current and ids <= {*host.node.swim.alive_ids()} for host in self.honest
+            host.node.gate.current and ids <= {*host.node.swim.alive_and_suspect_ids()}
+            for host in self.honest
         )
         return together and len({host.store.digest for host in self.honest}) == 1
 
@@ -460,7 +461,9 @@ class Theft:
                 self.require(
                     host.node.ring.key not in thief.machine.ring.keys, "1: a thief has the cluster's key"
                 )
-                self.require(thief.ids.isdisjoint(host.node.swim.alive_ids()), "1: a thief is a member")
+                self.require(
+                    thief.ids.isdisjoint(host.node.swim.alive_and_suspect_ids()), "1: a thief is a member"
+                )
                 thiefs = [
                     item for item in host.store.everything() if (item.key, item.version) in thief.written
                 ]

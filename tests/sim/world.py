@@ -152,7 +152,7 @@ class World:
         )
         signed = operator.sign(rolls.text_to_sign(CLUSTER, expelled, rolls.roll_id(roll)))
         roll = msgspec.structs.replace(roll, signature=signed)
-        signature = operator.sign(hostkeys.expulsion_text(CLUSTER, expelled, number))
+        signature = operator.sign(hostkeys.expulsion_text_to_sign(CLUSTER, expelled, number))
         node.put(
             expulsion.build_expulsion_records(node, expelled, number, signature, roll, self.wall_ms()),
             self.now,
@@ -383,7 +383,7 @@ class World:
         """Every running host sees every running host alive, and nobody else."""
         ids = sorted(host.id for host in self.running())
         return all(
-            sorted(host.node.swim.alive_ids()) == ids
+            sorted(host.node.swim.alive_and_suspect_ids()) == ids
             and not any(member.suspicion for member in host.node.swim.members.values())
             for host in self.running()
         )

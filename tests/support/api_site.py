@@ -2,16 +2,16 @@
 
 import json
 
-from meshd.api.dispatch import Api
+from meshd.api.dispatch import ApiDispatcher
 from meshd.errors import MeshdError
-from meshd.system.http.credentials import AccessPolicy, Peer
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.errors import error_response
 from meshd.system.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import World
 
 OWN, GROUP = 64747, 4711
-ROOT = Peer(0, 0, 99)
+ROOT = PeerCredentials(0, 0, 99)
 
 
 class Log:
@@ -28,7 +28,7 @@ class Site:
         self.world = World(hosts)
         self.cluster = self.world.hosts[0]
         self.log = Log()
-        self.api = Api(self.cluster.api.served, AccessPolicy(OWN, GROUP), log=self.log)
+        self.api = ApiDispatcher(self.cluster.api.served, AccessPolicy(OWN, GROUP), log=self.log)
 
     async def ask(self, method, path, body=None, peer=ROOT):
         """Ask as the HTTP server does, errors turned into answers; returns (status, document)."""

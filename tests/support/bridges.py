@@ -13,7 +13,7 @@ from meshd.features.bridges import bridges, managers, ports
 from meshd.features.bridges import keeper as bridgekeep
 from meshd.features.bridges.bridges import BridgeRequest
 from meshd.features.bridges.ports import PortRequest
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.alarms import ActiveAlarms
 from tests.support.world import World
 
 ETH_MAC, OTHER_MAC = bytes.fromhex("0200000000e0"), bytes.fromhex("0200000000e1")
@@ -70,7 +70,7 @@ class Site:
     def restarted(self, boot=None):
         """Another daemon with the same disk."""
         other = self.world.hosts[0]
-        other.alarms = Alarms(other.events.publish)
+        other.alarms = ActiveAlarms(other.events.publish)
         if boot:
             other.boot_id = boot
 

@@ -49,7 +49,7 @@ def build_cluster(
         boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
-    daemon = startup.assemble(cluster, Seeds([]), key)
+    daemon = startup.assemble_daemon(cluster, Seeds([]), key)
     finish(daemon.features.docker.load()).dns_proxies.expected = False  # these hosts have no helper unit
     return with_features(daemon)
 

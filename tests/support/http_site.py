@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 import trio
 
 from meshd.errors import NotFound
-from meshd.system.http.credentials import credentials
+from meshd.system.http.credentials import read_peer_credentials
 from meshd.system.http.exchange import NDJSON, Request, Response
-from meshd.system.http.listen import listen, remove
+from meshd.system.http.listen import close_and_unlink, listen
 from meshd.system.http.server import Server
 
 
@@ -68,7 +68,7 @@ class Site:
 
 
 @asynccontextmanager
-async def serving(tmp_path, handle=None, *, admits=lambda peer: True, peer_of=credentials, **more):
+async def serving(tmp_path, handle=None, *, admits=lambda peer: True, peer_of=read_peer_credentials, **more):
     log = Log()
     path = str(tmp_path / "api.sock")
     site = None
@@ -104,7 +104,7 @@ async def serving(tmp_path, handle=None, *, admits=lambda peer: True, peer_of=cr
             yield site
             server.stop()
     finally:
-        remove(path, sock)
+        close_and_unlink(path, sock)
 
 
 def parse(answer: bytes) -> list[tuple[int, dict[str, str], bytes]]:

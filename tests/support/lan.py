@@ -4,16 +4,16 @@ import ipaddress
 
 import msgspec
 
-from meshd.core.plan.host.parents import Parent, unsupported_device_error
+from meshd.core.plan.host.parents import ParentInterface, unsupported_device_error
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import text_ip
-from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.lan import LanDeviceSpec
 from tests.support.cluster import BOOT
 from tests.support.world import World
 
-ETH = Parent("eth0", index=2, mtu=1500, mac=b"\x02ether", addresses=("10.44.0.1/24",))
+ETH = ParentInterface("eth0", index=2, mtu=1500, mac=b"\x02ether", addresses=("10.44.0.1/24",))
 STRANGER = bytes.fromhex("025566778899")
 OTHERS = ((1, ETH.mac), (3, STRANGER), (4, STRANGER))  # this host's own address among them
 
@@ -27,7 +27,7 @@ class FakeLan:
         self.upper = None  # another program's device on the parent
 
     def parent(self, name):
-        return self.devices.get(name or "eth0", Parent(name or "eth0", missing=True))
+        return self.devices.get(name or "eth0", ParentInterface(name or "eth0", missing=True))
 
     def dependent(self, index):
         return self.upper
@@ -37,7 +37,7 @@ class FakeLan:
     def supports(self, kind):
         return kind in self.kinds
 
-    def make_container_device(self, container_device: ContainerDevice):
+    def make_container_device(self, container_device: LanDeviceSpec):
         assert container_device.name in self.cluster.reconciler.being_made, (
             "the reconciler would take it for stale"
         )

@@ -1,6 +1,6 @@
 """Helpers for the tests of address ownership."""
 
-from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
 
 
 def texts(space, index):
@@ -11,5 +11,5 @@ def texts(space, index):
 def book_of(*grants):
     book = GrantBook()
     for grant in grants:
-        assert book.add(grant_item(grant))
+        assert book.add(grant_to_record(grant))
     return book

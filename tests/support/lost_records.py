@@ -55,11 +55,14 @@ class Host(Server):
 
     def append_to_journal(self, items):
         with contextlib.ExitStack() as stack:
-            startup.load(self.settings, stack).journal.append(items)
+            startup.load_host_state(self.settings, stack).journal.append(items)
 
     async def run(self, cluster, name, network="blue", **more):
         request = AttachRequest(
-            network, Netns(cluster.writer.next_seq(), "b", pid=len(self.log) + 1), name=name, **more
+            network,
+            Netns(cluster.writer.next_endpoint_sequence(), "b", pid=len(self.log) + 1),
+            name=name,
+            **more,
         )
         made = await attach(cluster, request)
         ips = tuple(map(text_ip, made.endpoint.ips))
@@ -84,7 +87,7 @@ class Host(Server):
 async def in_sync(cluster):
     """Wait until deletions are due, keep house once, and wait for what follows."""
     await trio.sleep(ALONE_S + 5)
-    await adopt.adopt(cluster.features.endpoints.ctx)
+    await adopt.finish_adoptions(cluster.features.endpoints.ctx)
     await trio.sleep(5)
 
 

@@ -13,7 +13,7 @@ from meshd.features.networks.networks import create_network
 from meshd.model import Address, HostFacts, MemberFacts
 from meshd.system.agent.diskwriter import DiskWriter
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.bootcopy import build_store_from_entries
 from meshd.system.storage.journal import Journal
 from tests.fake_kernel import FakeKernel, refused
 from tests.support.cluster import build_cluster
@@ -98,7 +98,7 @@ class Machine(FakeKernel):
         self.life = life
         disk = Disk(self.state_dir)
         disk.life = life
-        store, writer = replay(disk.load(), SECRET), DiskWriter(disk)
+        store, writer = build_store_from_entries(disk.load(), SECRET), DiskWriter(disk)
         _, events = trio.open_memory_channel(0)
 
         def reconciler(cluster):

@@ -8,8 +8,8 @@ from meshd.core.plan import names
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.store import Change
 from meshd.features.policy.model import records
-from meshd.features.policy.model.decide import decide
-from meshd.features.policy.model.peers import address_peer, endpoint_peer
+from meshd.features.policy.model.decide import decide_flow_verdict
+from meshd.features.policy.model.peers import peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import parse_selector
 from meshd.features.policy.nftables.tables import PolicyTables
@@ -50,7 +50,7 @@ class Model:
     """The records of one network, as one host sees them."""
 
     def __init__(self):
-        self.policies, self.endpoints, self.attachments = records.Policies(), EndpointIndex(), {}
+        self.policies, self.endpoints, self.attachments = records.PoliciesByNetwork(), EndpointIndex(), {}
         self.items, self.networks = {}, {NET: NETWORK}
         self.tables = self.restarted()
 
@@ -87,17 +87,19 @@ class Model:
         self.tables.endpoint_changed(id_of(number), NET)
 
     def allow(self, source, destination, *ports):
-        return self._write(records.entry_record(Rule(NET, source, destination, ports), None, ME, local=False))
+        return self._write(
+            records.build_policy_record(Rule(NET, source, destination, ports), None, ME, local=False)
+        )
 
     def isolate(self, selector="*", egress=False, audit=False, reject=False):
         return self._write(
-            records.entry_record(
+            records.build_policy_record(
                 Isolation(NET, selector, egress, audit, reject=reject), None, ME, local=False
             )
         )
 
     def remove(self, id_):
-        self._write(records.tombstone(self.items[id_], ME))
+        self._write(records.build_tombstone(self.items[id_], ME))
 
     def _write(self, item):
         before, self.items[item.id] = self.items.get(item.id), item
@@ -130,9 +132,9 @@ class Model:
     def peer(self, ip):
         for endpoint in self.endpoints.values():
             if ip in endpoint.ips:
-                return endpoint_peer(endpoint, ip)
+                return peer_from_endpoint(endpoint, ip)
         service = self.policies.of(NET).services.get("front")
-        return service.peer(ip) if service and ip in service.ips else address_peer(NETWORK, ip)
+        return service.peer(ip) if service and ip in service.ips else peer_from_address(NETWORK, ip)
 
     def verdict(self, source, destination, protocol, number):
         """Return the directions in which this host drops a flow, and those in which it audits it."""
@@ -140,7 +142,7 @@ class Model:
         service = policy.services.get("front")
         if service and destination in service.ips:
             number = service.targets.get((protocol, number), 0)
-        verdict = decide(policy, self.peer(source), self.peer(destination), protocol, number)
+        verdict = decide_flow_verdict(policy, self.peer(source), self.peer(destination), protocol, number)
         local = {ip for id_ in self.attachments for ip in self.endpoints[id_].ips}
         here = {way for way, ip in (("egress", source), ("ingress", destination)) if ip in local}
         return here.intersection(verdict.dropped), here.intersection(verdict.audited)

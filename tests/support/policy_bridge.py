@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from meshd.core.plan import names
-from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied_element
 from meshd.features.policy.enforce.connections import Connections
 from meshd.model import text_mac
 from meshd.system.kernel.namespace import Namespace
@@ -212,5 +212,8 @@ class Site(Model):
         found = {}
         for name in DENIED_SETS:
             found |= self.host.call(self.in_kernel.counters, name)
-        ids, parsed = {port(n): id_of(n) for n in LOCAL}, (parse_denied(*each) for each in found.items())
+        ids, parsed = (
+            {port(n): id_of(n) for n in LOCAL},
+            (parse_denied_element(*each) for each in found.items()),
+        )
         return {(ids[each.device], *each[1:6]): each.packets for each in parsed if each.packets}

@@ -54,7 +54,9 @@ class PolicySite(Site):
         )
 
     async def judge(self, source, to, port="", **flags):
-        return judging.judge(self.world.hosts[-1].features.policy.policy_ctx, source, to, port, "", **flags)
+        return judging.run_policy_test(
+            self.world.hosts[-1].features.policy.policy_ctx, source, to, port, "", **flags
+        )
 
     async def apply(self, text, **flags):
         return await self.ok("POST", "apply", file(text, **flags))

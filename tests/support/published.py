@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from meshctl.lab import wires
 from meshctl.lab.host import Host
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from tests.lab.labtools import Attached
 
 SERVER = """
@@ -67,7 +67,7 @@ def asked(ns: str, *questions: tuple[str, str, int], seconds: float = 15.0, from
             return "TimeoutError"
 
     with open(f"/run/netns/{ns}") as namespace:
-        return inside(namespace.fileno(), ns, lambda: [ask(*question) for question in questions])
+        return call_in_namespace(namespace.fileno(), ns, lambda: [ask(*question) for question in questions])
 
 
 @contextlib.contextmanager

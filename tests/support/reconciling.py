@@ -4,11 +4,11 @@ import trio
 import trio.testing
 
 from meshd.core.plan import names
-from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.changes.rowevents import FdbNeighEvent
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.objects import Chain, NeighKey
+from meshd.core.plan.objects import ForeignChain, NeighKey
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.netlink.watch import KernelEvent
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of, ip4
@@ -43,7 +43,7 @@ class Rig:
                 KernelRepaired=lambda done: self.repairs.append(list(done)),
                 ContestedObjectsChanged=lambda objects: self.fights.append(set(objects)),
                 ForwardAcceptsChanged=lambda *told: self.forward_chains.append(told),
-                ExtrasRepaired=self.repairs.append,
+                AuxiliaryObjectsRepaired=self.repairs.append,
             ),
         )
 
@@ -58,7 +58,7 @@ def lose(rig, key):
     """Have somebody delete a row, whose event names it."""
     rows = rig.kernel.state.neigh if isinstance(key, NeighKey) else rig.kernel.state.fdb
     del rows[key]
-    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, entry=EntryEvent(gone=True)))
+    rig.event(KernelEvent("neighbour", 7, key.dev, gone=True, row=key, entry=FdbNeighEvent(gone=True)))
 
 
 class Coming:
@@ -81,7 +81,7 @@ class Coming:
         self.rig.reconciler.changed(self.network, self.id)
 
     def begin(self):
-        spec = PeerSpec(self.attachment.peer_if, self.endpoint.mac, 1450)
+        spec = VethPeerSpec(self.attachment.peer_if, self.endpoint.mac, 1450)
         return self.rig.reconciler.attaching(self.id, self.endpoint, self.attachment, spec)
 
     def wanted(self):
@@ -95,4 +95,4 @@ class Coming:
         return found
 
 
-FORWARD_CHAIN = Chain("ip", "filter", "FORWARD")
+FORWARD_CHAIN = ForeignChain("ip", "filter", "FORWARD")

@@ -6,7 +6,7 @@ import subprocess
 
 from meshctl.lab import wires
 from meshd.core.plan import names
-from meshd.core.plan.inventory import ResourceKind, is_claimed, priority
+from meshd.core.plan.inventory import ResourceKind, is_claimed, parse_packet_priority
 
 WHOLE = 0xFFFF_FFFF
 NOT_MESHDS = {
@@ -58,7 +58,7 @@ def _nftables(listing):
         for space, pattern in NUMBERS.items():
             yield from ((space, int(number)) for number in re.findall(pattern, body))
         for label in re.findall(r"meta priority set (\w+:\w+)", body):
-            yield ResourceKind.PACKET_PRIORITY, priority(label)
+            yield ResourceKind.PACKET_PRIORITY, parse_packet_priority(label)
         yield from ((ResourceKind.MARK_BITS, bits) for bits in _mark_bits(body))
         if "ct mark" in body:
             yield ResourceKind.LABEL, "the conntrack mark"

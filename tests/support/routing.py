@@ -9,7 +9,7 @@ def write_routes(keeper: RouteReconciler, *sets, cluster="0" * 8, deletions=True
     keeper.begin({each: each.wanted() for each in sets if each.active}, cluster, check=True)
     keeper.finish((), deletions=deletions)
     assert keeper.error is None
-    return keeper.take_repaired()
+    return keeper.take_repaired_entries()
 
 
 def keeper_of(kernel) -> RouteReconciler:

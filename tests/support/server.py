@@ -71,7 +71,7 @@ class Server(Machine):
     def load(self, *records):
         """Load the state and end. ``records`` are written first: kind, body, and the id if it is not this host's."""
         with contextlib.ExitStack() as stack:
-            host = startup.load(self.settings, stack)
+            host = startup.load_host_state(self.settings, stack)
             for kind, body, *other in records:
                 id_ = other[0] if other else host.who.host
                 writer = body.session if kind == Kind.MEMBER else id_
@@ -81,7 +81,7 @@ class Server(Machine):
     @contextlib.asynccontextmanager
     async def started(self):
         with contextlib.ExitStack() as stack:
-            host = startup.load(self.settings, stack)
+            host = startup.load_host_state(self.settings, stack)
             self.place = await startup.bind_underlay_sockets(self.settings, host, self, stack)
             self.host = await startup.replace_cloned_identity(self.settings, host, self.place, stack)
             self.watchdog = Watchdog(30)
@@ -90,7 +90,7 @@ class Server(Machine):
                     self.settings, self.source, self.host, self.place, self, self.events, self.watchdog
                 )
             )
-            startup.report_state(cluster, cluster.features.endpoints.adoption, self.host)
+            startup.report_lost_or_cloned_state(cluster, cluster.features.endpoints.adoption, self.host)
             for event in cluster.node.take_events():
                 cluster.on_event(event)
             yield cluster

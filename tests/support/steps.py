@@ -3,9 +3,9 @@
 import msgspec
 
 from meshd.features.endpoints.interface import PlumbShape
-from meshd.features.endpoints.steps import NamespaceState, steps_for
+from meshd.features.endpoints.steps import NamespaceState, interface_setup_steps
 
 
 def steps_answer(plumb, state):
-    steps = steps_for(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
+    steps = interface_setup_steps(msgspec.convert(plumb, PlumbShape), msgspec.convert(state, NamespaceState))
     return 200, msgspec.to_builtins(steps)

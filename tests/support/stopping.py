@@ -10,7 +10,7 @@ from meshd.core.state import compose
 from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
-from meshd.features.endpoints.request import Requester
+from meshd.features.endpoints.request import RequestingContainer
 from meshd.model import ContainerRef, text_ip
 from meshd.runtimes.docker.starts import StartingContainerFinder
 from tests.support.attaching import ask
@@ -49,9 +49,11 @@ class Container:
         request = ask(
             self.network, cookie=cookie, boot="", name=self.name, aliases=(self.service,), labels=self.labels
         )
-        made = await attach(self.host, request, requester=Requester(self.reference))
+        made = await attach(self.host, request, requester=RequestingContainer(self.reference))
         self.id, self.ip = made.id, text_ip(made.endpoint.ips[0])
-        await amend.update(self.host, self.id, lambda each: replace(each, ifname=DOCKER_IFNAME, **fields))
+        await amend.update_endpoint_record(
+            self.host, self.id, lambda each: replace(each, ifname=DOCKER_IFNAME, **fields)
+        )
         self.save(Running=True)
         return self
 

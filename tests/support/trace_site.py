@@ -5,7 +5,7 @@ from ipaddress import ip_address
 import trio
 from msgspec.structs import replace
 
-from meshd.features.diagnose.ping import ping
+from meshd.features.diagnose.ping import diagnose_path_from_host
 from meshd.features.diagnose.requests import PingRequest, TraceRequest
 from meshd.features.hosts import queries
 from meshd.model import Endpoint
@@ -45,4 +45,4 @@ class Site:
         return await trace(self.one, TraceRequest("web", *more, **fields))
 
     async def ping(self, to):
-        return await ping(self.one.features.diagnose.context, PingRequest(to))
+        return await diagnose_path_from_host(self.one.features.diagnose.context, PingRequest(to))

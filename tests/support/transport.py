@@ -3,7 +3,7 @@
 import trio
 
 from meshd.features.addresses.answers import grant_or_refuse
-from meshd.features.endpoints.propagation import Propagation
+from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts import queries
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAsk
@@ -116,7 +116,7 @@ class InstantStreams:
         pass
 
 
-class FakeReach(Propagation):
+class FakeReach(PropagationAckTracker):
     """Waits for nobody and names whom it was asked to name."""
 
     def __init__(self, cluster):

@@ -1,7 +1,7 @@
 """A fake WireGuard device and a sample tunnel."""
 
 from meshd.core.plan import tunnel
-from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelState
+from meshd.core.plan.tunnel import ROUTES, ActualPeerState, ActualTunnelState
 from meshd.model import HostFacts
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
@@ -18,7 +18,7 @@ WANT = tunnel.desired_tunnel(ME, b"a" * 32, 9, MARK, HOSTS)
 
 class FakeWireguard:
     def __init__(self):
-        self.seen, self.refuses, self.looks, self.removed, self.barred = TunnelState(), None, 0, 0, 0
+        self.seen, self.refuses, self.looks, self.removed, self.barred = ActualTunnelState(), None, 0, 0, 0
         self.diverted, self.former = "", []
 
     def former_devices(self, mark, me):
@@ -45,12 +45,12 @@ class FakeWireguard:
             raise self.refuses
         peers = dict(self.seen.peers)
         for key, peer in steps.peers.items():
-            peers[key] = PeerState(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
+            peers[key] = ActualPeerState(peer.address, peer.endpoint, peer.port, peer.keepalive, 1.0)
         for key in steps.removed:
             del peers[key]
-        self.seen = TunnelState(want.device, frozenset(ROUTES), peers)
+        self.seen = ActualTunnelState(want.device, frozenset(ROUTES), peers)
 
     def remove(self, name, sink, prefix):
         assert (name, sink, prefix) == (WANT.name, WANT.sink, WANT.prefix)
         self.removed += 1
-        self.seen = TunnelState()
+        self.seen = ActualTunnelState()

@@ -8,7 +8,7 @@ import msgspec
 
 from meshd.runtimes.kubernetes import protocol
 from meshd.runtimes.kubernetes.protocol import ApiServerStatus, FromDaemon, Hello, Track, TrackReply, Update
-from meshd.runtimes.kubernetes.rules import Rules
+from meshd.runtimes.kubernetes.rules import NodePolicyState
 
 
 class FakeWatcher:
@@ -16,7 +16,7 @@ class FakeWatcher:
 
     def __init__(self, run_dir):
         self.path = run_dir / protocol.SOCKET
-        self.rules = Rules()
+        self.rules = NodePolicyState()
         self.problem = ""
         self.heard = []
         self._lock = threading.RLock()

@@ -89,7 +89,7 @@ class MemoryRingFile(KeyringFile):
 
 FAKES = {
     "meshd.assembly.GrantRequests": InstantAsks,
-    "meshd.features.endpoints.feature.Propagation": FakeReach,
+    "meshd.features.endpoints.feature.PropagationAckTracker": FakeReach,
     "meshd.features.hosts.feature.KeyringFile": MemoryRingFile,
 }
 """The classes that would need the network or the disk, where the features create them."""
@@ -300,7 +300,7 @@ class World:
             for item in list(host.store.everything()):
                 if item.kind < FIRST_LOCAL_KIND and item.kind != Kind.MEMBER:
                     for other in self.hosts:
-                        if other.store.is_newer(item):
+                        if other.store.would_accept(item):
                             other.take(item)
 
 

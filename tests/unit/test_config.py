@@ -8,7 +8,7 @@ import pytest
 
 from meshd import config
 from meshd.__main__ import main
-from meshd.config import Settings, own_name, parse, seeds_family
+from meshd.config import Settings, own_host_name, parse, seeds_ip_version
 from meshd.core.plan import reserved_numbers
 from meshd.errors import ConfigError
 from meshd.seed import FORM
@@ -293,7 +293,7 @@ def test_an_empty_file_is_a_valid_one():
     ],
 )
 def test_a_host_is_reached_as_all_its_seeds_are(seeds, family):
-    assert seeds_family(seeds) == family
+    assert seeds_ip_version(seeds) == family
 
 
 @pytest.mark.parametrize("name", ["eth1", "enp3s0f0np0", "bond0.100", "wg-a", "br_lan"])
@@ -309,15 +309,15 @@ def test_a_bind_of_the_family_of_no_seed_is_refused_and_one_of_either_is_fine():
 
 
 def test_a_host_without_a_name_set_has_the_machine_s():
-    assert own_name(parse('[host]\nname = "a"', "f"), "b", "f") == "a"
-    assert own_name(Settings(), "web_1", "f") == "web_1"
-    assert own_name(Settings(), "n" * 64, "f") == "n" * 63
+    assert own_host_name(parse('[host]\nname = "a"', "f"), "b", "f") == "a"
+    assert own_host_name(Settings(), "web_1", "f") == "web_1"
+    assert own_host_name(Settings(), "n" * 64, "f") == "n" * 63
 
 
 @pytest.mark.parametrize("hostname", ["", "h\udcff", "a\nb"])
 def test_a_hostname_that_is_no_name_is_an_error_with_a_remedy(hostname):
     with pytest.raises(ConfigError, match=r"host\.name: not set") as caught:
-        own_name(Settings(), hostname, "f")
+        own_host_name(Settings(), hostname, "f")
     assert caught.value.what.isascii()
 
 

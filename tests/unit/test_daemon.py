@@ -23,19 +23,19 @@ from meshd.features.bridges.keeper import PortKeeper
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts.checksums import ChecksumOffloadTester
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
-from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.ownaddress import OwnAddressWatch
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Attachment, Bridge, DockerNetwork, Item, Kind, Version
-from meshd.runtimes.cni.server import DeferredCni
+from meshd.runtimes.cni.server import LazyCniHandler
 from meshd.runtimes.docker import binding
-from meshd.runtimes.docker.containernames import ContainerNames
-from meshd.startup import Daemon
+from meshd.runtimes.docker.containernames import ContainerNameSync
+from meshd.startup import DaemonComponents
 from meshd.system.agent import notify
 from meshd.system.agent.diskwriter import DiskWriter
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.gossip import GossipDriver
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.streams import Streams
+from meshd.system.agent.streams import PeerStreamManager
 from meshd.system.http.activation import PassedSockets
 from meshd.system.kernel.netlink.watch import KernelEvent
 from meshd.system.storage import identity
@@ -51,10 +51,10 @@ FORWARDING = ForwardingSettings(v4=True, v6=True)
 BRIDGE = Kind.LOCAL_BRIDGE, Bridge("br0", bytes.fromhex("020000000001"))
 DOCKER_NETWORK = Kind.DOCKER_NETWORK, DockerNetwork("d0c", b"", "blue", ())
 EARLY_TASKS = {
-    "gossip": (Gossip, "run"),
+    "gossip": (GossipDriver, "run"),
     "seeds": (Seeds, "run"),
-    "streams": (Streams, "serve"),
-    "container names": (ContainerNames, "run"),
+    "streams": (PeerStreamManager, "serve"),
+    "container names": (ContainerNameSync, "run"),
 }
 LATE_TASKS = {
     "bridges": (PortKeeper, "run"),
@@ -102,7 +102,7 @@ class Process:
         in_this_loop = {"run": lambda main, *args: main(*args), "open_signal_receiver": self._receive}
         monkeypatch.setattr(daemon, "trio", SimpleNamespace(**vars(trio) | in_this_loop))
         monkeypatch.setattr(daemon, "notify", self._notify)
-        monkeypatch.setattr(startup, "Daemon", self._assembled)
+        monkeypatch.setattr(startup, "DaemonComponents", self._assembled)
         monkeypatch.setattr(notify, "notify", self._notify)
         monkeypatch.setenv("WATCHDOG_USEC", "30000000")
         monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()))
@@ -121,25 +121,25 @@ class Process:
         steps = self.steps
         for name, task in TASKS.items():
             steps.skip(name, *task)
-        steps.watch("lock", identity, "lock")
-        steps.watch("load", startup, "load")
+        steps.watch("lock", identity, "lock_state_dir")
+        steps.watch("load", startup, "load_host_state")
         steps.watch("look for twin", startup, "replace_cloned_identity")
-        steps.watch("publish", OwnRecord, "publish")
+        steps.watch("publish", OwnRecordPublisher, "publish")
         steps.skip("take over", daemon.adopt, "adopt_at_startup")
-        steps.skip("default bridge", daemon, "ensure_bridge")
+        steps.skip("default bridge", daemon, "try_ensure_default_bridge")
         steps.skip("release other boots", daemon.detach, "release_from_earlier_boots")
         steps.skip("sweep", daemon.lan, "delete_unused_vlans")
         steps.skip("recover ports", ports, "recover_unconfirmed_port")
         steps.skip("keep Docker's addresses", binding, "reserve_all_aux_addresses")
         steps.watch("serve", ApiServer, "serve")
         steps.watch("adopt", Reconciler, "start")
-        steps.skip("catch up", DeferredCni, "catch_up")
+        steps.skip("catch up", LazyCniHandler, "catch_up")
         steps.watch("stop serving", ApiServer, "stop")
         steps.skip("stop ports", ports, "stop")
         steps.watch("flush", DiskWriter, "flush")
 
     def _assembled(self, *parts):
-        self.cluster = with_features(assembled := Daemon(*parts))
+        self.cluster = with_features(assembled := DaemonComponents(*parts))
         return assembled
 
     def _receive(self, *numbers):
@@ -193,7 +193,7 @@ async def test_start_locks_and_recovers_the_state_before_it_serves_or_changes_th
         assert sorted(order, key=process.start.index) == order
         assert LATE_TASKS.keys() <= {*process.start[process.start.index("adopt") :]}
         with pytest.raises(StateError, match="another meshd is using"):
-            identity.lock(server.state_dir)
+            identity.lock_state_dir(server.state_dir)
 
 
 async def test_ready_daemon_has_its_sockets_status_line_and_watchdog(process, server, mock_clock):
@@ -273,8 +273,8 @@ async def test_systemds_sockets_are_served_by_their_names_and_queries_wait_in_th
             sock.setblocking(False)
             process.passed.append((name, sock))
         logged = stack.enter_context(capture_logs())
-        process.steps.watch("api", daemon.server, "open_api")
-        process.steps.watch("cni", daemon, "open_cni")
+        process.steps.watch("api", daemon.server, "open_api_server")
+        process.steps.watch("cni", daemon, "open_cni_server")
         async with process.running() as cluster:
             passed, args = dict(process.passed), process.steps.args
             assert ([name for name, sock in process.passed if sock.fileno() < 0], sockets(server)) == (
@@ -299,7 +299,7 @@ async def test_sighup_reloads_and_the_manager_hears_the_end_also_of_a_reload_tha
     async def at_once(read, source):
         return read(source)
 
-    monkeypatch.setattr("meshd.features.hosts.reload.in_thread", at_once)
+    monkeypatch.setattr("meshd.features.hosts.reload.read_in_thread", at_once)
     async with process.running() as cluster:
         server.source.write_text(f"{server.source.read_text()}failed_rows_age_h = {value}")
         before = time.monotonic_ns() // 1000
@@ -326,7 +326,7 @@ async def test_a_reload_that_hangs_keeps_no_daemon_from_stopping(process, mock_c
 
 
 async def test_a_host_whose_disk_is_full_starts(process, mock_clock):
-    process.steps.watch("publish", OwnRecord, "publish", raising(Unavailable("full")))
+    process.steps.watch("publish", OwnRecordPublisher, "publish", raising(Unavailable("full")))
     process.steps.watch("release", daemon.detach, "release_from_earlier_boots", raising(Unavailable("full")))
     async with process.running() as cluster:
         assert cluster.ready
@@ -381,14 +381,14 @@ async def test_a_socket_for_docker_that_cannot_be_served_is_an_alarm_until_it_ca
 async def test_an_error_for_the_operator_ends_the_daemon_by_itself_and_a_fault_with_its_traceback(
     process, error, raised, mock_clock
 ):
-    process.steps.watch("gossip", Gossip, "run", raising(ExceptionGroup("tasks", [error])))
+    process.steps.watch("gossip", GossipDriver, "run", raising(ExceptionGroup("tasks", [error])))
     with pytest.raises(raised):
         await process.main()
     assert process.steps[-1] == "close kernel"
 
 
 async def test_a_copy_of_a_host_that_runs_goes_on_with_its_new_identity(process, server, mock_clock):
-    process.steps.watch("ask", startup.duplicate_id, "duplicate_answers", lambda *_: True)
+    process.steps.watch("ask", startup.duplicate_id, "probe_for_duplicate", lambda *_: True)
     original = server.load((Kind.MEMBER, member(THERE))).who
     async with process.running() as cluster:
         assert (cluster.me != original.host, [*cluster.alarms]) == (True, ["cloned-image"])

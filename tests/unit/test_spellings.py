@@ -6,7 +6,7 @@ import trio
 
 from meshctl.commands import attach, network
 from meshctl.errors import WrongUsage
-from meshctl.listing import LABELS, Column, Listing
+from meshctl.listing import LABELS, Column, ListTable
 from meshctl.params import DURATION
 from meshd import config
 from meshd.core.plan import portranges
@@ -24,13 +24,13 @@ WEB = spec.Settings(("80:80/tcp",), (), (), "", affinity=False)
 
 def check(text):
     stored = spec.parse_settings(WEB._replace(check=text)).check
-    assert checkspec.parse(stored) == checkinput.read(stored) == checkinput.read(text)
+    assert checkspec.parse(stored) == checkinput.parse_user_check(stored) == checkinput.parse_user_check(text)
     return stored
 
 
 def label(text):
-    stored = labelspec.text(*labelspec.parse(text, "web")[:2])
-    assert labelspec.text(*labelspec.parse(stored, "")[:2]) == stored
+    stored = labelspec.format_label(*labelspec.parse(text, "web")[:2])
+    assert labelspec.format_label(*labelspec.parse(stored, "")[:2]) == stored
     return stored
 
 
@@ -253,7 +253,7 @@ def test_values_that_an_earlier_version_stored_keep_their_meaning_and_block_no_u
     assert spec.parse_settings(stored._replace(spread=True), stored=stored) == stored._replace(spread=True)
 
 
-LISTING = Listing(Column("NAME", "name"), Column("STATE", "state"), Column("SPREAD", "spread"), LABELS)
+LISTING = ListTable(Column("NAME", "name"), Column("STATE", "state"), Column("SPREAD", "spread"), LABELS)
 
 
 @pytest.mark.parametrize(

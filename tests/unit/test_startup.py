@@ -17,7 +17,7 @@ from meshd.core.node import Node, TrustCredentials
 from meshd.core.node.sync_status import ALONE_S
 from meshd.core.plan import names
 from meshd.core.plan.changes.flapping import FIGHT_REPAIRS_PER_MIN
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.core.state import capabilities
 from meshd.core.wire import hostkeys, keys
 from meshd.core.wire.proofs import Signer
@@ -51,12 +51,12 @@ def test_a_small_file_is_read_without_its_line_end_and_a_missing_one_is_empty(tm
 )
 def test_a_new_boot_id_is_no_reboot_while_a_containers_device_exists(server, device, cookie, boot):
     server.load((Kind.ATTACHMENT, Attachment("recorded", cookie, "", "eth0", device, "mp01234567")))
-    assert startup.current_boot(server.load().store) == boot
+    assert startup.attachment_boot_id(server.load().store) == boot
 
 
 def test_the_first_key_makes_the_clusters_secret_and_the_operators_file_is_needed_once(server):
     first = server.load()
-    assert (first.who.secret, first.ring, first.operator) == (keys.cluster_secret(RING.primary), RING, b"")
+    assert (first.who.secret, first.ring, first.operator) == (keys.derive_digest_key(RING.primary), RING, b"")
     (server.folder / "keyring").unlink()
     again = server.load()
     assert (again.who, again.ring) == (replace(first.who, new=False), RING)
@@ -121,7 +121,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
     facts = HostFacts("h", member(THERE).address, 4789, 1500, operator=b"o" * 32)
     who, before = server.load((Kind.HOST, facts)).who, time.time()
     async with server.started() as cluster:
-        said, tunnel = cluster.members[who.host].facts, hostkeys.tunnel_secret(who.key)
+        said, tunnel = cluster.members[who.host].facts, hostkeys.wireguard_private_key(who.key)
         assert said == MemberFacts(
             "h",
             facts.vtep,
@@ -137,7 +137,7 @@ async def test_a_host_says_who_it_is_with_the_keys_of_its_identity_and_a_new_ses
         assert cluster.hosts == {who.host: replace(facts, vtep=member(HERE).address)}
         assert (cluster.operator, cluster.boot_id, cluster.secret) == (b"o" * 32, "b", who.secret)
         assert (cluster.mark, join_seed_addresses(cluster)) == (
-            names.cluster_mark(cluster.cluster_id),
+            names.cluster_alias_mark(cluster.cluster_id),
             [(THERE, gossip_port())],
         )
         assert (cluster.features.hosts.offload.devices, cluster.alarms) == (["offloading"], {})
@@ -155,7 +155,7 @@ async def test_a_host_whose_identity_answers_at_its_former_address_begins_anew(
     server, monkeypatch, was_at, answers, copy, mock_clock
 ):
     steps = Steps(monkeypatch)
-    steps.watch("ask", duplicate_id, "duplicate_answers", lambda *_: answers)
+    steps.watch("ask", duplicate_id, "probe_for_duplicate", lambda *_: answers)
     facts = HostFacts("h", bytes(4), 4789, 1500, operator=b"o" * 32)
     before = server.load((Kind.MEMBER, member(was_at)), (Kind.HOST, facts)).who
     async with server.started() as cluster:
@@ -305,7 +305,7 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
             "it is missing",
         )
         with capture_logs() as logged:
-            startup.report_state(cluster, cluster.features.endpoints.adoption, server.host)
+            startup.report_lost_or_cloned_state(cluster, cluster.features.endpoints.adoption, server.host)
         assert [line["note"] for line in logged if line["event"] == "state"] == journal.notes
         assert [*cluster.alarms, *(alarm.kind.code for alarm in cluster.node.take_events())] == [
             "state-restored",
@@ -355,7 +355,7 @@ async def test_what_others_do_to_the_kernel_reaches_whom_it_concerns(server, moc
         await passes(mock_clock, 1)
         assert steps.take() == ["address"]
         for what in ("added", *["restored"] * FIGHT_REPAIRS_PER_MIN):
-            server.openings.edits = [AcceptRuleChange(Chain("ip", "filter", "FORWARD"), what)]
+            server.openings.edits = [AcceptRuleChange(ForeignChain("ip", "filter", "FORWARD"), what)]
             server.send_event.send_nowait(KernelEvent("other firewall"))
             await passes(mock_clock, 5)
         told = [event["kind"] for event in cluster.events.recent()[before:]]
@@ -390,7 +390,7 @@ async def test_all_repairs_of_the_kernel_and_of_the_tunnel_are_counted(server, m
     server.wireguard = lambda secret: FakeWireguard()
     monkeypatch.setattr(startup.Cluster, "tunnel", lambda *_: WANT)
     async with server.reconciling() as cluster:
-        chains = [Chain(family, "filter", "FORWARD") for family in ("ip", "ip6")]
+        chains = [ForeignChain(family, "filter", "FORWARD") for family in ("ip", "ip6")]
         await blue_with_web(cluster)
         cluster.wireguard.seen.peers.clear()
         for what in ("added", "restored"):

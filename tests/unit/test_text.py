@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.text import decode, escaped, first_lookalike, plain
+from meshd.text import decode, describe_first_lookalike, escaped, replace_ascii_lookalikes
 
 TEXT = "[log]\nlevel = 'info'  # größer\n"
 
@@ -38,11 +38,13 @@ def test_bytes_that_are_no_text_are_named_with_their_line(ends):
     ],
 )
 def test_the_first_character_that_only_looks_right_is_named_with_what_to_write(text, said):
-    assert first_lookalike(text) == said
+    assert describe_first_lookalike(text) == said
 
 
 def test_what_was_meant_is_ascii():
-    assert plain("\u200b\u201c\uff17\uff19\uff14\uff17\u201d\u00a0\u2212 é") == '"7947" - é'
+    assert (
+        replace_ascii_lookalikes("\u200b\u201c\uff17\uff19\uff14\uff17\u201d\u00a0\u2212 é") == '"7947" - é'
+    )
 
 
 def test_no_terminal_obeys_what_is_shown():

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.output import Invocation, write
 from meshctl.params import reject_repeated_option
 from meshctl.report import warn
@@ -57,7 +57,7 @@ def _read(path: str, name: str) -> bytes:
             with open(path, "rb") as file:
                 content = file.read(FILE_MAX_BYTES + 1)
     except OSError as error:
-        raise Failed(f"{name} cannot be read: {reason(error)}; nothing was changed") from None
+        raise Failed(f"{name} cannot be read: {os_error_text(error)}; nothing was changed") from None
     if len(content) > FILE_MAX_BYTES:
         raise Failed(f"{name} is larger than {FILE_MAX_BYTES >> 20} MiB; nothing was changed")
     return content

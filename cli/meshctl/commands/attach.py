@@ -18,7 +18,7 @@ from meshctl.commands import endpoint as endpoints
 from meshctl.errors import CommandError, Failed, NotFound
 from meshctl.group import combine_options, repeatable_option, require_exactly_one
 from meshctl.namespaces.interface import configure
-from meshctl.namespaces.netns import Namespace, open_namespace, path_of
+from meshctl.namespaces.netns import Namespace, namespace_path, open_namespace
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
 from meshctl.params import ENDPOINT, IFNAME, IP, KEY_VALUE, MAC, NETWORK, PUBLICATION, WORD
@@ -115,10 +115,10 @@ def attach(
     is already attached, nothing changes and the existing endpoint is printed.
     """
     require_exactly_one("attach", "option", {"--netns": netns, "--pid": pid})
-    with open_namespace(path_of(netns, pid)) as namespace:
+    with open_namespace(namespace_path(netns, pid)) as namespace:
         endpoint = attach_namespace(invocation.client, namespace, network, options)
     del endpoint["plumb"]
-    invocation.emit(endpoint, lambda: endpoints.lines(endpoint))
+    invocation.emit(endpoint, lambda: endpoints.detail_lines(endpoint))
 
 
 @click.command()
@@ -140,7 +140,7 @@ def detach(
     if endpoint is not None:
         endpoint_ids = _endpoint_ids_by_name(client, network, endpoint)
     else:
-        endpoint_ids = endpoint_ids_in_namespace(client, network, path_of(netns, pid))
+        endpoint_ids = endpoint_ids_in_namespace(client, network, namespace_path(netns, pid))
     removed = [each for each in endpoint_ids if remove_endpoint(client, each)]
     document = {"removed": bool(removed), "endpoints": removed}
     invocation.emit(document, lambda: removed or ["nothing to detach"])

@@ -5,11 +5,11 @@ from http import HTTPStatus
 import click
 
 from meshctl import batch
-from meshctl.group import Group
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, IFNAME, WORD
-from meshctl.report import created, note, removed, warn
+from meshctl.report import body_noting_if_existed, delete_or_note_missing, note, warn
 
 
 def _port(port: Record) -> str:
@@ -19,7 +19,7 @@ def _port(port: Record) -> str:
     return f"{name} (missing)" if state == "missing" else str(name)
 
 
-BRIDGES = Listing(
+BRIDGES = ListTable(
     Column("NAME", "name"),
     Column("STATE", "state"),
     Column("MAC", "mac", wide=True),
@@ -29,7 +29,7 @@ BRIDGES = Listing(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def bridge() -> None:
     """Manage LAN bridges, which connect virtual machines and macvlan networks to the physical network."""
 
@@ -40,7 +40,7 @@ def bridge() -> None:
 def create(invocation: Invocation, name: str) -> None:
     """Create the bridge NAME on this host, without ports."""
     response = invocation.client.post("bridges", body={"name": name})
-    BRIDGES.show(invocation, created(response, f"bridge {name} already exists"))
+    BRIDGES.show(invocation, body_noting_if_existed(response, f"bridge {name} already exists"))
 
 
 @bridge.command("ls")
@@ -55,10 +55,10 @@ def list_bridges(invocation: Invocation) -> list[Record]:
 @click.pass_context
 def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """Remove bridges that have no ports."""
-    batch.remove(ctx, "bridges", names)
+    batch.delete_each_and_exit(ctx, "bridges", names)
 
 
-@bridge.group(cls=Group)
+@bridge.group(cls=SuggestingGroup)
 def port() -> None:
     """Add a host interface to a bridge, or remove it."""
 
@@ -104,7 +104,9 @@ def remove(invocation: Invocation, bridge: str, interface: str) -> None:
 
     The interface regains its addresses and routes. Open connections are not interrupted.
     """
-    answer = removed(lambda: invocation.client.delete("bridges", "ports", interface, bridge=bridge))
+    answer = delete_or_note_missing(
+        lambda: invocation.client.delete("bridges", "ports", interface, bridge=bridge)
+    )
     invocation.emit(answer, list)
 
 

@@ -9,17 +9,17 @@ import click
 
 from meshctl.commands.attach import label_option
 from meshctl.errors import CommandError, WrongUsage
-from meshctl.group import Group
-from meshctl.listing import LABELS, Column, Listing, Record
+from meshctl.group import SuggestingGroup
+from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation, write
 from meshctl.params import NETWORK, PORT, WORD, Name, ParsedParamType
-from meshctl.report import created, note, warn
+from meshctl.report import body_noting_if_existed, note, warn
 from meshctl.setup import systemd
 from meshctl.setup.ownaddress import is_private
 from meshctl.table import abbreviate_names, format_timestamp
 from meshctl.wgclients import launch, wgquick
 
-CLIENTS = Listing(
+CLIENTS = ListTable(
     Column("NAME", "name", cut=True),
     Column("NETWORK", "network", cut=True),
     Column("HOST", "host"),
@@ -35,7 +35,7 @@ LOCAL_DOMAINS = (".local", ".lan", ".internal", ".home.arpa")
 BLACK_ON_WHITE, PLAIN = "\x1b[30;107m", "\x1b[0m"
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def client() -> None:
     """Let laptops and phones join a network with plain WireGuard.
 
@@ -69,7 +69,7 @@ def add(
     /,
     public_key: str | None,
     qr: bool,
-    server: wgquick.Server | None,
+    server: wgquick.ServerAddress | None,
     **wanted: Any,
 ) -> None:
     """Add a client to NETWORK, and print its wg-quick file.
@@ -81,13 +81,13 @@ def add(
         raise WrongUsage("--qr and --public-key are mutually exclusive: the app needs the private key")
     if qr and invocation.output == "json":
         raise WrongUsage("--qr and -o json are mutually exclusive")
-    private_key, public_key = (None, public_key) if public_key else wgquick.new_keys()
+    private_key, public_key = (None, public_key) if public_key else wgquick.new_key_pair()
     daemon = invocation.client.for_all_hosts()
     name = wanted["name"]
     _start_helper(invocation)
     body = {key: value for key, value in wanted.items() if value is not None}
     response = daemon.post("clients", body={**body, "public_key": public_key})
-    settings = created(response, f"client {name} already exists")
+    settings = body_noting_if_existed(response, f"client {name} already exists")
     try:
         text = wgquick.render(settings, private_key, server)
         if qr:
@@ -104,13 +104,13 @@ def add(
     _print_connection_hints(settings, server)
 
 
-def _print_connection_hints(settings: Record, server: wgquick.Server | None) -> None:
+def _print_connection_hints(settings: Record, server: wgquick.ServerAddress | None) -> None:
     """Say what else a new client needs in order to connect."""
     name = settings["client"]["name"]
     port = settings["client"]["port"]
-    endpoint = wgquick.endpoint(settings, server)
+    endpoint = wgquick.server_host_and_port(settings, server)
     note(f"{name} connects to {endpoint} over UDP; firewalls must let that through")
-    behind_nat = settings["behind_nat"] or _is_site_local(wgquick.endpoint(settings, None))
+    behind_nat = settings["behind_nat"] or _is_site_local(wgquick.server_host_and_port(settings, None))
     if _is_site_local(endpoint) or (behind_nat and server is None):
         warn(
             f"{endpoint} is not reachable from the internet, so the file works only on its LAN. To connect "

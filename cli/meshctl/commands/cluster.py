@@ -7,7 +7,7 @@ import click
 
 from meshctl import __version__, terminal
 from meshctl.errors import EXIT_FAILED, Unreachable
-from meshctl.listing import Column, Listing, Record
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.table import format_quantity, format_value, key_value_lines, table
 
@@ -24,7 +24,7 @@ def _format_member_address(member: Record) -> str | None:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _path_notes(member: Record) -> list[str]:
+def _nat_and_relay_notes(member: Record) -> list[str]:
     """Describe NAT and relays. A host that is reached directly gets no note."""
     public = f" at {member['public_address']}" if member.get("public_address") else ""
     notes = [f"behind-nat{public}"] if member.get("behind_nat") else []
@@ -38,7 +38,7 @@ def _path_notes(member: Record) -> list[str]:
 
 
 def _member_notes(member: Record) -> list[str]:
-    notes = [*(note for note in NOTES if member.get(note)), *_path_notes(member)]
+    notes = [*(note for note in NOTES if member.get(note)), *_nat_and_relay_notes(member)]
     if member.get("expelled"):
         return [*notes, "expelled"]
     if member.get("forgotten"):
@@ -46,7 +46,7 @@ def _member_notes(member: Record) -> list[str]:
     return notes if member.get("admitted", True) else [*notes, "not-admitted"]
 
 
-MEMBERS = Listing(
+MEMBERS = ListTable(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("ADDRESS", _format_member_address),
@@ -78,7 +78,7 @@ def _pending_change_text(setting: Record) -> str | None:
     return f"{format_value(setting.get('next'))} after a {setting.get('change')}"
 
 
-SETTINGS = Listing(
+SETTINGS = ListTable(
     Column("KEY", "key"),
     Column("VALUE", "value", cut=True),
     Column("FROM", lambda setting: "default" if setting.get("source") == "default" else "file"),

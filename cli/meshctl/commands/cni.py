@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from meshctl.errors import Failed
-from meshctl.group import Group
+from meshctl.group import SuggestingGroup
 from meshctl.output import Invocation
 from meshctl.params import FOLDER, NETWORK
 from meshctl.report import note
@@ -38,7 +38,7 @@ one argument.
 """
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def cni() -> None:
     """Install the CNI plugin for container runtimes."""
 
@@ -62,13 +62,13 @@ def install(invocation: Invocation, directory: Path, network: str | None, conf_d
     if network is None:
         if conf_dir is not None:
             raise click.UsageError("--conf-dir needs --network")
-        install_plugin(invocation, build(source()), directory)
+        install_plugin(invocation, build_executable(plugin_source_path()), directory)
         return
     # Imported late for speed: the netavark plugin loads this module for each container and never gets here.
     from meshctl.setup import cniconfig
 
     for_pods = cniconfig.is_pod_network(invocation.socket, network)
-    plugin, _ = write_executable(build(source()), directory)
+    plugin, _ = write_executable(build_executable(plugin_source_path()), directory)
     config = cniconfig.write(conf_dir or Path(CONF_DIR), network, invocation.socket)
     if for_pods:
         cniconfig.prepare_node(directory)
@@ -84,7 +84,7 @@ def install_plugin(invocation: Invocation, executable: bytes, directory: Path) -
     invocation.emit({"installed": str(path)}, lambda: [f"installed {path}"])
 
 
-def source() -> Path:
+def plugin_source_path() -> Path:
     """Return the path of the plugin's source file in this package. Raises Failed."""
     found = importlib.util.find_spec("meshcni.plugin")
     if found is None or found.origin is None or not Path(found.origin).is_file():
@@ -94,7 +94,7 @@ def source() -> Path:
     return Path(found.origin)
 
 
-def build(text: Path) -> bytes:
+def build_executable(text: Path) -> bytes:
     """Compile the executable for this machine's Python. Raises Failed."""
     import subprocess  # imported late to speed up the netavark plugin, which loads this module
 
@@ -119,4 +119,4 @@ def write_executable(executable: bytes, directory: Path) -> tuple[Path, bool]:
         directory.mkdir(parents=True, exist_ok=True)
         return path, files.replace_atomically(path, executable, 0o755)
     except OSError as error:
-        raise files.write_error(path, error, "--dir") from None
+        raise files.unwritable_path_error(path, error, "--dir") from None

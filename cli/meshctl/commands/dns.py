@@ -9,14 +9,14 @@ from pathlib import Path
 import click
 
 from meshctl.errors import Failed
-from meshctl.group import Group
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import WORD
-from meshctl.report import created, note, removed
+from meshctl.report import body_noting_if_existed, delete_or_note_missing, note
 from meshctl.setup import systemd
 
-NAMES = Listing(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
+NAMES = ListTable(Column("NAME", "name", cut=True), Column("ADDRESSES", "addresses"))
 RESOLVED = "systemd-resolved"
 ADDRESS = "169.254.53.53"
 # The two ends of a veth pair. meshd's drop-in files make network managers ignore these names.
@@ -29,7 +29,7 @@ SETTINGS = {
 HARMLESS = "this host resolves all other names as before"
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def dns() -> None:
     """Manage static DNS names and the host's DNS setup.
 
@@ -55,7 +55,7 @@ def add(invocation: Invocation, name: str, address: str) -> None:
     To give NAME several addresses, run the command once for each.
     """
     response = invocation.client.post("dns", body={"name": name, "address": address})
-    NAMES.show(invocation, created(response, f"{name} already resolves to {address}"))
+    NAMES.show(invocation, body_noting_if_existed(response, f"{name} already resolves to {address}"))
 
 
 @dns.command()
@@ -64,7 +64,9 @@ def add(invocation: Invocation, name: str, address: str) -> None:
 @click.pass_obj
 def rm(invocation: Invocation, name: str, address: str | None) -> None:
     """Remove a static DNS name, or one of its addresses."""
-    invocation.emit(removed(lambda: invocation.client.delete("dns", name, address=address)), list)
+    invocation.emit(
+        delete_or_note_missing(lambda: invocation.client.delete("dns", name, address=address)), list
+    )
 
 
 @dns.command()
@@ -76,14 +78,14 @@ def host(invocation: Invocation) -> None:
     unit runs this command at every start.
     """
     if runs := systemd.is_active(RESOLVED):
-        _make_device()
-        _notify_resolved()
+        _ensure_dns_interface()
+        _configure_resolved()
     else:
         note(f"{RESOLVED} is not running on this host; nothing was changed")
     invocation.emit({"device": DEVICE if runs else ""}, list)
 
 
-def _make_device() -> None:
+def _ensure_dns_interface() -> None:
     """Create or repair the interface to which systemd-resolved ties meshd's DNS settings. Raises Failed.
 
     It is a veth pair, because systemd-resolved ignores the loopback device and devices without carrier.
@@ -105,7 +107,7 @@ def _has_carrier() -> bool:
         return False
 
 
-def _notify_resolved() -> None:
+def _configure_resolved() -> None:
     """Make systemd-resolved send queries for mesh.internal to the daemon.
 
     The domain is set before the server address, so that the daemon never receives queries for other domains.

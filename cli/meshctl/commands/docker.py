@@ -9,7 +9,7 @@ import click
 from meshctl import batch, dockercli
 from meshctl.client import Client
 from meshctl.errors import Failed, WrongUsage
-from meshctl.group import Group, require_exactly_one
+from meshctl.group import SuggestingGroup, require_exactly_one
 from meshctl.params import NETWORK, WORD
 from meshctl.report import note, report
 from meshctl.setup import dockerdns
@@ -25,7 +25,7 @@ host_option = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def docker() -> None:
     """Make the cluster's networks available to Docker."""
 
@@ -53,7 +53,7 @@ def create(
     names = _missing_networks(client, dockercli.meshd_networks(host)) if every else networks
     if not names:
         note("Docker already has all networks")
-    dockercli.check_dns(client)
+    dockercli.print_dns_setup_note(client)
     batch.run_for_each_name(
         ctx,
         names,
@@ -115,7 +115,7 @@ def sync(ctx: click.Context, host: str | None) -> None:
             status = report(Failed(f"{name} was not {verb}: {error.what}", error.hint))
 
     for each in present:
-        if dockercli.is_obsolete(client, each):
+        if dockercli.is_network_obsolete(client, each):
             attempt("removed", each["Name"], dockercli.remove_network, each, host)
     for name in _missing_networks(client, [each for each in present if each["Name"] not in done["removed"]]):
         attempt(
@@ -143,7 +143,9 @@ def dns(ctx: click.Context, path: Path | None) -> None:
     daemon.json to the host's resolvers followed by meshd's name server, and keeps all other settings. Restart
     Docker afterwards.
     """
-    path, resolvers, changed = dockerdns.configure(path, ctx.obj.client.get("docker", "dns")["resolvers"])
+    path, resolvers, changed = dockerdns.add_meshd_resolver(
+        path, ctx.obj.client.get("docker", "dns")["resolvers"]
+    )
     said = f"set dns to {' '.join(resolvers)} in {path}"
     if not changed:
         said = f"{path} already has dns {' '.join(resolvers)}; nothing was changed"

@@ -11,7 +11,7 @@ import click
 
 from meshctl import terminal
 from meshctl.client import Client
-from meshctl.errors import EXIT_FAILED, Failed, reason
+from meshctl.errors import EXIT_FAILED, Failed, os_error_text
 from meshctl.namespaces import evidence
 from meshctl.output import Invocation
 from meshctl.params import MEMBER
@@ -113,7 +113,7 @@ def report(invocation: Invocation, file: Path, everywhere: bool) -> None:
                         text.encode(),
                     )
     except OSError as error:
-        raise Failed(f"{file} cannot be written: {reason(error)}") from None
+        raise Failed(f"{file} cannot be written: {os_error_text(error)}") from None
     size = file.stat().st_size
     document = {"file": str(file), "bytes": size, "hosts": sorted(found)}
     invocation.emit(

@@ -8,8 +8,8 @@ import click
 from meshctl import batch
 from meshctl.client import Client
 from meshctl.errors import Failed, NotFound, WrongUsage
-from meshctl.group import Group, combine_options
-from meshctl.listing import LABELS, Column, Listing, Record
+from meshctl.group import SuggestingGroup, combine_options
+from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, ENDPOINT, MEMBER, NETWORK
 from meshctl.progress import progress
@@ -25,7 +25,7 @@ FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 1.0
 
 
-def _addresses(found: Record) -> list[str]:
+def _ips_without_prefix_length(found: Record) -> list[str]:
     return [ip.partition("/")[0] for ip in found.get("ips", ())]
 
 
@@ -38,12 +38,12 @@ def _state_cell(found: Record) -> object:
     return found.get("state") if readiness == "ready" else [found.get("state"), readiness]
 
 
-ENDPOINTS = Listing(
+ENDPOINTS = ListTable(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("NETWORK", "network", cut=True),
     Column("HOST", "host", cut=True),
-    Column("IPS", _addresses),
+    Column("IPS", _ips_without_prefix_length),
     Column("STATE", _state_cell),
     Column("ALIASES", "aliases", wide=True),
     Column("MAC", "mac", wide=True),
@@ -62,7 +62,7 @@ one_endpoint = combine_options(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def endpoint() -> None:
     """List, inspect and drain endpoints.
 
@@ -88,7 +88,7 @@ def list_endpoints(invocation: Invocation, network: str | None, host: str | None
 def inspect(ctx: click.Context, ids: tuple[str, ...]) -> None:
     """Show details of endpoints, given by id, id prefix or name."""
     there = ctx.obj.client.get("endpoints")
-    batch.run_for_each_name(ctx, ids, lambda wanted: find_endpoint(there, wanted), lines)
+    batch.run_for_each_name(ctx, ids, lambda wanted: find_endpoint(there, wanted), detail_lines)
 
 
 @endpoint.command()
@@ -110,7 +110,7 @@ def drain(
     found = set_draining(invocation.client, _find_id(invocation.client, name, where), "drain")
     if wait:
         with progress("waiting for its connections to end"):
-            require_idle(invocation.client, found, WAIT_S if timeout is None else timeout)
+            wait_until_drained(invocation.client, found, WAIT_S if timeout is None else timeout)
     state = "is drained and has no connections through services" if wait else "is draining"
     invocation.emit(
         found, lambda: [f"{format_value(found['name'])} on {format_value(found['host'])} {state}"]
@@ -140,7 +140,7 @@ def set_draining(client: Client, id_: str, action: str) -> dict[str, Any]:
     return found
 
 
-def require_idle(client: Client, drained: Record, timeout_s: float) -> None:
+def wait_until_drained(client: Client, drained: Record, timeout_s: float) -> None:
     """Wait until a draining endpoint has no connections. Raises Failed after the timeout."""
     left = wait_until_idle(client, drained["id"], timeout_s)
     if left["open"] or left["unanswered"]:
@@ -196,7 +196,7 @@ def find_endpoint(endpoints: list[dict[str, Any]], wanted: str) -> dict[str, Any
     raise NotFound(f"no such endpoint: {wanted}", "meshctl endpoint ls")
 
 
-def lines(found: dict[str, Any]) -> list[str]:
+def detail_lines(found: dict[str, Any]) -> list[str]:
     """Format an endpoint's details as text."""
     optional = ("why", "runtime", "runtime_id", "allow", "labels", "labels_pending", "readiness_reason")
     shown = {name: value for name, value in found.items() if value or name not in optional}

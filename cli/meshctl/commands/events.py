@@ -11,7 +11,7 @@ import click
 from meshctl import terminal
 from meshctl.client import Client
 from meshctl.errors import CommandError, NotReady, Unreachable, WrongUsage
-from meshctl.listing import Column, Listing, ListOptions, Record
+from meshctl.listing import Column, ListOptions, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.report import note
 from meshctl.table import escape_unprintable, format_timestamp, format_value
@@ -34,7 +34,7 @@ def _format_event_fields(event: Record) -> str:
     )
 
 
-EVENTS = Listing(
+EVENTS = ListTable(
     Column("TIME", _time_text),
     Column("KIND", "kind"),
     Column("HOST", "host"),
@@ -59,10 +59,10 @@ def events(invocation: Invocation, choice: ListOptions, follow: bool) -> None:
     client = invocation.client
     found = _follow_events(client) if follow else client.lines("events", follow=0)
     for event in filter(choice.wanted, found) if follow else choice.select(found):
-        invocation.emit(event, partial(choice.write or _event_line, [event]))
+        invocation.emit(event, partial(choice.write or _format_event_lines, [event]))
 
 
-def _event_line(found: list[Record]) -> list[str]:
+def _format_event_lines(found: list[Record]) -> list[str]:
     return [
         f"{_time_text(event)}  {format_value(event.get('kind'))}  {_format_event_fields(event)}".rstrip()
         for event in found

@@ -12,7 +12,7 @@ from meshctl.commands.events import RESTART_S
 from meshctl.commands.status import container_names
 from meshctl.commands.watch import CLEAR
 from meshctl.errors import NotFound, NotReady, Unreachable
-from meshctl.listing import Column, Listing, ListOptions, Record
+from meshctl.listing import Column, ListOptions, ListTable, Record
 from meshctl.output import Invocation, write
 from meshctl.params import ENDPOINT, NETWORK
 from meshctl.report import note, warn
@@ -33,7 +33,7 @@ def _party_label(party: Record) -> str:
     return str(party["name"])
 
 
-FLOWS = Listing(
+FLOWS = ListTable(
     Column("NETWORK", "network"),
     Column("FROM", lambda flow: _party_label(flow["from"]), by_word=True),
     Column(
@@ -93,14 +93,15 @@ def flows(
                 if shown[room:]:
                     found["warnings"].append(f"only {room} of {len(shown)} flows fit on the screen")
         _print_flows(invocation, choice, found, expand)
-        found = _next_update(fetch)
+        found = _wait_for_next_flows(fetch)
     _print_flows(invocation, choice, found, expand)
 
 
 def _print_flows(invocation: Invocation, choice: ListOptions, found: Record, expand: bool) -> None:
     shown = choice.select(found["flows"])
     invocation.emit(
-        found | {"flows": shown}, partial(choice.write or partial(_table, invocation, expand), shown)
+        found | {"flows": shown},
+        partial(choice.write or partial(_format_flow_table, invocation, expand), shown),
     )
     if invocation.output == "json":
         return
@@ -116,20 +117,20 @@ def _print_flows(invocation: Invocation, choice: ListOptions, found: Record, exp
             note(f"to find the cause, run on {failing['trace_host']}: {failing['trace']}")
 
 
-def _table(invocation: Invocation, expand: bool, shown: list[Record]) -> list[str]:
+def _format_flow_table(invocation: Invocation, expand: bool, shown: list[Record]) -> list[str]:
     """Format the flows. A narrow terminal loses the network's column, because cut names would be useless."""
     # Replicas may have the same name on each host.
     columns = [
         each._replace(wide=False) if expand and "HOSTS" in each.head else each for each in FLOWS.columns
     ]
-    lines = Listing(*columns).lines(invocation, shown)
+    lines = ListTable(*columns).lines(invocation, shown)
     needed = len(lines[0]) - len("STATE") + len("unanswered")
     if invocation.output != "wide" and 0 < terminal.width() < needed:
-        return Listing(*columns[1:]).lines(invocation, shown)
+        return ListTable(*columns[1:]).lines(invocation, shown)
     return lines
 
 
-def _next_update(fetch: Callable[[], Record]) -> Record:
+def _wait_for_next_flows(fetch: Callable[[], Record]) -> Record:
     """Wait for the next list, also while the daemon restarts or the followed container is recreated."""
     deadline = time.monotonic() + RESTART_S
     while True:

@@ -5,17 +5,17 @@ import os
 import click
 
 from meshctl import cutoff
-from meshctl.commands.lifecycle import handover_lines
+from meshctl.commands.lifecycle import block_handover_lines
 from meshctl.errors import Failed
-from meshctl.group import Group, repeatable_option
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup, repeatable_option
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import MEMBER, WORD
 from meshctl.report import note, warn
 from meshctl.setup import operator as operators
 from meshctl.table import format_timestamp, format_value, table
 
-KEYS = Listing(Column("KEY", "id"), Column("STATE", "state"), Column("HOSTS", "hosts"), quiet="KEY")
+KEYS = ListTable(Column("KEY", "id"), Column("STATE", "state"), Column("HOSTS", "hosts"), quiet="KEY")
 
 WEAKER = "only the expelled identity is refused, and the machine can return under another one"
 
@@ -26,7 +26,7 @@ leave_out = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def key() -> None:
     """Manage the ring key and the operator code.
 
@@ -78,7 +78,7 @@ def operator(invocation: Invocation, replace: bool) -> None:
     signed_before = [*present["expelled"], *present.get("rolls", ())]
     signatures = {each["id"]: operators.sign(code, each["text"]) for each in signed_before}
     client.post("operator", body={"key": public, "signatures": signatures, "replace": replace})
-    lines = operators.code_lines(code)
+    lines = operators.format_new_code_notice(code)
     if present["key"]:
         lines += [
             "on each other host, as root:",
@@ -137,7 +137,7 @@ def expel(invocation: Invocation, host: str, without: tuple[str, ...], leave_out
             "meshd there, and check `meshctl members` for new hosts"
         )
     invocation.emit(
-        found, lambda: [f"host {format_value(found.get('name'))} is expelled", *handover_lines(found)]
+        found, lambda: [f"host {format_value(found.get('name'))} is expelled", *block_handover_lines(found)]
     )
 
 

@@ -107,7 +107,11 @@ def leave(invocation: Invocation, yes: bool) -> None:
         note("this host has already left the cluster")
         found = {"handed_on": [], "unconfirmed": []}
     warn(*found.get("warnings", ()))
-    if invocation.socket == UNITS_SOCKET and systemd.is_init_system() and (left := dockernetworks.names()):
+    if (
+        invocation.socket == UNITS_SOCKET
+        and systemd.is_init_system()
+        and (left := dockernetworks.meshd_network_names())
+    ):
         warn(
             f"Docker still has networks of meshd ({', '.join(left)}), on which no container can start; "
             "unless this host will rejoin, remove their containers, then run: meshctl docker rm --all"
@@ -152,11 +156,11 @@ def forget(invocation: Invocation, host: str, fenced: bool, yes: bool) -> None:
         cutoff.confirm_disconnect(invocation, host, yes=yes, unless_alive=True)
     _, found = invocation.client.post("forget", body={"host": host, "fenced": fenced})
     invocation.emit(
-        found, lambda: [f"host {format_value(found.get('name'))} is forgotten", *handover_lines(found)]
+        found, lambda: [f"host {format_value(found.get('name'))} is forgotten", *block_handover_lines(found)]
     )
 
 
-def handover_lines(found: dict[str, Any]) -> list[str]:
+def block_handover_lines(found: dict[str, Any]) -> list[str]:
     """Describe which hosts receive the address blocks of a forgotten or expelled host."""
     blocks = found.get("blocks") or []
     away = {format_value(each.get("to")): format_value(each["away"]) for each in blocks if each.get("away")}

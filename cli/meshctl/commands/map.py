@@ -21,7 +21,7 @@ import click
 
 from meshctl.client import Client
 from meshctl.commands import mappolicy
-from meshctl.errors import CommandError, Failed, NotFound, WrongUsage, reason
+from meshctl.errors import CommandError, Failed, NotFound, WrongUsage, os_error_text
 from meshctl.output import Invocation
 from meshctl.params import LISTENER
 
@@ -65,11 +65,11 @@ def map(invocation: Invocation, file: Path | None, serve: tuple[str, int] | None
         client.get("status")  # report an unreachable daemon on the terminal, not only in the browser
         _serve(invocation, client, serve)
     elif file is not None:
-        content = page({part: ask(client) for part, ask in PARTS.items()}).encode()
+        content = render_page({part: ask(client) for part, ask in PARTS.items()}).encode()
         try:
             file.write_bytes(content)
         except OSError as error:
-            raise Failed(f"{file} cannot be written: {reason(error)}") from None
+            raise Failed(f"{file} cannot be written: {os_error_text(error)}") from None
         invocation.emit({"file": str(file), "bytes": len(content)}, lambda: [f"wrote {file}"])
 
 
@@ -122,7 +122,7 @@ PARTS: dict[str, Callable[[Client], dict[str, Any]]] = {
 """The functions that fetch the parts of the page's data. The data is split by how often it changes."""
 
 
-def page(parts: dict[str, Any]) -> str:
+def render_page(parts: dict[str, Any]) -> str:
     """Render the page with the data ``parts`` embedded. Without any, the page polls its server for data."""
     folder = resources.files("meshctl.commands")
     graph = "\n".join(folder.joinpath(name).read_text("utf-8") for name in GRAPH_SCRIPTS)
@@ -153,7 +153,7 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
     try:
         server = _Server(listener, lambda *args: _RequestHandler(client, folder, *args))
     except OSError as error:
-        what = f"cannot listen on {address} port {port}: {reason(error)}"
+        what = f"cannot listen on {address} port {port}: {os_error_text(error)}"
         raise Failed(what, "--serve without an address picks a free port") from None
     with server:
         shown = f"[{address}]" if ":" in address else address
@@ -197,7 +197,7 @@ class _RequestHandler(http.server.BaseHTTPRequestHandler):
         elif not secrets.compare_digest(folder.encode(), self.folder.encode()):
             self._answer(404, {"error": "the URL is not the one that meshctl map printed"})
         elif part == "":
-            self._answer(200, page({}))
+            self._answer(200, render_page({}))
         elif part not in PARTS:
             self._answer(404, {"error": f"the only paths are {', '.join(PARTS)}"})
         else:

@@ -20,8 +20,8 @@ from meshcni import plugin as cni
 from meshctl import __version__
 from meshctl.commands import podman
 from meshctl.commands.cni import NAME, directory_option, install_plugin
-from meshctl.errors import CommandError, Failed, reason
-from meshctl.group import Group
+from meshctl.errors import CommandError, Failed, os_error_text
+from meshctl.group import SuggestingGroup
 from meshctl.output import Invocation
 
 API_VERSION = "1.0.0"
@@ -31,7 +31,7 @@ CONTAINER_OPTIONS = ("allow", "metric")  # valid KEYs in `podman run --network N
 LABEL = "label."  # the prefix of the options that set a label
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def netavark() -> None:
     """Install the netavark plugin for podman 5 and later."""
 
@@ -67,9 +67,9 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
             case "create":
                 answer = podman.create_network(invocation.client, asked)
             case "setup":
-                answer = status(json.loads(call("ADD", asked, netns, invocation.socket)), asked)
+                answer = status(json.loads(run_cni_operation("ADD", asked, netns, invocation.socket)), asked)
             case "teardown":
-                call("DEL", asked, netns, invocation.socket)
+                run_cni_operation("DEL", asked, netns, invocation.socket)
                 return
             case _:
                 answer = {"version": __version__, "api_version": API_VERSION}
@@ -79,7 +79,7 @@ def serve(ctx: click.Context, invocation: Invocation, verb: str, netns: str) -> 
     click.echo(json.dumps(answer))
 
 
-def call(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
+def run_cni_operation(command: str, asked: dict[str, Any], netns: str, api: str) -> str:
     """Run a CNI operation. This process may be in the container's network namespace afterwards.
 
     Raises the CNI plugin's CniError, or OSError.
@@ -126,7 +126,7 @@ def _to_cni_config(network: dict[str, Any], options: dict[str, str]) -> dict[str
         # Users write allow=a+b, because podman would split allow=a,b into two options.
         "allow": re.split(r"[+,]", options["allow"]) if "allow" in options else [],
         SETTINGS: {
-            "metric": None if metric is None else podman.metric(metric),
+            "metric": None if metric is None else podman.parse_metric_option(metric),
             "routes": network.get("routes") or [],
             **({"labels": labels} if labels else {}),
         },
@@ -170,6 +170,6 @@ def _error_line(error: Exception) -> str:
         case cni.CniError():
             return f"{error.msg} ({error.details})" if error.details else error.msg
         case OSError():
-            return reason(error)
+            return os_error_text(error)
         case _:
             return f"the request does not follow netavark's plugin API: {type(error).__name__} {error}"

@@ -5,14 +5,14 @@ from typing import Any
 import click
 
 from meshctl import batch
-from meshctl.group import Group, repeatable_option
-from meshctl.listing import LABELS, Column, Listing, Record
+from meshctl.group import SuggestingGroup, repeatable_option
+from meshctl.listing import LABELS, Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import CIDR, DRIVERS, IP, KEY_VALUE, NETWORK, ON_THE_LAN, WORD
-from meshctl.report import created, warn
+from meshctl.report import body_noting_if_existed, warn
 from meshctl.table import format_timestamp, key_value_lines, table
 
-NETWORKS = Listing(
+NETWORKS = ListTable(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("DRIVER", "driver"),
@@ -38,7 +38,7 @@ OPTIONS = (
 ADD_SUBNET = "Add a subnet. On a dual-stack network, give it twice: for IPv4 and for IPv6."
 
 
-@click.group(cls=Group, roots={"connect": "attach", "disconnect": "detach"})
+@click.group(cls=SuggestingGroup, roots={"connect": "attach", "disconnect": "detach"})
 def network() -> None:
     """Create, list, inspect, update and remove networks.
 
@@ -120,7 +120,7 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
         if wanted[flag] is None:
             del wanted[flag]
     response = invocation.client.post("networks", body=wanted)
-    made = created(response, f"network {wanted['name']} already exists with these settings")
+    made = body_noting_if_existed(response, f"network {wanted['name']} already exists with these settings")
     if wanted["driver"] in ON_THE_LAN and not wanted["host_access"]:
         what = f"a host and its own endpoints on {wanted['name']} cannot reach each other"
         remedy = "; --host-access gives each host its own interface on the network"
@@ -167,7 +167,7 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
 
     It is not an error if a network does not exist.
     """
-    batch.remove(ctx, "networks", names)
+    batch.delete_each_and_exit(ctx, "networks", names)
 
 
 def _inspect_lines(found: dict[str, Any]) -> list[str]:

@@ -32,7 +32,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     name = options.get("network", wanted["name"])
     _refuse_unsupported(wanted, name)
     request = _network_request_body(wanted, name)
-    local = {"metric": str(metric(options["metric"]))} if "metric" in options else {}
+    local = {"metric": str(parse_metric_option(options["metric"]))} if "metric" in options else {}
     try:
         found = client.get("networks", name)
     except NotFound:
@@ -55,7 +55,7 @@ def create_network(client: Client, wanted: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def metric(text: str) -> int:
+def parse_metric_option(text: str) -> int:
     """Read the option `metric`. Raises Failed."""
     if (found := _parse_number_option("metric", text)) > METRIC_MAX:
         raise Failed(f"option metric cannot be {found}", f"give at most {METRIC_MAX}")

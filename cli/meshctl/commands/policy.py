@@ -9,11 +9,11 @@ import click
 
 from meshctl import batch
 from meshctl.errors import EXIT_FAILED, WrongUsage
-from meshctl.group import Group
-from meshctl.listing import Column, Listing, ListOptions, Record
+from meshctl.group import SuggestingGroup
+from meshctl.listing import Column, ListOptions, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, NETWORK, WORD, Name, reject_repeated_option
-from meshctl.report import created, note, removed, warn
+from meshctl.report import body_noting_if_existed, delete_or_note_missing, note, warn
 from meshctl.table import format_timestamp
 
 SHORT_ID = 8
@@ -38,7 +38,7 @@ def _action_cell(entry: Record) -> str:
     return f"{mode} {entry['direction']}"
 
 
-ENTRIES = Listing(
+ENTRIES = ListTable(
     Column("ID", lambda entry: entry["id"][:SHORT_ID]),
     Column("NETWORK", "network", cut=True),
     Column("ACTION", _action_cell),
@@ -62,8 +62,8 @@ _DENIED_COLUMNS = (
     Column("LAST", lambda flow: format_timestamp(flow.get("last_seen"), local=True)),
 )
 _POLICIES = Column("NETWORKPOLICY", "network_policies")
-DENIED = Listing(*_DENIED_COLUMNS, _POLICIES._replace(wide=True), quiet="FROM")
-DENIED_PODS = Listing(*_DENIED_COLUMNS, _POLICIES, quiet="FROM")
+DENIED = ListTable(*_DENIED_COLUMNS, _POLICIES._replace(wide=True), quiet="FROM")
+DENIED_PODS = ListTable(*_DENIED_COLUMNS, _POLICIES, quiet="FROM")
 
 on_network = click.option("--network", type=NETWORK, help="Show only this network.")
 selector_option = partial(
@@ -76,7 +76,7 @@ selector_option = partial(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def policy() -> None:
     """Control which endpoints may talk to each other.
 
@@ -143,7 +143,7 @@ def allow(invocation: Invocation, /, exceptions: tuple[str, ...], **rule: Any) -
 
 
 def _add_policy_entry(invocation: Invocation, kind: str, entry: Record) -> None:
-    change = created(
+    change = body_noting_if_existed(
         invocation.client.for_all_hosts().post("policy", kind, body=entry),
         "the policy already has this entry",
     )
@@ -178,7 +178,9 @@ def rm(ctx: click.Context, ids: tuple[str, ...]) -> None:
     batch.run_for_each_name(
         ctx,
         ids,
-        lambda id_: _print_warnings(removed(lambda: client.for_all_hosts().delete("policy", "entries", id_))),
+        lambda id_: _print_warnings(
+            delete_or_note_missing(lambda: client.for_all_hosts().delete("policy", "entries", id_))
+        ),
         lambda _: [],
     )
 
@@ -239,15 +241,15 @@ def denied(
     start = 0 if since is None else time.time() - since
     flows = choice.select(flow for flow in answer["flows"] if (flow.get("last_seen") or start) >= start)
     if suggest:
-        _explain_suggestions(flows)
+        _print_suggestion_notes(flows)
         commands = [*dict.fromkeys(flow["remedy"] for flow in flows if flow["remedy"])]
         invocation.emit(commands, lambda: commands)
     else:
         listing = DENIED_PODS if any(flow.get("network_policies") for flow in flows) else DENIED
-        listing.show_all(invocation, flows, choice)
+        listing.print_records(invocation, flows, choice)
 
 
-def _explain_suggestions(flows: list[Record]) -> None:
+def _print_suggestion_notes(flows: list[Record]) -> None:
     """Name the flows for which no command is suggested, and offer wider rules for busy ports."""
     if any(flow.get("network_policies") is not None for flow in flows):
         warn("no rule is suggested for the flows that a NetworkPolicy has dropped: edit it with kubectl")

@@ -36,7 +36,7 @@ WITHOUT_ENDPOINT = {
 }
 
 
-class RunCommand(click.Command):
+class PassthroughCommand(click.Command):
     """A click command that ends with another program's command line, whose options click must not parse."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -68,7 +68,7 @@ class RunCommand(click.Command):
         return [*super().collect_usage_pieces(ctx), "[--] COMMAND..."]
 
 
-@click.command(cls=RunCommand)
+@click.command(cls=PassthroughCommand)
 @click.argument("network", type=NETWORK, default=DEFAULT_NETWORK)
 @endpoint_options
 @click.pass_context
@@ -86,10 +86,10 @@ def run(ctx: click.Context, /, network: str, **wanted: Any) -> None:
     """
     if network in WITHOUT_ENDPOINT:
         _refuse_endpoint_options(ctx, network, wanted)
-    ctx.exit(execute(ctx.obj.client, network, wanted, ctx.meta[COMMAND_LINE]))
+    ctx.exit(run_on_network(ctx.obj.client, network, wanted, ctx.meta[COMMAND_LINE]))
 
 
-def execute(client: Client, network: str, wanted: dict[str, Any], argv: list[str]) -> int:
+def run_on_network(client: Client, network: str, wanted: dict[str, Any], argv: list[str]) -> int:
     """Run the command on the network and return its exit status.
 
     The status is 128 + N if signal N killed the command, and 126 or 127 if it could not be run.

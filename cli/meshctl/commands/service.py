@@ -6,11 +6,11 @@ import click
 
 from meshctl import batch, checkoptions
 from meshctl.commands import servicedrain
-from meshctl.group import Group, combine_options, repeatable_option
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup, combine_options, repeatable_option
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import NETWORK, WORD
-from meshctl.report import created, removed, warn
+from meshctl.report import body_noting_if_existed, delete_or_note_missing, warn
 from meshctl.table import abbreviate_names, format_timestamp, format_value, key_value_lines, table
 
 
@@ -19,7 +19,7 @@ def _ready_backends_cell(service: Record) -> str:
     return f"{sum(backend['state'] == 'ready' for backend in backends)}/{len(backends)}"
 
 
-SERVICES = Listing(
+SERVICES = ListTable(
     Column("NAME", "name", cut=True),
     Column("ID", "id", wide=True),
     Column("NETWORK", "network"),
@@ -78,7 +78,7 @@ settings = combine_options(  # shared by create and update
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def service() -> None:
     """Create, list, inspect, update and remove load-balanced services.
 
@@ -110,7 +110,8 @@ def create(invocation: Invocation, /, **wanted: Any) -> None:
     wanted["check"] = checkoptions.pop_check_options(wanted) or ""
     response = invocation.client.for_all_hosts().post("services", body=wanted)
     _print_service(
-        invocation, created(response, f"service {response[1]['name']} already exists with these settings")
+        invocation,
+        body_noting_if_existed(response, f"service {response[1]['name']} already exists with these settings"),
     )
 
 
@@ -181,7 +182,9 @@ def rm(ctx: click.Context, names: tuple[str, ...]) -> None:
     """
 
     def remove(name: str) -> Record:
-        answer: Record = removed(lambda: ctx.obj.client.for_all_hosts().delete("services", name))
+        answer: Record = delete_or_note_missing(
+            lambda: ctx.obj.client.for_all_hosts().delete("services", name)
+        )
         warn(*answer.get("warnings", ()))
         return answer
 

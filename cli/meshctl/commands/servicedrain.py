@@ -54,7 +54,7 @@ def drain(invocation: Invocation, /, names: tuple[str, ...], timeout: float) -> 
         if any(service.get("https") for service in affected):
             time.sleep(FEED_DELAY_S)
         for each in drained:
-            endpoint.require_idle(client, each, deadline - time.monotonic())
+            endpoint.wait_until_drained(client, each, deadline - time.monotonic())
     _print_backend_states(invocation, _backends_by_id(_local_backends(client, names)), "is drained")
 
 

@@ -8,20 +8,20 @@ from collections.abc import Sequence
 import click
 
 from meshctl.errors import WrongUsage
-from meshctl.group import Group
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION
 from meshctl.report import note, warn
-from meshctl.setup.files import seed
+from meshctl.setup.files import format_seed_address
 from meshctl.setup.ownaddress import is_private
-from meshctl.setup.publicaddress import ADDRESS, FOR_OTHER_SITES, resolved_seeds, with_addresses
-from meshctl.setup.token import PREFIX, Token, address_and_port, decode, encode, from_daemon
+from meshctl.setup.publicaddress import ADDRESS, FOR_OTHER_SITES, add_addresses_to_token, resolved_seeds
+from meshctl.setup.token import PREFIX, Token, address_and_port, decode, encode, token_from_fields
 from meshctl.table import abbreviate_names, format_timestamp, format_value
 
 ID_DIGITS = 8
 
-TOKENS = Listing(
+TOKENS = ListTable(
     Column("ID", "id"),
     Column("KIND", "kind"),
     Column("STATE", "state"),
@@ -33,7 +33,7 @@ TOKENS = Listing(
 )
 
 
-@click.group(cls=Group, invoke_without_command=True)
+@click.group(cls=SuggestingGroup, invoke_without_command=True)
 @click.option("--once", is_flag=True, help="Create a token that only one host can use.")
 @click.option(
     "--expires",
@@ -71,10 +71,10 @@ def token(
     members = client.get("members")
     port = next((each.get("port") for each in members if each.get("self")), None)
     if addresses or not own_key:  # this refuses a wrong address before the daemon stores a new key
-        made = with_addresses(from_daemon(client.get("token")), addresses, port)
+        made = add_addresses_to_token(token_from_fields(client.get("token")), addresses, port)
     if own_key:
         _, answer = client.post("invitations", body={"once": once, "expires_s": math.ceil(expires or 0)})
-        made = with_addresses(from_daemon(answer), addresses, port)
+        made = add_addresses_to_token(token_from_fields(answer), addresses, port)
     _warn_if_unreachable(made, members, for_other_site=bool(addresses))
     text = encode(made)
     seeds = [*made.seeds, *made.names]
@@ -84,7 +84,9 @@ def token(
 
 def _warn_if_unreachable(made: Token, members: list[Record], *, for_other_site: bool) -> None:
     """Warn of a token that works only at this site, unless the whole cluster is at this site."""
-    hidden = {seed(each["address"], each["port"]) for each in members if each.get("behind_nat")}
+    hidden = {
+        format_seed_address(each["address"], each["port"]) for each in members if each.get("behind_nat")
+    }
     seeds = [each for each in resolved_seeds(made) if not address_and_port(each)[0].is_loopback]
     if not seeds:
         warn(f"other hosts cannot reach {', '.join(made.seeds)}; set [gossip] bind, and restart meshd")

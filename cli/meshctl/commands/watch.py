@@ -121,7 +121,10 @@ def top(invocation: Invocation, every: float, times: int | None) -> None:
         if invocation.output == "json":
             invocation.emit({"status": status, "endpoints": rates}, list)
         else:
-            lines = [*_header_lines(status), *_rate_table_lines(rates, shutil.get_terminal_size().lines - 4)]
+            lines = [
+                *_top_header_lines(status),
+                *_rate_table_lines(rates, shutil.get_terminal_size().lines - 4),
+            ]
             write(
                 (CLEAR if terminal.is_terminal(sys.stdout) else "")
                 + "\n".join(map(escape_unprintable, lines))
@@ -159,7 +162,7 @@ def _traffic_rates(endpoints: list[Record], before: Counters, now: Counters, sin
     return sorted(found, key=lambda each: each["in_bytes_s"] + each["out_bytes_s"], reverse=True)
 
 
-def _header_lines(status: dict[str, Any]) -> list[str]:
+def _top_header_lines(status: dict[str, Any]) -> list[str]:
     cluster = status["cluster"]
     kernel = status["kernel"]
     loop = status["loop"]

@@ -8,7 +8,7 @@ from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose import data, networks, survey, ties
 from meshctl.compose.data import DataMount
-from meshctl.compose.placement import Placement, check_names, format_names
+from meshctl.compose.placement import Placement, format_names, require_known_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Project, inspect
 from meshctl.errors import Failed
@@ -19,18 +19,20 @@ from meshctl.table import abbreviate_names
 
 def make_plan(client: Client, me: str, project: Project, placement: Placement, copied: Sequence[str]) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
-    check_names("the placement", "service", [*placement.services, *placement.balance], project.services)
+    require_known_names(
+        "the placement", "service", [*placement.services, *placement.balance], project.services
+    )
     dockercli.run_for_output(None, "version")  # fails with advice if Docker is down
     stores = data.declared_mounts(project)
     before = survey.query_hosts(
         client, project.name, volumes=(one.source for one in stores if one.kind == "volume")
     )
-    check_names("the placement", "host", placement.all_hosts(), before.hosts)
+    require_known_names("the placement", "host", placement.all_hosts(), before.hosts)
     if why := before.silent().get(me):
         raise Failed(
             f"{why}; nothing was changed", "check the unit: systemctl status meshd-docker-names.socket"
         )
-    stores += data.anonymous(project, before)
+    stores += data.anonymous_volumes(project, before)
     per_host = data.select("per_host", placement.per_host, stores, project)
     moved = data.select("--copied", copied, stores, project)
     stores = [
@@ -54,7 +56,7 @@ def make_plan(client: Client, me: str, project: Project, placement: Placement, c
     _check_data_left_behind(plan, unmoved)
     _check_unreachable_hosts(plan, unmoved)
     _check_renamed_services(plan)
-    _check_docker(plan)
+    _check_docker_accepts_plan(plan)
     warn(*_plan_warnings(plan))
     return plan
 
@@ -142,7 +144,7 @@ def _check_unreachable_hosts(plan: Plan, stores: list[DataMount]) -> None:
         if each.written_at and each.kind != "anonymous volume" and not each.users.isdisjoint(plan.starting())
         if not each.containers(before, plan.me) and each.source not in before.hosts[plan.me]["data"]
     ]
-    former = (networks.former_hosts(each.existing) for each in plan.networks.values())
+    former = (networks.hosts_ever_placed_on(each.existing) for each in plan.networks.values())
     involved = plan.placement.all_hosts().union(*former)
     for host in sorted(silent) if new else ():
         what = f"{silent[host]}, and it may have the data of {format_names(map(str, new))}"
@@ -155,7 +157,7 @@ def _check_unreachable_hosts(plan: Plan, stores: list[DataMount]) -> None:
         warn(what)
 
 
-def _check_docker(plan: Plan) -> None:
+def _check_docker_accepts_plan(plan: Plan) -> None:
     """Raise Failed if Docker would refuse a step after the old containers have been stopped."""
     project = plan.project
     starting = [plan.project.services[name] for name in plan.starting()]

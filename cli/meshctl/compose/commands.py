@@ -15,13 +15,13 @@ from meshctl.compose.placement import format_names
 from meshctl.compose.project import Compose
 from meshctl.compose.rollout import Rollout
 from meshctl.errors import Failed
-from meshctl.group import Group, combine_options, repeatable_option
-from meshctl.listing import Column, Listing, Record
+from meshctl.group import SuggestingGroup, combine_options, repeatable_option
+from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD
 from meshctl.report import note, warn
 
-CONTAINERS = Listing(
+CONTAINERS = ListTable(
     Column("SERVICE", "service"),
     Column("HOST", "host"),
     Column("NAME", "name", cut=True),
@@ -43,7 +43,7 @@ project_options = combine_options(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 @project_options
 def compose(**_: Any) -> None:
     """Run a Docker Compose project across hosts.
@@ -88,13 +88,13 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     placed = placement.read(command.folder / placement.FILE, me)
     override.check_loader_is_used(command)
     project = command.read()
-    placement.check_names("--recreate", "service", flags["recreate"], project.services)
+    placement.require_known_names("--recreate", "service", flags["recreate"], project.services)
     made = checks.make_plan(client, me, project, placed, flags["copied"])
     if dry_run:
         steps = [*_describe_plan(made, plan.plan_load_balancing(client, made))]
         ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
         return
-    dockercli.check_dns(client)
+    dockercli.print_dns_setup_note(client)
     for number in (signal.SIGHUP, signal.SIGTERM):  # like Ctrl-C, these must not leave a replica drained
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

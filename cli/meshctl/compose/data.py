@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
-from meshctl.compose.placement import check_names
+from meshctl.compose.placement import require_known_names
 from meshctl.compose.project import Project
 from meshctl.compose.survey import LIVE, Survey
 from meshctl.listing import Record
@@ -77,7 +77,7 @@ def declared_mounts(project: Project) -> list[DataMount]:
     return [*found.values()]
 
 
-def anonymous(project: Project, survey: Survey) -> list[DataMount]:
+def anonymous_volumes(project: Project, survey: Survey) -> list[DataMount]:
     """Return the anonymous volumes of the existing containers. Most come from an image's VOLUME."""
     sources = {
         source for host in survey.hosts for one in survey.containers(host) for source in _mount_sources(one)
@@ -105,7 +105,7 @@ def select(where: str, names: Iterable[str], stores: Collection[DataMount], proj
         matching = matching or [each.source for each in stores if each.path == path]
         service, _, target = name.partition(":")
         if not matching and not (target.startswith("/") and service in project.services):
-            check_names(where, "volume or folder", [name], [each.name for each in stores])
+            require_known_names(where, "volume or folder", [name], [each.name for each in stores])
         found.update(matching)
     return found
 

@@ -43,7 +43,7 @@ class Network(NamedTuple):
         return any(ip_network(new).overlaps(each) for new in self.request.get("subnets", ()) for each in old)
 
 
-def find(client: Client, name: str) -> Record:
+def find_cluster_network(client: Client, name: str) -> Record:
     """Return the cluster network with exactly this name, or {}."""
     with contextlib.suppress(NotFound):
         found: Record = client.get("networks", name)
@@ -63,7 +63,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
         fixed = _fixed_addresses(project, key)
         if config.get("external") or "network" in config.get("driver_opts", {}):
             request = {"name": config.get("driver_opts", {}).get("network") or bound or name}
-            existing = find(client, request["name"])
+            existing = find_cluster_network(client, request["name"])
             if not existing or existing["driver"] == "bridge" or (present and not bound):
                 continue
             if placement.encrypted and "encrypted" not in existing["options"]:
@@ -87,12 +87,12 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
                 PROJECT_LABEL: project.name,
                 HOSTS_LABEL: format_names(placement.all_hosts()),
             }
-            if existing := find(client, request["name"]):
+            if existing := find_cluster_network(client, request["name"]):
                 _check_existing_network(existing, request, fixed)
-            _check_host_list(placement.all_hosts() | former_hosts(existing))
+            _check_host_list(placement.all_hosts() | hosts_ever_placed_on(existing))
         else:
             continue
-        is_current = bound == request["name"] and not dockercli.is_obsolete(client, present)
+        is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
         found[key] = Network(name, request, existing, {} if is_current else present)
     return found
 
@@ -132,7 +132,7 @@ def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bo
     }
 
 
-def former_hosts(existing: Record) -> set[str]:
+def hosts_ever_placed_on(existing: Record) -> set[str]:
     """Return the hosts on which a cluster network's project was ever placed."""
     return {*existing.get("labels", {}).get(HOSTS_LABEL, "").split(", ")} - {""}
 
@@ -152,9 +152,9 @@ def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:
     if not network.existing:
         made: Record = client.post("networks", body=network.request)[1]
         return made
-    existing = find(client, network.request["name"])
-    if HOSTS_LABEL in network.request.get("labels", ()) and not hosts <= former_hosts(existing):
-        labels = {HOSTS_LABEL: format_names(hosts | former_hosts(existing))}
+    existing = find_cluster_network(client, network.request["name"])
+    if HOSTS_LABEL in network.request.get("labels", ()) and not hosts <= hosts_ever_placed_on(existing):
+        labels = {HOSTS_LABEL: format_names(hosts | hosts_ever_placed_on(existing))}
         client.patch("networks", network.request["name"], body={"labels": labels})
     return existing
 

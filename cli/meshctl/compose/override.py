@@ -57,7 +57,9 @@ def locate_user_files(
     if name:
         options["name"] = name
     env_files = tuple(options.get("env_files", ()))
-    chosen = options.get("files") or _files_from_environment(folder, env_files) or _default_files(folder)
+    chosen = (
+        options.get("files") or _files_from_environment(folder, env_files) or _default_compose_files(folder)
+    )
     own = tuple(each for each in chosen if not _is_loader_path(folder / each))
     if not own:
         raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
@@ -101,7 +103,7 @@ def check_loader_is_used(compose: Compose) -> None:
         raise Failed(f"COMPOSE_FILE must end with the generated file {loader.name}, {purpose}", hint)
 
 
-def install(compose: Compose, options: Record, project: str, text: str) -> None:
+def write_override_files(compose: Compose, options: Record, project: str, text: str) -> None:
     """Write this host's part and the loader."""
     # Compose takes an include that starts with the main file for a cycle, so an empty file comes first.
     empty = STATE / ".empty.yaml"
@@ -123,7 +125,9 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
     ]
     lines += [f"name: {_json(project)}"] if options else []
     lines += [f"include: [{_json(include).replace('$', '$$')}]", ""]
-    has_main = _default_files(compose.folder) or _files_from_environment(compose.folder, compose.env_files)
+    has_main = _default_compose_files(compose.folder) or _files_from_environment(
+        compose.folder, compose.env_files
+    )
     replace_atomically(
         compose.folder / (OVERRIDES[0] if has_main else BASES[0]), "\n".join(lines).encode(), 0o644
     )
@@ -131,8 +135,8 @@ def install(compose: Compose, options: Record, project: str, text: str) -> None:
         warn("run plain `docker compose` commands without -f, or they also start the other hosts' services")
 
 
-def uninstall(compose: Compose, project: str) -> None:
-    """Remove the files that ``install`` wrote."""
+def remove_override_files(compose: Compose, project: str) -> None:
+    """Remove the files that ``write_override_files`` wrote."""
     listed = [compose.folder / each for each in _files_from_environment(compose.folder, compose.env_files)]
     for path in (*_generated_loader_files(compose.folder), host_override_path(project)):
         path.unlink(missing_ok=True)
@@ -196,7 +200,7 @@ def _is_loader_path(path: Path) -> bool:
     return path in _generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
 
 
-def _default_files(folder: Path) -> list[str]:
+def _default_compose_files(folder: Path) -> list[str]:
     bases, overrides = (
         [
             name

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.report import closest_match
 
 FILE = "placement.toml"
@@ -41,7 +41,7 @@ def read(path: Path, me: str) -> Placement:
         document = tomllib.loads(path.read_bytes().decode("utf-8-sig"))
         placement = msgspec.convert(document, Placement)
     except OSError as error:
-        what = f"{path} cannot be read: {reason(error)}; nothing was changed"
+        what = f"{path} cannot be read: {os_error_text(error)}; nothing was changed"
         raise Failed(what, f"write the same file on all hosts, in this form:\n{example}") from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         why = "it is not UTF-8 text" if isinstance(error, UnicodeError) else str(error).replace("$.", "")
@@ -53,7 +53,7 @@ def read(path: Path, me: str) -> Placement:
     return placement
 
 
-def check_names(where: str, kind: str, given: Iterable[str], known: Collection[str]) -> None:
+def require_known_names(where: str, kind: str, given: Iterable[str], known: Collection[str]) -> None:
     """Raise Failed if a file or option names an unknown host, service or volume."""
     if unknown := sorted({*given}.difference(known)):
         hint = f"choose from: {format_names(known)}" if known else "remove it"

@@ -45,7 +45,9 @@ class Plan(NamedTuple):
 
     def wants_balancing(self, service: str) -> bool:
         """Return whether a service should be load-balanced, provided that it has a port."""
-        replicated = len(self.placement.hosts(service)) > 1 and not self.project.is_job(service)
+        replicated = len(self.placement.hosts(service)) > 1 and not self.project.is_awaited_to_complete(
+            service
+        )
         wanted = self.placement.balance.get(service, replicated) is not False
         labelled = balance.LABEL in self.project.services[service].get("labels", {})
         return (wanted or labelled) and bool(self.networks_of(service))
@@ -71,7 +73,7 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
         if derived := balance.derive_balancing_changes(
             config, image.get("Config") or {}, words, publish=is_open
         ):
-            _check_label(client, plan, name, derived.label)
+            _check_service_label(client, plan, name, derived.label)
             found[name] = derived
         elif image and (given or any(name in project.dependencies(each) for each in project.services)):
             raise Failed(f"{name} declares no port, so it cannot be balanced; nothing was changed", hint)
@@ -80,7 +82,7 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
     return found
 
 
-def _check_label(client: Client, plan: Plan, name: str, label: str) -> None:
+def _check_service_label(client: Client, plan: Plan, name: str, label: str) -> None:
     """Raise Failed if the daemon could not apply a service's label."""
     replaced = ",".join(host for host in plan.before.hosts if name in plan.before.running(host))
     try:

@@ -34,7 +34,7 @@ class Project(NamedTuple):
         wanted = self.services[service].get("depends_on", {})
         return {name: how for name, how in wanted.items() if name in self.services}
 
-    def is_job(self, service: str) -> bool:
+    def is_awaited_to_complete(self, service: str) -> bool:
         """Return whether another service waits for this one to complete."""
         conditions = (self.dependencies(each).get(service, {}).get("condition") for each in self.services)
         return COMPLETED in conditions

@@ -46,7 +46,7 @@ class Rollout:
     def run(self, options: Record, *, build: bool) -> None:
         """Start this host's part. ``options`` are those that later commands remember. Raises Failed."""
         plan = self.plan
-        self._get_images(build=build)
+        self._build_and_pull_images(build=build)
         labels = plan_load_balancing(self.client, plan)
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
@@ -56,7 +56,7 @@ class Rollout:
             draft.config()  # any error shows before a container is stopped
         self._record_local_data(plan.before)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
-        override.install(self.original, options, plan.project.name, part)
+        override.write_override_files(self.original, options, plan.project.name, part)
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
         replicas = [each for each in plan.leaving() if not stopped and plan.wants_balancing(each["service"])]
         _remove_containers([each for each in plan.leaving() if each not in replicas])
@@ -72,7 +72,7 @@ class Rollout:
             self.client, plan, replicas if self.drain else [], self.timeout
         ):
             _remove_containers(replicas)
-        for service, backend in waiting.backends(
+        for service, backend in waiting.service_backend_pairs(
             self.client, plan.me, self._survey_hosts().containers(plan.me)
         ):
             if backend["state"] == "draining":
@@ -91,7 +91,7 @@ class Rollout:
             Path(folder, "part.yaml").write_text(part, encoding="utf-8")
             yield self.original.with_file(Path(folder, "part.yaml"))
 
-    def _get_images(self, *, build: bool) -> None:
+    def _build_and_pull_images(self, *, build: bool) -> None:
         """Build and pull images while the old containers still serve."""
         project = self.plan.project
         with self._with_temporary_override(override.part(self.plan, {})) as draft:
@@ -208,7 +208,7 @@ class Rollout:
             before.containers(one, name) or one in before.silent() for one in others
         )
 
-    def _expected_backends(self, name: str) -> int:
+    def _expected_service_count(self, name: str) -> int:
         """Count a replica's meshd services: one on each network, unless the label names one."""
         networks = len(self.plan.networks_of(name))
         return min(networks, 1) if "network=" in self.balanced[name] else networks
@@ -230,9 +230,11 @@ class Rollout:
                         what = f"{each['name']} has {survey.describe_container_state(each)}"
                         raise Failed(what, f"docker compose logs {each['service']}")
                     continue
-                found = [backend for _, backend in waiting.backends(self.client, self.plan.me, [each])]
+                found = [
+                    backend for _, backend in waiting.service_backend_pairs(self.client, self.plan.me, [each])
+                ]
                 problems = [one["reason"] for one in found if one["state"] not in ("ready", "draining")]
-                if problems or len(found) < self._expected_backends(each["service"]):
+                if problems or len(found) < self._expected_service_count(each["service"]):
                     why = problems[0] if problems else "it is not load-balanced yet"
                     label = self.balanced[each["service"]]
                     reasons.append(f"waiting for {each['name']} to serve {label!r} ({why})")

@@ -32,13 +32,15 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
     created = [
         found
         for each in client.get("networks")
-        if (found := networks.find(client, each["name"])).get("labels", {}).get(networks.PROJECT_LABEL)
+        if (found := networks.find_cluster_network(client, each["name"]))
+        .get("labels", {})
+        .get(networks.PROJECT_LABEL)
         == project.name
     ]
     for each in dockercli.meshd_networks(None):
         if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
             dockercli.remove_network(each, None)
-    override.uninstall(compose, project.name)
+    override.remove_override_files(compose, project.name)
     for host, answer in before.hosts.items():
         if host != me and (
             names := abbreviate_names([one.name for one in stores if one.source in answer["data"]])
@@ -56,7 +58,7 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
 
 def _remove_from_cluster(client: Client, project: Project, created: list[Record]) -> None:
     now = survey.query_hosts(client, project.name)
-    silent = now.silent().keys() & set().union(*map(networks.former_hosts, created))
+    silent = now.silent().keys() & set().union(*map(networks.hosts_ever_placed_on, created))
     if others := silent | {host for host in now.hosts if now.containers(host)}:
         note(f"to remove the rest of the project, also run this command on {format_names(others)}")
         return

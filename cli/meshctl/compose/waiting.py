@@ -91,12 +91,14 @@ def _container_state(client: Client, plan: Plan, host: str, container: Record, c
         found = client.records("endpoints", network=network.request["name"])
         if not any(each["host"] == host and service in (each["name"], *each["aliases"]) for each in found):
             return "not on the cluster's network yet"
-    if plan.wants_balancing(service) and not backends(client, host, [container]):
+    if plan.wants_balancing(service) and not service_backend_pairs(client, host, [container]):
         return "not load-balanced yet"
     return ""
 
 
-def backends(client: Client, host: str, containers: Collection[Record]) -> list[tuple[Record, Record]]:
+def service_backend_pairs(
+    client: Client, host: str, containers: Collection[Record]
+) -> list[tuple[Record, Record]]:
     """Return the backends among a host's containers, each after its meshd service."""
     names = {each["name"] for each in containers}
     return [
@@ -120,7 +122,7 @@ def drain_during_replacement(
     hosts = sorted(plan.placement.all_hosts() | {plan.me})
     ids = []
     try:
-        while found := backends(client, plan.me, containers):
+        while found := service_backend_pairs(client, plan.me, containers):
             # Hosts that update at the same time take turns by the clock, or each would rely on the other.
             time.sleep((hosts.index(plan.me) * TURN_S - time.time()) % (len(hosts) * TURN_S))
             if not (needed := _services_without_other_backends(client, plan.me, containers)):
@@ -149,7 +151,7 @@ def _services_without_other_backends(
     """Return the services that only these containers serve. ``served`` has the ids of those just drained."""
     return {
         service["name"]
-        for service, backend in backends(client, me, containers)
+        for service, backend in service_backend_pairs(client, me, containers)
         if backend["state"] == "ready" or service["id"] in served
         if not any(each["state"] == "ready" and each["host"] != me for each in service["backends"])
     }
@@ -159,6 +161,6 @@ def _wait_until_idle(client: Client, endpoints: list[Record], timeout: float) ->
     deadline = time.monotonic() + timeout
     for each in endpoints:
         try:
-            endpoint.require_idle(client, each, deadline - time.monotonic())
+            endpoint.wait_until_drained(client, each, deadline - time.monotonic())
         except Failed as error:
             warn(f"{error.what}; its clients will have to reconnect")

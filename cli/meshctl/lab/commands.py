@@ -9,19 +9,19 @@ import click
 from click.core import ParameterSource
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.group import Group
+from meshctl.group import SuggestingGroup
 from meshctl.lab import docker, wireguard
 from meshctl.lab.cluster import DEFAULT_DIR, HOST_VARIABLE, HOSTS_MAX, Lab
 from meshctl.lab.homes import SITES
 from meshctl.lab.host import Host
 from meshctl.namespaces.process import signals_raised
 from meshctl.output import Invocation
-from meshctl.params import Folder
+from meshctl.params import DirectoryPathType
 from meshctl.progress import progress
 from meshctl.report import note
 from meshctl.table import table
 
-DIRECTORY = Folder(file_okay=False, resolve_path=True, path_type=Path)
+DIRECTORY = DirectoryPathType(file_okay=False, resolve_path=True, path_type=Path)
 directory_option = click.option(
     "--dir",
     "directory",
@@ -32,7 +32,7 @@ directory_option = click.option(
 )
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def lab() -> None:
     """Run a lab: a test cluster on this machine.
 

@@ -60,8 +60,8 @@ def check() -> None:
 
 def start(hosts: Sequence[Host]) -> None:
     """Start an engine on each host that has none. Raises Failed."""
-    meshd = children.command("meshd")
-    starting = [host for host in hosts if not _is_running(host)]
+    meshd = children.module_command_line("meshd")
+    starting = [host for host in hosts if not _is_engine_running(host)]
     for host in starting:
         script = _cgroup_mounts() + ENGINE
         alone = ("unshare", "--pid", "--fork", "--mount-proc", "--propagation", "slave")
@@ -95,7 +95,7 @@ def remove_cgroups(host: Host) -> None:
 
 def _wait_for_engine(host: Host) -> None:
     try:
-        wait_for(f"Docker answers on {host.name}", START_S, lambda: _is_running(host))
+        wait_for(f"Docker answers on {host.name}", START_S, lambda: _is_engine_running(host))
     except Failed as error:
         raise Failed(error.what, f"see {host.dir / 'docker.log'}; meshctl lab down removes the lab") from None
 
@@ -104,7 +104,7 @@ def _run_docker(host: Host, *words: str) -> subprocess.CompletedProcess[str]:
     return host.run("docker", "--host", "unix:///run/docker.sock", *words)
 
 
-def _is_running(host: Host) -> bool:
+def _is_engine_running(host: Host) -> bool:
     return (
         host.run("test", "-S", "/run/docker.sock").returncode == 0
         and _run_docker(host, "version").returncode == 0

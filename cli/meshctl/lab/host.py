@@ -208,7 +208,7 @@ class Host:
             return
         listener = self.dir / "run" / "acceleration.sock"
         listener.unlink(missing_ok=True)
-        command = self.argv(*children.command("meshd", "--acceleration-loader"))
+        command = self.argv(*children.module_command_line("meshd", "--acceleration-loader"))
         with self.log.open("ab") as log:
             self._loading = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
@@ -269,13 +269,13 @@ class Host:
 
     def kill(self) -> None:
         """Kill the daemon with SIGKILL, if it is running."""
-        self._signal(signal.SIGKILL)
+        self._signal_daemon_and_wait(signal.SIGKILL)
 
     def stop(self) -> None:
         """Stop the daemon with SIGTERM, as systemd would. Its kernel objects stay in place."""
-        self._signal(signal.SIGTERM)
+        self._signal_daemon_and_wait(signal.SIGTERM)
 
-    def _signal(self, number: signal.Signals) -> None:
+    def _signal_daemon_and_wait(self, number: signal.Signals) -> None:
         if self.alive:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)

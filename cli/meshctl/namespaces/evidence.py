@@ -67,9 +67,9 @@ def collect_container_evidence(
             # Skip the MTU test (0) for a target outside the cluster, where path MTU discovery applies.
             mtu = ends["mtu"] if target["id"] else 0
             with progress("testing the path"):
-                reply = within(lambda: probe.try_path(*at, mtu, udp=udp))
+                reply = within(lambda: probe.probe_path(*at, mtu, udp=udp))
                 if ends.get("port") and not udp and reply["answer"] == "answered":  # the target is a service
-                    reply |= within(lambda: probe.try_backends(*at))
+                    reply |= within(lambda: probe.count_service_failures(*at))
                 elif (
                     target["id"]
                     and port
@@ -117,16 +117,18 @@ def probe_name_lookup(source: Mapping[str, str], name: str) -> Iterator[dict[str
         if within is None:
             yield {}
             return
-        own, kind = _name_server(source)
+        own, kind = _name_server_and_qtype(source)
         answers = within(lambda: _query_resolvers_in_order(source, lookup.container_etc_path(), name))
         server = [*answers][-1]
         if addresses := answers[server].addresses:
             yield {"addresses": addresses}
             return
-        direct = answers.get(own) or within(partial(lookup.ask, own, name, kind))
+        direct = answers.get(own) or within(partial(lookup.query_dns_server, own, name, kind))
         asked = {"name": name, "answer": answers[server].result, "direct": direct.result}
         fields: dict[str, Any] = {"from": source["id"], "to": server, "lookup": asked}
-        with probe.repeat_in_background(within, partial(lookup.ask, server, name, kind, wait_s=0)):
+        with probe.repeat_in_background(
+            within, partial(lookup.query_dns_server, server, name, kind, wait_s=0)
+        ):
             fails = (":" in server) == (":" in source["ip"]) and asked["answer"] != "unknown"
             if fails or ip_address(server).is_loopback:  # the survey finds a local forwarder's upstream
                 resolver = {"id": "", "ip": server}
@@ -143,7 +145,7 @@ class ResolvedAddresses(NamedTuple):
     pinned: bool = False  # whether they come from the container's /etc/hosts
 
 
-def resolve(source: Mapping[str, str], name: str) -> ResolvedAddresses | None:
+def resolve_in_container(source: Mapping[str, str], name: str) -> ResolvedAddresses | None:
     """Resolve a name as libc does in the source container. Returns None if that cannot be entered."""
 
     def work() -> ResolvedAddresses:
@@ -160,16 +162,16 @@ def resolve(source: Mapping[str, str], name: str) -> ResolvedAddresses | None:
         return None if within is None else within(work)
 
 
-def _name_server(source: Mapping[str, str]) -> tuple[str, int]:
+def _name_server_and_qtype(source: Mapping[str, str]) -> tuple[str, int]:
     """Return the address of meshd's name server and the record type for the source's IP version."""
     return (MESHD6, lookup.AAAA) if ":" in source["ip"] else (MESHD, lookup.A)
 
 
 def _query_resolvers_in_order(source: Mapping[str, str], etc: str, name: str) -> dict[str, lookup.DnsAnswer]:
     """Query the container's resolvers, from its namespace. Like libc, stop at a definite answer."""
-    (own, kind), answers = _name_server(source), {}
+    (own, kind), answers = _name_server_and_qtype(source), {}
     for server in lookup.resolvers(etc) if etc else [own]:
-        answers[server] = lookup.ask(server, name, kind)
+        answers[server] = lookup.query_dns_server(server, name, kind)
         if answers[server].result in ("answered", "unknown"):
             break
     return answers
@@ -238,7 +240,7 @@ def _inspect_containers(
                 "name": dns_name,
                 "only_sockets": only_sockets,
             }
-            command = children.command(SURVEY_MODULE, json.dumps(inquiry))
+            command = children.module_command_line(SURVEY_MODULE, json.dumps(inquiry))
             start = partial(
                 subprocess.Popen, command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
             )

@@ -37,7 +37,7 @@ def pack_dns_query(name: str, kind: int = A) -> bytes:
     return os.urandom(2) + b"\1\0\0\1" + bytes(6) + labels + b"\0" + kind.to_bytes(2, "big") + b"\0\1"
 
 
-def ask(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> DnsAnswer:
+def query_dns_server(server: str, name: str, kind: int, wait_s: float = ANSWER_S) -> DnsAnswer:
     """Query a server for a name's addresses. If ``wait_s`` is 0, only send one query."""
     with socket.socket(socket.AF_INET6 if ":" in server else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(wait_s)

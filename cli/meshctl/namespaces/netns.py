@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from meshctl.errors import Failed, NotFound, reason
+from meshctl.errors import Failed, NotFound, os_error_text
 
 T = TypeVar("T")
 
@@ -40,10 +40,10 @@ class Namespace(NamedTuple):
 
     def run(self, work: Callable[[], T]) -> T:
         """Call ``work`` in a thread inside the namespace, and return its result."""
-        return inside(self.fd, self.path, work)
+        return call_in_namespace(self.fd, self.path, work)
 
 
-def path_of(netns: str | None, pid: int | None) -> str:
+def namespace_path(netns: str | None, pid: int | None) -> str:
     """Return the absolute path of a namespace, given a path, a name in /run/netns or a pid.
 
     The path must be absolute because the daemon stores it. Raises Failed if the path is relative and the
@@ -72,12 +72,12 @@ def open_namespace(path: str) -> Iterator[Namespace]:
         if os.path.samestat(os.fstat(fd), os.stat(OWN)):
             what = f"{path} is this host's own namespace; nothing was changed"
             raise Failed(what, "specify a container's namespace")
-        yield Namespace(fd, path, inside(fd, path, _current_netns_cookie))
+        yield Namespace(fd, path, call_in_namespace(fd, path, _current_netns_cookie))
     finally:
         os.close(fd)
 
 
-def inside(fd: int, path: str, work: Callable[[], T]) -> T:
+def call_in_namespace(fd: int, path: str, work: Callable[[], T]) -> T:
     """Call ``work`` in a thread inside the namespace ``fd``. Raises Failed if it cannot be entered."""
     results: list[T] = []
     errors: list[Exception] = []
@@ -110,7 +110,7 @@ def create() -> Namespace:
         return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC), _current_netns_cookie()
 
     with open(OWN, "rb") as own:
-        fd, cookie = inside(own.fileno(), "a new network namespace", unshare_and_open)
+        fd, cookie = call_in_namespace(own.fileno(), "a new network namespace", unshare_and_open)
     return Namespace(fd, f"/proc/{os.getpid()}/fd/{fd}", cookie)
 
 
@@ -122,7 +122,7 @@ def unshare() -> None:
 def syscall_error(what: str, error: OSError) -> Failed:
     """Build the error for a failed system call, with a hint if running as root would help."""
     hint = "run it as root" if isinstance(error, PermissionError) and os.geteuid() != 0 else ""
-    return Failed(f"{what}: {reason(error)}", hint)
+    return Failed(f"{what}: {os_error_text(error)}", hint)
 
 
 def _open(path: str) -> int:

@@ -116,7 +116,7 @@ def _has_interface(end: Mapping[str, str]) -> bool:
     return False
 
 
-def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False) -> dict[str, Any]:
+def probe_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False) -> dict[str, Any]:
     """Test a path from the current namespace, and return the ``reply`` field for the daemon's trace request.
 
     ``port`` is a TCP port, or a UDP port if ``udp`` is set. If it is 0, pings are sent instead. Unless
@@ -129,7 +129,9 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
     def attempt(address: str) -> str:
         for wait_s in TRIES_S:
             answer = (
-                _connect(address, target, port, wait_s, udp=udp) if port else _ping(address, target, wait_s)
+                _probe_port(address, target, port, wait_s, udp=udp)
+                if port
+                else _ping(address, target, wait_s)
             )
             if answer != "silent":
                 break
@@ -151,16 +153,16 @@ def try_path(source: str, target: str, port: int, mtu: int, *, udp: bool = False
     if answer == "silent" and answered:
         found |= {"other": True} if port else {"answer": "answered"}
     elif answer == "silent" and not port:
-        found["other"] = _connect(source, target, DISCARD) in ("answered", "refused")
+        found["other"] = _probe_port(source, target, DISCARD) in ("answered", "refused")
     return found
 
 
-def try_backends(source: str, target: str, port: int) -> dict[str, int]:
+def count_service_failures(source: str, target: str, port: int) -> dict[str, int]:
     """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``)."""
     durations = []
     for _ in range(CONNECTIONS):
         began = time.monotonic()
-        if _connect(source, target, port) == "answered":
+        if _probe_port(source, target, port) == "answered":
             durations.append(time.monotonic() - began)
     prompt = sum(each < min(durations) + RETRANSMITTED_S for each in durations)
     return {"sent": CONNECTIONS, "lost": CONNECTIONS - prompt}
@@ -226,7 +228,7 @@ def probe_in_background(
     """
     if port:
         return repeat_in_background(
-            within, lambda: _connect(source, target, port, wait_s=0, bridge=bridge, udp=udp)
+            within, lambda: _probe_port(source, target, port, wait_s=0, bridge=bridge, udp=udp)
         )
     return repeat_in_background(
         within, lambda: _send_echo_requests(source, target, size, 1, 1, wait_s=0, bridge=bridge)
@@ -264,7 +266,7 @@ def _bind(sock: socket.socket, source: str, bridge: str) -> None:
     sock.bind((source, 0))
 
 
-def _connect(
+def _probe_port(
     source: str, target: str, port: int, wait_s: float = ANSWER_S, bridge: str = "", *, udp: bool = False
 ) -> str:
     with socket.socket(_family(target), socket.SOCK_DGRAM if udp else socket.SOCK_STREAM) as sock:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FrameType
 from typing import NoReturn
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.namespaces import netns, resolver
 
 FORWARDED = (
@@ -42,7 +42,9 @@ class NotExecuted(Failed):
             super().__init__(f"command not found: {program}")
             self.exit_status = EXIT_NOT_FOUND
         else:
-            super().__init__(f"{program} cannot be executed: {reason(OSError(code, os.strerror(code)))}")
+            super().__init__(
+                f"{program} cannot be executed: {os_error_text(OSError(code, os.strerror(code)))}"
+            )
             self.exit_status = EXIT_NOT_EXECUTABLE
 
 
@@ -65,7 +67,7 @@ class Child:
         os.close(go_read)
         self._result = result_read
         self._go = go_write
-        if code := self._errno():
+        if code := self._read_child_errno():
             self.abandon()
             error = OSError(code, os.strerror(code))
             raise netns.syscall_error("a network namespace cannot be created", error)
@@ -89,7 +91,7 @@ class Child:
         """
         with os.fdopen(self._go, "w") as go:
             go.write(GO + (resolv_conf or ""))
-        code = self._errno()
+        code = self._read_child_errno()
         os.close(self._result)
         if code:
             os.waitpid(self.pid, 0)
@@ -106,7 +108,7 @@ class Child:
                     before_stop = None
                 os.kill(self.pid, caught.si_signo)
 
-    def _errno(self) -> int:
+    def _read_child_errno(self) -> int:
         """Read the errno that the child reports. Returns 0 on success, including a successful exec."""
         raw = os.read(self._result, ERRNO.size)
         return int(ERRNO.unpack(raw)[0]) if raw else 0
@@ -196,7 +198,7 @@ def _run_child(argv: list[str], result: int, go: int, *, fresh: bool) -> NoRetur
             said = told.read()
         if said:  # the parent writes nothing if the child must exit without executing the command
             if resolv_conf := said.removeprefix(GO):
-                resolver.mount(resolv_conf)
+                resolver.mount_resolv_conf(resolv_conf)
             for number in IGNORED_BY_PYTHON:
                 signal.signal(number, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, ())

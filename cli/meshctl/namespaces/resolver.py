@@ -70,7 +70,7 @@ def _drop_host_only_servers(text: str) -> list[str]:
     return [line for line in text.splitlines() if not _is_host_only_server(line)]
 
 
-def mount(text: str) -> None:
+def mount_resolv_conf(text: str) -> None:
     """Mount ``text`` over resolv.conf for this process and its children only. Raises OSError."""
     check(libc.unshare(CLONE_NEWNS))
     _mount(b"none", b"/", MS_REC | MS_SLAVE)  # do not propagate our mounts to the host

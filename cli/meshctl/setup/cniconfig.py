@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.client import Client
-from meshctl.errors import Failed, Unreachable, WrongUsage, reason
+from meshctl.errors import Failed, Unreachable, WrongUsage, os_error_text
 from meshctl.report import note, warn
 from meshctl.setup import files
 
@@ -76,7 +76,7 @@ def write(directory: Path, network: str, api_socket: str) -> Path:
             files.replace_atomically(path, json.dumps(wanted, indent=2).encode() + b"\n", 0o644)
         first = min(each for each in directory.iterdir() if each.suffix in CONFIG_SUFFIXES)
     except OSError as error:
-        what = f"{path} cannot be written: {reason(error)}; only the plugin was installed"
+        what = f"{path} cannot be written: {os_error_text(error)}; only the plugin was installed"
         raise Failed(what, "run as root, or choose another folder with --conf-dir") from None
     if first != path:
         warn(f"containerd and CRI-O use only the first file in {directory}, which is {first.name}: remove it")
@@ -113,4 +113,7 @@ def prepare_node(plugin_directory: Path) -> None:
                 MODULES_FILE, b"# Written by meshctl cni install.\nbr_netfilter\n", 0o644
             )
     except OSError as error:
-        warn(f"{MODULES_FILE} cannot be written: {reason(error)}; br_netfilter will not be loaded at boot")
+        warn(
+            f"{MODULES_FILE} cannot be written: {os_error_text(error)}; "
+            "br_netfilter will not be loaded at boot"
+        )

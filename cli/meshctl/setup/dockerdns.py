@@ -20,7 +20,7 @@ PROC = Path("/proc")
 UNCHANGED = "nothing was changed"
 
 
-def configure(path: Path | None, redirected: Sequence[str]) -> tuple[Path, list[str], bool]:
+def add_meshd_resolver(path: Path | None, redirected: Sequence[str]) -> tuple[Path, list[str], bool]:
     """Edit Docker's settings. Returns the file, its resolvers, and whether it has changed. Raises Failed.
 
     Without ``path``, the file is the one that the running dockerd reads. ``redirected`` lists the site's

@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.setup.files import GOSSIP_PORT
 from meshctl.setup.token import Token
 
@@ -45,7 +45,7 @@ class ExistingConfig(NamedTuple):
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
-            why = reason(error) if isinstance(error, OSError) else error
+            why = os_error_text(error) if isinstance(error, OSError) else error
             hint = "run as root; if the file is damaged, copy it from another host of this cluster"
             raise Failed(f"{path} cannot be read: {why}; nothing was changed", hint) from None
 

@@ -3,9 +3,9 @@
 Each file is first written under a temporary name in the same directory, so a full disk or a kill never leaves
 a partial file.
 
-``write_new`` creates all of a host's configuration files or none. It uses link(2), which unlike rename(2)
-refuses to replace an existing file. ``replace_atomically`` does replace a file, such as one that an earlier
-version installed.
+``write_new_files`` creates all of a host's configuration files or none. It uses link(2), which unlike
+rename(2) refuses to replace an existing file. ``replace_atomically`` does replace a file, such as one that an
+earlier version installed.
 """
 
 import contextlib
@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from meshctl.errors import Failed, WrongUsage, reason
+from meshctl.errors import Failed, WrongUsage, os_error_text
 
 if TYPE_CHECKING:
     from meshctl.setup.token import Token
@@ -40,7 +40,7 @@ class NewFile(NamedTuple):
     text: str
 
 
-def seed(address: str, port: int | None) -> str:
+def format_seed_address(address: str, port: int | None) -> str:
     """Format ADDRESS:PORT, with an IPv6 address in brackets. The port defaults to GOSSIP_PORT."""
     return f"[{address}]:{port or GOSSIP_PORT}" if ":" in address else f"{address}:{port or GOSSIP_PORT}"
 
@@ -111,7 +111,7 @@ def _replace(directory: Path, texts: Mapping[Path, str]) -> None:
                 draft.rename(path)
         _fsync_directory(directory)
     except OSError as error:
-        raise write_error(directory, error, "--config-dir") from None
+        raise unwritable_path_error(directory, error, "--config-dir") from None
 
 
 def toml(tables: dict[str, dict[str, Any]]) -> str:
@@ -129,7 +129,7 @@ def _toml_key_lines(keys: dict[str, Any]) -> Iterator[str]:
             yield f"{key} = {json.dumps(value, ensure_ascii=False)}\n"
 
 
-def write_new(directory: Path, files: list[NewFile]) -> None:
+def write_new_files(directory: Path, files: list[NewFile]) -> None:
     """Write all ``files`` into ``directory``, creating it if needed. On failure, undo and raise Failed."""
     made = False
     placed: list[Path] = []
@@ -153,7 +153,7 @@ def write_new(directory: Path, files: list[NewFile]) -> None:
                 directory.rmdir()
         if isinstance(error, FileExistsError) and (path := error.filename2):  # only link(2) sets filename2
             raise Failed(f"{path} already exists; nothing was changed", EXISTS_HINT) from None
-        raise write_error(directory, error, "--config-dir") from None
+        raise unwritable_path_error(directory, error, "--config-dir") from None
 
 
 def replace_atomically(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None = None) -> bool:
@@ -167,10 +167,10 @@ def replace_atomically(path: Path, content: bytes, mode: int, owner: tuple[int, 
     return True
 
 
-def write_error(path: Path, error: OSError, option: str) -> Failed:
+def unwritable_path_error(path: Path, error: OSError, option: str) -> Failed:
     """Build the error for a path that cannot be written. ``option`` is the flag that selects another path."""
     hint = f"run as root, or choose a writable directory with {option}"
-    what = f"{path} cannot be written: {reason(error)}; nothing was changed"
+    what = f"{path} cannot be written: {os_error_text(error)}; nothing was changed"
     return Failed(what, hint if isinstance(error, PermissionError) else "")
 
 

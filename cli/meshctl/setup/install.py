@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from meshctl.errors import CommandError, Failed, reason
+from meshctl.errors import CommandError, Failed, os_error_text
 from meshctl.output import Invocation
 from meshctl.report import note, warn
 from meshctl.setup import distribution, files, runnable, systemd
@@ -91,13 +91,13 @@ def install(invocation: Invocation, root: Path) -> None:
     does not start the daemon. Run it again after an upgrade to update the files.
     """
     scripts = Path(sysconfig.get_path("scripts"))
-    _check(scripts, root)
+    _check_installable(scripts, root)
     renamed = distribution.remove_old_pip_metadata(Path(__file__).parents[2])
     written, new = write(scripts, root)
     if not new:
         note("everything is already installed")
     if root == Path("/"):
-        _apply()
+        _activate_installed_files()
     lines = [
         f"wrote {len(written)} files, most below /{LIBRARY}, for {scripts}/meshd",
         (
@@ -119,16 +119,16 @@ def shipped_file(name: str) -> Path:
     return next((Path(__file__).parents[3] / "systemd").rglob(name))
 
 
-def check_package(root: Path, remedy: str) -> None:
+def refuse_if_deb_installed(root: Path, remedy: str) -> None:
     """Raise Failed if the units were installed by the Debian package, because only dpkg may change those."""
     for place in PACKAGE_UNITS:
         if (root / place).exists():
             raise Failed(f"{root / place} was installed by a package; nothing was changed", remedy)
 
 
-def _check(scripts: Path, root: Path) -> None:
+def _check_installable(scripts: Path, root: Path) -> None:
     """Raise Failed if the systemd unit could not run meshd, or if the Debian package is installed."""
-    check_package(root, "remove the package first, or use its meshctl")
+    refuse_if_deb_installed(root, "remove the package first, or use its meshctl")
     program = scripts / "meshd"
     if not program.is_file():
         what = f"{program} does not exist; nothing was changed"
@@ -183,7 +183,9 @@ def write(scripts: Path, root: Path) -> tuple[list[Path], bool]:
             )
             written.append(path)
     except OSError as error:
-        raise Failed(f"{path} cannot be written: {reason(error)}", "run the command again as root") from None
+        raise Failed(
+            f"{path} cannot be written: {os_error_text(error)}", "run the command again as root"
+        ) from None
     return written, new
 
 
@@ -199,7 +201,7 @@ def _run_script(name: str) -> list[str]:
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines()
 
 
-def _apply() -> None:
+def _activate_installed_files() -> None:
     """Make systemd load and apply the installed files. Raises Failed."""
     hint = "the files are written; fix this error, then run the command again"
     systemd.run_command("systemd-sysusers", "meshd.conf", hint=hint)

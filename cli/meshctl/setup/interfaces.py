@@ -36,7 +36,7 @@ class Address(NamedTuple):
 
 
 @contextmanager
-def host_network() -> Iterator["HostNetwork"]:
+def open_host_network() -> Iterator["HostNetworkReader"]:
     """Open the current network namespace for reading. The kernel's errors are raised as Failed."""
     if sys.modules.get("ssl") is None:
         sys.modules.pop("ssl", None)  # __main__.py blocks ssl to save time, but pyroute2 needs it
@@ -45,13 +45,13 @@ def host_network() -> Iterator["HostNetwork"]:
 
     try:
         with pyroute2.IPRoute(groups=0) as ip:
-            yield HostNetwork(ip)
+            yield HostNetworkReader(ip)
     except pyroute2.NetlinkError as error:
         what = f"this host's interfaces cannot be read: {error.args[1]}; nothing was changed"
         raise Failed(what, "try again") from None
 
 
-class HostNetwork:
+class HostNetworkReader:
     """Reads interfaces, addresses and routes through a pyroute2.IPRoute."""
 
     def __init__(self, ip: Any) -> None:

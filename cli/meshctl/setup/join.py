@@ -23,23 +23,32 @@ from meshctl.setup.existing_config import ExistingConfig, read_existing
 from meshctl.setup.files import (
     GOSSIP_PORT,
     build_config_files,
-    seed,
+    format_seed_address,
     write_cluster_toml,
-    write_new,
+    write_new_files,
     write_token,
 )
-from meshctl.setup.operator import CODE_BYTES, code_lines, new_code, public_key
+from meshctl.setup.operator import CODE_BYTES, format_new_code_notice, new_code, public_key
 from meshctl.setup.ownaddress import (
     BIND,
     ChosenAddress,
-    check_join,
+    check_seeds_routable,
     choose_first_host_address,
-    is_interface,
+    is_interface_name,
     is_private,
     shares_16_bit_prefix,
 )
 from meshctl.setup.publicaddress import FOR_OTHER_SITES, resolved_seeds
-from meshctl.setup.token import SEEDS_MAX, Token, address_and_port, decode, encode, from_daemon, new_key, read
+from meshctl.setup.token import (
+    SEEDS_MAX,
+    Token,
+    address_and_port,
+    decode,
+    encode,
+    new_ring_key_text,
+    read,
+    token_from_fields,
+)
 from meshctl.table import abbreviate_names
 
 CONFIG_DIR = "/etc/meshd"
@@ -103,9 +112,11 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
         address = own["advertise"] or chosen.address
         code = new_code(os.urandom(CODE_BYTES))
         v6 = (unique_local_prefix(os.urandom(5)),)
-        made = Token((seed(address, port),), new_key(os.urandom(34)), v6, public_key(code))
+        made = Token(
+            (format_seed_address(address, port),), new_ring_key_text(os.urandom(34)), v6, public_key(code)
+        )
         _check_state_directory(config_dir, made.key)
-        write_new(config_dir, build_config_files(config_dir, made._replace(seeds=()), port, **own))
+        write_new_files(config_dir, build_config_files(config_dir, made._replace(seeds=()), port, **own))
         try:
             started = start(config_dir)
         # The operator code was neither printed nor stored, so the user will need a new one.
@@ -122,7 +133,7 @@ def init(invocation: Invocation, /, config_dir: Path, port: int | None, **own: s
     lines = ["on each additional host, as root:", f"  {document['join']}"]
     if code:
         document["operator_code"] = code
-        lines += code_lines(code)
+        lines += format_new_code_notice(code)
     invocation.emit(document, lambda: [*_setup_result_lines(document, started, new=existing is None), *lines])
 
 
@@ -160,10 +171,10 @@ def join(
         changed = _apply_newer_token(invocation.client, existing, given, resolved)
     else:
         existing = None
-        check_join(resolved.seeds, own["bind"], GOSSIP_PORT)
+        check_seeds_routable(resolved.seeds, own["bind"], GOSSIP_PORT)
         _check_advertise(own["advertise"], *(str(address_and_port(each)[0]) for each in given.seeds))
         _check_state_directory(config_dir, given.key)
-        write_new(config_dir, build_config_files(config_dir, given, None, **own))
+        write_new_files(config_dir, build_config_files(config_dir, given, None, **own))
         if own["bind"] is not None:
             _warn_of_loopback(own["bind"])
     started = start(config_dir)
@@ -213,12 +224,12 @@ def _unknown_seeds(client: Client, existing: ExistingConfig, given: Token) -> li
     # The token of a cluster's first and only host is its own, whichever address it had at the time.
     if existing.first and len(members) < 2:
         return []
-    known = {_address_of(each) for each in members if each.get("state") != "left"}
+    known = {_member_seed_address(each) for each in members if each.get("state") != "left"}
     return [each for each in unknown if each not in known]
 
 
-def _address_of(member: dict[str, Any]) -> str:
-    return seed(member.get("address", ""), member.get("port"))
+def _member_seed_address(member: dict[str, Any]) -> str:
+    return format_seed_address(member.get("address", ""), member.get("port"))
 
 
 def unique_local_prefix(entropy: bytes) -> str:
@@ -229,7 +240,7 @@ def unique_local_prefix(entropy: bytes) -> str:
 def _existing_token(client: Client, existing: ExistingConfig) -> Token:
     """Get a token from the running daemon, or else rebuild it from the configuration. Raises Failed."""
     with contextlib.suppress(Unreachable):
-        answer = from_daemon(client.get("token"))
+        answer = token_from_fields(client.get("token"))
         # If this host's keyrings lack the token's ring key, the socket belongs to another daemon.
         if answer.key in existing.keys:
             return answer
@@ -238,7 +249,7 @@ def _existing_token(client: Client, existing: ExistingConfig) -> Token:
         existing.gossip.get("advertise")
         or choose_first_host_address(None if bind is None else str(bind)).address
     )
-    seeds = (seed(str(address), existing.gossip.get("port")),)
+    seeds = (format_seed_address(str(address), existing.gossip.get("port")),)
     return Token(seeds, existing.keys[0], existing.v6, existing.operator, existing.secret)
 
 
@@ -265,7 +276,7 @@ def _check_advertise(advertise: str | None, *others: str) -> None:
 def _check_state_directory(directory: Path, key: str) -> None:
     """Raise Failed if STATE_DIR is left from another cluster, because the daemon would use the keys in it.
 
-    The check is skipped if meshd.toml exists, because ``write_new`` then reports a better error.
+    The check is skipped if meshd.toml exists, because ``write_new_files`` then reports a better error.
     """
     if directory.absolute() != Path(CONFIG_DIR) or os.path.exists(directory / "meshd.toml"):
         return
@@ -278,7 +289,7 @@ def _check_state_directory(directory: Path, key: str) -> None:
 
 
 def _warn_of_loopback(bind: str) -> None:
-    if not is_interface(bind) and ipaddress.ip_address(bind).is_loopback:
+    if not is_interface_name(bind) and ipaddress.ip_address(bind).is_loopback:
         warn(f"other hosts cannot reach {bind}, so they cannot join through this host or discover it")
 
 
@@ -347,7 +358,7 @@ def _check_token_accepted(client: Client, given: Token) -> None:
         client.post("operator", body={"key": given.operator, "former": given.former, "replace": True})
 
 
-def _check_nat(client: Client) -> None:
+def _check_members_support_nat(client: Client) -> None:
     """Raise Failed if this host is behind NAT, and some members are too old to reach it there."""
     refusal = client.get("status").get("join_refusal")
     if refusal and refusal["cause"] == "nat":
@@ -364,7 +375,7 @@ def _no_answer_hint(given: Token, members: list[dict[str, Any]]) -> str:
         f"check that UDP and TCP to {', '.join(given.seeds)} are open in both directions and that "
         "the key was not rotated after the token was created"
     )
-    own = next((_address_of(each) for each in members if each.get("self")), None)
+    own = next((_member_seed_address(each) for each in members if each.get("self")), None)
     if not all(map(is_private, given.seeds)) or (
         own and any(shares_16_bit_prefix(own, each) for each in given.seeds)
     ):
@@ -404,7 +415,7 @@ def _wait_for_live_members(
             if given.secret:
                 _check_token_accepted(client, given)
             if len(found) == 1 and not (existing and existing.first):
-                _check_nat(client)
+                _check_members_support_nat(client)
         except Unreachable:
             if not started:
                 return None

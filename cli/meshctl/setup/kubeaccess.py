@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from urllib.parse import urlsplit
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.params import ParsedParamType
 from meshctl.setup import files, systemd
 
@@ -95,7 +95,7 @@ def yaml_lines(document: Mapping[str, Any]) -> Iterator[str]:
                 yield from (f"- {first}", *(f"  {line}" for line in others))
 
 
-def read_secret(stream: BinaryIO, server: str) -> ApiServerCredentials:
+def parse_token_secret(stream: BinaryIO, server: str) -> ApiServerCredentials:
     """Read a ServiceAccount token Secret in JSON. Raises Failed, without quoting the input."""
     try:
         data = json.loads(stream.read(SECRET_MAX_BYTES))["data"]
@@ -140,7 +140,7 @@ def check_list_permissions(access: ApiServerCredentials) -> None:
                 with connection.getresponse() as response:
                     status = response.status
         except (OSError, http.client.HTTPException, UnicodeError) as error:
-            why = reason(error) if isinstance(error, OSError) else "its response is not HTTP"
+            why = os_error_text(error) if isinstance(error, OSError) else "its response is not HTTP"
             raise Failed(
                 f"the connection to {access.server} failed: {why}; nothing was changed",
                 "give --server the URL from kubelet's kubeconfig",
@@ -173,5 +173,5 @@ def write_credentials(access: ApiServerCredentials, folder: Path) -> None:
             files.replace_atomically(folder / name, f"{text.strip()}\n".encode(), 0o640)
     except OSError as error:
         raise Failed(
-            f"{folder} cannot be written: {reason(error)}", "run the command again as root"
+            f"{folder} cannot be written: {os_error_text(error)}", "run the command again as root"
         ) from None

@@ -9,8 +9,8 @@ from typing import Any, BinaryIO
 import click
 
 from meshctl.client import Client
-from meshctl.errors import Failed, reason
-from meshctl.group import Group
+from meshctl.errors import Failed, os_error_text
+from meshctl.group import SuggestingGroup
 from meshctl.output import Invocation
 from meshctl.progress import progress
 from meshctl.setup import kubeaccess, systemd
@@ -21,7 +21,7 @@ SWITCH = ("kubernetes", "policy")  # the daemon's route
 FIRST_RULES_S = 90.0
 
 
-@click.group(cls=Group)
+@click.group(cls=SuggestingGroup)
 def kubernetes() -> None:
     """Enforce Kubernetes NetworkPolicy objects."""
 
@@ -58,7 +58,7 @@ def setup(invocation: Invocation, server: str, secret: BinaryIO) -> None:
     until the rules are in force. Run it again to replace the token, the CA certificate or the URL.
     """
     client = invocation.client
-    access = kubeaccess.read_secret(secret, server)
+    access = kubeaccess.parse_token_secret(secret, server)
     client.get(*SWITCH)  # fails now if the daemon is down or too old
     kubeaccess.check_list_permissions(access)
     kubeaccess.write_credentials(access, FOLDER)
@@ -86,7 +86,7 @@ def teardown(invocation: Invocation) -> None:
         with contextlib.suppress(FileNotFoundError):
             shutil.rmtree(FOLDER)
     except OSError as error:
-        raise Failed(f"{FOLDER} cannot be removed: {reason(error)}", hint) from None
+        raise Failed(f"{FOLDER} cannot be removed: {os_error_text(error)}", hint) from None
     invocation.emit(state, lambda: ["NetworkPolicies are not enforced on this node"])
 
 

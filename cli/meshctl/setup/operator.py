@@ -52,7 +52,7 @@ def read_code(operator: str) -> str:
     return code
 
 
-def code_lines(code: str) -> list[str]:
+def format_new_code_notice(code: str) -> list[str]:
     """Return the lines that show a new operator code to the user."""
     what = "the operator code, which `meshctl expel` asks for when a host is stolen"
     return [f"{what}; no host stores it, so write it down:", f"  {code}"]

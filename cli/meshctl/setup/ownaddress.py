@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from meshctl.errors import Failed
 from meshctl.params import INTERFACE, IP, ParsedParamType
-from meshctl.setup.interfaces import Address, HostNetwork, Interface, host_network
+from meshctl.setup.interfaces import Address, HostNetworkReader, Interface, open_host_network
 from meshctl.setup.token import address_and_port
 
 SHOW_ADDRESSES = "this host's addresses: ip -br address"
@@ -23,7 +23,7 @@ PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc
 """The prefixes for LANs and carrier-grade NAT. ``ipaddress.is_private`` differs between Python versions."""
 
 BIND = ParsedParamType(
-    "address|interface", lambda text: (INTERFACE if is_interface(text) else IP).parse(text)
+    "address|interface", lambda text: (INTERFACE if is_interface_name(text) else IP).parse(text)
 )
 """An address of this host, or the name of the interface that has it."""
 
@@ -36,7 +36,7 @@ class ChosenAddress(NamedTuple):
     others: list[str]  # this host's addresses on other interfaces, at which peers may also reach it
 
 
-def is_interface(text: str) -> bool:
+def is_interface_name(text: str) -> bool:
     """Return whether ``text`` is an interface name rather than an address: it has letters but no colons."""
     return ":" not in text and any(c.isalpha() for c in text)
 
@@ -57,9 +57,9 @@ def choose_first_host_address(bind: str | None) -> ChosenAddress:
 
     Raises Failed if there is no clear choice, or if ``bind`` does not belong to this host.
     """
-    with host_network() as host:
+    with open_host_network() as host:
         interfaces, addresses = host.interfaces(), host.addresses()
-        if bind is not None and not is_interface(bind):
+        if bind is not None and not is_interface_name(bind):
             _check_bind_reachable(bind, addresses)
             return ChosenAddress(bind, "", [])
         addresses = [each for each in addresses if not each.at.is_loopback]
@@ -86,16 +86,16 @@ def choose_first_host_address(bind: str | None) -> ChosenAddress:
     )
 
 
-def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
+def check_seeds_routable(seeds: Sequence[str], bind: str | None, port: int) -> None:
     """Raise Failed if this host's addresses or routes show that it cannot join the hosts at ``seeds``.
 
     ``port`` is this host's gossip port.
     """
     places = [address_and_port(seed) for seed in seeds]
-    with host_network() as host:
+    with open_host_network() as host:
         addresses = host.addresses()
         if bind is not None:
-            _check_family(bind, {ip.version for ip, _ in places}, addresses, host)
+            _check_bind_address(bind, {ip.version for ip, _ in places}, addresses, host)
         own = {each.at.ip for each in addresses if not each.at.is_loopback}
         if all(ip in own and number == port for ip, number in places):
             raise Failed(
@@ -112,12 +112,14 @@ def check_join(seeds: Sequence[str], bind: str | None, port: int) -> None:
             raise Failed(what, "see: ip route")
 
 
-def _check_family(bind: str, families: set[int], addresses: Sequence[Address], host: HostNetwork) -> None:
+def _check_bind_address(
+    bind: str, families: set[int], addresses: Sequence[Address], host: HostNetworkReader
+) -> None:
     """Raise Failed if --bind does not belong to this host, or has no address of a usable IP version.
 
     ``families`` holds the IP versions of the members' addresses in the token.
     """
-    if is_interface(bind):
+    if is_interface_name(bind):
         own = {each.at.version for each in _addresses_on(bind, host.interfaces(), addresses)}
     else:
         _check_bind_reachable(bind, addresses)
@@ -153,7 +155,9 @@ def _addresses_on(
     return here
 
 
-def _default_route_source(addresses: Sequence[Address], host: HostNetwork, index: int = 0) -> str | None:
+def _default_route_source(
+    addresses: Sequence[Address], host: HostNetworkReader, index: int = 0
+) -> str | None:
     """Return the default route's source address. A non-zero ``index`` limits this to that ifindex.
 
     A temporary address is replaced by the stable address in the same subnet.

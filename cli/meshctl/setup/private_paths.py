@@ -26,7 +26,7 @@ mounts an empty tmpfs over it, because relative paths then still reach the origi
 """
 
 
-def reachable(path: Path) -> bool:
+def is_world_readable(path: Path) -> bool:
     """Return whether an unprivileged user can traverse every parent of ``path`` and read it."""
     return _has_world_access(path) and _outermost_private_parent(path) is None
 

@@ -8,10 +8,10 @@ import ipaddress
 import socket
 from collections.abc import Sequence
 
-from meshctl.errors import WrongUsage, reason
+from meshctl.errors import WrongUsage, os_error_text
 from meshctl.params import IP, ParsedParamType
 from meshctl.report import warn
-from meshctl.setup.files import seed
+from meshctl.setup.files import format_seed_address
 from meshctl.setup.token import DNS_NAME, SEEDS_MAX, Token, address_and_port, split_port
 
 FOR_OTHER_SITES = "meshctl token --address PUBLIC_ADDRESS"
@@ -32,7 +32,9 @@ def _parse_address_and_port(text: str) -> tuple[str, int | None]:
 ADDRESS = ParsedParamType("address[:port]", _parse_address_and_port)
 
 
-def with_addresses(token: Token, addresses: Sequence[tuple[str, int | None]], own_port: int | None) -> Token:
+def add_addresses_to_token(
+    token: Token, addresses: Sequence[tuple[str, int | None]], own_port: int | None
+) -> Token:
     """Add the values of --address to a token. Raises WrongUsage.
 
     The members' own addresses stay, so the token still works at their site.
@@ -43,9 +45,9 @@ def with_addresses(token: Token, addresses: Sequence[tuple[str, int | None]], ow
     seeds, names = [], []
     for host, port in addresses:
         if DNS_NAME.fullmatch(host):
-            names.append(seed(host, port or own_port))
+            names.append(format_seed_address(host, port or own_port))
         elif ipaddress.ip_address(host).version in versions:
-            seeds.append(seed(host, port or own_port))
+            seeds.append(format_seed_address(host, port or own_port))
         else:
             raise WrongUsage(
                 f"--address {host}: this host gossips only over IPv{min(versions)}; no token was created",
@@ -63,7 +65,7 @@ def resolved_seeds(token: Token) -> tuple[str, ...]:
         try:
             found = socket.getaddrinfo(name, None, type=socket.SOCK_DGRAM)
         except OSError as error:
-            warn(f"cannot resolve {name}: {reason(error)}")
+            warn(f"cannot resolve {name}: {os_error_text(error)}")
         else:
-            seeds += [seed(str(sockaddr[0]), port) for *_, sockaddr in found]
+            seeds += [format_seed_address(str(sockaddr[0]), port) for *_, sockaddr in found]
     return tuple(dict.fromkeys(seeds))

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshctl.setup.private_paths import reachable
+from meshctl.setup.private_paths import is_world_readable
 
 HOMES = ("/home", "/root", "/run/user")  # the directories that ProtectHome= hides from meshd.service
 TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108 (hidden by PrivateTmp=)
@@ -32,7 +32,7 @@ def obstacle(*files: Path, sandboxed: bool = True) -> str:
             for folder in hidden:
                 if path.is_relative_to(folder) or path.parent.resolve().is_relative_to(folder.resolve()):
                     return f"{path} is in {folder}, which the unit cannot see"
-            if not reachable(path.parent) or not (path.is_symlink() or reachable(path)):
+            if not is_world_readable(path.parent) or not (path.is_symlink() or is_world_readable(path)):
                 return f"{path} is not accessible to other users"
     return ""
 

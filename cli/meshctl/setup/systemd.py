@@ -4,7 +4,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.progress import progress
 
 UNIT = "meshd"
@@ -38,7 +38,7 @@ def has_left_cluster() -> bool:
     )
 
 
-def is_stopped() -> bool:
+def is_daemon_stopped() -> bool:
     """Return whether the daemon neither runs nor is about to be restarted."""
     return bool({"ActiveState=inactive", "ActiveState=failed"} & _unit_state_properties())
 
@@ -51,7 +51,7 @@ def _unit_state_properties() -> set[str]:
 def wait_for_exit_after_leave() -> None:
     """Wait up to LEAVING_S for the daemon to exit after a leave. Returns at once if it is not running."""
     until = time.monotonic() + LEAVING_S
-    while is_init_system() and time.monotonic() < until and not is_stopped():
+    while is_init_system() and time.monotonic() < until and not is_daemon_stopped():
         time.sleep(0.1)
 
 
@@ -75,7 +75,7 @@ def run_command(*command: str, hint: str) -> None:
     except subprocess.TimeoutExpired:
         raise Failed(f"{' '.join(command)} did not finish within {CALL_S:.0f} s", hint) from None
     except OSError as error:
-        raise Failed(f"{Path(command[0]).name} cannot be run: {reason(error)}", hint) from None
+        raise Failed(f"{Path(command[0]).name} cannot be run: {os_error_text(error)}", hint) from None
     if done.returncode != 0:
         words = done.stderr.strip().splitlines() or [f"exit status {done.returncode}"]
         raise Failed(f"{' '.join(command)}: {'; '.join(words)}", hint)

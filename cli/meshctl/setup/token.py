@@ -57,7 +57,7 @@ class Token(NamedTuple):
         return self.secret or hmac.digest(extracted, b"meshd/1 cluster\1", "sha256").hex()
 
 
-def from_daemon(fields: dict[str, Any]) -> Token:
+def token_from_fields(fields: dict[str, Any]) -> Token:
     """Build a token from the daemon's response or a token's JSON. Older versions omit some fields."""
     v6, former, names = (tuple(fields.get(name) or ()) for name in ("v6", "former", "names"))
     operator, secret = fields.get("operator", ""), fields.get("secret", "")
@@ -102,7 +102,7 @@ def decode(text: str) -> Token:
             f"unexpected text after the token: {rest}", "pass flags as separate arguments of this command"
         )
     try:
-        token = from_daemon(json.loads(body))
+        token = token_from_fields(json.loads(body))
         _validate_fields(token)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         what = str(error) if type(error) is ValueError else "its seeds or key are malformed"
@@ -144,7 +144,7 @@ def _split_token_words(text: str) -> list[str]:
     return re.findall(r"[A-Za-z0-9_.-]+", unicodedata.normalize("NFKC", text))
 
 
-def new_key(entropy: bytes) -> str:
+def new_ring_key_text(entropy: bytes) -> str:
     """Return ``KEYID:BASE64`` from 34 random bytes: 2 for the id, 32 for the key."""
     return f"{entropy[:2].hex()}:{base64.b64encode(entropy[2:]).decode()}"
 

@@ -10,7 +10,7 @@ import click
 
 from meshctl import cutoff
 from meshctl.client import Client
-from meshctl.errors import CommandError, Failed, Unreachable, reason
+from meshctl.errors import CommandError, Failed, Unreachable, os_error_text
 from meshctl.lab.cluster import current_host as lab_host
 from meshctl.output import Invocation, forget_host_command_line
 from meshctl.report import warn
@@ -48,24 +48,28 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     """
     here = root == Path("/")
     if purge or not any((root / place).exists() for place in install.PLACES.values()):
-        install.check_package(root, "apt remove meshd, or apt purge meshd")
+        install.refuse_if_deb_installed(root, "apt remove meshd, or apt purge meshd")
     if here and purge:
         _confirm_purge(invocation, yes)
     name = name_if_member(invocation.client) if here and purge else ""
     if here:
-        _stop()
-    _remove(root, [install.DOCKER_WANTS])
-    removed = _remove(root, (*install.PLACES.values(), install.ACCEPT_RA))
+        _stop_daemon()
+    _remove_paths(root, [install.DOCKER_WANTS])
+    removed = _remove_paths(root, (*install.PLACES.values(), install.ACCEPT_RA))
     with contextlib.suppress(OSError):  # it is missing, or has the operator's files too
         (root / install.SCRIPT_DIRECTORY).rmdir()
     if here and systemd.is_init_system():
         systemd.run_command("systemctl", "daemon-reload", hint="the files are removed")
-        _run_script(dockernetworks.command(*(["purge"] if purge else ["warn", "meshctl uninstall --purge"])))
+        _run_script(
+            dockernetworks.release_script_argv(
+                *(["purge"] if purge else ["warn", "meshctl uninstall --purge"])
+            )
+        )
         if not purge:
             _run_script(["/bin/sh", str(install.shipped_file("forget")), "--only-nic-filters"])
     if purge:
         removed += _purge(root)
-    elif here and (left := _count_attached()):
+    elif here and (left := _count_endpoint_veths()):
         warn(
             f"{left} endpoint(s) on this host stay connected for now, "
             "but meshd no longer repairs their networking"
@@ -77,7 +81,7 @@ def uninstall(invocation: Invocation, root: Path, purge: bool, yes: bool) -> Non
     invocation.emit(document, lambda: [f"removed {len(removed)} files; {kept}"])
 
 
-def _count_attached() -> int:
+def _count_endpoint_veths() -> int:
     """Count the endpoints' veth pairs, which needs no daemon."""
     return len(list(Path("/sys/class/net").glob("mh*")))
 
@@ -86,7 +90,7 @@ def _confirm_purge(invocation: Invocation, yes: bool) -> None:
     with contextlib.suppress(Unreachable):
         if cutoff.confirm_disconnect(invocation, None, yes=yes):
             return
-    if count := _count_attached():
+    if count := _count_endpoint_veths():
         warn(
             f"this disconnects {count} endpoint(s) on this host; "
             "they cannot be listed because meshd is not reachable"
@@ -106,7 +110,7 @@ def name_if_member(client: Client) -> str:
     return next((str(row["name"]) for row in rows if row.get("self")), "")
 
 
-def _stop() -> None:
+def _stop_daemon() -> None:
     """Stop this host's daemon and its sockets. Raises Failed."""
     if systemd.is_init_system():
         units = [
@@ -122,7 +126,7 @@ def _stop() -> None:
         host.stop()
 
 
-def _remove(root: Path, places: Iterable[str]) -> list[Path]:
+def _remove_paths(root: Path, places: Iterable[str]) -> list[Path]:
     """Remove files and directories under ``root``, and return those that existed. Raises Failed.
 
     Symlinks are not followed, because they may point outside ``root``. A mount point is only emptied.
@@ -148,7 +152,9 @@ def _remove(root: Path, places: Iterable[str]) -> list[Path]:
                 continue
             removed.append(path)
     except OSError as error:
-        raise Failed(f"{path} cannot be removed: {reason(error)}", "run the command again as root") from None
+        raise Failed(
+            f"{path} cannot be removed: {os_error_text(error)}", "run the command again as root"
+        ) from None
     return removed
 
 
@@ -161,9 +167,9 @@ def _run_script(command: list[str]) -> None:
 def _purge(root: Path) -> list[Path]:
     """Remove the state, configuration, user and kernel objects. Return the removed paths. Raises Failed."""
     if root != Path("/"):
-        return _remove(root, STATE)
+        return _remove_paths(root, STATE)
     _run_script(["/bin/sh", str(install.shipped_file("forget"))])
-    removed = _remove(root, STATE)
+    removed = _remove_paths(root, STATE)
     if userdel := shutil.which("userdel", path="/usr/sbin:/sbin"):
         for user in ("meshd", "meshd-kubernetes"):
             subprocess.run([userdel, user], capture_output=True, check=False)  # there may be no such user

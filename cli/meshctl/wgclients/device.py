@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from meshctl.errors import Failed, reason
+from meshctl.errors import Failed, os_error_text
 from meshctl.namespaces.netns import Namespace
 
 SOCKETS = Path("/run/wireguard")  # wireguard-go's control sockets
@@ -132,7 +132,7 @@ class Device:
                     while line := stream.readline().strip():
                         key, _, answer[key] = line.partition("=")
         except OSError as error:
-            raise Failed(f"wireguard-go does not answer: {reason(error)}") from None
+            raise Failed(f"wireguard-go does not answer: {os_error_text(error)}") from None
         if answer.get("errno") != "0":
             raise Failed(f"wireguard-go refused a request, with error number {answer.get('errno')}")
         return answer

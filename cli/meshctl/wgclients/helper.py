@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from meshctl.client import Client
-from meshctl.errors import CommandError, Failed, reason
+from meshctl.errors import CommandError, Failed, os_error_text
 from meshctl.report import warn
 from meshctl.wgclients.launch import is_running, socket_path
-from meshctl.wgclients.router import Router, Settings
+from meshctl.wgclients.router import ClientNamespace, ClientSettings
 
 IDLE_S = 10.0  # an on-demand helper exits after this long without clients or requests
 REQUEST_S = 10.0
@@ -35,7 +35,7 @@ class ClientNamespaceHelper:
 
     def __init__(self, daemon: Client) -> None:
         self._daemon = daemon
-        self.routers: dict[str, Router] = {}
+        self.routers: dict[str, ClientNamespace] = {}
 
     def answer(self, connection: socket.socket) -> None:
         """Carry out one request. An invalid request changes nothing."""
@@ -58,35 +58,39 @@ class ClientNamespaceHelper:
         with suppress(OSError):  # the daemon has stopped waiting
             connection.sendall(json.dumps(reports).encode())
 
-    def serve(self, wanted: Mapping[str, Settings]) -> dict[str, dict[str, Any]]:
+    def serve(self, wanted: Mapping[str, ClientSettings]) -> dict[str, dict[str, Any]]:
         """Serve exactly these clients, and report on each."""
         self.prune(wanted)
         return {id_: self._connect_client(id_, settings) for id_, settings in wanted.items()}
 
     def prune(self, wanted: Container[str]) -> None:
         """Delete the namespaces that are not wanted, and those that have lost a device."""
-        for id_ in [id_ for id_, each in self.routers.items() if id_ not in wanted or not each.is_intact()]:
+        for id_ in [
+            id_ for id_, each in self.routers.items() if id_ not in wanted or not each.has_both_devices()
+        ]:
             self.routers.pop(id_).close()
 
-    def _connect_client(self, id_: str, settings: Settings) -> dict[str, Any]:
+    def _connect_client(self, id_: str, settings: ClientSettings) -> dict[str, Any]:
         routers = self.routers
         try:
             if id_ not in routers:
-                routers[id_] = Router(id_)
+                routers[id_] = ClientNamespace(id_)
             routers[id_].connect(self._daemon, settings)
             return {}
         except Exception as error:  # one client's failure must not disconnect the others
             if id_ in routers:
                 routers.pop(id_).close()
             if not isinstance(error, CommandError):
-                return {"problem": reason(error) if isinstance(error, OSError) else type(error).__name__}
+                return {
+                    "problem": os_error_text(error) if isinstance(error, OSError) else type(error).__name__
+                }
             return {"problem": error.what.replace("; nothing was changed", ""), "hint": error.hint}
 
 
-def _parse_client_settings(clients: Mapping[str, Any]) -> dict[str, Settings]:
+def _parse_client_settings(clients: Mapping[str, Any]) -> dict[str, ClientSettings]:
     if not all(map(CLIENT_ID.fullmatch, clients)):
         raise ValueError("invalid client id")
-    return {id_: Settings.parse(given) for id_, given in clients.items()}
+    return {id_: ClientSettings.parse(given) for id_, given in clients.items()}
 
 
 def run(api_socket: str, *, on_demand: bool) -> None:

@@ -28,7 +28,7 @@ def start(api_socket: str) -> None:
         return
     command = ["--socket", str(Path(api_socket).absolute()), "client", "serve", "--on-demand"]
     process = subprocess.Popen(
-        children.command("meshctl", *command),
+        children.module_command_line("meshctl", *command),
         cwd="/",
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,

@@ -37,7 +37,7 @@ SYSCTLS = {
 }
 
 
-class Settings(NamedTuple):
+class ClientSettings(NamedTuple):
     """What the daemon says about a client (meshd/features/clients/helper.py)."""
 
     private_key: str
@@ -48,7 +48,7 @@ class Settings(NamedTuple):
     gateways: tuple[str, ...]
 
     @classmethod
-    def parse(cls, given: Mapping[str, Any]) -> "Settings":
+    def parse(cls, given: Mapping[str, Any]) -> "ClientSettings":
         """Validate every value, because the helper has privileges that the daemon lacks."""
         return cls(
             wgquick.parse_key(given["private_key"]),
@@ -56,11 +56,11 @@ class Settings(NamedTuple):
             wgquick.require_uint16(given["port"], 1),
             wgquick.require_uint16(given["mtu"], 1),
             tuple(map(wgquick.normalize_prefix, given["subnets"])),
-            tuple(map(wgquick.address, given["gateways"])),
+            tuple(map(wgquick.normalise_ip, given["gateways"])),
         )
 
 
-def rules(settings: Settings, device: str) -> str:
+def confinement_nft_script(settings: ClientSettings, device: str) -> str:
     """Return the nft script that confines a client to its network's subnets.
 
     A gateway address belongs to the host, and leads to the host's own services and published ports. So the
@@ -70,13 +70,13 @@ def rules(settings: Settings, device: str) -> str:
     queries = []
     allowed = []
     for gateway in settings.gateways:
-        family = _family(gateway)
+        family = _nft_family(gateway)
         queries.append(
             f"{family} daddr {gateway} meta l4proto {{ tcp, udp }} th dport 53 "
             f"dnat {family} to {NAME_SERVERS[family]}"
         )
         allowed.append(f"{family} daddr {gateway} drop")
-    allowed += [f"{_family(subnet)} daddr {subnet} accept" for subnet in settings.subnets]
+    allowed += [f"{_nft_family(subnet)} daddr {subnet} accept" for subnet in settings.subnets]
     return f"""
         flush ruleset
         table inet client {{
@@ -122,27 +122,29 @@ def rules(settings: Settings, device: str) -> str:
     """
 
 
-class Router:
+class ClientNamespace:
     """One client's namespace. It exists as long as this object is open. Methods raise Failed or OSError."""
 
     def __init__(self, id_: str) -> None:
         self._id = id_
         self._namespace = netns.create()
         self.device = Device(f"wgc{id_[:8]}", self._namespace)
-        self._settings: Settings | None = None
+        self._settings: ClientSettings | None = None
 
-    def is_intact(self) -> bool:
+    def has_both_devices(self) -> bool:
         """Return whether the namespace still has both devices."""
         return {IFNAME, self.device.name} <= {name for _, name in self._namespace.run(socket.if_nameindex)}
 
-    def connect(self, daemon: Client, settings: Settings) -> None:
+    def connect(self, daemon: Client, settings: ClientSettings) -> None:
         """Connect the client, or follow a change to its network's subnets or MTU."""
         if settings == self._settings:
             return
         namespace = self._namespace
         device = self.device
         is_new = self._settings is None
-        namespace.run(lambda: run_command("nft", "-f", "-", text=rules(settings, device.name)))
+        namespace.run(
+            lambda: run_command("nft", "-f", "-", text=confinement_nft_script(settings, device.name))
+        )
         if is_new:
             device.create(settings.mtu)
         else:
@@ -164,7 +166,7 @@ class Router:
 
 def _start_forwarding(device: str, ips: Sequence[str]) -> None:
     """Start forwarding between the client and its network. Call inside the namespace."""
-    for family in map(_family, ips):
+    for family in map(_nft_family, ips):
         commands = f"""
             route add default dev {device} table {TO_CLIENT}
             rule add priority 1 fwmark {TO_CLIENT} lookup {TO_CLIENT}
@@ -176,5 +178,5 @@ def _start_forwarding(device: str, ips: Sequence[str]) -> None:
             Path("/proc/sys/net", name.replace("DEVICE", device)).write_text(str(value))
 
 
-def _family(address: str) -> str:
+def _nft_family(address: str) -> str:
     return "ip6" if ":" in address else "ip"

@@ -22,22 +22,22 @@ _SERVER = re.compile(
 )
 
 
-class Server(NamedTuple):
+class ServerAddress(NamedTuple):
     """Where a client sends its packets."""
 
     host: str  # a DNS name, an IPv4 address, or an IPv6 address in brackets
     port: int | None
 
 
-def parse_server(text: str) -> Server:
+def parse_server(text: str) -> ServerAddress:
     """Parse HOST, HOST:PORT, an IPv6 address, or [ADDRESS]:PORT. Raises ValueError."""
     bare_ipv6 = text.count(":") > 1 and not text.startswith("[")
     if (found := _SERVER.fullmatch(f"[{text}]" if bare_ipv6 else text)) is None:
         raise ValueError(f"{text[:80]!r} is not a host name or an address, with or without :PORT")
     host = found["host"] or f"[{ipaddress.IPv6Address(found['ip'])}]"
     if re.fullmatch(r"[0-9.]+", host):  # no DNS name is all digits
-        host = address(host)
-    return Server(host, require_uint16(int(found["port"]), 1) if found["port"] else None)
+        host = normalise_ip(host)
+    return ServerAddress(host, require_uint16(int(found["port"]), 1) if found["port"] else None)
 
 
 def parse_key(text: str) -> str:
@@ -51,7 +51,7 @@ def parse_key(text: str) -> str:
     return base64.b64encode(key).decode()
 
 
-def new_keys() -> tuple[str, str]:
+def new_key_pair() -> tuple[str, str]:
     """Return a new private key and its public key."""
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey  # slow to import
 
@@ -61,25 +61,25 @@ def new_keys() -> tuple[str, str]:
     return base64.b64encode(private).decode(), base64.b64encode(public).decode()
 
 
-def endpoint(settings: Mapping[str, Any], server: Server | None) -> str:
+def server_host_and_port(settings: Mapping[str, Any], server: ServerAddress | None) -> str:
     """Return the HOST:PORT to which the client connects. Raises ValueError."""
-    host, port = server or parse_server(address(settings["server_address"]))
+    host, port = server or parse_server(normalise_ip(settings["server_address"]))
     return f"{host}:{port or require_uint16(settings['client']['port'], 1)}"
 
 
-def render(settings: Mapping[str, Any], private_key: str | None, server: Server | None) -> str:
+def render(settings: Mapping[str, Any], private_key: str | None, server: ServerAddress | None) -> str:
     """Return the file for the daemon's answer to POST /v1/clients. Raises Failed if a value is invalid."""
     try:
         lines = [
             "[Interface]",
             f"PrivateKey = {parse_key(private_key)}" if private_key else NO_PRIVATE_KEY,
-            f"Address = {', '.join(normalize_prefix(address(ip)) for ip in settings['client']['ips'])}",
-            f"DNS = {address(settings['dns'])}, {DOMAIN}",
+            f"Address = {', '.join(normalize_prefix(normalise_ip(ip)) for ip in settings['client']['ips'])}",
+            f"DNS = {normalise_ip(settings['dns'])}, {DOMAIN}",
             f"MTU = {require_uint16(settings['mtu'], 576)}",
             "",
             "[Peer]",
             f"PublicKey = {parse_key(settings['server_key'])}",
-            f"Endpoint = {endpoint(settings, server)}",
+            f"Endpoint = {server_host_and_port(settings, server)}",
             f"AllowedIPs = {', '.join(map(normalize_prefix, settings['subnets']))}",
             f"PersistentKeepalive = {KEEPALIVE_S}",
         ]
@@ -88,7 +88,7 @@ def render(settings: Mapping[str, Any], private_key: str | None, server: Server 
     return "\n".join(lines) + "\n"
 
 
-def address(text: str) -> str:
+def normalise_ip(text: str) -> str:
     """Return an IP address in its usual form. Raises ValueError."""
     return str(ipaddress.ip_address(_reject_zone_id(text)))
 

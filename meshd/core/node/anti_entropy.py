@@ -107,7 +107,7 @@ class AntiEntropy:
     # --- over UDP -------------------------------------------------------------------------------------------
     def _repair_by_datagram(self, peer: HostId) -> None:
         self._counters["repairs"] += 1
-        self._sender.send_messages(peer, repair.bucket_messages(self._store, self._store.digests.count))
+        self._sender.send_messages(peer, repair.bucket_hash_messages(self._store, self._store.digests.count))
 
     def compare_buckets(self, peer: HostId, theirs: msg.Buckets, now: float) -> None:
         """Compare a peer's digest buckets with this host's, and continue the exchange.
@@ -138,7 +138,7 @@ class AntiEntropy:
         if not self._is_plausible_version_list(theirs):
             self._counters["refused bucket count"] += 1
             return
-        send, want = repair.compare(self._store, theirs)
+        send, want = repair.records_to_exchange(self._store, theirs)
         for item in send:
             self._sender.send_record([peer], item)
         self._sender.send_messages(peer, record_request_messages(want, STAMPS_PER_DATAGRAM))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from meshd.core.state.store import Store
 from meshd.core.wire import proofs, rolls
-from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, verify_signature
 from meshd.core.wire.rolls import HostPublicKeys, RollIndex
 from meshd.model import (
     SIGNED,
@@ -79,7 +79,7 @@ class MembershipAuthority:
             text = rolls.text_to_sign(cluster, body.expelled, item.id)
             return item.id == rolls.roll_id(body) and self._trust.signed(body.signature, text)
         if isinstance(body, Forgotten) and item.version.incarnation:
-            text = expulsion_text(cluster, item.id, body.number)
+            text = expulsion_text_to_sign(cluster, item.id, body.number)
             return item.version.incarnation == body.number and self._trust.signed(body.signature, text)
         return True
 
@@ -92,7 +92,7 @@ class MembershipAuthority:
         body = item.body
         if not isinstance(body, Forgotten) or not body.number:
             return False
-        text = expulsion_text(self._trust.cluster, item.id, body.number)
+        text = expulsion_text_to_sign(self._trust.cluster, item.id, body.number)
         return item.version.incarnation > 0 or self._trust.signed(body.signature, text)
 
     def is_own_expulsion_notice(self, body: Forgotten) -> bool:

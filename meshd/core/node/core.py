@@ -37,17 +37,17 @@ from meshd.core.node.gate import AdmissionGate, JoinApplicant
 from meshd.core.node.hello_schedule import HelloSchedule
 from meshd.core.node.key_exchange import KeyExchange
 from meshd.core.node.membership_guard import MembershipGuard
-from meshd.core.node.pathmtu import MeasuredPath, PathMtu
+from meshd.core.node.pathmtu import MeasuredPath, PathMtuDiscovery
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.pending import UNSETTLED, PendingWork
 from meshd.core.node.receiver import Receiver
 from meshd.core.node.records import RecordMerger
 from meshd.core.node.ringkeys import FOUNDING, RingKeys
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.scheduler import Scheduler
 from meshd.core.node.sender import Sender
 from meshd.core.node.survey import ComparedPeers
-from meshd.core.node.swim_output import SwimOutput
+from meshd.core.node.swim_output import SwimOutputHandler
 from meshd.core.node.sync import SyncSession
 from meshd.core.node.sync_status import SyncStatus
 from meshd.core.node.wallclock import WallClock
@@ -56,7 +56,7 @@ from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
 from meshd.core.swim.members import Member
 from meshd.core.swim.outbox import drain
-from meshd.core.wire.items import is_ip
+from meshd.core.wire.items import has_ip_address_length
 from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.core.wire.keys import Keyring
 from meshd.core.wire.seal import Sealer
@@ -103,7 +103,9 @@ class Node:
         """When records from another host were last read in a sync over TCP."""
 
         # Peers, and the paths to them.
-        self._path_mtu = PathMtu(rng, self._minimum_mtu, lambda peer: self.swim.members[peer].answer_s)
+        self._path_mtu = PathMtuDiscovery(
+            rng, self._minimum_mtu, lambda peer: self.swim.members[peer].answer_s
+        )
         self.swim = Swim(
             me,
             facts,
@@ -113,7 +115,9 @@ class Node:
             wall_offset_s=wall_offset_s,
             digest=lambda: store.digest,
         )
-        self.routes = Routes(self.swim, store, names.cluster_mark(trust.cluster), rng, self._save_route, now)
+        self.routes = PeerPathSelector(
+            self.swim, store, names.cluster_alias_mark(trust.cluster), rng, self._save_route, now
+        )
         self.hello_schedule = HelloSchedule(
             own=Address.unpack(facts.address, facts.port),
             seeds=seeds,
@@ -189,7 +193,7 @@ class Node:
             clock=self._clock,
             counters=self.counters,
             merge=self.merge,
-            is_established=self.is_established,
+            is_established=self.has_joined_cluster,
         )
 
         # The path of an input, from its end to its beginning.
@@ -209,7 +213,7 @@ class Node:
             key_exchange=self.key_exchange,
             sync_status=self.sync_status,
         )
-        self._swim_output = SwimOutput(
+        self._swim_output = SwimOutputHandler(
             swim=self.swim,
             routes=self.routes,
             peers=self.peers,
@@ -340,7 +344,7 @@ class Node:
         peer saw it.
         """
         member = self.swim.members.get(peer)
-        if is_ip(seen) and not (member is not None and self.routes.takes_part(member)):
+        if has_ip_address_length(seen) and not (member is not None and self.routes.manages_path_to(member)):
             self.seen_at[peer] = seen
         self.swim.stream_pong(peer, nonce, now)
         self.anti_entropy.sync_with(peer, now)
@@ -477,7 +481,7 @@ class Node:
         Also starts anti-entropy over TCP with those that are alive. This host must not take over a forgotten
         host's address blocks until the list is empty.
         """
-        return self.survey.sync_missing(self.others(), now)
+        return self.survey.sync_uncompared_members(self.others(), now)
 
     def use_seeds(self, seeds: Sequence[Address]) -> None:
         """Replace the seeds: the configured addresses that this host contacts to find the cluster."""
@@ -487,7 +491,7 @@ class Node:
         """Return whether this host may delete kernel objects that it has no record of (sync_status.py)."""
         return self.sync_status.in_sync(now)
 
-    def is_established(self) -> bool:
+    def has_joined_cluster(self) -> bool:
         """Return whether this host has joined its cluster, or is the cluster's first host."""
         if len(self.swim.members) > 1:
             return self.anti_entropy.joined
@@ -526,14 +530,14 @@ class Node:
         """Return whether this host should replace the ring key now, because an expelled host may have it."""
         if self.dismissal.record is not None:
             return False
-        return self.key_exchange.rotation_due(self.me, self.swim.alive_ids(), now)
+        return self.key_exchange.rotation_due(self.me, self.swim.alive_and_suspect_ids(), now)
 
     def admit(self, applicant: JoinApplicant, source: Address, now: float, wall_ms: int) -> None:
         """Send the ring key or a refusal to a host that wants to join with a token.
 
         The caller must first commit the records that AdmissionGate.admission_records returns for that host.
         """
-        self.key_exchange.answer_applicant(applicant, source, now, wall_ms)
+        self.key_exchange.answer_join_request(applicant, source, now, wall_ms)
 
     def why_refused(self, host: HostId, key_id: int) -> str:
         """Return why a host that uses the ring key ``key_id`` is rejected, or "" if it is accepted."""

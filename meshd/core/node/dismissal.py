@@ -92,7 +92,7 @@ class RemovalConfirmation:
         with all hosts that may know of an expulsion, including those that ``host`` has never met. Until then,
         each call starts syncs with them.
         """
-        return not self._survey.sync_missing(
+        return not self._survey.sync_uncompared_members(
             (member for member in self._witnesses() if member.id != host), now
         )
 

@@ -7,11 +7,11 @@ from meshd import messages as msg
 from meshd.core.node.anti_entropy import AntiEntropy
 from meshd.core.node.events import FeatureMessageReceived, FetchWanted
 from meshd.core.node.fetches import LargeRecordFetches
-from meshd.core.node.pathmtu import PathMtu
+from meshd.core.node.pathmtu import PathMtuDiscovery
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.pending import PendingWork
 from meshd.core.node.records import RecordMerger
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.sender import Sender
 from meshd.core.node.wallclock import WallClock
 from meshd.core.swim.core import Swim
@@ -30,8 +30,8 @@ class MessageDispatcher:
         self,
         *,
         swim: Swim,
-        routes: Routes,
-        path_mtu: PathMtu,
+        routes: PeerPathSelector,
+        path_mtu: PathMtuDiscovery,
         peers: PeerTracker,
         pending: PendingWork,
         clock: WallClock,

@@ -7,7 +7,7 @@ import msgspec
 from meshd.core.node.core import Node
 from meshd.core.swim.members import Member, State
 from meshd.core.wire import rolls
-from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, verify_signature
 from meshd.core.wire.rolls import HostPublicKeys
 from meshd.model import Forgotten, HostFacts, HostId, Item, Kind, Rank, RingKeyFacts, Roll, Version
 
@@ -84,7 +84,7 @@ def operator_signed_records(node: Node, cluster: bytes) -> Iterator[tuple[Item, 
     """Yield each expulsion and roll in force, with the text that the operator signs for it."""
     for item in node.store.all(Kind.FORGOTTEN):
         if item.id in node.authority.expelled and isinstance(item.body, Forgotten):
-            yield item, expulsion_text(cluster, item.id, item.body.number)
+            yield item, expulsion_text_to_sign(cluster, item.id, item.body.number)
     for item in node.store.all(Kind.ROLL):
         if isinstance(item.body, Roll):
             yield item, rolls.text_to_sign(cluster, item.body.expelled, item.id)
@@ -139,6 +139,6 @@ def _is_operator_key_used(node: Node, cluster: bytes, key: bytes) -> bool:
     ]
     record = node.gate.record
     if record is not None and isinstance(record.body, RingKeyFacts):
-        text = expulsion_text(cluster, record.body.expelled, record.version.incarnation)
+        text = expulsion_text_to_sign(cluster, record.body.expelled, record.version.incarnation)
         texts.append((record.body.signature, text))
     return any(verify_signature(key, signature, text) for signature, text in texts)

@@ -50,10 +50,10 @@ class StaleStateGuard:
         self._compared.clear()
         if not self._remaining_candidates() and (others := self._others()):
             self._store_hosts_to_compare(
-                (*self._choose_candidates(others), *self._initial_sync_marker()), now
+                (*self._choose_peers_to_compare(others), *self._initial_sync_marker()), now
             )
 
-    def _choose_candidates(self, others: list[Member]) -> list[HostId]:
+    def _choose_peers_to_compare(self, others: list[Member]) -> list[HostId]:
         """Choose the members to compare with. In a large cluster, hosts that were alive are preferred.
 
         Each host starts after its own id, so that hosts that reboot together do not all choose the same ones.
@@ -66,7 +66,7 @@ class StaleStateGuard:
         """Whether this host has never had all of its cluster's records."""
         return self._me in self._hosts_to_compare()
 
-    def start_empty(self, now: float) -> None:
+    def note_empty_start(self, now: float) -> None:
         """Note that this host has started without records."""
         if not self.lacks_initial_sync:
             self._store_hosts_to_compare((*self._hosts_to_compare(), self._me), now)
@@ -91,7 +91,9 @@ class StaleStateGuard:
     def waiting_for(self, now: float) -> list[Member]:
         """Return the peers to compare state with before granting addresses, and start syncing with some."""
         pending = self._pending()
-        self._survey.sync_missing([member for member in pending if member.state == State.ALIVE][:PEERS], now)
+        self._survey.sync_uncompared_members(
+            [member for member in pending if member.state == State.ALIVE][:PEERS], now
+        )
         return pending
 
     def _pending(self) -> list[Member]:

@@ -108,12 +108,12 @@ class AdmissionGate:
     def token(self, key: RingKey, *, once: bool, expires_ms: int, now_ms: int) -> Item:
         """Build the record of a join token whose secret is ``key``. A ring key rotation voids the token."""
         body = Invitation(key.id, key.secret, once, expires_ms, (), key_fingerprint(self._keys.key), now_ms)
-        return Item(Kind.INVITATION, token_key(key), Version(0, now_ms, self._me), body)
+        return Item(Kind.INVITATION, token_record_key(key), Version(0, now_ms, self._me), body)
 
-    def shared_token(self, key: RingKey) -> Item:
+    def shared_token_record(self, key: RingKey) -> Item:
         """Build a stand-in record for the shared join token, whose secret is the ring key ``key`` itself."""
         body = Invitation(key.id, key.secret, ring=key_fingerprint(key))
-        return Item(Kind.INVITATION, token_key(key), FOUNDING, body)
+        return Item(Kind.INVITATION, token_record_key(key), FOUNDING, body)
 
     def why_token_invalid(
         self, token: Invitation, now_ms: int, host: HostId = b""
@@ -142,7 +142,7 @@ class AdmissionGate:
 
         The token's own record does not show that if it was restored from a backup.
         """
-        name = text_id(token_key(RingKey(token.key_id, token.secret)))[:TOKEN_ID_DIGITS]
+        name = text_id(token_record_key(RingKey(token.key_id, token.secret)))[:TOKEN_ID_DIGITS]
         admissions = (item for item in self._store.all(Kind.ADMISSION) if item.id != host)
         return any(isinstance(item.body, Admission) and item.body.token == name for item in admissions)
 
@@ -163,7 +163,7 @@ class AdmissionGate:
     def identify_applicant(self, datagram: bytes, now: float) -> JoinApplicant | None:
         """Return the sender of a join request and the token that it used, or None if no known token fits."""
         key_id = PREFIX.unpack_from(datagram)[2]
-        shared = map(self.shared_token, self._keys.ring(now).keys)
+        shared = map(self.shared_token_record, self._keys.ring(now).keys)
         for token in (*self._store.live(Kind.INVITATION), *shared):
             if isinstance(token.body, Invitation) and token.body.key_id == key_id:
                 try:
@@ -198,19 +198,19 @@ class AdmissionGate:
         if token is not None and host not in (admitted := token_record_body(token).admitted):
             records.append(next_token_record(token, now_ms, admitted=(*admitted, host)[-ADMITTED_MAX:]))
         if self._store.get(Kind.ADMISSION, host) is None or not self._authority.has_key(host, key):
-            name = "" if token is None else token_id(token)
+            name = "" if token is None else token_display_id(token)
             records.append(
                 self._authority.build_admission_record(host, HostPublicKeys(key, b""), self._me, now_ms, name)
             )
         return records
 
 
-def token_key(key: RingKey) -> bytes:
+def token_record_key(key: RingKey) -> bytes:
     """Return the id under which a token's record is stored."""
     return hashlib.sha256(key.secret).digest()[:ID_BYTES]
 
 
-def token_id(token: Item) -> str:
+def token_display_id(token: Item) -> str:
     """Return the id by which operators know a token. It reveals nothing of the token's key."""
     return text_id(token.id)[:TOKEN_ID_DIGITS]
 

@@ -61,7 +61,7 @@ class HelloSchedule:
         self._first = True
         self._join_at = now
 
-    def advance_round(self, now: float) -> None:
+    def expedite_next_round(self, now: float) -> None:
         """Bring the next round of handshake attempts forward, because a member's state has changed."""
         self._join_at = min(self._join_at, now + JOIN_RETRY_S)
 

@@ -181,7 +181,9 @@ class KeyExchange:
             if refusal is None:
                 self._send_records(host, theirs)
 
-    def answer_applicant(self, applicant: JoinApplicant, source: Address, now: float, wall_ms: int) -> None:
+    def answer_join_request(
+        self, applicant: JoinApplicant, source: Address, now: float, wall_ms: int
+    ) -> None:
         """Send the ring key or a refusal to a host that has presented a join token."""
         try:
             refusal = self._gate.applicant_refusal(applicant, wall_ms)
@@ -280,7 +282,7 @@ class KeyExchange:
             # example because the expelled host made the key. Lower the version, so that another ring key can
             # replace this key.
             if waited_s >= LOST_AFTER_S:
-                self._keys.lower_version()
+                self._keys.demote_own_key_version()
             return False
         wait_s = LOST_AFTER_S if self._gate.key_covers_expulsions else DUE_AFTER_S
         return waited_s >= wait_s + NEXT_MAKER_S * sum(host < me for host in alive)

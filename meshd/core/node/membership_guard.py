@@ -165,9 +165,9 @@ class MembershipGuard:
             self._store.excluded_hosts.discard(host)
             self._peers.update_peer(self.effective_member_record(record), now)
             self._swim.readmit(self.effective_member_record(record), now)
-            self._peers.follow_member(host, now)
+            self._peers.update_path_to_member(host, now)
         else:
-            self._pending.emit(*(Changed(change, None) for change in self._store.exclude_host(host)))
+            self._pending.emit(*(Changed(change, None) for change in self._store.drop_host_endpoints(host)))
             self._mark_left(host, now)
         self._pending.emit(AdmissionChanged(host))
 
@@ -176,7 +176,7 @@ class MembershipGuard:
             left = member.item(Rank.LEFT)
             self._swim.observe(left, now)
             self._peers.update_peer(left, now)
-            self._peers.follow_member(host, now)
+            self._peers.update_path_to_member(host, now)
 
     def _disconnect_expelled_host(self, item: Item, now: float) -> None:
         """Stop all communication with a host that the operator expelled."""
@@ -272,7 +272,7 @@ class MembershipGuard:
                 if not at_start or needs_proof or proofs.verify_record_signature(item) is not None:
                     self._withdraw_record(item, now)
             elif item.kind == Kind.NETWORK and not at_start:
-                self._revert_updates(item, now)
+                self._undo_expelled_host_edits(item, now)
         for item in [*self._store.all(Kind.MEMBER)]:
             self._recheck_host_admission(item.id, now)
 
@@ -290,7 +290,7 @@ class MembershipGuard:
             failed = Version(left.version.incarnation + 1, Rank.FAILED, left.version.writer)
             self._merge(msgspec.structs.replace(left, version=failed), None, now)
 
-    def _revert_updates(self, item: Item, now: float) -> None:
+    def _undo_expelled_host_edits(self, item: Item, now: float) -> None:
         """Undo an expelled host's changes to a network, if a member's later update has carried them over."""
         versions = [*self._store.history(item.key), item]
         known = [at for at, each in enumerate(versions) if self._authority.is_operator_listed(each)]

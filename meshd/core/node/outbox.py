@@ -8,7 +8,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 
 from meshd.config import PLAINTEXT_MAX_BYTES
-from meshd.core.wire.codec import encode_news, join_messages
+from meshd.core.wire.codec import encode_news_message, join_messages
 from meshd.messages import MAX_ITEMS_PER_MESSAGE
 from meshd.model import HostId
 
@@ -20,7 +20,7 @@ NEWS_BURST_BYTES = 1_000_000
 _OVERHEAD = 16  # room for the msgpack array headers around the records in a datagram, rounded up
 
 
-class _Queue:
+class _PeerSendQueue:
     """The messages and records waiting for one host."""
 
     __slots__ = ("own", "relayed", "urgent")
@@ -35,7 +35,7 @@ class Outbox:
     """Outgoing messages, queued per host. One token bucket limits the rate of all record updates."""
 
     def __init__(self, now: float) -> None:
-        self._queues: defaultdict[HostId, _Queue] = defaultdict(_Queue)
+        self._queues: defaultdict[HostId, _PeerSendQueue] = defaultdict(_PeerSendQueue)
         self._tokens = float(NEWS_BURST_BYTES)
         self._filled_at = now
         self._is_rate_limited = False
@@ -78,7 +78,7 @@ class Outbox:
         self._is_rate_limited = bool(self._queues)
         return plaintexts
 
-    def _fill_datagram(self, queue: _Queue, items: deque[bytes]) -> bytes:
+    def _fill_datagram(self, queue: _PeerSendQueue, items: deque[bytes]) -> bytes:
         """Fill one datagram from ``queue``: urgent messages first, then records within the rate limit."""
         messages: list[bytes] = []
         room = PLAINTEXT_MAX_BYTES - _OVERHEAD
@@ -93,5 +93,5 @@ class Outbox:
             room -= len(records[-1])
             self._tokens -= len(records[-1])
         if records:
-            messages.append(encode_news(records))
+            messages.append(encode_news_message(records))
         return join_messages(messages)

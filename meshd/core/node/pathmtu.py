@@ -122,7 +122,7 @@ class _MeasurementRound(msgspec.Struct):
         return None
 
 
-class PathMtu:
+class PathMtuDiscovery:
     """Measures the paths from this host to its live peers. Idle until ``underlay`` is called.
 
     ``floor(host)`` returns the minimum MTU of that host's address family, and ``answer_s(host)`` the time
@@ -161,12 +161,12 @@ class PathMtu:
     def measure(self, now: float) -> None:
         """Measure all paths again."""
         for peer in self._peers:
-            self._prioritise(peer, now)
+            self._measure_peer_soon(peer, now)
 
     def measure_immediately(self, peer: HostId, now: float) -> None:
         """Measure one path at once, if its host is alive."""
         if peer in self._peers:
-            self._prioritise(peer, now)
+            self._measure_peer_soon(peer, now)
             self._priority_peers = {peer: None, **self._priority_peers}
 
     def measuring(self, peer: HostId) -> bool:
@@ -186,7 +186,7 @@ class PathMtu:
         if self._peer_underlay_mtu.get(host, 0) != mtu:
             self._peer_underlay_mtu[host] = mtu
             if host in self._peers:
-                self._prioritise(host, now + self._first_probe_delay())
+                self._measure_peer_soon(host, now + self._first_probe_delay())
 
     def add(self, peer: HostId, address: Address, now: float) -> None:
         """Measure the path to a live peer soon, if it is new or has moved."""
@@ -194,7 +194,7 @@ class PathMtu:
             self._periodic_queue.append(peer)
         if self._peers.get(peer) != address:
             self._peers[peer] = address
-            self._prioritise(peer, now + self._first_probe_delay())
+            self._measure_peer_soon(peer, now + self._first_probe_delay())
 
     def remove(self, peer: HostId) -> None:
         """Forget the path to a peer that is not alive any more."""
@@ -215,18 +215,18 @@ class PathMtu:
             self._continue_round(peer, found, found.answered(), now)
         elif any((check.peer, check.nonce) == (peer, nonce) for check in self._spot_checks):
             for check in self._spot_checks:  # the other narrow paths probably had the same cause
-                self._prioritise(check.peer, now)
+                self._measure_peer_soon(check.peer, now)
 
     def tick(self, now: float) -> None:
         """Handle timeouts, and start the measurements that are due."""
         for peer, found in list(self._rounds.items()):
             if now >= found.until:
                 if found.left:
-                    self._probe(peer, found, now)
+                    self._queue_probe(peer, found, now)
                 else:
                     self._continue_round(peer, found, found.unanswered(), now, lost=True)
         for peer in [peer for peer, at in self._recheck_at.items() if now >= at]:
-            self._prioritise(peer, now)
+            self._measure_peer_soon(peer, now)
         if now >= self._next_at:
             self._start_next_measurement(now)
         if now >= self._spot_check_at:
@@ -254,7 +254,7 @@ class PathMtu:
         excess = len(self._peers) - PROBED_AT_ONCE
         return self._rng.random() * excess * MTU_PROBE_GAP_S if excess > 0 else 0.0
 
-    def _prioritise(self, peer: HostId, now: float) -> None:
+    def _measure_peer_soon(self, peer: HostId, now: float) -> None:
         self._priority_peers[peer] = None
         self._rounds.pop(peer, None)
         self._recheck_at.pop(peer, None)
@@ -288,12 +288,12 @@ class PathMtu:
             if target >= floor:
                 hint = self.paths[peer].mtu if peer in self.paths else 0
                 self._rounds[peer] = _MeasurementRound(target, floor, hint, size=target, lost=target + 1)
-                self._probe(peer, self._rounds[peer], now)
+                self._queue_probe(peer, self._rounds[peer], now)
 
     def _nonce(self) -> int:
         return self._rng.randrange(1, 1 << 62)
 
-    def _probe(self, peer: HostId, found: _MeasurementRound, now: float) -> None:
+    def _queue_probe(self, peer: HostId, found: _MeasurementRound, now: float) -> None:
         if found.left == MTU_PROBE_TRIES:  # the tries of one size share a nonce, so a late answer counts
             found.nonce = self._nonce()
         found.left -= 1
@@ -304,7 +304,7 @@ class PathMtu:
         self, peer: HostId, found: _MeasurementRound, result: int | None, now: float, *, lost: bool = False
     ) -> None:
         if result is None:
-            self._probe(peer, found, now)
+            self._queue_probe(peer, found, now)
             return
         del self._rounds[peer]
         self._end_spot_checks(peer)

@@ -2,9 +2,9 @@
 
 import math
 
-from meshd.core.node.pathmtu import PathMtu
+from meshd.core.node.pathmtu import PathMtuDiscovery
 from meshd.core.node.ringkeys import RingKeys
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.spread.rings import GossipRings
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
@@ -21,10 +21,10 @@ class PeerTracker:
         *,
         store: Store,
         swim: Swim,
-        routes: Routes,
+        routes: PeerPathSelector,
         sealer: Sealer,
         ring: RingKeys,
-        path_mtu: PathMtu,
+        path_mtu: PathMtuDiscovery,
         now: float,
     ) -> None:
         self._me = swim.me
@@ -86,7 +86,7 @@ class PeerTracker:
             self.neighbours.remove(item.id)
             self._path_mtu.remove(item.id)
 
-    def follow_member(self, host: HostId, now: float) -> None:
+    def update_path_to_member(self, host: HostId, now: float) -> None:
         """Update the path to a host after the failure detector has applied the host's record."""
         self._routes.member_changed(host, now)
         self.choose_measured_path(host, now)

@@ -14,12 +14,12 @@ from meshd.core.node.key_exchange import KeyExchange
 from meshd.core.node.membership_guard import MembershipGuard
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.ringkeys import FOUNDING, RingKeys
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.sender import Sender
 from meshd.core.node.wallclock import WallClock
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
-from meshd.core.wire.codec import decode_messages, is_probe
+from meshd.core.wire.codec import decode_messages, is_mtu_probe
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.opened import DecryptedPayload, HandshakeCompleted, HandshakeRequest, UnknownSessionReply
 from meshd.core.wire.seal import Sealer
@@ -42,7 +42,7 @@ class Receiver:
         *,
         store: Store,
         swim: Swim,
-        routes: Routes,
+        routes: PeerPathSelector,
         sealer: Sealer,
         ring: RingKeys,
         peers: PeerTracker,
@@ -89,7 +89,7 @@ class Receiver:
             if isinstance(opened, DecryptedPayload):
                 self._peers.heard_from[opened.host] = source
                 messages = self._decode_cached(opened.plaintext)
-                if len(datagram) > DATAGRAM_MAX_BYTES and not is_probe(messages):
+                if len(datagram) > DATAGRAM_MAX_BYTES and not is_mtu_probe(messages):
                     raise WireError("long")
         except WireError as error:
             self._counters[f"refused {error.reason}"] += 1

@@ -9,7 +9,7 @@ from meshd.core.node.key_exchange import KeyExchange
 from meshd.core.node.membership_guard import MembershipGuard
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.pending import UNSETTLED, PendingWork
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.sender import Sender
 from meshd.core.node.survey import ComparedPeers
 from meshd.core.node.sync_status import SyncStatus
@@ -29,7 +29,7 @@ class RecordMerger:
         *,
         store: Store,
         swim: Swim,
-        routes: Routes,
+        routes: PeerPathSelector,
         peers: PeerTracker,
         pending: PendingWork,
         clock: WallClock,
@@ -67,19 +67,21 @@ class RecordMerger:
         for item in sorted(members, key=lambda item: item.id):
             self._swim.load(item, now)
             self._peers.update_peer(item, now)
-            self._peers.follow_member(item.id, now)
+            self._peers.update_path_to_member(item.id, now)
         self._routes.finish_loading(now)
         for item in self._store.all(Kind.RING_KEY):
             self._key_exchange.handle_key_record(item, None, now)
 
     def accept(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
         """Validate and merge one record. If it is new to this host and ``flood`` is set, gossip it on."""
-        if item.kind == Kind.MEMBER and not (is_valid_claim(item) and self._is_refutable(item, source, now)):
+        if item.kind == Kind.MEMBER and not (
+            is_valid_claim(item) and self._has_plausible_incarnation(item, source, now)
+        ):
             # The host that an invalid member record describes might be unable to refute it.
             self._counters["refused wild claim"] += 1
             self._pending.events.append(WildClaim(item.id, item.version.incarnation))
             return
-        if self._membership_guard.must_validate(item) and self._store.is_newer(item):
+        if self._membership_guard.must_validate(item) and self._store.would_accept(item):
             accepted = self._membership_guard.validate(item, source, now)
             if accepted is None:
                 return
@@ -90,7 +92,7 @@ class RecordMerger:
             return
         self.merge(item, source, now, flood=flood)
 
-    def _is_refutable(self, item: Item, source: HostId | None, now: float) -> bool:
+    def _has_plausible_incarnation(self, item: Item, source: HostId | None, now: float) -> bool:
         return source is None or item.version.incarnation <= self._clock.max_plausible_incarnation(now)
 
     def merge(self, item: Item, source: HostId | None, now: float, *, flood: bool = True) -> None:
@@ -132,7 +134,7 @@ class RecordMerger:
         else:
             # The host is new and not admitted. Track it without events, because its admission may follow.
             self._swim.load(item, now)
-        self._peers.follow_member(item.id, now)
+        self._peers.update_path_to_member(item.id, now)
 
     def _is_own_record(self, item: Item) -> bool:
         """Return whether only this host can have written a record, which should then be on this host's disk.

@@ -41,7 +41,7 @@ def candidates_to_try(candidates: Sequence[HostId], searched_s: float) -> list[H
     return [candidates[(first + n) % len(candidates)] for n in range(min(TRIED_AT_ONCE, len(candidates)))]
 
 
-def distance_ms(relay: Member, current: HostId) -> int:
+def relay_rtt_ms(relay: Member, current: HostId) -> int:
     """Return the shortest recent round-trip time of the ``current`` relay, and the median of any other.
 
     The relays are probed at different moments. This bias keeps a spell of congestion on the host's own line
@@ -84,7 +84,7 @@ class RelaySwitchTrial:
             self._hold_s = min(2 * self._hold_s, HOLD_MAX_S) if is_repeated else HOLD_MIN_S
             self._began = now
 
-    def on_trial(self, now: float) -> HostId:
+    def relay_on_trial(self, now: float) -> HostId:
         """Return the relay to move to as soon as the peer answers there, or b""."""
         is_running = self._nearer_since <= self._began and now - self._began < MOVE_S
         return self._relay if is_running else b""

@@ -23,7 +23,7 @@ from meshd.config import INCARNATION_MAX
 from meshd.core.node.authority import MembershipAuthority, TrustCredentials
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.header import NONCE_BYTES, PayloadType
-from meshd.core.wire.hostkeys import expulsion_text, pair_key
+from meshd.core.wire.hostkeys import derive_pairwise_key, expulsion_text_to_sign
 from meshd.core.wire.key_exchange import (
     QUESTION_BYTES,
     KeyRequest,
@@ -116,7 +116,7 @@ class RingKeys:
         """Stop accepting the former ring keys that are not in ``keys``."""
         self._former_keys = {key: until for key, until in self._former_keys.items() if key in keys}
 
-    def lower_version(self) -> None:
+    def demote_own_key_version(self) -> None:
         """Lower the version of this host's ring key, so that any key made after as many expulsions wins."""
         self._current = self._current._replace(
             version=FOUNDING._replace(incarnation=self.version.incarnation)
@@ -147,13 +147,15 @@ class RingKeys:
         while (key_id := int.from_bytes(self._entropy(2), "big")) in taken:
             continue
         key = RingKey(key_id, self._entropy(SECRET_BYTES))
-        self._adopt(VersionedKey(version, key, expelled, signature), now, in_use=False)
+        self._adopt_ring_key(VersionedKey(version, key, expelled, signature), now, in_use=False)
         facts = RingKeyFacts(
             key.id, key_fingerprint(key), authority.without, expelled, signature, authority.stamp
         )
         return Item(Kind.RING_KEY, bytes(ID_BYTES), version, facts)
 
-    def _adopt(self, given: VersionedKey, now: float, *, in_use: bool, joining: bool = False) -> None:
+    def _adopt_ring_key(
+        self, given: VersionedKey, now: float, *, in_use: bool, joining: bool = False
+    ) -> None:
         alone = joining or given.version.incarnation > self._current.version.incarnation
         former = {self._current.key: math.inf, **self._former_keys}
         former.pop(given.key, None)
@@ -170,7 +172,7 @@ class RingKeys:
         The operator must have signed the number of expulsions, and the counter must be low enough for later
         keys to exceed it.
         """
-        text = expulsion_text(self._trust.cluster, expelled, version.incarnation)
+        text = expulsion_text_to_sign(self._trust.cluster, expelled, version.incarnation)
         expelled_so_many = not version.incarnation or self._trust.signed(signature, text)
         return version.counter <= INCARNATION_MAX and expelled_so_many
 
@@ -181,7 +183,9 @@ class RingKeys:
         for key in (self._current.key, *self._former_keys):
             # This host may have the announced key already: the keyring on disk stores keys without versions.
             if (key.id, key_fingerprint(key)) == (facts.key_id, facts.check):
-                self._adopt(VersionedKey(version, key, facts.expelled, facts.signature), now, in_use=True)
+                self._adopt_ring_key(
+                    VersionedKey(version, key, facts.expelled, facts.signature), now, in_use=True
+                )
                 return False
         self._wanted, self._ask_at = max(version, self._wanted), now + ASK_AGAIN_S
         return True
@@ -201,7 +205,7 @@ class RingKeys:
         Returns None if the public key of ``host`` is unknown or invalid.
         """
         try:
-            return pair_key(self._trust.secret, self._public_keys[host], ids)
+            return derive_pairwise_key(self._trust.secret, self._public_keys[host], ids)
         except (KeyError, ValueError):
             return None
 
@@ -256,7 +260,7 @@ class RingKeys:
             return None if asked.host else Reply(KeyRequestStatus(answer), b"")
         if not self.is_version_signed(given.version, given.expelled, given.signature):
             return Reply(None, asked.host)
-        self._adopt(given, now, in_use=answer == KeyRequestStatus.IN_USE, joining=joining)
+        self._adopt_ring_key(given, now, in_use=answer == KeyRequestStatus.IN_USE, joining=joining)
         return Reply(KeyRequestStatus(answer), asked.host)
 
     def cancel_requests(self) -> None:

@@ -21,13 +21,13 @@ from msgspec.structs import replace
 
 from meshd.core.node import relaychoice
 from meshd.core.plan import tunnel
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.state.internet import is_public
 from meshd.core.state.store import Store
 from meshd.core.swim.core import Swim
 from meshd.core.swim.members import PARTICIPATES, Member, State
 from meshd.core.swim.outbox import drain
-from meshd.core.wire.items import is_ip
+from meshd.core.wire.items import has_ip_address_length
 from meshd.messages import DISTANCES_MAX, Challenge, Response
 from meshd.model import Address, HostId, Item, Kind, MemberFacts, Rng, Route, Version, text_ip
 
@@ -82,7 +82,7 @@ def _only_port_differs(source: Address, recorded: Address) -> bool:
     return source.host == recorded.host and source.port != recorded.port
 
 
-class Routes:
+class PeerPathSelector:
     """This host's paths to its peers. ``save`` stores a host-local record."""
 
     def __init__(
@@ -115,7 +115,7 @@ class Routes:
         self._stale = True  # whether ``settle`` has work to do
         self._sends: list[tuple[HostId, Challenge | Response, Address]] = []
         self._changed: list[HostId] = []
-        self.topology = Topology()
+        self.topology = NatTopology()
         self._elsewhere: set[Address] = set()  # the recorded addresses of the hidden hosts at other sites
 
     # --- queries --------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class Routes:
         if member is None or not (self._route(peer).kind in _MOVED or member.facts.hidden):
             return usual
         reach = self.reach(peer)
-        if self._is_translated(member) or (reach.kind == "none" and member.facts.hidden):
+        if self._is_behind_nat(member) or (reach.kind == "none" and member.facts.hidden):
             return Address.unpack(tunnel.address(self._mark, peer), member.facts.port)
         return reach.address
 
@@ -153,7 +153,7 @@ class Routes:
         lost = link.lost_at is not None
         if route.kind == RELAYED:
             return PeerReachability("relay", address, route.relay, lost)
-        if route.seen or self._is_translated(member):
+        if route.seen or self._is_behind_nat(member):
             return PeerReachability("nat", address, lost=lost)
         if not route.kind and (member.facts.hidden or self._has_other_ip_family(member)):
             return PeerReachability("none", address, lost=lost)
@@ -164,7 +164,7 @@ class Routes:
         """Return the addresses at which peers see this host, if NAT changes its address."""
         return sorted({text_ip(link.route.seen) for link in self._links.values() if link.route.seen})
 
-    def seen_by(self, peer: HostId) -> bytes:
+    def own_address_seen_by(self, peer: HostId) -> bytes:
         """Return the address at which a peer sees this host, or b"" if that is the recorded one."""
         return self._route(peer).seen
 
@@ -172,7 +172,7 @@ class Routes:
         """Return whether an address is that of a host behind NAT at another site, and so leads nowhere."""
         return address in self._elsewhere
 
-    def takes_part(self, member: Member) -> bool:
+    def manages_path_to(self, member: Member) -> bool:
         """Return whether a member is a peer whose path this host chooses."""
         able = CAPABILITY in member.facts.features and CAPABILITY in self._own_member_facts.features
         return able and member.id != self._me and member.state is not State.LEFT
@@ -191,7 +191,7 @@ class Routes:
     def _has_other_ip_family(self, member: Member) -> bool:
         return len(member.facts.address) != len(self._own_member_facts.address)
 
-    def _is_translated(self, member: Member) -> bool:
+    def _is_behind_nat(self, member: Member) -> bool:
         route = self._route(member.id)
         return route.kind == LEARNED and len(route.address) == len(member.facts.address)
 
@@ -203,7 +203,7 @@ class Routes:
         elif source == self.address_of(member):
             self._heard[peer] = source
             return True
-        elif self.takes_part(member) and not _only_port_differs(source, member.address):
+        elif self.manages_path_to(member) and not _only_port_differs(source, member.address):
             link = self._links.setdefault(peer, _PeerPathState())
             if source not in link.sources:
                 link.sources = [*link.sources, source][-SOURCES_MAX:]
@@ -216,7 +216,7 @@ class Routes:
     def receive(self, peer: HostId, message: Challenge | Response, source: Address, now: float) -> None:
         """Process a challenge or its answer."""
         member = self._members.get(peer)
-        if member is None or not self.takes_part(member):
+        if member is None or not self.manages_path_to(member):
             return
         if isinstance(message, Challenge):
             if (path := self._route_for_address(member, source)) is None:
@@ -226,14 +226,14 @@ class Routes:
                 (*self._relay_round_trip_times(path.relay).items(),)[:DISTANCES_MAX] if path.relay else ()
             )
             self._sends.append((peer, Response(message.nonce, self._seen(member), direct, distances), source))
-            if is_ip(message.seen):
+            if has_ip_address_length(message.seen):
                 self._record_observed_address(member, message.seen, now)
         elif (link := self._links.get(peer)) is not None and message.nonce in link.challenges:
             asked = link.challenges[message.nonce]
             self._handle_challenge_answer(member, link, asked, source, now)
             if asked == self.address_of(member):
-                self._compare_relays(link, dict(message.distances), now)
-            if is_ip(message.seen) or (message.direct and not message.seen):
+                self._update_relay_trial(link, dict(message.distances), now)
+            if has_ip_address_length(message.seen) or (message.direct and not message.seen):
                 self._record_observed_address(member, message.seen, now)
 
     def seen_before_joining(self, peer: HostId, seen: bytes) -> None:
@@ -247,7 +247,7 @@ class Routes:
             return
         self._stale |= bool(self._notable or self._links or self._early_seen)
         seen = self._early_seen.pop(peer, b"")
-        if not self.takes_part(member):
+        if not self.manages_path_to(member):
             if member.facts.hidden:
                 self._departed.add(peer)
                 self._stale = True
@@ -326,7 +326,7 @@ class Routes:
 
     def _needs_regular_checks(self, member: Member) -> bool:
         """Return whether the path to a member is checked regularly."""
-        if not self.takes_part(member):
+        if not self.manages_path_to(member):
             return False
         route = self._route(member.id)
         cut = member.cut_off and self._tunnel_up
@@ -373,7 +373,7 @@ class Routes:
         candidates = [*recorded, self.address_of(member), *link.sources]
         relays = sorted(self.topology.relays if link.lost_at is not None else {link.nearer} - {b""})
         candidates += [
-            Address.unpack(tunnel.relayed(relay, member.id), member.facts.port) for relay in relays
+            Address.unpack(tunnel.address_via_relay(relay, member.id), member.facts.port) for relay in relays
         ]
         return [
             address
@@ -390,7 +390,7 @@ class Routes:
             return Route(LEARNED, packed, address.port)
         # A relay must itself be reached directly, or packets could be nested without end.
         for relay in self.topology.relays - {self._me, member.id}:
-            if packed == tunnel.relayed(relay, member.id) and self._route(relay).kind != RELAYED:
+            if packed == tunnel.address_via_relay(relay, member.id) and self._route(relay).kind != RELAYED:
                 return Route(RELAYED, packed, address.port, relay)
         return None
 
@@ -415,13 +415,13 @@ class Routes:
             elif link.fallback is None or _RANK[path.kind] < _RANK[link.fallback.kind]:
                 link.fallback = path
 
-    def _compare_relays(self, link: _PeerPathState, peers: Mapping[HostId, int], now: float) -> None:
+    def _update_relay_trial(self, link: _PeerPathState, peers: Mapping[HostId, int], now: float) -> None:
         """Start or end the trial of a nearer relay. ``peers`` has the distances from the peer."""
         current = link.route.relay
         own = self._relay_round_trip_times(current) if peers else {}
         link.move.suggest(relaychoice.find_much_nearer_relay(current, own, peers), now)
         before = link.nearer
-        link.nearer = link.move.on_trial(now)
+        link.nearer = link.move.relay_on_trial(now)
         self._stale |= link.nearer != before
         if link.nearer:
             link.due = now + SEARCH_S
@@ -432,7 +432,7 @@ class Routes:
             (
                 member.id != current,
                 self.reach(member.id).kind == "lan",
-                relaychoice.distance_ms(member, current),
+                relaychoice.relay_rtt_ms(member, current),
                 member.id,
             )
             for member in filter(self._could_relay, self._members.values())
@@ -498,7 +498,7 @@ class Routes:
             )
 
     def _seen(self, member: Member) -> bytes:
-        return self._route(member.id).address if self._is_translated(member) else b""
+        return self._route(member.id).address if self._is_behind_nat(member) else b""
 
     def _record_observed_address(self, member: Member, seen: bytes, now: float) -> None:
         """Note at which address a peer sees this host; b"" means the recorded one."""
@@ -538,7 +538,7 @@ class Routes:
             for peer in self._members:
                 self.check(peer, now)
         before = self.topology
-        self.topology = self._topology()
+        self.topology = self._compute_topology()
         self._stale = False
         indirect = (self._members[peer] for peer in self.topology.indirect)
         self._elsewhere = {member.address for member in indirect if member.facts.hidden}
@@ -573,13 +573,13 @@ class Routes:
         }
 
     def _could_relay(self, member: Member) -> bool:
-        if not self.takes_part(member) or member.state is not State.ALIVE or member.facts.no_relay:
+        if not self.manages_path_to(member) or member.state is not State.ALIVE or member.facts.no_relay:
             return False
         reach = self.reach(member.id)
         unusable = reach.lost or member.cut_off or self._is_forgotten(member.id)
         return reach.kind not in ("relay", "none") and not unusable
 
-    def _topology(self) -> Topology:
+    def _compute_topology(self) -> NatTopology:
         members = self._members
         own = self._own_member_facts
         asking = (members[peer].facts for peer in self._notable if not self._is_forgotten(peer))
@@ -594,7 +594,7 @@ class Routes:
             route = link.route
             member = members[peer]
             kind = self.reach(peer).kind
-            if self._is_indirect(member, route):
+            if self._recorded_address_unusable(member, route):
                 indirect.add(peer)
             if route.kind == RELAYED:
                 via[peer] = route.relay
@@ -603,15 +603,15 @@ class Routes:
             if route.kind == RELAYED or route.seen:
                 keepalive.add(peer)
         if members[self._me].state is State.LEFT:
-            return Topology(indirect=frozenset(indirect))
+            return NatTopology(indirect=frozenset(indirect))
         # A cut link concerns only its ends and the relay.
         far = any(
             members[peer].facts.hidden or self._has_other_ip_family(members[peer]) for peer in self._notable
         )
         needed = own.hidden or far or self._me in relays or bool(own.relays or via or seen_at)
-        return Topology(needed, frozenset(indirect), seen_at, via, frozenset(keepalive), relays)
+        return NatTopology(needed, frozenset(indirect), seen_at, via, frozenset(keepalive), relays)
 
-    def _is_indirect(self, member: Member, route: Route) -> bool:
+    def _recorded_address_unusable(self, member: Member, route: Route) -> bool:
         """Return whether a member's recorded address is useless from here, or may be another machine's."""
         if route.seen or route.kind == LEARNED:
             return True

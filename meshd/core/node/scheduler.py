@@ -8,13 +8,13 @@ from meshd.core.node.events import KeyringChanged, PathMtuChanged, RouteChanged,
 from meshd.core.node.fetches import LargeRecordFetches
 from meshd.core.node.hello_schedule import HelloSchedule
 from meshd.core.node.key_exchange import KeyExchange
-from meshd.core.node.pathmtu import PathMtu
+from meshd.core.node.pathmtu import PathMtuDiscovery
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.pending import UNSETTLED, PendingWork
 from meshd.core.node.ringkeys import RingKeys
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.sender import Sender
-from meshd.core.node.swim_output import SwimOutput
+from meshd.core.node.swim_output import SwimOutputHandler
 from meshd.core.node.sync_status import SyncStatus
 from meshd.core.swim.core import Swim
 from meshd.core.wire.seal import Sealer
@@ -27,10 +27,10 @@ class Scheduler:
         self,
         *,
         swim: Swim,
-        routes: Routes,
+        routes: PeerPathSelector,
         sealer: Sealer,
         ring: RingKeys,
-        path_mtu: PathMtu,
+        path_mtu: PathMtuDiscovery,
         peers: PeerTracker,
         pending: PendingWork,
         sender: Sender,
@@ -40,7 +40,7 @@ class Scheduler:
         fetches: LargeRecordFetches,
         hello_schedule: HelloSchedule,
         dismissal: RemovalConfirmation,
-        swim_output: SwimOutput,
+        swim_output: SwimOutputHandler,
     ) -> None:
         self._swim = swim
         self._routes = routes
@@ -89,14 +89,14 @@ class Scheduler:
         if now >= self._hello_schedule.deadline():
             self._hello_schedule.tick(self._swim.members, now)
         if now >= self._key_exchange.deadline():
-            self._key_exchange.tick(self._swim.alive_ids(), now)
+            self._key_exchange.tick(self._swim.alive_and_suspect_ids(), now)
         for member in self._dismissal.tick(self._peers.heard_at, now):
             self._key_exchange.ask(member.id, now, self._routes.address_of(member))
         self.flush(now)
 
     def flush(self, now: float) -> None:
         """Do the work that follows every input: switch ring keys, forward new records and pack datagrams."""
-        self._sync_status.check_recovered(now)
+        self._sync_status.clear_alarm_if_in_sync(now)
         self._key_exchange.settle(now)
         keyring = self._ring.ring(now)
         if keyring != self._sealer.keyring:

@@ -7,7 +7,7 @@ from meshd import messages as msg
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.node.outbox import Outbox
 from meshd.core.node.pathmtu import Probe
-from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join_messages
+from meshd.core.wire.codec import encode_item, encode_message, encode_mtu_probe, join_messages
 from meshd.core.wire.seal import Sealer
 from meshd.model import Address, HostId, Item
 
@@ -75,7 +75,7 @@ class Sender:
         address = self._address_of(probe.peer)
         if address is not None and self._sealer.session_of(probe.peer) is not None:
             room = probe.size - IP_UDP_BYTES[len(address.packed)] - HEADER_BYTES - TAG_BYTES
-            sealed = self._sealer.seal(probe.peer, encode_probe(probe.nonce, room), probe=True)
+            sealed = self._sealer.seal(probe.peer, encode_mtu_probe(probe.nonce, room), probe=True)
             (self.datagrams if probe.fragmented else self.mtu_probes).append((sealed, address))
 
     def flush(self, now: float) -> None:

@@ -53,7 +53,7 @@ class ComparedPeers:
         self._begun.discard(peer)
         self._start_queued_syncs(now)
 
-    def sync_missing(self, members: Iterable[Member], now: float) -> list[Member]:
+    def sync_uncompared_members(self, members: Iterable[Member], now: float) -> list[Member]:
         """Return the ``members`` that this host has not compared state with, and sync with the live ones."""
         missing = [member for member in members if member.id not in self._compared]
         self._queue = [*dict.fromkeys([*self._queue, *missing])]

@@ -10,7 +10,7 @@ from meshd.core.node.hello_schedule import HelloSchedule
 from meshd.core.node.peers import PeerTracker
 from meshd.core.node.pending import UNSETTLED, PendingWork
 from meshd.core.node.records import RecordMerger
-from meshd.core.node.routes import Routes
+from meshd.core.node.routes import PeerPathSelector
 from meshd.core.node.sender import Sender
 from meshd.core.swim.core import Swim
 from meshd.core.swim.events import DigestSeen, LinkCut, MemberDegraded, StreamProbe, SwimEvent
@@ -18,14 +18,14 @@ from meshd.core.wire.codec import encode_message
 from meshd.model import HostId
 
 
-class SwimOutput:
+class SwimOutputHandler:
     """Drains a Swim. ``renew_session`` is called if peers seem to reject this host's session."""
 
     def __init__(
         self,
         *,
         swim: Swim,
-        routes: Routes,
+        routes: PeerPathSelector,
         peers: PeerTracker,
         pending: PendingWork,
         sender: Sender,
@@ -72,7 +72,7 @@ class SwimOutput:
             self._anti_entropy.compare_digest(event.peer, event.digest, now)
             return
         self._pending.settled_until = UNSETTLED
-        self._hello_schedule.advance_round(now)
+        self._hello_schedule.expedite_next_round(now)
         match event:
             case LinkCut():
                 self._routes.check(event.id, now)
@@ -94,5 +94,5 @@ class SwimOutput:
         session. If a new session does not help, the network is at fault, so there is no second switch.
         """
         self._peers.tcp_only.add(peer)
-        if len(self._peers.tcp_only) == min(2, len(self._swim.alive_ids()) - 1):
+        if len(self._peers.tcp_only) == min(2, len(self._swim.alive_and_suspect_ids()) - 1):
             self._renew_session("no other host accepts this host's UDP datagrams, although TCP works", now)

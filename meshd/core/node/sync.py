@@ -66,7 +66,7 @@ class SyncSession:
                     raise WireError("bucket-count")
                 if self._is_opener:
                     self._phase = "stamps"
-                    yield from repair.bucket_messages(self._store, self._bucket_count)
+                    yield from repair.bucket_hash_messages(self._store, self._bucket_count)
                     yield Done()
                 else:
                     self._phase = "buckets"
@@ -80,7 +80,7 @@ class SyncSession:
                 )
                 yield Done()
             case "stamps", Stamps() if message.count == self._bucket_count:
-                records, keys = repair.compare(self._store, message)
+                records, keys = repair.records_to_exchange(self._store, message)
                 self._records_to_send |= {item.key: item for item in records}
                 self._keys_to_request |= dict.fromkeys(keys)
             case "stamps", Done():

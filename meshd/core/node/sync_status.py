@@ -34,7 +34,7 @@ class SyncStatus:
         """
         if not self._in_sync:
             swim = self._swim
-            peers = [host for host in swim.alive_ids() if host != swim.me]
+            peers = [host for host in swim.alive_and_suspect_ids() if host != swim.me]
             alone = not peers and now - self._waiting_since >= ALONE_S
             if self.recovering:
                 others = [m for m in swim.members.values() if m.id != swim.me and m.state != State.LEFT]
@@ -54,7 +54,7 @@ class SyncStatus:
         self.reset(now)
         self._report(ROLLED_BACK(why, "wait for it to sync with the other hosts, and start any that are off"))
 
-    def check_recovered(self, now: float) -> None:
+    def clear_alarm_if_in_sync(self, now: float) -> None:
         """Clear the alarm ``rolled-back`` if this host is in sync again."""
         if self.recovering and self.in_sync(now):
             self.recovering = False

@@ -17,7 +17,7 @@ import struct
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from meshd.core.plan.elements import Element, SetSpec, device_name, key_fields
+from meshd.core.plan.elements import SetElementKey, SetSpec, decode_device_name, unpack_key_fields
 from meshd.core.plan.marks import JUDGED_IN, JUDGED_OUT, POD_IN, POD_OUT
 from meshd.core.plan.objects import Link
 
@@ -53,11 +53,11 @@ class GuardedDirection(NamedTuple):
     pod: bool = False  # a NetworkPolicy isolates the endpoint, and not meshd's own policy
 
 
-def decode_guarded_direction(element: Element) -> GuardedDirection:
+def decode_guarded_direction(element: SetElementKey) -> GuardedDirection:
     """Decode an element of one of ALL_SETS."""
-    port, *rest = key_fields(element, ALL_SETS)
-    bridge, mac = (device_name(rest[0]), rest[1]) if rest else ("", b"")
-    return GuardedDirection(device_name(port), bridge, mac, element.set in POD_SETS)
+    port, *rest = unpack_key_fields(element, ALL_SETS)
+    bridge, mac = (decode_device_name(rest[0]), rest[1]) if rest else ("", b"")
+    return GuardedDirection(decode_device_name(port), bridge, mac, element.set in POD_SETS)
 
 
 def guarded_directions_in_filters(
@@ -127,7 +127,7 @@ PASS = _bpf_instruction(_RETURN, 0xFFFFFFFF)  # TC_ACT_UNSPEC, so the next filte
 _DROP = _bpf_instruction(_RETURN, 2)  # TC_ACT_SHOT
 
 
-def match_mark(value: int, mask: int) -> bytes:
+def mark_match_program(value: int, mask: int) -> bytes:
     """Build the program of a filter whose actions run only if the packet's masked mark equals ``value``."""
     test = (
         _bpf_instruction(_LOAD32, _MARK)

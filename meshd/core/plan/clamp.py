@@ -98,7 +98,7 @@ _CHAINS = f"""\
 """
 
 
-def ruleset(log_group: int) -> Ruleset:
+def create_clamp_ruleset(log_group: int) -> Ruleset:
     """Create the ruleset. Its sets are keyed by the MACs behind narrow paths."""
     sets = {f"mss{version}": SetSpec("bridge", ("@ll,48,48",), (MSS,)) for version in HEADER_BYTES}
     sets["limited"] = SetSpec("bridge", ("ether_addr",))  # the MACs whose frames make the second pass

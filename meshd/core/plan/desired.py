@@ -24,8 +24,8 @@ from meshd.core.plan.elements import Elements
 from meshd.core.plan.host.bridges import desired_bridge_link
 from meshd.core.plan.network_state import (
     DesiredNetworkState,
-    add_local,
-    add_remotes,
+    add_all_remote_endpoints,
+    add_local_endpoint,
     add_service,
     add_service_macs,
 )
@@ -35,10 +35,10 @@ from meshd.core.plan.source_routing import has_default_route
 from meshd.core.plan.view import View
 from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.networks import routed, vips
-from meshd.core.state.networks.allowed import allowed
+from meshd.core.state.networks.allowed import effective_permissions
 from meshd.core.state.networks.encrypted import is_encrypted, overlay_overhead
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.core.state.networks.lan import is_routed, mode_of, shares_parents_mac
+from meshd.core.state.networks.lan import is_ipvlan_l3, mode_of, shares_parents_mac
 from meshd.model import HOST_NETNS, Endpoint, EndpointId, Network, NetworkId
 
 Members = dict[EndpointId, Endpoint]
@@ -87,7 +87,7 @@ WHY_NETWORK_UNKNOWN = (
 WHY_ME_UNKNOWN = "this host's own VXLAN address is not known yet; the kernel state is left unchanged"
 
 
-def desired_kernel_state(view: View) -> objects.Kernel:
+def desired_kernel_state(view: View) -> objects.KernelObjects:
     """Return all the objects that meshd should have in this host's kernel."""
     return merge_network_states(view, desired_state_by_network(view))
 
@@ -113,10 +113,10 @@ def endpoints_by_network(view: View, networks: Iterable[NetworkId]) -> dict[Netw
     return members
 
 
-def merge_network_states(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> objects.Kernel:
-    """Merge the desired objects of all networks into one Kernel, and add the nftables rules."""
-    text = firewall_text(view, parts)
-    whole = objects.Kernel(firewall=text)
+def merge_network_states(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> objects.KernelObjects:
+    """Merge the desired objects of all networks into one KernelObjects, and add the nftables rules."""
+    text = render_firewall_rules(view, parts)
+    whole = objects.KernelObjects(firewall=text)
     if text:
         whole.elements.update(member_vtep_elements(view))
     by_size = sorted((part.kernel for part in parts.values()), key=lambda kernel: -len(kernel.fdb))
@@ -130,7 +130,7 @@ def merge_network_states(view: View, parts: Mapping[NetworkId, DesiredNetworkSta
     return whole
 
 
-def firewall_text(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> str:
+def render_firewall_rules(view: View, parts: Mapping[NetworkId, DesiredNetworkState]) -> str:
     """Render the nftables rules, or return "" if no network has a bridge on this host."""
     links = (link for part in parts.values() for link in part.kernel.links.values())
     if all(link.kind in objects.CONTAINER_DEVICE_KINDS for link in links):
@@ -182,9 +182,9 @@ def desired_network_state(view: View, network_id: NetworkId, members: Members) -
         return _state_without_record(view, network_id, local, WHY_NETWORK_UNKNOWN) if used else part
     overlay = network.driver == "overlay"
     if network.driver in objects.CONTAINER_DEVICE_KINDS:
-        _container_devices(part, view, local, network)
-        if is_routed(network):
-            part.kernel.routes |= dict.fromkeys(lanroutes.routes(view, members))
+        _add_lan_endpoint_devices(part, view, local, network)
+        if is_ipvlan_l3(network):
+            part.kernel.routes |= dict.fromkeys(lanroutes.routes_to_remote_endpoints(view, members))
         return part
     if network.driver not in BRIDGED_DRIVERS or (overlay and not local and not view.served.get(network_id)):
         return part
@@ -192,7 +192,7 @@ def desired_network_state(view: View, network_id: NetworkId, members: Members) -
         return _state_without_record(view, network_id, local, WHY_ME_UNKNOWN)
     part.broadcast, part.has_services = overlay and network.broadcast, network_id in view.served
     for id_ in local:
-        add_local(part, id_, view.endpoints[id_])
+        add_local_endpoint(part, id_, view.endpoints[id_])
         add_local_endpoint_objects(part, view, id_, view.endpoints[id_], network)
     part.devices = devices(view, part, network)
     for share in (part.devices, *part.local_objects.values()):
@@ -202,7 +202,7 @@ def desired_network_state(view: View, network_id: NetworkId, members: Members) -
     if links[part.bridge].localnet and host in links:  # ports published on 127.0.0.1 need route_localnet
         links[host] = msgspec.structs.replace(links[host], localnet=True)
     if overlay:
-        add_remotes(part, view, members)
+        add_all_remote_endpoints(part, view, members)
     if part.has_services:
         _add_service_entries(part, view, network)
     return part
@@ -216,7 +216,7 @@ def _add_service_entries(part: DesiredNetworkState, view: View, network: Network
     if network.driver == "overlay":
         add_service_macs(part, view)
         return
-    alias = names.alias(view.cluster, part.id)
+    alias = names.ownership_alias(view.cluster, part.id)
     mtu = network_mtu(view, network)
     far = names.peer(part.id)
     part.kernel.links[far] = objects.Link(far, "veth", alias, mtu, peer=part.device, up=False)
@@ -243,12 +243,12 @@ def _state_without_record(
     return part
 
 
-def _container_devices(
+def _add_lan_endpoint_devices(
     part: DesiredNetworkState, view: View, local: Iterable[EndpointId], network: Network
 ) -> None:
     """Add the devices of a macvlan or ipvlan network: one per local endpoint, including --host-access."""
     for id_ in local:
-        add_local(part, id_, view.endpoints[id_])
+        add_local_endpoint(part, id_, view.endpoints[id_])
         attachment = view.attachments.get(id_)
         if attachment is not None and attachment.netns_cookie == HOST_NETNS:
             here = [view.endpoints[other] for other in local if other != id_]
@@ -256,7 +256,7 @@ def _container_devices(
         elif attachment is not None:
             name = attachment.host_if
             mark = names.container_device_alias(view.cluster, part.id, id_)
-            part.kernel.links[name] = objects.container_device(name, network.driver, mark)
+            part.kernel.links[name] = objects.lan_endpoint_link(name, network.driver, mark)
 
 
 def _add_host_access_device(
@@ -278,7 +278,7 @@ def _add_host_access_device(
     kernel.links[name] = objects.Link(
         name,
         cast("objects.LinkKind", network.driver),
-        names.alias(view.cluster, part.id),
+        names.ownership_alias(view.cluster, part.id),
         network_mtu(view, network),
         mac=None if shares_parents_mac(network) else mine.mac,
         narrow=True,
@@ -288,7 +288,7 @@ def _add_host_access_device(
     source = {len(ip): ip for ip in mine.ips}
     # Derive the link-local address from a unique MAC, because an ipvlan device shares its parent's MAC.
     unique_mac = names.endpoint_mac(id_)
-    kernel.addrs |= _addresses(name, unique_mac, {ip: 8 * len(ip) for ip in mine.ips})
+    kernel.addrs |= _addresses_with_link_local(name, unique_mac, {ip: 8 * len(ip) for ip in mine.ips})
     kernel.routes |= {
         objects.Route(name, ip, source[len(ip)]): None
         for other in others
@@ -297,28 +297,30 @@ def _add_host_access_device(
     }
 
 
-def _addresses(device: str, mac: bytes, held: Mapping[bytes, int]) -> dict[objects.Addr, None]:
+def _addresses_with_link_local(
+    device: str, mac: bytes, held: Mapping[bytes, int]
+) -> dict[objects.Addr, None]:
     """Return a device's addresses, adding a link-local one if any is IPv6.
 
     ``held`` maps packed addresses to prefix lengths.
     """
     found = {objects.Addr(device, ip, bits): None for ip, bits in held.items()}
     if any(len(ip) == 16 for ip in held):
-        found[objects.Addr(device, firewall_elements.link_local(mac), LINK_LOCAL_PREFIX)] = None
+        found[objects.Addr(device, firewall_elements.link_local_from_mac(mac), LINK_LOCAL_PREFIX)] = None
     return found
 
 
-def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.Kernel:
+def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.KernelObjects:
     """Return a network's bridge, its gateway addresses and, for an overlay, its VXLAN device.
 
     With --host-access, the routes to the subnets use the host's veth on the network instead of the bridge. A
     packet sent through the bridge would have the gateway address as its source. Every host has that address,
     so a remote container's reply would go to the container's own host.
     """
-    kernel = objects.Kernel()
+    kernel = objects.KernelObjects()
     network_id = part.id
     host = bool(part.host_access)
-    alias = names.alias(view.cluster, network_id)
+    alias = names.ownership_alias(view.cluster, network_id)
     mtu = network_mtu(view, network)
     bridge = part.bridge
     mac = names.gateway_mac(network_id)
@@ -347,25 +349,25 @@ def devices(view: View, part: DesiredNetworkState, network: Network) -> objects.
         prefix = ipaddress.ip_network(subnet.cidr)
         if not has_default_route(network):
             server = ipaddress.ip_address(names.NAME_SERVERS[prefix.version == 6]).packed
-            kernel.addrs |= _addresses(bridge, mac, {server: 8 * len(server)})
+            kernel.addrs |= _addresses_with_link_local(bridge, mac, {server: 8 * len(server)})
             kernel.routes[_subnet_route(bridge, prefix, server, NAME_TABLE)] = None
         if subnet.gateway and not network.internal:
             bits = prefix.max_prefixlen if host else prefix.prefixlen
             gateway = ipaddress.ip_address(subnet.gateway).packed
-            kernel.addrs |= _addresses(bridge, mac, {gateway: bits})
+            kernel.addrs |= _addresses_with_link_local(bridge, mac, {gateway: bits})
             if is_encrypted(network) and not host:
                 kernel.routes[_subnet_route(bridge, prefix, gateway, tunnel.LOCAL_TABLE)] = None
     if network.driver == "overlay":
         here = tunnel.address(view.cluster, view.me) if is_encrypted(network) else view.hosts[view.me].vtep
-        vxlan = objects.Vxlan(network.vni, here, view.vxlan_port)
+        vxlan = objects.VxlanDeviceSettings(network.vni, here, view.vxlan_port)
         name = part.device
         mac = names.vtep_mac(network_id, view.me)
-        port = _tunnel_port(network)
+        port = _vxlan_bridge_port_flags(network)
         kernel.links[name] = objects.Link(name, "vxlan", alias, mtu, mac, bridge, port, vxlan)
     return kernel
 
 
-def _tunnel_port(network: Network) -> objects.BridgePortFlags:
+def _vxlan_bridge_port_flags(network: Network) -> objects.BridgePortFlags:
     if vips.packed_vips(network):
         return VXLAN_PORT_WITH_VIPS
     return VXLAN_PORT_FOR_ALL if network.broadcast else VXLAN_PORT
@@ -373,7 +375,7 @@ def _tunnel_port(network: Network) -> objects.BridgePortFlags:
 
 def add_local_endpoint_objects(
     part: DesiredNetworkState, view: View, id_: EndpointId, endpoint: Endpoint, network: Network
-) -> objects.Kernel:
+) -> objects.KernelObjects:
     """Compute a local endpoint's kernel objects, store them in ``part.ends``, and return them."""
     part.local_objects[id_] = end = host_veth_objects(view, id_, endpoint, network)
     attachment = view.attachments.get(id_)
@@ -384,17 +386,19 @@ def add_local_endpoint_objects(
     return end
 
 
-def host_veth_objects(view: View, id_: EndpointId, endpoint: Endpoint, network: Network) -> objects.Kernel:
+def host_veth_objects(
+    view: View, id_: EndpointId, endpoint: Endpoint, network: Network
+) -> objects.KernelObjects:
     """Return the host end of an endpoint's veth pair, its nftables set elements and its static FDB entry.
 
     Without the FDB entry, other containers would see the frames sent to this endpoint.
     """
-    kernel = objects.Kernel()
+    kernel = objects.KernelObjects()
     attachment = view.attachments.get(id_)
     if attachment is None:
         # Without an attachment, the endpoint is from before the last reboot. It will be released soon.
         return kernel
-    alias = names.alias(view.cluster, endpoint.network)
+    alias = names.ownership_alias(view.cluster, endpoint.network)
     mtu = network_mtu(view, network)
     is_host = attachment.netns_cookie == HOST_NETNS
     port = attachment.host_if
@@ -406,7 +410,7 @@ def host_veth_objects(view: View, id_: EndpointId, endpoint: Endpoint, network: 
     kernel.links[port] = objects.Link(
         port,
         "veth",
-        names.alias(view.cluster, endpoint.network, id_),
+        names.ownership_alias(view.cluster, endpoint.network, id_),
         mtu,
         master=names.bridge(endpoint.network),
         port=objects.BridgePortFlags(isolated=firewall_elements.isolates_ports(network), hairpin=hairpin),
@@ -417,21 +421,23 @@ def host_veth_objects(view: View, id_: EndpointId, endpoint: Endpoint, network: 
         _add_host_access_addresses(kernel, far, endpoint, network)
         kernel.elements |= firewall_elements.host_access_port_elements(port, endpoint)
     else:
-        permissions = allowed(network.options, attachment.allow)
+        permissions = effective_permissions(network.options, attachment.allow)
         kernel.elements |= firewall_elements.allowed_source_elements(
             port, endpoint, vips.packed_vips(network), permissions
         )
     kernel.fdb[objects.FdbKey(port, endpoint.mac, "master")] = objects.FdbTarget(local=True)
     kernel.elements.update(
-        firewall_elements.no_masquerade_elements(endpoint, routed.families(network.options))
+        firewall_elements.no_masquerade_elements(endpoint, routed.routed_address_lengths(network.options))
     )
-    kernel.elements.update(firewall_elements.published_elements(endpoint))
+    kernel.elements.update(firewall_elements.published_port_elements(endpoint))
     if hairpin:
         kernel.elements.update(firewall_elements.hairpin_elements(port, endpoint))
     return kernel
 
 
-def _add_host_access_addresses(kernel: objects.Kernel, device: str, mine: Endpoint, network: Network) -> None:
+def _add_host_access_addresses(
+    kernel: objects.KernelObjects, device: str, mine: Endpoint, network: Network
+) -> None:
     """Add the addresses of the --host-access device, and routes to the subnets in which it has no address.
 
     The routes use no gateway, because each host is its own gateway: packets would come back to this host. An
@@ -442,7 +448,7 @@ def _add_host_access_addresses(kernel: objects.Kernel, device: str, mine: Endpoi
         ip: next((each.prefixlen for each in prefixes if ipaddress.ip_address(ip) in each), 8 * len(ip))
         for ip in mine.ips
     }
-    kernel.addrs |= _addresses(device, mine.mac, held)
+    kernel.addrs |= _addresses_with_link_local(device, mine.mac, held)
     source = {len(ip): ip for ip in mine.ips}
     for prefix in prefixes:
         ip = source.get(len(prefix.network_address.packed))

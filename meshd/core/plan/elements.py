@@ -16,7 +16,7 @@ from typing import NamedTuple
 from meshd.model import text_ip, text_mac
 
 PREFIX = "m_"
-"""The prefix of every chain and set name in the kernel. ``SETS`` and ``Element`` omit it.
+"""The prefix of every chain and set name in the kernel. ``SETS`` and ``SetElementKey`` omit it.
 
 New versions of nft turn plain words into keywords (``vxlan`` in 1.0.7, ``tunnel`` in 1.1), and a name cannot
 be quoted.
@@ -33,7 +33,7 @@ PROTOCOLS = {"tcp": 6, "udp": 17, "sctp": 132}
 PROTOCOL_NAMES = {number: name for name, number in PROTOCOLS.items()}
 
 
-class Element(NamedTuple):
+class SetElementKey(NamedTuple):
     """Identifies an nftables set element by the set's name and the element's packed key.
 
     The data of a map's element is stored separately. For a plain set, that data is b"".
@@ -43,7 +43,7 @@ class Element(NamedTuple):
     key: bytes
 
 
-Elements = dict[Element, bytes]
+Elements = dict[SetElementKey, bytes]
 
 Value = bytes | int | str
 """A field of an nftables set element: packed bytes, a number, or a device's name."""
@@ -56,43 +56,43 @@ class DynamicElementStats(NamedTuple):
     expires_s: float  # the time until the element expires, or 0 if it has no timeout
 
 
-class Field(NamedTuple):
+class FieldType(NamedTuple):
     """The type of one field in the key or data of an nftables set element."""
 
     size: int  # in bytes
     text: Callable[[bytes], str]  # formats a value as nft does
 
 
-def device_name(value: bytes) -> str:
+def decode_device_name(value: bytes) -> str:
     """Decode a field that holds a padded device name."""
     return value.rstrip(b"\0").decode(errors="replace")
 
 
-def _classid(value: bytes) -> str:
+def _format_classid(value: bytes) -> str:
     major, minor = divmod(int.from_bytes(value, sys.byteorder), 1 << 16)
     return f"{major:x}:{minor:x}"
 
 
-FIELDS: dict[str, Field] = {
-    "ifname": Field(IFNAME_BYTES, lambda value: f'"{device_name(value)}"'),
-    "fib saddr oifname": Field(IFNAME_BYTES, lambda value: f'"{device_name(value)}"'),
-    "ether_addr": Field(6, text_mac),
-    "ipv4_addr": Field(4, text_ip),
-    "ipv6_addr": Field(16, text_ip),
-    "mark": Field(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
-    "classid": Field(4, _classid),
-    "ct zone": Field(2, lambda value: str(int.from_bytes(value, sys.byteorder))),
-    "nf_proto": Field(1, lambda value: {2: "ipv4", 10: "ipv6"}.get(value[0], str(value[0]))),
-    "inet_proto": Field(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
-    "inet_service": Field(2, lambda value: str(int.from_bytes(value, "big"))),
-    MSS: Field(2, lambda value: str(int.from_bytes(value, "big"))),
-    PORT_BLOCK: Field(1, lambda value: f"0x{value.hex()}"),
-    "@th,96,24": Field(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
-    "@th,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
-    "@ll,48,48": Field(6, lambda value: f"0x{value.hex()}"),  # a MAC
-    "@ll,48,64": Field(8, lambda value: f"0x{value.hex()}"),  # a frame's source MAC and EtherType
-    "@nh,96,32": Field(4, lambda value: f"0x{value.hex()}"),  # the IPv4 source address
-    "@nh,64,128": Field(16, lambda value: f"0x{value.hex()}"),  # the IPv6 source address
+FIELDS: dict[str, FieldType] = {
+    "ifname": FieldType(IFNAME_BYTES, lambda value: f'"{decode_device_name(value)}"'),
+    "fib saddr oifname": FieldType(IFNAME_BYTES, lambda value: f'"{decode_device_name(value)}"'),
+    "ether_addr": FieldType(6, text_mac),
+    "ipv4_addr": FieldType(4, text_ip),
+    "ipv6_addr": FieldType(16, text_ip),
+    "mark": FieldType(4, lambda value: f"{int.from_bytes(value, sys.byteorder):#010x}"),
+    "classid": FieldType(4, _format_classid),
+    "ct zone": FieldType(2, lambda value: str(int.from_bytes(value, sys.byteorder))),
+    "nf_proto": FieldType(1, lambda value: {2: "ipv4", 10: "ipv6"}.get(value[0], str(value[0]))),
+    "inet_proto": FieldType(1, lambda value: PROTOCOL_NAMES.get(value[0], str(value[0]))),
+    "inet_service": FieldType(2, lambda value: str(int.from_bytes(value, "big"))),
+    MSS: FieldType(2, lambda value: str(int.from_bytes(value, "big"))),
+    PORT_BLOCK: FieldType(1, lambda value: f"0x{value.hex()}"),
+    "@th,96,24": FieldType(3, lambda value: f"0x{value.hex()}"),  # the VNI of a VXLAN packet
+    "@th,64,128": FieldType(16, lambda value: f"0x{value.hex()}"),  # the target of neighbour discovery
+    "@ll,48,48": FieldType(6, lambda value: f"0x{value.hex()}"),  # a MAC
+    "@ll,48,64": FieldType(8, lambda value: f"0x{value.hex()}"),  # a frame's source MAC and EtherType
+    "@nh,96,32": FieldType(4, lambda value: f"0x{value.hex()}"),  # the IPv4 source address
+    "@nh,64,128": FieldType(16, lambda value: f"0x{value.hex()}"),  # the IPv6 source address
 }
 
 
@@ -176,7 +176,7 @@ def _padded_size(size: int) -> int:
     return -(-size // FIELD_BYTES) * FIELD_BYTES
 
 
-def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
+def _pack_fields(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
     sizes = [FIELDS[kind].size for kind in kinds]
     if len(kinds) == 1:
         return values[0].ljust(sizes[0], b"\0")
@@ -185,7 +185,9 @@ def _pack(kinds: tuple[str, ...], values: tuple[bytes, ...]) -> bytes:
 
 def encode(kinds: tuple[str, ...], values: Sequence[Value]) -> bytes:
     """Pack the key or data of an nftables set element. ``kinds`` names each field's type in FIELDS."""
-    return _pack(kinds, tuple(_encode_field(kind, value) for kind, value in zip(kinds, values, strict=True)))
+    return _pack_fields(
+        kinds, tuple(_encode_field(kind, value) for kind, value in zip(kinds, values, strict=True))
+    )
 
 
 _HOST_ORDER = ("mark", "classid", "ct zone")
@@ -200,15 +202,15 @@ def _encode_field(kind: str, value: Value) -> bytes:
     return packed
 
 
-def fits(spec: SetSpec, key: bytes, value: bytes) -> bool:
+def has_declared_sizes(spec: SetSpec, key: bytes, value: bytes) -> bool:
     """Return whether an nftables set element read from the kernel has the sizes that ``spec`` declares."""
-    sizes = [len(_pack(kinds, (b"",) * len(kinds))) for kinds in (spec.key, spec.data)]
+    sizes = [len(_pack_fields(kinds, (b"",) * len(kinds))) for kinds in (spec.key, spec.data)]
     return [len(key), len(value)] == [sizes[0] * (2 if spec.interval else 1), sizes[1]]
 
 
-def element(name: str, *key: bytes) -> Element:
+def build_element(name: str, *key: bytes) -> SetElementKey:
     """Build an element of the set ``name``. Pass fields in network byte order, and device names unpadded."""
-    return Element(name, _pack(SETS[name].key, key))
+    return SetElementKey(name, _pack_fields(SETS[name].key, key))
 
 
 def set_name_for_ip(name: str, ip: bytes) -> str:
@@ -216,27 +218,27 @@ def set_name_for_ip(name: str, ip: bytes) -> str:
     return name + ("4" if len(ip) == 4 else "6")
 
 
-def virtual_ip_element(ip: bytes) -> Element:
+def virtual_ip_element(ip: bytes) -> SetElementKey:
     """Build the set element that records a packed address as a virtual address (``--opt vip=``)."""
-    return element(set_name_for_ip("vips", ip), ip)
+    return build_element(set_name_for_ip("vips", ip), ip)
 
 
-def data(name: str, *values: bytes) -> bytes:
+def pack_map_data(name: str, *values: bytes) -> bytes:
     """Pack the data fields of an element of the map ``name``."""
-    return _pack(SETS[name].data, values)
+    return _pack_fields(SETS[name].data, values)
 
 
-def key_fields(of: Element, sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
+def unpack_key_fields(of: SetElementKey, sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
     """Split the packed key of an nftables set element into fields. Device names keep their padding."""
-    return _unpack(sets[of.set].key, of.key)
+    return _unpack_fields(sets[of.set].key, of.key)
 
 
-def value_fields(of: Element, value: bytes) -> list[bytes]:
+def unpack_value_fields(of: SetElementKey, value: bytes) -> list[bytes]:
     """Split the packed data of an nftables map element into fields."""
-    return _unpack(SETS[of.set].data, value)
+    return _unpack_fields(SETS[of.set].data, value)
 
 
-def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
+def _unpack_fields(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
     found = []
     offset = 0
     for kind in kinds:
@@ -246,12 +248,12 @@ def _unpack(kinds: tuple[str, ...], packed: bytes) -> list[bytes]:
     return found
 
 
-def device(of: Element) -> str:
+def device_name_in_key(of: SetElementKey) -> str:
     """Return the device name at the start of an nftables set element's key, or "" if there is none."""
-    return device_name(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
+    return decode_device_name(of.key[:IFNAME_BYTES]) if "ifname" in SETS[of.set].key[0] else ""
 
 
-def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
+def format_element(of: SetElementKey, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) -> str:
     """Format an nftables set element as nft prints it between braces."""
     spec = sets[of.set]
     said = _format_ranges(spec.key, of.key) if spec.interval else _format_fields(spec.key, of.key)
@@ -259,12 +261,14 @@ def text(of: Element, value: bytes = b"", sets: Mapping[str, SetSpec] = SETS) ->
 
 
 def _format_fields(kinds: tuple[str, ...], packed: bytes) -> str:
-    fields = zip(kinds, _unpack(kinds, packed), strict=True)
+    fields = zip(kinds, _unpack_fields(kinds, packed), strict=True)
     return " . ".join(FIELDS[kind].text(value) for kind, value in fields)
 
 
 def _format_ranges(kinds: tuple[str, ...], packed: bytes) -> str:
-    fields = zip(kinds, _unpack(kinds, packed), _unpack(kinds, packed[len(packed) // 2 :]), strict=True)
+    fields = zip(
+        kinds, _unpack_fields(kinds, packed), _unpack_fields(kinds, packed[len(packed) // 2 :]), strict=True
+    )
     return " . ".join("-".join(map(FIELDS[kind].text, dict.fromkeys(ends))) for kind, *ends in fields)
 
 
@@ -344,12 +348,12 @@ def _declaration_options(spec: SetSpec) -> Iterable[str]:
 
 
 def add_element_commands(
-    elements: Mapping[Element, bytes], table: str, sets: Mapping[str, SetSpec] = SETS
+    elements: Mapping[SetElementKey, bytes], table: str, sets: Mapping[str, SetSpec] = SETS
 ) -> str:
     """Return the nft commands that add ``elements`` to ``table``: one line per set, sorted."""
     by_set: dict[str, list[str]] = {}
     for of in sorted(elements):
-        by_set.setdefault(of.set, []).append(text(of, elements[of], sets))
+        by_set.setdefault(of.set, []).append(format_element(of, elements[of], sets))
     return "".join(
         f"add element {sets[name].family} {table} {PREFIX}{name} {{ {', '.join(listed)} }}\n"
         for name, listed in by_set.items()

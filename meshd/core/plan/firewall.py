@@ -1,9 +1,9 @@
 """The rules of the nftables tables ``inet meshd``, ``bridge meshd`` and ``ip6 meshd``.
 
-With a non-default VXLAN port, the tables have other names (names.table). The text is constant: networks,
-endpoints, members and published ports are set elements (firewall_elements.py). A host loads only the rules in
-use (pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts without an
-isolation.
+With a non-default VXLAN port, the tables have other names (names.nft_table_name). The text is constant:
+networks, endpoints, members and published ports are set elements (firewall_elements.py). A host loads only
+the rules in use (pruning.py). Those marked ``with POLICY`` guard mark bits that nothing sets or trusts
+without an isolation.
 
 Every chain and set name starts with ``m_`` (elements.PREFIX), which is omitted below. The reasons, by chain:
 
@@ -457,7 +457,7 @@ def render(*, gossip_port: int, vxlan_port: int) -> str:
         "bridge": f"{_BRIDGE}\n{linklocal.RULES}",
         "ip6": _IP6,
     }
-    table = names.table(vxlan_port)
+    table = names.nft_table_name(vxlan_port)
     text = ""
     for family, rules in rules_by_family.items():
         for placeholder, value in placeholders.items():
@@ -472,6 +472,8 @@ def _format_port_set(numbers: Set[int]) -> str:
     return "{ " + ", ".join(map(str, listed)) + " }" if listed[1:] else str(listed[0])
 
 
-def script(text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS) -> str:
+def script_with_elements(
+    text: str, elements: Elements, table: str = names.MARK, sets: Mapping[str, SetSpec] = SETS
+) -> str:
     """Return the nft script that creates the tables with these elements, or "" if ``text`` is empty."""
     return text + add_element_commands(elements, table, sets) if text else ""

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator, Sequence, Set
 from meshd.core.plan import linklocal, names
 from meshd.core.plan.elements import (
     FIELD_BYTES,
-    Element,
     Elements,
-    data,
-    element,
+    SetElementKey,
+    build_element,
+    pack_map_data,
     set_name_for_ip,
     virtual_ip_element,
 )
 from meshd.core.plan.objects import Link
-from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.allowed import ADVERTISING, DHCP, FORWARDING
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -43,28 +43,28 @@ def network_elements(bridge: str, network: Network, also: Sequence[str] = ()) ->
     through that device instead of the bridge.
     """
     devices = [name.encode() for name in (bridge, *also)]
-    elements = {element(name, device): b"" for name in ("bridges", "ways") for device in devices}
+    elements = {build_element(name, device): b"" for name in ("bridges", "ways") for device in devices}
     pair_set = "apart" if isolates_ports(network) else "same"
-    elements |= {element(pair_set, one, other): b"" for one in devices for other in devices}
+    elements |= {build_element(pair_set, one, other): b"" for one in devices for other in devices}
     if network.internal:
-        elements |= {element("internal", name): b"" for name in devices}
+        elements |= {build_element("internal", name): b"" for name in devices}
     if network.driver == "overlay":
         vni = network.vni.to_bytes(VNI_BYTES, "big")
-        elements[element("vnis", vni)] = b""
+        elements[build_element("vnis", vni)] = b""
         if has_ipv6(network):
             elements |= linklocal.address_claim_elements(
                 names.VXLAN + bridge.removeprefix(names.BRIDGE), bridge
             )
         if is_encrypted(network):
-            elements[element("encrypted", vni)] = b""
+            elements[build_element("encrypted", vni)] = b""
     return elements
 
 
 def kubernetes_node_elements(host_device: str, *, bridge_netfilter: bool) -> Elements:
     """Return the nftables set elements for the device that connects the host to a Kubernetes network."""
     sets = ("nodes", "unmasqueraded") if bridge_netfilter else ("nodes",)
-    bridge = element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
-    return dict.fromkeys([bridge, *(element(name, host_device.encode()) for name in sets)], b"")
+    bridge = build_element("pod_bridges", (names.BRIDGE + host_device.removeprefix(names.HOST)).encode())
+    return dict.fromkeys([bridge, *(build_element(name, host_device.encode()) for name in sets)], b"")
 
 
 def unknown_network_isolation_elements(links: Iterable[Link]) -> Elements:
@@ -74,7 +74,7 @@ def unknown_network_isolation_elements(links: Iterable[Link]) -> Elements:
         if link.kind == "bridge":
             elements |= network_elements(link.name, _CLOSED)
         elif link.vxlan is not None:
-            elements[element("vnis", link.vxlan.vni.to_bytes(VNI_BYTES, "big"))] = b""
+            elements[build_element("vnis", link.vxlan.vni.to_bytes(VNI_BYTES, "big"))] = b""
     return elements
 
 
@@ -100,19 +100,19 @@ def allowed_source_elements(
     """
     name = host_if.encode()
     mac = endpoint.mac
-    elements = {element("ports", name): b"", element("macs", name, mac): b""}
+    elements = {build_element("ports", name): b"", build_element("macs", name, mac): b""}
     ips = [ip for ip in (*endpoint.ips, *also) if len(ip) == 4]
     if any(len(ip) == 16 for ip in endpoint.ips):
         elements |= linklocal.address_claim_elements(host_if, names.bridge(endpoint.network))
-        ips += [ip for ip in (*endpoint.ips, *also, link_local(mac)) if len(ip) == 16]
+        ips += [ip for ip in (*endpoint.ips, *also, link_local_from_mac(mac)) if len(ip) == 16]
     for ip in ips:
-        elements[element(set_name_for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
-        elements[element(set_name_for_ip("targets", ip), name, ip)] = b""
+        elements[build_element(set_name_for_ip("ips", ip), name, mac + FRAME_TYPE[len(ip)], ip)] = b""
+        elements[build_element(set_name_for_ip("targets", ip), name, ip)] = b""
     if FORWARDING in allowed:
-        elements[element("forwarding", name, mac)] = b""
+        elements[build_element("forwarding", name, mac)] = b""
     for permission, set_name in ((ADVERTISING, "advertising"), (DHCP, "dhcp")):
         if permission in allowed:
-            elements[element(set_name, name)] = b""
+            elements[build_element(set_name, name)] = b""
     return elements
 
 
@@ -125,8 +125,8 @@ def hairpin_elements(host_if: str, endpoint: Endpoint) -> Elements:
     duplicate address detection would receive its own probes.
     """
     name = host_if.encode()
-    selves = {element(set_name_for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
-    return {element("loops", name, name): b"", **selves}
+    selves = {build_element(set_name_for_ip("selves", ip), ip, ip): b"" for ip in endpoint.ips}
+    return {build_element("loops", name, name): b"", **selves}
 
 
 def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
@@ -137,8 +137,8 @@ def host_access_port_elements(host_if: str, endpoint: Endpoint) -> Elements:
     elements with the host's addresses serve only to tell stale_flows.py that the addresses are in use.
     """
     name = host_if.encode()
-    own = {element(set_name_for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
-    return {element("own", name): b"", **own}
+    own = {build_element(set_name_for_ip("targets", ip), name, ip): b"" for ip in endpoint.ips}
+    return {build_element("own", name): b"", **own}
 
 
 def vip_elements(vips: Iterable[bytes]) -> Elements:
@@ -146,34 +146,34 @@ def vip_elements(vips: Iterable[bytes]) -> Elements:
     return {virtual_ip_element(ip): b"" for ip in vips}
 
 
-def link_local(mac: bytes) -> bytes:
+def link_local_from_mac(mac: bytes) -> bytes:
     """Return the packed link-local address that an interface derives from this MAC (RFC 4291, appendix A)."""
     return LINK_LOCAL + bytes((mac[0] ^ 2,)) + mac[1:3] + b"\xff\xfe" + mac[3:]
 
 
-def published_elements(endpoint: Endpoint) -> Elements:
+def published_port_elements(endpoint: Endpoint) -> Elements:
     """Return the DNAT map elements for an endpoint's published ports."""
     elements: Elements = {}
-    for publication in parse_known(endpoint.published):
+    for publication in parse_skipping_unknown(endpoint.published):
         for ip in endpoint.ips:
             elements.update(_dnat_elements(publication, ip))
     return elements
 
 
-def _dnat_elements(publication: Publication, ip: bytes) -> Iterator[tuple[Element, bytes]]:
+def _dnat_elements(publication: PublishedPortRange, ip: bytes) -> Iterator[tuple[SetElementKey, bytes]]:
     family = 4 if len(ip) == 4 else 6
     if publication.family not in (0, family):
         return
     protocol = bytes((publication.protocol,))
     port_0 = bytes(2)
     if publication.address is None:
-        template = element(f"everywhere{family}", protocol, port_0)
+        template = build_element(f"everywhere{family}", protocol, port_0)
     else:
-        template = element(f"publish{family}", publication.address, protocol, port_0)
+        template = build_element(f"publish{family}", publication.address, protocol, port_0)
     key = template.key[:-FIELD_BYTES]
-    value = data(template.set, ip, port_0)[:-FIELD_BYTES]
+    value = pack_map_data(template.set, ip, port_0)[:-FIELD_BYTES]
     for host_port, port in publication.ports():
-        yield Element(template.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
+        yield SetElementKey(template.set, key + _PORT.pack(host_port)), value + _PORT.pack(port)
 
 
 def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
@@ -183,20 +183,20 @@ def no_masquerade_elements(endpoint: Endpoint, families: Set[int]) -> Elements:
     are also opened on those addresses, except for ports published on one specific host address.
     """
     ips = [ip for ip in endpoint.ips if len(ip) in families]
-    elements: Elements = {element(set_name_for_ip("routed", ip), ip): b"" for ip in ips}
+    elements: Elements = {build_element(set_name_for_ip("routed", ip), ip): b"" for ip in ips}
     if not ips:
         return elements
-    for publication in parse_known(endpoint.published):
+    for publication in parse_skipping_unknown(endpoint.published):
         for ip in ips:
             if publication.address is None and (4 if len(ip) == 4 else 6) in publication.families():
                 name = set_name_for_ip("open", ip)
                 protocol = bytes((publication.protocol,))
-                key = element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
+                key = build_element(name, ip, protocol, bytes(2)).key[:-FIELD_BYTES]
                 for _, port in publication.ports():
-                    elements[Element(name, key + _PORT.pack(port))] = b""
+                    elements[SetElementKey(name, key + _PORT.pack(port))] = b""
     return elements
 
 
 def member_vtep_elements(vteps: Iterable[bytes]) -> Elements:
     """Return the nftables set elements that accept VXLAN packets from these packed VTEP addresses."""
-    return {element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}
+    return {build_element(set_name_for_ip("members", vtep), vtep): b"" for vtep in vteps}

@@ -62,7 +62,7 @@ class ResourceClaim(NamedTuple):
         return few.start < many.stop and many.start < few.stop and any(number in many for number in few)
 
 
-def priority(text: str) -> int:
+def parse_packet_priority(text: str) -> int:
     """Return the number of a packet priority that is written as nft does, such as "0:35"."""
     major, minor = text.split(":")
     return int(major, 16) << 16 | int(minor, 16)
@@ -184,16 +184,28 @@ ON_HOST = (
     *_meshd_claims(
         ResourceKind.PACKET_PRIORITY,
         (range(1, 9), "Intermediate results and counters of the policy"),
-        (priority(reserved_numbers.FORWARDED_QUERY), "A DNS query that a container forwards"),
+        (parse_packet_priority(reserved_numbers.FORWARDED_QUERY), "A DNS query that a container forwards"),
         (reserved_numbers.HEALTH_CHECK_PRIORITY, "A health check"),
-        (priority(reserved_numbers.ACCEPTED_OUT), "A packet that the sender's policy has accepted"),
-        (priority(reserved_numbers.REFUSED), "A denied packet that gets an error as its answer"),
-        (priority(reserved_numbers.DEFERRED), "A pod's packet whose verdict waits for kube-proxy"),
-        (priority(reserved_numbers.DEFERRED_TRACKED), "Such a packet, if kube-proxy has not translated it"),
-        (priority(reserved_numbers.DEFERRED_TRANSLATED), "Such a packet, if kube-proxy has translated it"),
-        (priority(reserved_numbers.FROM_NODE), "A packet from a Kubernetes node to a pod"),
+        (
+            parse_packet_priority(reserved_numbers.ACCEPTED_OUT),
+            "A packet that the sender's policy has accepted",
+        ),
+        (parse_packet_priority(reserved_numbers.REFUSED), "A denied packet that gets an error as its answer"),
+        (
+            parse_packet_priority(reserved_numbers.DEFERRED),
+            "A pod's packet whose verdict waits for kube-proxy",
+        ),
+        (
+            parse_packet_priority(reserved_numbers.DEFERRED_TRACKED),
+            "Such a packet, if kube-proxy has not translated it",
+        ),
+        (
+            parse_packet_priority(reserved_numbers.DEFERRED_TRANSLATED),
+            "Such a packet, if kube-proxy has translated it",
+        ),
+        (parse_packet_priority(reserved_numbers.FROM_NODE), "A packet from a Kubernetes node to a pod"),
         (reserved_numbers.SAMPLED_PRIORITY, "A sample of an accelerated flow"),
-        (priority(reserved_numbers.PATH_PROBE), "A probe of the path to another host"),
+        (parse_packet_priority(reserved_numbers.PATH_PROBE), "A probe of the path to another host"),
         (reserved_numbers.ENTRY_ZONES, "A reply to a forwarded client: the number of its conntrack zone"),
         (reserved_numbers.UNREACHABLE_PRIORITY, "A DNS query that gets an ICMP error as its answer"),
         (

@@ -15,7 +15,7 @@ from meshd.core.plan.view import View
 from meshd.model import Endpoint, EndpointId
 
 
-def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route]:
+def routes_to_remote_endpoints(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route]:
     """Return this host's routes to a network's remote endpoints."""
     local = sorted(id_ for id_ in members if members[id_].host == view.me and id_ in view.attachments)
     if not local:
@@ -27,7 +27,7 @@ def routes(view: View, members: Mapping[EndpointId, Endpoint]) -> Iterable[Route
     for _, endpoint in sorted(members.items()):
         # Another site's LAN may have the same subnet as this one.
         on_lan = endpoint.host != view.me and endpoint.host not in view.topology.indirect
-        gateways = _gateways(own_hops, endpoint.next_hops) if on_lan else {}
+        gateways = _on_link_next_hops(own_hops, endpoint.next_hops) if on_lan else {}
         for ip in endpoint.ips:
             if len(ip) in gateways and ip not in taken:
                 found[ip] = Route(parent, ip, b"", via=gateways[len(ip)], metric=view.vxlan_port)
@@ -47,7 +47,7 @@ def lan_routing_advice(parent: str, next_hops: Sequence[str], ips: Iterable[byte
 
 
 @functools.lru_cache(1024)
-def _gateways(own_hops: tuple[str, ...], their_hops: tuple[str, ...]) -> dict[int, bytes]:
+def _on_link_next_hops(own_hops: tuple[str, ...], their_hops: tuple[str, ...]) -> dict[int, bytes]:
     """Return, per IP family, the first address in ``their_hops`` that is on a subnet of ``own_hops``.
 
     The arguments are the addresses of the parent interface on another host and on this one. The result maps

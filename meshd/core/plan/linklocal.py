@@ -17,7 +17,14 @@ the claim.
 from collections.abc import Collection, Iterable, Iterator
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, Elements, data, device, element, key_fields
+from meshd.core.plan.elements import (
+    Elements,
+    SetElementKey,
+    build_element,
+    device_name_in_key,
+    pack_map_data,
+    unpack_key_fields,
+)
 
 RULES = """\
 	chain m_chosen_source {
@@ -63,7 +70,7 @@ filling the sets of claimed addresses.
 
 def address_claim_elements(port: str, bridge: str) -> Elements:
     """Return the nftables map element that lets senders behind a bridge port claim link-local addresses."""
-    return {element("scopes", port.encode()): data("scopes", _network_scope_id(bridge))}
+    return {build_element("scopes", port.encode()): pack_map_data("scopes", _network_scope_id(bridge))}
 
 
 def _network_scope_id(network_device: str) -> bytes:
@@ -71,17 +78,17 @@ def _network_scope_id(network_device: str) -> bytes:
 
 
 def stale_address_reservations(
-    claimants: Iterable[Element], deleted: Collection[Element], macs: Iterable[bytes]
-) -> Iterator[Element]:
+    claimants: Iterable[SetElementKey], deleted: Collection[SetElementKey], macs: Iterable[bytes]
+) -> Iterator[SetElementKey]:
     """Yield the nftables set elements that reserve link-local addresses for removed endpoints and networks.
 
     ``deleted`` holds the set elements, and ``macs`` the MACs of the FDB entries, that were just deleted.
     """
-    gone = {*macs, *(key_fields(each)[1] for each in deleted if each.set == "macs")}
-    ports = (device(each) for each in deleted if each.set == "scopes")
+    gone = {*macs, *(unpack_key_fields(each)[1] for each in deleted if each.set == "macs")}
+    ports = (device_name_in_key(each) for each in deleted if each.set == "scopes")
     networks = {_network_scope_id(port) for port in ports if port.startswith(names.VXLAN)}
     for claimant in claimants:
-        scope, mac, address = key_fields(claimant)
+        scope, mac, address = unpack_key_fields(claimant)
         if mac in gone or scope in networks:
             yield claimant
-            yield element("claimed", scope, address)
+            yield build_element("claimed", scope, address)

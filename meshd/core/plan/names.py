@@ -49,7 +49,7 @@ LAN_TAIL = "lan"  # ends the alias of a LAN bridge
 CONTAINER_ALIAS_COLONS = 3
 
 
-def table(vxlan_port: int) -> str:
+def nft_table_name(vxlan_port: int) -> str:
     """Return the name of the nftables tables of the cluster that uses this VXLAN port.
 
     Two clusters on one host use different ports, and so get separate tables.
@@ -63,7 +63,7 @@ def is_our_table(name: str) -> bool:
 
 
 def vxlan_port_of_table(table_name: str) -> int:
-    """Return the VXLAN port that belongs to a table name. This reverses ``table``."""
+    """Return the VXLAN port that belongs to a table name. This reverses ``nft_table_name``."""
     return int(table_name.partition("-")[2] or VXLAN_PORT)
 
 
@@ -105,7 +105,7 @@ def blackhole_veth_peer(host_id: bytes) -> str:
     return sink(bytes(byte ^ 0xFF for byte in host_id))
 
 
-def is_ours(name: str) -> bool:
+def looks_like_meshd_device(name: str) -> bool:
     """Return whether a name has the form of meshd's device names. Only the alias proves ownership."""
     hex_part = name.removeprefix(next((prefix for prefix in PREFIXES if name.startswith(prefix)), name))
     return len(hex_part) == NAME_HEX and not hex_part.strip("0123456789abcdef")
@@ -114,11 +114,13 @@ def is_ours(name: str) -> bool:
 def similar_foreign_names(devices: Iterable[str]) -> list[str]:
     """Return the names that start like those of meshd's bridges, but belong to other programs' devices."""
     return sorted(
-        name for name in devices if name.startswith(BRIDGE) and not is_ours(name) and name != RESOLVED
+        name
+        for name in devices
+        if name.startswith(BRIDGE) and not looks_like_meshd_device(name) and name != RESOLVED
     )
 
 
-def _local_mac(seed: bytes) -> bytes:
+def _mac_from_seed(seed: bytes) -> bytes:
     """Return a locally administered unicast MAC: 02, followed by 40 bits of the seed's BLAKE2b hash.
 
     The seed is never an IP address, because addresses are reused and MACs must not be.
@@ -128,7 +130,7 @@ def _local_mac(seed: bytes) -> bytes:
 
 def endpoint_mac(endpoint: EndpointId) -> bytes:
     """Return the 6-byte MAC of an endpoint that did not request a specific one."""
-    return mac_in_id(endpoint) or _local_mac(endpoint)
+    return mac_in_id(endpoint) or _mac_from_seed(endpoint)
 
 
 def id_with_mac(beginning: bytes, mac: bytes) -> EndpointId:
@@ -148,24 +150,24 @@ def gateway_mac(network: NetworkId) -> bytes:
     It is the same on every host, so an endpoint's neighbour entry for the gateway stays valid when the
     endpoint moves.
     """
-    return _local_mac(b"gateway" + network)
+    return _mac_from_seed(b"gateway" + network)
 
 
 def vtep_mac(network: NetworkId, host: HostId) -> bytes:
     """Return the 6-byte MAC of a host's VXLAN device in a network."""
-    return _local_mac(b"vtep" + network + host)
+    return _mac_from_seed(b"vtep" + network + host)
 
 
-def cluster_mark(cluster: bytes) -> str:
+def cluster_alias_mark(cluster: bytes) -> str:
     """Return the 8 hex digits that identify a cluster in device aliases."""
     return cluster.hex()[:NAME_HEX]
 
 
-def alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
+def ownership_alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
     """Return the IFLA_IFALIAS that marks a device as meshd's.
 
-    ``mark`` comes from ``cluster_mark``. For a veth, pass its ``endpoint``, so that the device is recognised
-    even if it is renamed.
+    ``mark`` comes from ``cluster_alias_mark``. For a veth, pass its ``endpoint``, so that the device is
+    recognised even if it is renamed.
     """
     whose = f":{endpoint.hex()[:NAME_HEX]}" if endpoint else ""
     return alias_prefix(mark) + network.hex() + whose
@@ -173,12 +175,12 @@ def alias(mark: str, network: NetworkId, endpoint: EndpointId = b"") -> str:
 
 def container_device_alias(mark: str, network: NetworkId, endpoint: EndpointId) -> str:
     """Return the IFLA_IFALIAS of a device that moves into a container, which may rename it freely."""
-    return f"{alias(mark, network)}:{endpoint.hex()}"
+    return f"{ownership_alias(mark, network)}:{endpoint.hex()}"
 
 
 def lan_bridge_alias(mark: str, bridge: bytes) -> str:
     """Return the IFLA_IFALIAS of a LAN bridge. meshd owns the bridge, but not the host's addresses on it."""
-    return f"{alias(mark, bridge)}:{LAN_TAIL}"
+    return f"{ownership_alias(mark, bridge)}:{LAN_TAIL}"
 
 
 def is_lan_bridge(text: str) -> bool:
@@ -188,7 +190,7 @@ def is_lan_bridge(text: str) -> bool:
 
 def lan_bridge_mac(bridge: bytes) -> bytes:
     """Return the 6-byte MAC that a LAN bridge has while it has no ports. ``bridge`` is its random id."""
-    return _local_mac(b"lan" + bridge)
+    return _mac_from_seed(b"lan" + bridge)
 
 
 def alias_prefix(mark: str) -> str:
@@ -196,7 +198,7 @@ def alias_prefix(mark: str) -> str:
     return f"{MARK}:{mark}:"
 
 
-def alias_network(text: str, mark: str) -> NetworkId | None:
+def network_id_from_alias(text: str, mark: str) -> NetworkId | None:
     """Return the network id in an alias, or None if the alias does not have this cluster's mark."""
     head = alias_prefix(mark)
     if not text.startswith(head):
@@ -207,9 +209,9 @@ def alias_network(text: str, mark: str) -> NetworkId | None:
         return None
 
 
-def alias_endpoint(text: str, mark: str) -> EndpointId | None:
+def endpoint_id_from_alias(text: str, mark: str) -> EndpointId | None:
     """Return the endpoint id in a container device's alias, or None if it is not from this cluster."""
-    found = b"" if alias_network(text, mark) is None else endpoint_in_alias(text)
+    found = b"" if network_id_from_alias(text, mark) is None else endpoint_in_alias(text)
     return found if len(found) == ID_BYTES else None  # a veth's alias has only the start of the id
 
 

@@ -19,7 +19,7 @@ from meshd.core.plan.routing import (
     LOCAL_TABLE,
     UDP,
     Entry,
-    Hop,
+    NextHop,
     Prefix,
     RouteSet,
     RoutingRule,
@@ -65,7 +65,7 @@ class PathMtuRoutes:
 def _mtu_limit_route(route: Route, mtu: int) -> TableRoute:
     # Release 0.2.1559 also recognises these routes by their metric and the kernel's protocol.
     to = Prefix.host(route.ip)
-    hops = (Hop(route.dev),)
+    hops = (NextHop(route.dev),)
     return TableRoute(route.table, to, hops, LIMIT_METRIC, mtu=mtu, protocol=KERNEL_PROTOCOL)
 
 

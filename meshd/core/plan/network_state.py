@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 import msgspec
 
 from meshd.core.plan import names, tunnel
-from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, Kernel, NeighKey, Route
+from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget, Finding, KernelObjects, NeighKey, Route
 from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
 from meshd.core.plan.view import View
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -37,7 +37,7 @@ class DesiredNetworkState(msgspec.Struct):
     """The desired kernel objects of one network, and the bookkeeping to update them incrementally."""
 
     id: NetworkId
-    kernel: Kernel = msgspec.field(default_factory=Kernel)
+    kernel: KernelObjects = msgspec.field(default_factory=KernelObjects)
     # Why an endpoint has no FDB and neighbour entries, by its id. If the whole network cannot be programmed,
     # the key is the network's id.
     omitted: dict[bytes, Finding] = {}
@@ -48,8 +48,10 @@ class DesiredNetworkState(msgspec.Struct):
     # MACs and addresses are looked up in the FDB and neighbour entries instead.
     claims: dict[bytes, EndpointId] = {}
     # The network's desired objects that belong to no endpoint, such as the bridge and the VXLAN device.
-    devices: Kernel = msgspec.field(default_factory=Kernel)
-    local_objects: dict[EndpointId, Kernel] = {}  # the desired objects that belong to each local endpoint
+    devices: KernelObjects = msgspec.field(default_factory=KernelObjects)
+    local_objects: dict[
+        EndpointId, KernelObjects
+    ] = {}  # the desired objects that belong to each local endpoint
     # Endpoints that connect the host itself to the network (--host-access).
     host_access: set[EndpointId] = set()
     publishing: set[EndpointId] = set()  # local endpoints that publish ports
@@ -61,7 +63,9 @@ class DesiredNetworkState(msgspec.Struct):
     broadcast: bool = False  # broadcast and multicast frames are copied to each remote host with an endpoint
     vteps: dict[HostId, bytes] = {}  # the VTEP of each remote host that gets copies of broadcast frames
     has_services: bool = False  # the network has services
-    services: dict[bytes, Kernel] = {}  # service id -> the service's desired neighbour entries and route
+    services: dict[
+        bytes, KernelObjects
+    ] = {}  # service id -> the service's desired neighbour entries and route
     device: str = ""
     bridge: str = ""
 
@@ -69,7 +73,7 @@ class DesiredNetworkState(msgspec.Struct):
         self.device, self.bridge = names.vxlan(self.id), names.bridge(self.id)
 
 
-def add_local(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint) -> None:
+def add_local_endpoint(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint) -> None:
     """Add a local endpoint and claim its MAC and addresses.
 
     A local endpoint wins any conflict with a remote one, because the local container's interface stays up and
@@ -81,7 +85,7 @@ def add_local(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint) ->
             part.disputed.add(id_)
 
 
-def remove_local(part: DesiredNetworkState, id_: EndpointId) -> None:
+def remove_local_endpoint(part: DesiredNetworkState, id_: EndpointId) -> None:
     """Remove a local endpoint, and stop reserving its MAC and addresses."""
     endpoint = part.local.pop(id_)
     part.disputed.discard(id_)
@@ -92,7 +96,7 @@ def remove_local(part: DesiredNetworkState, id_: EndpointId) -> None:
             del part.claims[claim]
 
 
-def add_remote(part: DesiredNetworkState, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
+def add_remote_endpoint(part: DesiredNetworkState, view: View, id_: EndpointId, endpoint: Endpoint) -> None:
     """Add a new remote endpoint's FDB and neighbour entries, or note in ``part.omitted`` why it gets none.
 
     Local endpoints are ignored.
@@ -109,7 +113,9 @@ def add_remote(part: DesiredNetworkState, view: View, id_: EndpointId, endpoint:
         _add_fdb_and_neighbours(part, {id_: endpoint}, {endpoint.host: target})
 
 
-def add_remotes(part: DesiredNetworkState, view: View, endpoints: Mapping[EndpointId, Endpoint]) -> None:
+def add_all_remote_endpoints(
+    part: DesiredNetworkState, view: View, endpoints: Mapping[EndpointId, Endpoint]
+) -> None:
     """Add the FDB and neighbour entries of all remote endpoints, for a network that has none yet.
 
     If two endpoints have the same MAC or address, the lower id wins. The result must not depend on the order
@@ -126,7 +132,7 @@ def add_remotes(part: DesiredNetworkState, view: View, endpoints: Mapping[Endpoi
         del together[id_]
     _add_fdb_and_neighbours(part, together, targets)
     for id_ in (*without, *rivals):
-        add_remote(part, view, id_, endpoints[id_])
+        add_remote_endpoint(part, view, id_, endpoints[id_])
 
 
 def _conflicting_endpoints(
@@ -162,7 +168,7 @@ def _add_fdb_and_neighbours(
     for host, target in targets.items():
         if part.broadcast and host in part.remote_counts and target.dst is not None:
             part.vteps[host] = target.dst
-            fdb[_flood_key(part, target.dst)] = target
+            fdb[_flood_fdb_key(part, target.dst)] = target
 
 
 def _fdb_target_for_host(part: DesiredNetworkState, view: View, host: HostId) -> FdbTarget | str | None:
@@ -189,19 +195,19 @@ def _fdb_target_for_host(part: DesiredNetworkState, view: View, host: HostId) ->
     return FdbTarget(dst=facts.vtep)
 
 
-def add_service(part: DesiredNetworkState, network: Network, id_: bytes, service: Service) -> Kernel:
+def add_service(part: DesiredNetworkState, network: Network, id_: bytes, service: Service) -> KernelObjects:
     """Add and return the neighbour entries and the route of a service, except for an endpoint's address."""
     keys = [NeighKey(part.bridge, ip) for ip in service.ips if ip not in part.claims]
-    own = Kernel(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
+    own = KernelObjects(neigh={key: SERVICES_MAC for key in keys if key not in part.kernel.neigh})
     if service.published and network.driver == "overlay" and not (network.host_access or network.internal):
-        own.routes = {route: None for key in own.neigh for route in _reply_route(network, key)}
+        own.routes = {route: None for key in own.neigh for route in _service_reply_route(network, key)}
     part.services[id_] = own
     part.kernel.neigh.update(own.neigh)
     part.kernel.routes.update(own.routes)
     return own
 
 
-def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
+def _service_reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
     """Yield the IPv4 route into the tunnel for a published service's replies (services/balancing/rules.py).
 
     If a reply is too large for the tunnel, the VXLAN device lowers the path MTU to the reply's destination,
@@ -216,9 +222,9 @@ def _reply_route(network: Network, service: NeighKey) -> Iterator[Route]:
             yield Route(service.dev, service.ip, gateway, table=tunnel.LOCAL_TABLE, locked=True)
 
 
-def remove_service(part: DesiredNetworkState, id_: bytes) -> Kernel:
+def remove_service(part: DesiredNetworkState, id_: bytes) -> KernelObjects:
     """Remove a service's neighbour entries and route, and return them."""
-    own = part.services.pop(id_, Kernel())
+    own = part.services.pop(id_, KernelObjects())
     for key in own.neigh:
         del part.kernel.neigh[key]
     for route in own.routes:
@@ -240,12 +246,12 @@ def add_service_macs(part: DesiredNetworkState, view: View) -> None:
             fdb[FdbKey(part.device, forwarding_source_mac(host), "master")] = _ON_BRIDGE
 
 
-def remove_remote(part: DesiredNetworkState, id_: EndpointId) -> Kernel:
+def remove_remote_endpoint(part: DesiredNetworkState, id_: EndpointId) -> KernelObjects:
     """Remove a remote endpoint's FDB and neighbour entries, and return them."""
     part.omitted.pop(id_, None)
     part.disputed.discard(id_)
     endpoint = part.remote.pop(id_, None)
-    went = Kernel()
+    went = KernelObjects()
     if endpoint is None:
         return went
     for row in _fdb_keys(part, endpoint):
@@ -257,25 +263,25 @@ def remove_remote(part: DesiredNetworkState, id_: EndpointId) -> Kernel:
         del part.remote_counts[endpoint.host]
         vtep = part.vteps.pop(endpoint.host, None)
         if vtep is not None and vtep not in part.vteps.values():
-            for_all = _flood_key(part, vtep)
+            for_all = _flood_fdb_key(part, vtep)
             went.fdb[for_all] = part.kernel.fdb.pop(for_all)
     return went
 
 
-def remote_endpoint_entries(part: DesiredNetworkState, id_: EndpointId) -> Kernel:
+def remote_endpoint_entries(part: DesiredNetworkState, id_: EndpointId) -> KernelObjects:
     """Return a remote endpoint's FDB and neighbour entries, if it has any."""
-    rows = Kernel()
+    rows = KernelObjects()
     endpoint = part.remote.get(id_)
     if endpoint is not None:
         rows.fdb = {key: part.kernel.fdb[key] for key in _fdb_keys(part, endpoint)}
         rows.neigh = {key: part.kernel.neigh[key] for key in _neigh_keys(part, endpoint)}
         vtep = part.vteps.get(endpoint.host)
         if vtep is not None:
-            rows.fdb[_flood_key(part, vtep)] = FdbTarget(dst=vtep)
+            rows.fdb[_flood_fdb_key(part, vtep)] = FdbTarget(dst=vtep)
     return rows
 
 
-def has_conflict(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint | None) -> bool:
+def has_mac_or_ip_conflict(part: DesiredNetworkState, id_: EndpointId, endpoint: Endpoint | None) -> bool:
     """Return whether the network has a MAC or address conflict, or ``endpoint`` would cause one.
 
     If so, the caller must recompute the whole network to decide which endpoint keeps the MAC or address.
@@ -302,7 +308,7 @@ def _fdb_keys(part: DesiredNetworkState, endpoint: Endpoint) -> tuple[FdbKey, Fd
     return FdbKey(part.device, endpoint.mac, "self"), FdbKey(part.device, endpoint.mac, "master")
 
 
-def _flood_key(part: DesiredNetworkState, vtep: bytes) -> FdbKey:
+def _flood_fdb_key(part: DesiredNetworkState, vtep: bytes) -> FdbKey:
     return FdbKey(part.device, BROADCAST, "self", vtep)
 
 

@@ -1,7 +1,7 @@
 """Value types for the kernel objects that meshd programs.
 
-Both the desired state (plan/desired.py) and a dump of the actual state (kernel/actual.py) are a ``Kernel``.
-plan/changes/diff.py compares the two.
+Both the desired state (plan/desired.py) and a dump of the actual state (kernel/actual.py) are a
+``KernelObjects``. plan/changes/diff.py compares the two.
 
 Devices are identified by name, because a recreated device gets a new ifindex. FDB and neighbour entries are
 not tracked by the garbage collector (``gc=False``: see meshd/model).
@@ -11,7 +11,7 @@ from typing import Literal, cast
 
 import msgspec
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 
 VXLAN_TTL = 64  # the TTL of the outer IP packet, regardless of the sysctl ip_default_ttl
 
@@ -32,7 +32,7 @@ class BridgePortFlags(msgspec.Struct, frozen=True):
     locked: bool = False  # accepts only frames whose source MAC has an FDB entry for this port
 
 
-class Vxlan(msgspec.Struct, frozen=True):
+class VxlanDeviceSettings(msgspec.Struct, frozen=True):
     """A VXLAN device's settings. changes/devices.py decides which changes require recreating the device."""
 
     vni: int
@@ -68,7 +68,7 @@ class Link(msgspec.Struct, frozen=True):
     mac: bytes | None = None  # 6 bytes
     master: str | None = None
     port: BridgePortFlags | None = None
-    vxlan: Vxlan | None = None
+    vxlan: VxlanDeviceSettings | None = None
     up: bool = True
     peer: str | None = None  # the other end of a veth pair, if both ends are in the host's namespace
     # If true, the device answers ARP only for its own addresses, and accepts replies that arrive on another
@@ -86,7 +86,7 @@ class Link(msgspec.Struct, frozen=True):
     mcast_snooping: bool = False  # a network's bridge filters multicast by IGMP and MLD
 
 
-def container_device(name: str, kind: str, alias: str) -> Link:
+def lan_endpoint_link(name: str, kind: str, alias: str) -> Link:
     """Return the Link that stands for an endpoint's macvlan or ipvlan device, in any namespace."""
     return Link(name, cast("LinkKind", kind), alias, mtu=0)
 
@@ -162,7 +162,7 @@ class NeighKey(msgspec.Struct, frozen=True, order=True, gc=False):
     ip: bytes  # packed
 
 
-class Chain(msgspec.Struct, frozen=True, order=True):
+class ForeignChain(msgspec.Struct, frozen=True, order=True):
     """A chain of another program's firewall."""
 
     family: str
@@ -173,7 +173,7 @@ class Chain(msgspec.Struct, frozen=True, order=True):
         return f"{self.family} {self.table} {self.chain}"
 
 
-class Kernel(msgspec.Struct):
+class KernelObjects(msgspec.Struct):
     """All of meshd's objects in one network namespace, by kind (changes/kinds.py).
 
     Dicts whose values are None serve as ordered sets: the key describes the object completely.
@@ -185,7 +185,7 @@ class Kernel(msgspec.Struct):
     nexthops: dict[int, None] = {}  # ids of nexthops that earlier versions created; meshd only deletes them
     fdb: dict[FdbKey, FdbTarget] = {}
     neigh: dict[NeighKey, bytes] = {}
-    elements: dict[Element, bytes] = {}
+    elements: dict[SetElementKey, bytes] = {}
     firewall: str = ""  # meshd's nftables tables in nft's syntax, with empty sets; "" if they do not exist
 
 
@@ -204,10 +204,10 @@ class BlockingChainFinding(Finding, frozen=True):
     family: str = ""  # the chain's nftables family, or the name of an iptables-legacy program
 
 
-class Dump(msgspec.Struct):
+class KernelDump(msgspec.Struct):
     """The result of reading the kernel's state."""
 
-    ours: Kernel  # the objects that meshd owns, which are compared with the desired state
+    ours: KernelObjects  # the objects that meshd owns, which are compared with the desired state
     foreign: list[Finding] = []  # other programs' objects on meshd's devices; reported, but never changed
     devices: dict[int, str] = {}  # all devices in the namespace: ifindex -> name
     lost_routes: list[

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from meshd.core.plan import portadvice
 from meshd.core.plan.names import NAME_SERVERS
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.errors import BadRequest
 
 PORT_HIGHEST = 65_535
@@ -30,7 +30,7 @@ _PORTS = r"([0-9]{1,5})(?:-([0-9]{1,5}))?"
 _SYNTAX = re.compile(rf"(?:({_WHERE}):)?{_PORTS}(?::{_PORTS})?(?:/([A-Za-z]+))?")
 
 
-class PortRange(NamedTuple):
+class PortRangeMapping(NamedTuple):
     """Maps consecutive service ports to backend ports or, if published, host ports to service ports."""
 
     port: int  # the first port that clients call
@@ -40,11 +40,12 @@ class PortRange(NamedTuple):
     where: Subnet | None = None  # a published port is open only on the hosts' addresses in this subnet
 
     def __str__(self) -> str:
-        return f"{self._prefix()}{self._span(self.port)}:{self._span(self.target)}/{self.protocol}"
+        ports = f"{self._format_range(self.port)}:{self._format_range(self.target)}"
+        return f"{self._prefix()}{ports}/{self.protocol}"
 
     def called(self) -> str:
         """Describe what clients call, as in "8080/tcp" or "192.0.2.1:8080-8089/tcp"."""
-        return f"{self._prefix()}{self._span(self.port)}/{self.protocol}"
+        return f"{self._prefix()}{self._format_range(self.port)}/{self.protocol}"
 
     @property
     def ports(self) -> range:
@@ -56,7 +57,7 @@ class PortRange(NamedTuple):
         """Whether this is a single port without an address, which every version of meshd understands."""
         return self.size == 1 and self.where is None
 
-    def target_of(self, port: int) -> int:
+    def target_port_of(self, port: int) -> int:
         """Return the port that one of ``ports`` leads to."""
         return self.target + port - self.port
 
@@ -78,51 +79,51 @@ class PortRange(NamedTuple):
         length = 4 if version == 4 else 16
         return bytes(length), b"\xff" * length
 
-    def shared(self, other: "PortRange") -> range:
+    def shared(self, other: "PortRangeMapping") -> range:
         """Return the ports that both ranges need on the same address."""
         apart = self.where is not None and other.where is not None and not self.where.overlaps(other.where)
         if apart or self.protocol != other.protocol:
             return range(0)
         return range(max(self.port, other.port), min(self.ports.stop, other.ports.stop))
 
-    def common(self, other: "PortRange") -> "PortRange | None":
+    def common(self, other: "PortRangeMapping") -> "PortRangeMapping | None":
         """Return the ports and addresses that both ranges lead to the same targets, if there are any."""
         shared = self.shared(other)
-        if not shared or self.target_of(shared[0]) != other.target_of(shared[0]):
+        if not shared or self.target_port_of(shared[0]) != other.target_port_of(shared[0]):
             return None
         where = other.where if self.covers_addresses_of(other) else self.where
-        return PortRange(shared[0], self.target_of(shared[0]), self.protocol, len(shared), where)
+        return PortRangeMapping(shared[0], self.target_port_of(shared[0]), self.protocol, len(shared), where)
 
-    def covers(self, other: "PortRange") -> bool:
+    def covers(self, other: "PortRangeMapping") -> bool:
         """Return whether this range has all ports and addresses of ``other``."""
         return len(self.shared(other)) == other.size and self.covers_addresses_of(other)
 
-    def covers_addresses_of(self, other: "PortRange") -> bool:
+    def covers_addresses_of(self, other: "PortRangeMapping") -> bool:
         """Return whether this range is open on every address on which ``other`` is."""
         if other.where is None:
             return self.where is None
         return all(map(self.has_address, other.addresses(other.where.version)))
 
-    def without(self, ports: Set[int]) -> Iterator["PortRange"]:
+    def without(self, ports: Set[int]) -> Iterator["PortRangeMapping"]:
         """Yield the parts of the range that remain if ``ports`` are left out."""
         first = self.port
         for stop in (*sorted(port for port in ports if port in self.ports), self.ports.stop):
             if first < stop:
-                yield self._replace(port=first, target=self.target_of(first), size=stop - first)
+                yield self._replace(port=first, target=self.target_port_of(first), size=stop - first)
             first = stop + 1
 
-    def on_all_addresses(self) -> Publication:
+    def on_all_addresses(self) -> PublishedPortRange:
         """Return the same ports in the form that a PortIndex takes."""
-        return Publication(0, None, self.port, self.target, self.size, PROTOCOLS[self.protocol])
+        return PublishedPortRange(0, None, self.port, self.target, self.size, PROTOCOLS[self.protocol])
 
-    def clash(self, other: Publication) -> int | None:
+    def clash(self, other: PublishedPortRange) -> int | None:
         """Return a host port that both this range and an endpoint's published range need, or None."""
         meets = any(map(self.has_family, other.families()))
         if not meets or (other.address is not None and not self.has_address(other.address)):
             return None
         return self.on_all_addresses().clash(other)
 
-    def _span(self, first: int) -> str:
+    def _format_range(self, first: int) -> str:
         return str(first) if self.size == 1 else f"{first}-{first + self.size - 1}"
 
     def _prefix(self) -> str:
@@ -133,7 +134,7 @@ class PortRange(NamedTuple):
         return f"[{text}]:" if self.where.version == 6 else f"{text}:"
 
 
-def parse(option: str, text: str) -> PortRange:
+def parse(option: str, text: str) -> PortRangeMapping:
     """Parse a value of the option "port" or "publish". Raises BadRequest."""
     match = _SYNTAX.fullmatch(text)
     if match is None or (match[1] and option != "publish"):
@@ -147,13 +148,13 @@ def parse(option: str, text: str) -> PortRange:
     targets = _parse_port_range(what, match[4], match[5]) if match[4] else ports
     if len(ports) != len(targets):
         raise BadRequest(f"{what}: the two ranges differ in length", "map each port to a port of its own")
-    return PortRange(
+    return PortRangeMapping(
         ports[0], targets[0], protocol, len(ports), _parse_subnet(what, match[1]) if match[1] else None
     )
 
 
 @functools.lru_cache(1024)
-def parse_known(texts: tuple[str, ...]) -> tuple[PortRange, ...]:
+def parse_skipping_unknown(texts: tuple[str, ...]) -> tuple[PortRangeMapping, ...]:
     """Parse the ports in a service's record, skipping any that only a newer meshd can read."""
     found = []
     for text in texts:
@@ -162,7 +163,9 @@ def parse_known(texts: tuple[str, ...]) -> tuple[PortRange, ...]:
     return tuple(found)
 
 
-def map_to_backend_ports(published: PortRange, ports: Iterable[PortRange]) -> list[PortRange]:
+def map_to_backend_ports(
+    published: PortRangeMapping, ports: Iterable[PortRangeMapping]
+) -> list[PortRangeMapping]:
     """Map a published range's host ports to the backends' ports, given the service's own ``ports``.
 
     The result has one range for each of ``ports`` that the published range leads to.
@@ -172,7 +175,9 @@ def map_to_backend_ports(published: PortRange, ports: Iterable[PortRange]) -> li
     for own in ports:
         if shared := called.shared(own):
             port = published.port + shared[0] - published.target
-            found.append(published._replace(port=port, target=own.target_of(shared[0]), size=len(shared)))
+            found.append(
+                published._replace(port=port, target=own.target_port_of(shared[0]), size=len(shared))
+            )
     return found
 
 

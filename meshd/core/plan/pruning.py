@@ -33,7 +33,7 @@ def nonempty_set_condition(name: str) -> str:
     return f"@{PREFIX}{name}"
 
 
-class Pruner:
+class NftScriptPruner:
     """Prunes the scripts that declare ``sets``."""
 
     def __init__(self, sets: Mapping[str, SetSpec]) -> None:
@@ -42,13 +42,13 @@ class Pruner:
         # Only the kernel knows whether a learned set is empty.
         self._managed = frozenset(name for name, spec in optional.items() if not spec.learned)
 
-    def conditions(self, script: str) -> frozenset[str]:
+    def script_conditions(self, script: str) -> frozenset[str]:
         """Return all conditions on which parts of a script depend."""
         return self._managed | _named_conditions(script)
 
     def prune(self, script: str, holding: Set[str]) -> str:
         """Return the parts of a script that are needed while just these conditions hold."""
-        if not self.conditions(script):
+        if not self.script_conditions(script):
             return script
         return _TABLE.sub(lambda table: self._prune_table(table[0], holding), script)
 

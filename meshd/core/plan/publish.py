@@ -27,7 +27,7 @@ _SYNTAX = re.compile(rf"(?:(\[[0-9a-fA-F:.]+\]|[0-9.]+):)?{_PORTS}:{_PORTS}(?:/(
 _HINT = "[IP:]HOSTPORT:PORT[/tcp|udp|sctp], e.g. 8080:80 or 192.0.2.1:8000-8009:80-89/udp"
 
 
-class Publication(msgspec.Struct, frozen=True):
+class PublishedPortRange(msgspec.Struct, frozen=True):
     """A published port or range of ports."""
 
     family: int  # 4, 6, or 0 for both
@@ -38,7 +38,7 @@ class Publication(msgspec.Struct, frozen=True):
     protocol: int  # the IP protocol number
 
     @classmethod
-    def parse(cls, text: str) -> "Publication":
+    def parse(cls, text: str) -> "PublishedPortRange":
         """Parse one ``--publish`` value. Raises BadRequest with a one-line message."""
         match = _SYNTAX.fullmatch(text)
         if match is None:
@@ -63,9 +63,10 @@ class Publication(msgspec.Struct, frozen=True):
             where = f"[{ip}]:" if ip.version == 6 else f"{ip}:"
         else:
             where = {0: "", 4: "0.0.0.0:", 6: "[::]:"}[self.family]
-        return f"{where}{self._range(self.first)}:{self._range(self.inner)}/{PROTOCOL_NAMES[self.protocol]}"
+        ports = f"{self._format_range(self.first)}:{self._format_range(self.inner)}"
+        return f"{where}{ports}/{PROTOCOL_NAMES[self.protocol]}"
 
-    def _range(self, first: int) -> str:
+    def _format_range(self, first: int) -> str:
         return str(first) if self.count == 1 else f"{first}-{first + self.count - 1}"
 
     def ports(self) -> Iterator[tuple[int, int]]:
@@ -76,7 +77,7 @@ class Publication(msgspec.Struct, frozen=True):
         """Return 4, 6 or both."""
         return (self.family,) if self.family else (4, 6)
 
-    def clash(self, other: "Publication") -> int | None:
+    def clash(self, other: "PublishedPortRange") -> int | None:
         """Return a host port that both publications need, or None."""
         low = max(self.first, other.first)
         if low >= min(self.first + self.count, other.first + other.count):
@@ -87,23 +88,23 @@ class Publication(msgspec.Struct, frozen=True):
             return None
         return low
 
-    def continues_range(self, other: "Publication") -> bool:
+    def continues_range(self, other: "PublishedPortRange") -> bool:
         """Return whether this range continues ``other``, so that the two can be merged."""
         return (self.first, self.inner, self.protocol, self.family, self.address) == (
             other.first + other.count, other.inner + other.count, other.protocol, other.family, other.address
         )  # fmt: skip
 
-    def extended_by(self, ports: int) -> "Publication":
+    def extended_by(self, ports: int) -> "PublishedPortRange":
         """Return a copy whose range is extended by ``ports`` ports."""
         return msgspec.structs.replace(self, count=self.count + ports)
 
-    def parts(self) -> "Iterator[Publication]":
+    def parts(self) -> "Iterator[PublishedPortRange]":
         """Split the range into ranges of at most PUBLISHED_RANGE_MAX ports."""
         for start in range(0, self.count, PUBLISHED_RANGE_MAX):
             count = min(PUBLISHED_RANGE_MAX, self.count - start)
             first = self.first + start
             inner = self.inner + start
-            yield Publication(self.family, self.address, first, inner, count, self.protocol)
+            yield PublishedPortRange(self.family, self.address, first, inner, count, self.protocol)
 
 
 _STRETCH = 32
@@ -117,19 +118,19 @@ class PortIndex(Generic[Owner]):
     """A lookup table of published ports by host port, to find conflicts without scanning all of them."""
 
     def __init__(self) -> None:
-        self._buckets: dict[tuple[int, int], dict[tuple[Owner, Publication], None]] = {}
+        self._buckets: dict[tuple[int, int], dict[tuple[Owner, PublishedPortRange], None]] = {}
 
-    def add(self, owner: Owner, one: Publication) -> None:
+    def add(self, owner: Owner, one: PublishedPortRange) -> None:
         """Add a published port or port range to the lookup table."""
         for key in _index_buckets(one):
             self._buckets.setdefault(key, {})[owner, one] = None
 
-    def remove(self, owner: Owner, one: Publication) -> None:
+    def remove(self, owner: Owner, one: PublishedPortRange) -> None:
         """Remove a published port or port range that was added earlier."""
         for key in _index_buckets(one):
             pop_nested(self._buckets, key, (owner, one))
 
-    def clashing(self, wanted: Publication) -> Iterator[tuple[Owner, Publication]]:
+    def clashing(self, wanted: PublishedPortRange) -> Iterator[tuple[Owner, PublishedPortRange]]:
         """Yield the published port ranges that conflict with ``wanted``, each with its owner."""
         for protocol, stretch in _index_buckets(wanted):
             for owner, one in self._buckets.get((protocol, stretch), ()):
@@ -138,7 +139,7 @@ class PortIndex(Generic[Owner]):
                 if port is not None and port // _STRETCH == stretch:
                     yield owner, one
 
-    def at(self, protocol: int, port: int) -> Iterator[Publication]:
+    def at(self, protocol: int, port: int) -> Iterator[PublishedPortRange]:
         """Yield the published port ranges that cover a host port, on any address."""
         for _, one in self._buckets.get((protocol, port // _STRETCH), ()):
             if one.first <= port < one.first + one.count:
@@ -150,32 +151,32 @@ class LocalPublishedPorts(PortIndex[EndpointId]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._of: dict[EndpointId, tuple[Publication, ...]] = {}
+        self._of: dict[EndpointId, tuple[PublishedPortRange, ...]] = {}
 
     def put(self, id_: EndpointId, texts: Iterable[str]) -> None:
         """Replace an endpoint's published ports with those in ``texts``, skipping any that do not parse."""
         for one in self._of.pop(id_, ()):
             self.remove(id_, one)
-        wanted = tuple(dict.fromkeys(parse_known(texts)))
+        wanted = tuple(dict.fromkeys(parse_skipping_unknown(texts)))
         if wanted:
             self._of[id_] = wanted
             for one in wanted:
                 self.add(id_, one)
 
 
-def parse_known(texts: Iterable[str]) -> Iterator[Publication]:
+def parse_skipping_unknown(texts: Iterable[str]) -> Iterator[PublishedPortRange]:
     """Parse a record's published ports, skipping any in a newer syntax that this version does not know."""
     for text in texts:
         with suppress(BadRequest):
-            yield Publication.parse(text)
+            yield PublishedPortRange.parse(text)
 
 
 def display_ports(texts: Iterable[str]) -> list[str]:
     """Format a record's published ports for display, merging ranges that were split for storage."""
     found: list[str] = []
-    last: Publication | None = None
+    last: PublishedPortRange | None = None
     for text in texts:
-        one = next(parse_known((text,)), None)
+        one = next(parse_skipping_unknown((text,)), None)
         if last and one and last.count % PUBLISHED_RANGE_MAX == 0 and one.continues_range(last):
             last = last.extended_by(one.count)
             found[-1] = str(last)
@@ -185,7 +186,7 @@ def display_ports(texts: Iterable[str]) -> list[str]:
     return found
 
 
-def _index_buckets(one: Publication) -> Iterator[tuple[int, int]]:
+def _index_buckets(one: PublishedPortRange) -> Iterator[tuple[int, int]]:
     last = one.first + one.count - 1
     return ((one.protocol, stretch) for stretch in range(one.first // _STRETCH, last // _STRETCH + 1))
 
@@ -218,9 +219,9 @@ def _parse_host_address(text: str, said: str | None) -> tuple[int, bytes | None]
     return ip.version, None if ip.is_unspecified else ip.packed
 
 
-def merge_adjacent(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+def merge_adjacent(publications: Iterable[PublishedPortRange]) -> tuple[PublishedPortRange, ...]:
     """Merge adjacent ports into ranges."""
-    found: list[Publication] = []
+    found: list[PublishedPortRange] = []
     for one in sorted(
         set(publications), key=lambda one: (one.protocol, one.family, one.address or b"", one.first)
     ):
@@ -231,7 +232,7 @@ def merge_adjacent(publications: Iterable[Publication]) -> tuple[Publication, ..
     return tuple(found)
 
 
-def check_count(ports: int) -> None:
+def check_port_count_limit(ports: int) -> None:
     """Raise BadRequest if ``ports`` is more than one endpoint may publish."""
     if ports > PUBLISHED_PORTS_MAX:
         raise BadRequest(
@@ -241,13 +242,13 @@ def check_count(ports: int) -> None:
         )
 
 
-def stored_form(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+def normalize_for_storage(publications: Iterable[PublishedPortRange]) -> tuple[PublishedPortRange, ...]:
     """Return an endpoint's published ports in the form in which its record stores them, without duplicates.
 
     Raises BadRequest if there are too many ports or ranges.
     """
     found = tuple(dict.fromkeys(publications))
-    check_count(sum(one.count for one in found))
+    check_port_count_limit(sum(one.count for one in found))
     if len(found) > ARRAY_MAX:
         found = merge_adjacent(found)
     parts = tuple(part for one in found for part in one.parts())
@@ -259,12 +260,12 @@ def stored_form(publications: Iterable[Publication]) -> tuple[Publication, ...]:
     return parts
 
 
-def parse_all(texts: Iterable[str]) -> tuple[Publication, ...]:
+def parse_all(texts: Iterable[str]) -> tuple[PublishedPortRange, ...]:
     """Parse all of an endpoint's --publish values. Raises BadRequest if one is invalid or two conflict."""
-    return check_disjoint(stored_form(map(Publication.parse, texts)))
+    return check_disjoint(normalize_for_storage(map(PublishedPortRange.parse, texts)))
 
 
-def check_disjoint(found: tuple[Publication, ...]) -> tuple[Publication, ...]:
+def check_disjoint(found: tuple[PublishedPortRange, ...]) -> tuple[PublishedPortRange, ...]:
     """Return ``found`` unchanged, or raise BadRequest if two of its port ranges need the same host port."""
     before: PortIndex[None] = PortIndex()
     for one in found:

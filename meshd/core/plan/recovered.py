@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from meshd.core.plan import elements, names, publish, tunnel
 from meshd.core.plan.changes.stale_flows import PORT_ADDRESSES, ROUTED, flow_changes_for_elements
-from meshd.core.plan.elements import element, key_fields
-from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, ContainerInterface, Kernel, Link
-from meshd.core.state.addresses.layout import Layout, Prefix
+from meshd.core.plan.elements import build_element, unpack_key_fields
+from meshd.core.plan.objects import CONTAINER_DEVICE_KINDS, ContainerInterface, KernelObjects, Link
+from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.addresses.singles import index_or_hash
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, vips
 from meshd.core.state.networks.subnets import with_address_plan
@@ -51,7 +51,7 @@ class RunningEndpoint(msgspec.Struct, frozen=True):
 
     id: bytes  # the endpoint's id, or its first bytes
     network: NetworkId
-    device: str  # the name under which Kernel.links lists the endpoint's device
+    device: str  # the name under which KernelObjects.links lists the endpoint's device
     ifname: str
     mac: bytes
     ips: tuple[bytes, ...]  # packed; may include addresses that the container added itself
@@ -62,7 +62,7 @@ class RunningEndpoint(msgspec.Struct, frozen=True):
     parent_index: int = 0
 
 
-def name(id_: bytes) -> str:
+def placeholder_name(id_: bytes) -> str:
     """Return a name for a network or endpoint whose original name is lost."""
     return f"adopted-{text_id(id_)[: names.NAME_HEX]}"
 
@@ -74,7 +74,10 @@ def is_recovered(attachment: Attachment) -> bool:
 
 # --- endpoints ----------------------------------------------------------------------------------------------
 def running_endpoints(
-    kernel: Kernel, mark: str, far_ends: Mapping[str, ContainerInterface | None], devices: Mapping[int, str]
+    kernel: KernelObjects,
+    mark: str,
+    far_ends: Mapping[str, ContainerInterface | None],
+    devices: Mapping[int, str],
 ) -> list[RunningEndpoint]:
     """Return the endpoints that containers are using.
 
@@ -85,13 +88,13 @@ def running_endpoints(
     or down and without an address.
     """
     macs = {key.dev: key.mac for key, target in kernel.fdb.items() if target.local}
-    guarded = _allowed_sources(kernel)
+    guarded = _allowed_ips_by_port(kernel)
     allow = _permissions_by_port(kernel)
     published = _published_ports_by_address(kernel)
     found = []
     for device, far in sorted(far_ends.items()):
         link = kernel.links[device]
-        network = names.alias_network(link.alias, mark)
+        network = names.network_id_from_alias(link.alias, mark)
         id_ = names.endpoint_in_alias(link.alias)
         if network is None or not id_:
             continue
@@ -108,62 +111,66 @@ def running_endpoints(
             found.append(RunningEndpoint(*place, parent=devices.get(far.link, ""), parent_index=far.link))
         elif device in macs and (far.up or has):
             ips = ips or has  # if the firewall was flushed, fall back to the interface's own addresses
-            ports = _published_texts({len(ip): published[ip] for ip in ips})
+            ports = _format_published_ports({len(ip): published[ip] for ip in ips})
             found.append(
                 RunningEndpoint(id_, network, device, far.name, macs[device], ips, ports, allow[device])
             )
     return found
 
 
-def _allowed_sources(kernel: Kernel) -> dict[str, tuple[bytes, ...]]:
+def _allowed_ips_by_port(kernel: KernelObjects) -> dict[str, tuple[bytes, ...]]:
     """Return the source addresses that the firewall allows on each bridge port, except link-local ones."""
     found: defaultdict[str, tuple[bytes, ...]] = defaultdict(tuple)
     for of in sorted(of for of in kernel.elements if of.set in PORT_ADDRESSES):
-        ip = key_fields(of)[-1]
+        ip = unpack_key_fields(of)[-1]
         if (
             elements.virtual_ip_element(ip) not in kernel.elements
             and not ipaddress.ip_address(ip).is_link_local
         ):
-            found[elements.device(of)] += (ip,)
+            found[elements.device_name_in_key(of)] += (ip,)
     return found
 
 
-def _permissions_by_port(kernel: Kernel) -> dict[str, tuple[str, ...]]:
+def _permissions_by_port(kernel: KernelObjects) -> dict[str, tuple[str, ...]]:
     found: defaultdict[str, tuple[str, ...]] = defaultdict(tuple)
     for which, word in ALLOWS.items():
         for of in (of for of in kernel.elements if of.set == which):
-            found[elements.device(of)] += (word,)
+            found[elements.device_name_in_key(of)] += (word,)
     return found
 
 
-def _published_ports_by_address(kernel: Kernel) -> dict[bytes, set[publish.Publication]]:
+def _published_ports_by_address(kernel: KernelObjects) -> dict[bytes, set[publish.PublishedPortRange]]:
     """Return the individual published ports by the packed address of their endpoint.
 
     Ports that are published on all host addresses get family 0, which means both IP families.
-    ``_published_texts`` later corrects that for ports that are published in only one family.
+    ``_format_published_ports`` later corrects that for ports that are published in only one family.
     """
-    found: defaultdict[bytes, set[publish.Publication]] = defaultdict(set)
+    found: defaultdict[bytes, set[publish.PublishedPortRange]] = defaultdict(set)
     for one in flow_changes_for_elements(kernel.elements, ()).published:
-        family = 0 if one.address is None else _family(len(one.ip))
-        found[one.ip].add(publish.Publication(family, one.address, one.dport, one.port, 1, one.protocol))
+        family = 0 if one.address is None else _ip_version_of_length(len(one.ip))
+        found[one.ip].add(
+            publish.PublishedPortRange(family, one.address, one.dport, one.port, 1, one.protocol)
+        )
     return found
 
 
-def _published_texts(ports: Mapping[int, set[publish.Publication]]) -> tuple[str, ...]:
+def _format_published_ports(ports: Mapping[int, set[publish.PublishedPortRange]]) -> tuple[str, ...]:
     """Format an endpoint's published ports. ``ports`` is keyed by address length: 4 for IPv4, 16 for IPv6."""
     found = [
-        one if all(one in others for others in ports.values()) else replace(one, family=_family(length))
+        one
+        if all(one in others for others in ports.values())
+        else replace(one, family=_ip_version_of_length(length))
         for length, some in ports.items()
         for one in some
     ]
     return tuple(str(part) for one in publish.merge_adjacent(found) for part in one.parts())
 
 
-def _family(length: int) -> int:
+def _ip_version_of_length(length: int) -> int:
     return 4 if length == 4 else 6
 
 
-def endpoint_id(found: RunningEndpoint) -> EndpointId:
+def recover_endpoint_id(found: RunningEndpoint) -> EndpointId:
     """Return an endpoint's id, building one if only its first bytes are known.
 
     A container that restarts with the same address gets this id again, and so keeps the MAC that its
@@ -172,7 +179,7 @@ def endpoint_id(found: RunningEndpoint) -> EndpointId:
     return found.id if len(found.id) == ID_BYTES else names.id_with_mac(found.id, found.mac)
 
 
-def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) -> Endpoint | None:
+def endpoint(found: RunningEndpoint, layout: AddressLayout, me: HostId, now_ms: int) -> Endpoint | None:
     """Return an endpoint's record, or None if it has no address that its network could have assigned."""
     usable = sorted((ip for ip in found.ips if _is_allocatable(layout, ip)), key=len)
     if not usable:
@@ -185,12 +192,12 @@ def endpoint(found: RunningEndpoint, layout: Layout, me: HostId, now_ms: int) ->
         ips = tuple({len(ip): ip for ip in reversed(usable)}.values())[::-1]
         apart = tuple(index_or_hash(layout, ip) for ip in ips)
     return Endpoint(
-        found.network, me, name(found.id), index, ips, found.mac, found.ifname,
+        found.network, me, placeholder_name(found.id), index, ips, found.mac, found.ifname,
         published=found.published, created_ms=now_ms, apart=apart, labels_pending=not found.own,
     )  # fmt: skip
 
 
-def _is_allocatable(layout: Layout, ip: bytes) -> bool:
+def _is_allocatable(layout: AddressLayout, ip: bytes) -> bool:
     try:
         return layout.why_reserved(ip) is None
     except BadRequest:
@@ -211,30 +218,32 @@ def rebuild_attachment(found: RunningEndpoint, id_: EndpointId, boot_id: str) ->
 
 
 # --- networks -----------------------------------------------------------------------------------------------
-def rebuild_networks(kernel: Kernel, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
+def rebuild_networks(kernel: KernelObjects, mark: str, me: HostId, now_ms: int) -> dict[NetworkId, Network]:
     """Return records for the networks that have a bridge here and whose subnets can be recovered."""
     found = {}
     for link in kernel.links.values():
-        id_ = names.alias_network(link.alias, mark)
+        id_ = names.network_id_from_alias(link.alias, mark)
         if id_ is not None and link.name == names.bridge(id_) and link.kind == "bridge":
-            bare = Network(name(id_), "bridge", (), mtu=link.mtu, creator=me, created_ms=now_ms)
+            bare = Network(placeholder_name(id_), "bridge", (), mtu=link.mtu, creator=me, created_ms=now_ms)
             with suppress(BadRequest):
                 found[id_] = _recover_network_settings(kernel, id_, bare)
     return found
 
 
-def _recover_network_settings(kernel: Kernel, id_: NetworkId, bare: Network) -> Network:
+def _recover_network_settings(kernel: KernelObjects, id_: NetworkId, bare: Network) -> Network:
     """Return the network ``bare`` with its settings read from the kernel. Raises BadRequest if invalid."""
     bridge = names.bridge(id_)
     host = names.host(id_)
     vxlan = kernel.links.get(names.vxlan(id_))
-    prefixes = sorted({*_prefixes(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix))
+    prefixes = sorted(
+        {*_subnets_of_devices(kernel, (bridge, host))}, key=lambda prefix: (prefix.version, prefix)
+    )
     held = [addr.ip for addr in kernel.addrs if addr.dev == bridge]
     gateways = tuple(map(str, _addresses_in_prefixes(held, prefixes)))
     options = dict(_recover_network_options(kernel, bridge, prefixes, vxlan))
     if gateways and any(ipaddress.ip_address(server).packed in held for server in names.NAME_SERVERS):
         options["default-route"] = "no"
-    if element("nodes", host.encode()) in kernel.elements:
+    if build_element("nodes", host.encode()) in kernel.elements:
         options[kubernetes.OPTION] = "yes"
     if any(len(text) > OPTION_MAX_CHARS for text in options.values()):
         raise BadRequest("too many virtual addresses")
@@ -242,10 +251,10 @@ def _recover_network_settings(kernel: Kernel, id_: NetworkId, bare: Network) -> 
     if vxlan is not None and vxlan.vxlan is not None:
         for_all = vxlan.port is not None and vxlan.port.bcast_flood
         network = replace(network, driver="overlay", vni=vxlan.vxlan.vni, broadcast=for_all)
-    return with_address_plan(id_, network, prefixes, gateways or _unused_gateways(kernel, prefixes))
+    return with_address_plan(id_, network, prefixes, gateways or _choose_free_gateways(kernel, prefixes))
 
 
-def _prefixes(kernel: Kernel, devices: tuple[str, ...]) -> Iterator[Prefix]:
+def _subnets_of_devices(kernel: KernelObjects, devices: tuple[str, ...]) -> Iterator[Prefix]:
     """Yield the subnets in which ``devices`` have addresses, or to which they have routes."""
     for each in (each for table in (kernel.addrs, kernel.routes) for each in table if each.dev in devices):
         prefix = ipaddress.ip_network((each.ip, each.prefix), strict=False)
@@ -258,11 +267,11 @@ def _addresses_in_prefixes(ips: Iterable[bytes], prefixes: list[Prefix]) -> list
     return [address for address in addresses if any(address in prefix for prefix in prefixes)]
 
 
-def _addresses_in_sets(kernel: Kernel, sets: tuple[str, ...]) -> list[bytes]:
-    return sorted(key_fields(of)[-1] for of in kernel.elements if of.set in sets)
+def _addresses_in_sets(kernel: KernelObjects, sets: tuple[str, ...]) -> list[bytes]:
+    return sorted(unpack_key_fields(of)[-1] for of in kernel.elements if of.set in sets)
 
 
-def _unused_gateways(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
+def _choose_free_gateways(kernel: KernelObjects, prefixes: list[Prefix]) -> tuple[str, ...]:
     """Choose gateways for an internal network: the first address of each subnet that no endpoint uses.
 
     The original gateways are lost, because no device has them.
@@ -273,10 +282,10 @@ def _unused_gateways(kernel: Kernel, prefixes: list[Prefix]) -> tuple[str, ...]:
 
 
 def _recover_network_options(
-    kernel: Kernel, bridge: str, prefixes: list[Prefix], vxlan: Link | None
+    kernel: KernelObjects, bridge: str, prefixes: list[Prefix], vxlan: Link | None
 ) -> Iterator[tuple[str, str]]:
     isolated = (link.port.isolated for link in kernel.links.values() if link.master == bridge and link.port)
-    if element("apart", bridge.encode(), bridge.encode()) in kernel.elements or any(isolated):
+    if build_element("apart", bridge.encode(), bridge.encode()) in kernel.elements or any(isolated):
         yield "isolate-ports", "yes"
     if vxlan is not None and is_encrypted_vxlan(vxlan):
         yield encrypted.OPTION, "yes"
@@ -297,7 +306,7 @@ def is_encrypted_vxlan(link: Link) -> bool:
     return link.vxlan is not None and link.vxlan.local.startswith(tunnel.SITE)
 
 
-def had_peers(kernel: Kernel, vteps: Iterable[bytes]) -> bool:
+def had_peers(kernel: KernelObjects, vteps: Iterable[bytes]) -> bool:
     """Return whether the kernel shows that this host has had peers.
 
     The signs are an FDB entry for a remote endpoint, or a firewall that accepts VXLAN packets from an address

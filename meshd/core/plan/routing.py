@@ -85,7 +85,7 @@ class RoutingRule:
         return "rule", " ".join(words) + ("" if self.source or self.to else f" (IPv{self.version})")
 
 
-class Hop(NamedTuple):
+class NextHop(NamedTuple):
     """A route's next hop."""
 
     dev: str
@@ -102,7 +102,7 @@ class TableRoute:
     table: int
     to: Prefix
     # A route without hops is an ``unreachable`` route. In IPv6, each of several hops needs a gateway.
-    hops: tuple[Hop, ...] = ()
+    hops: tuple[NextHop, ...] = ()
     metric: int = 0
     source: bytes = b""  # the preferred source address, packed
     mtu: int = 0  # a locked MTU

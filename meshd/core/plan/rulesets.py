@@ -13,12 +13,12 @@ from contextlib import AbstractContextManager
 from typing import NamedTuple
 
 from meshd.core.plan import barrier, elements
-from meshd.core.plan.elements import Element, Elements, SetSpec, Value
+from meshd.core.plan.elements import Elements, SetElementKey, SetSpec, Value
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId
 
-Changes = dict[Element, bytes | None]
+Changes = dict[SetElementKey, bytes | None]
 """The new data of each changed nftables set element, or None if the element is no longer wanted."""
 
 OnAttach = Callable[[EndpointId, Endpoint, Attachment], AbstractContextManager[object]]
@@ -37,7 +37,7 @@ class ReducedTables(NamedTuple):
     They also stay when an upgrade changes only the rules. So rename a set if its declaration changes.
     """
 
-    elements: frozenset[Element]  # the form is enough while no other set element is wanted
+    elements: frozenset[SetElementKey]  # the form is enough while no other set element is wanted
     sets: Mapping[str, SetSpec]  # some of the ruleset's own
     chains: Mapping[str, str]  # a set or base chain of the same name must be declared alike in all forms
 
@@ -93,25 +93,25 @@ class Ruleset:
         self.error: KernelError | None = None  # why the last write failed, until a retry succeeds
         self.revision = 0  # incremented whenever the wanted set elements may have changed
         self.on_change: Callable[[], None] = lambda: None  # notifies the reconciler, which sets this callback
-        self._by_owner: dict[Hashable, Mapping[Element, bytes]] = {}
-        self._owners: dict[Element, dict[Hashable, bytes]] = {}
+        self._by_owner: dict[Hashable, Mapping[SetElementKey, bytes]] = {}
+        self._owners: dict[SetElementKey, dict[Hashable, bytes]] = {}
         self._changes: Changes = {}
         self._deferred: dict[Callable[[], None], None] = {}
         self._taking_changes = False
 
-    def key(self, name: str, *fields: Value | tuple[Value, Value]) -> Element:
+    def key(self, name: str, *fields: Value | tuple[Value, Value]) -> SetElementKey:
         """Build an element of the set ``name``. In an interval set, a field may be an inclusive range."""
         spec = self.sets[name]
         ranges = [field if isinstance(field, tuple) else (field, field) for field in fields]
         first = elements.encode(spec.key, [low for low, _ in ranges])
         last = elements.encode(spec.key, [high for _, high in ranges]) if spec.interval else b""
-        return Element(name, first + last)
+        return SetElementKey(name, first + last)
 
     def value(self, name: str, *fields: Value) -> bytes:
         """Pack the data of an element of the map ``name``."""
         return elements.encode(self.sets[name].data, fields)
 
-    def put(self, owner: Hashable, wanted: Mapping[Element, bytes]) -> None:
+    def put(self, owner: Hashable, wanted: Mapping[SetElementKey, bytes]) -> None:
         """Replace the nftables set elements that ``owner`` wants. Any hashable value can be an owner.
 
         The caller must not modify ``wanted`` afterwards. An element stays while any owner wants it. If owners
@@ -136,12 +136,12 @@ class Ruleset:
                 self._changes[element] = next(reversed(owners.values()))
         self._changed()
 
-    def defer(self, compute: Callable[[], None]) -> None:
+    def defer_until_next_write(self, compute: Callable[[], None]) -> None:
         """Schedule ``compute``, which calls ``put``, to run just once before the next kernel write."""
         self._deferred[compute] = None
         self._changed()
 
-    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+    def keep_inherited(self, inherited: Mapping[SetElementKey, bytes]) -> None:
         """Receive the nftables set elements found in the kernel at start-up. By default, they are ignored.
 
         A subclass can override this method and ``put`` some of those elements, so that they are not deleted.
@@ -179,7 +179,7 @@ class Ruleset:
             self.revision += 1
             self.on_change()
 
-    def wanted(self) -> dict[Element, bytes]:
+    def wanted(self) -> dict[SetElementKey, bytes]:
         """Return all wanted nftables set elements, with their data."""
         return {element: next(reversed(owners.values())) for element, owners in self._owners.items()}
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from meshd.core.plan import portranges
-from meshd.core.plan.portranges import PortRange
-from meshd.core.plan.publish import PortIndex, Publication
+from meshd.core.plan.portranges import PortRangeMapping
+from meshd.core.plan.publish import PortIndex, PublishedPortRange
 from meshd.model import HostId, NetworkId, Service
 
 SERVICES_MAC = b"\x06meshd"
@@ -28,14 +28,14 @@ class PublishedPortClaim(NamedTuple):
     """One ``--publish`` of a service."""
 
     service: bytes  # the service's id
-    ports: PortRange
+    ports: PortRangeMapping
 
 
 def published_port_claims(id_: bytes, service: Service | None) -> list[PublishedPortClaim]:
     """Return a service's published ports and port ranges."""
     return [
         PublishedPortClaim(id_, each)
-        for each in dict.fromkeys(portranges.parse_known(service.published) if service else ())
+        for each in dict.fromkeys(portranges.parse_skipping_unknown(service.published) if service else ())
     ]
 
 
@@ -71,7 +71,7 @@ class ServiceIndex:
             if other.service != claim.service and claim.ports.shared(other.ports):
                 yield other
 
-    def clashing(self, wanted: Publication) -> Iterator[PublishedPortClaim]:
+    def clashing(self, wanted: PublishedPortRange) -> Iterator[PublishedPortClaim]:
         """Yield the claims that keep an endpoint of this host from publishing ``wanted``."""
         for claim, _ in self._claims.clashing(wanted):
             if claim.ports.clash(wanted) is not None and (wanted.address or claim not in self.absent):

@@ -29,7 +29,7 @@ import msgspec
 
 from meshd.core.plan.elements import PROTOCOLS
 from meshd.core.plan.names import NAME_SERVERS
-from meshd.core.plan.publish import parse_known
+from meshd.core.plan.publish import parse_skipping_unknown
 from meshd.core.plan.reserved_numbers import CONTAINER_RULE_PRIORITIES, FIRST_CONTAINER_TABLE
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.model import Endpoint, Network, text_ip
@@ -99,7 +99,9 @@ def source_routes(
     port ranges, as (first, last), at which the endpoint serves published UDP services.
     """
     table = FIRST_CONTAINER_TABLE + (zlib.crc32(endpoint.ifname.encode()) & 0xFFFFFF)
-    published = [one for one in parse_known(endpoint.published) if one.protocol == PROTOCOLS["udp"]]
+    published = [
+        one for one in parse_skipping_unknown(endpoint.published) if one.protocol == PROTOCOLS["udp"]
+    ]
     udp = sorted({(one.inner, one.inner + one.count - 1) for one in published}.union(udp_ports))
     mine = {4 if len(ip) == 4 else 6: text_ip(ip) for ip in endpoint.ips}
     outward = dict(gateways)

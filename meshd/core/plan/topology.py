@@ -10,7 +10,7 @@ import msgspec
 from meshd.model import HostId
 
 
-class Topology(msgspec.Struct, frozen=True):
+class NatTopology(msgspec.Struct, frozen=True):
     """The differences from a cluster in which every host is at the address in its record."""
 
     needs_tunnel: bool = False  # some host is behind NAT, or this host uses a relay or is one
@@ -24,6 +24,6 @@ class Topology(msgspec.Struct, frozen=True):
     relays: frozenset[HostId] = frozenset()  # the hosts that some member uses or tries as a relay
 
     @property
-    def uses_tunnel(self) -> bool:
+    def gossip_uses_tunnel(self) -> bool:
         """Whether gossip and streams use the tunnel, if this host has one."""
         return self.needs_tunnel or bool(self.relays)

@@ -18,8 +18,8 @@ from meshd.config import MTU_DEFAULT, VXLAN_PORT
 from meshd.core.plan import names, routing
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.reserved_numbers import FALLBACK_METRIC, ROUTE_METRIC
-from meshd.core.plan.routing import MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.routing import MAIN_TABLE, Entry, NextHop, Prefix, RoutingRule, TableRoute
+from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.encrypted import max_tunnel_packet_size
 from meshd.model import HostFacts, HostId, text_ip
 
@@ -41,7 +41,7 @@ Allowed = frozenset[tuple[bytes, int]]
 """Packed prefixes with their lengths."""
 
 
-class Peer(msgspec.Struct, frozen=True, gc=False):
+class DesiredPeer(msgspec.Struct, frozen=True, gc=False):
     """The desired WireGuard settings for another host."""
 
     address: bytes  # the peer's address inside the tunnel
@@ -76,7 +76,7 @@ class Tunnel(msgspec.Struct, frozen=True):
     name: str
     device: Device
     address: bytes
-    peers: Mapping[bytes, Peer]  # by public key
+    peers: Mapping[bytes, DesiredPeer]  # by public key
     sink: str  # name of the device that drops the tunnel's packets while WireGuard is down
     sink_peer: str  # name of the other end of the veth pair that drops packets while WireGuard is down
     vxlan_port: int = VXLAN_PORT
@@ -88,10 +88,10 @@ class Tunnel(msgspec.Struct, frozen=True):
     @property
     def prefix(self) -> bytes:
         """The prefix that contains the tunnel addresses of all the cluster's hosts."""
-        return prefix(self.address)
+        return prefix_of_tunnel_address(self.address)
 
 
-class PeerState(msgspec.Struct, frozen=True, gc=False):
+class ActualPeerState(msgspec.Struct, frozen=True, gc=False):
     """A WireGuard peer as the kernel reports it."""
 
     address: bytes  # the peer's only allowed address; b"" if it has several
@@ -103,12 +103,12 @@ class PeerState(msgspec.Struct, frozen=True, gc=False):
     several: Allowed = frozenset()  # the peer's allowed addresses, if it has more than one
 
 
-class TunnelState(msgspec.Struct, frozen=True):
+class ActualTunnelState(msgspec.Struct, frozen=True):
     """The actual state of the tunnel."""
 
     device: Device | None = None  # None if the device does not exist
     routes: frozenset[str] = frozenset()  # which of the tunnel's address, routes and routing rule exist
-    peers: Mapping[bytes, PeerState] = {}
+    peers: Mapping[bytes, ActualPeerState] = {}
     relayed: frozenset[bytes] = frozenset()  # the device's addresses in relays' prefixes
 
 
@@ -129,7 +129,7 @@ class TunnelChanges(msgspec.Struct, frozen=True):
 
     device: bool = False  # create or adjust the device
     routes: tuple[str, ...] = ()
-    peers: Mapping[bytes, Peer] = {}
+    peers: Mapping[bytes, DesiredPeer] = {}
     removed: tuple[bytes, ...] = ()
     # This host's addresses in relays' prefixes that must be added, and those that must be deleted.
     new_addresses: frozenset[bytes] = frozenset()
@@ -139,7 +139,7 @@ class TunnelChanges(msgspec.Struct, frozen=True):
         return self != TunnelChanges()
 
 
-def barrier_rule(tunnel_prefix: bytes) -> RoutingRule:
+def barrier_routing_rule(tunnel_prefix: bytes) -> RoutingRule:
     """Return the part RULE, at its usual priority."""
     return RoutingRule(6, LOCAL_TABLE, to=Prefix(tunnel_prefix, PREFIX_BITS))
 
@@ -149,37 +149,37 @@ def unreachable_route(tunnel_prefix: bytes) -> TableRoute:
     return TableRoute(MAIN_TABLE, Prefix(tunnel_prefix, PREFIX_BITS), metric=FALLBACK_METRIC)
 
 
-def barrier_entries(want: Tunnel) -> dict[str, Entry]:
+def barrier_routes_and_rule(want: Tunnel) -> dict[str, Entry]:
     """Return the routes and the routing rule of the routing barrier, by the name of each part."""
     to = Prefix(want.prefix, PREFIX_BITS)
-    wireguard = (Hop(want.name),)
+    wireguard = (NextHop(want.name),)
     return {
         UNREACHABLE: unreachable_route(want.prefix),
         MAIN_ROUTE: TableRoute(MAIN_TABLE, to, wireguard, ROUTE_METRIC, want.address),
         LOCAL_ROUTE: TableRoute(LOCAL_TABLE, to, wireguard, ROUTE_METRIC, want.address),
-        SINK: TableRoute(LOCAL_TABLE, to, (Hop(want.sink),), FALLBACK_METRIC),
-        RULE: barrier_rule(want.prefix),
+        SINK: TableRoute(LOCAL_TABLE, to, (NextHop(want.sink),), FALLBACK_METRIC),
+        RULE: barrier_routing_rule(want.prefix),
     }
 
 
-def prefix(address: bytes) -> bytes:
+def prefix_of_tunnel_address(address: bytes) -> bytes:
     """Return the network address of a packed tunnel address, by setting the host's bits to zero."""
     return address[:-_ID_BYTES] + bytes(_ID_BYTES)
 
 
 def address(cluster: str, host: HostId) -> bytes:
-    """Return a host's packed tunnel address. ``cluster`` comes from names.cluster_mark."""
+    """Return a host's packed tunnel address. ``cluster`` comes from names.cluster_alias_mark."""
     return SITE + bytes.fromhex(cluster) + host[:_ID_BYTES]
 
 
-def relayed(relay: HostId, host: HostId) -> bytes:
+def address_via_relay(relay: HostId, host: HostId) -> bytes:
     """Return the packed address at which ``relay`` forwards packets to ``host``, inside the tunnel."""
     return SITE + relay[:_RELAY_BYTES] + host[:_ID_BYTES]
 
 
 def relay_prefix(relay: HostId) -> bytes:
     """Return the network address of the prefix that ``relay`` forwards."""
-    return prefix(relayed(relay, relay))
+    return prefix_of_tunnel_address(address_via_relay(relay, relay))
 
 
 def desired_tunnel(
@@ -189,12 +189,12 @@ def desired_tunnel(
     cluster: str,
     hosts: Mapping[HostId, HostFacts],
     called: Container[HostId] = (),
-    topology: Topology | None = None,
+    topology: NatTopology | None = None,
 ) -> Tunnel | None:
     """Return the desired tunnel, or None until this host's own record is known.
 
     ``key`` and ``port`` are this host's WireGuard public key and port, and ``cluster`` comes from
-    names.cluster_mark.
+    names.cluster_alias_mark.
 
     All ``hosts`` become peers, so that WireGuard already knows a host's key when that host starts using a
     network. If this host is behind NAT, ``called`` holds the hosts that share an encrypted network with it.
@@ -204,44 +204,48 @@ def desired_tunnel(
     mine = hosts.get(me)
     if mine is None:
         return None
-    topology = topology or Topology()
+    topology = topology or NatTopology()
     peers = {}
     for host, facts in hosts.items():
         if host != me and facts.tunnel not in (b"", key):
             keepalive = KEEPALIVE_S if host in called or host in topology.keepalive else 0
-            peer = Peer(address(cluster, host), facts.vtep, facts.tunnel_port, keepalive, mine.vtep)
+            peer = DesiredPeer(address(cluster, host), facts.vtep, facts.tunnel_port, keepalive, mine.vtep)
             peers[facts.tunnel] = (
-                _adapt_peer_to_topology(peer, me, host, topology) if topology.uses_tunnel else peer
+                _adapt_peer_to_topology(peer, me, host, topology) if topology.gossip_uses_tunnel else peer
             )
     mtu = max(MTU_MIN, max_tunnel_packet_size(mine.underlay_mtu or MTU_DEFAULT, mine.vtep))
-    device = Device(names.alias(cluster, me), mtu, key, port)
+    device = Device(names.ownership_alias(cluster, me), mtu, key, port)
     sink = names.sink(me), names.blackhole_veth_peer(me)
-    own = frozenset(relayed(relay, me) for relay in topology.relays)
+    own = frozenset(address_via_relay(relay, me) for relay in topology.relays)
     return Tunnel(names.tunnel(me), device, address(cluster, me), peers, *sink, mine.vxlan_port, relayed=own)
 
 
-def _adapt_peer_to_topology(peer: Peer, me: HostId, host: HostId, topology: Topology) -> Peer:
+def _adapt_peer_to_topology(
+    peer: DesiredPeer, me: HostId, host: HostId, topology: NatTopology
+) -> DesiredPeer:
     """Adapt a peer's settings to NAT and relays."""
     allowed = {(relay_prefix(host), PREFIX_BITS)} if host in topology.relays else set()
     if me in topology.relays:
-        allowed.add((relayed(me, host), 128))
+        allowed.add((address_via_relay(me, host), 128))
     endpoint = topology.seen_at.get(host, peer.endpoint)
     roams = False
     if host in topology.via:
-        endpoint = relayed(topology.via[host], host)
+        endpoint = address_via_relay(topology.via[host], host)
     elif host in topology.seen_at:
         roams = len(endpoint) in (0, len(peer.endpoint))  # the other IP version is not NAT's doing
     return msgspec.structs.replace(peer, endpoint=endpoint, roams=roams, relayed=frozenset(allowed))
 
 
-def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bool) -> TunnelChanges:
+def plan_tunnel_changes(
+    want: Tunnel, seen: ActualTunnelState, told: Tunnel | None, *, deletions: bool
+) -> TunnelChanges:
     """Compute the changes needed to turn ``seen`` into ``want``.
 
     ``told`` is this daemon's previous desired state. A peer that is in neither ``want`` nor ``told`` is
     removed only if ``deletions`` is true. So a daemon that has lost its state does not disconnect any host.
     """
     known = told.peers if told is not None else {}
-    relays = {*map(prefix, want.relayed)}
+    relays = {*map(prefix_of_tunnel_address, want.relayed)}
     updates = (
         (key, _peer_settings_to_write(peer, known.get(key), seen.peers.get(key), relays))
         for key, peer in want.peers.items()
@@ -257,13 +261,13 @@ def steps(want: Tunnel, seen: TunnelState, told: Tunnel | None, *, deletions: bo
 
 
 def _peer_settings_to_write(
-    peer: Peer, told: Peer | None, seen: PeerState | None, relays: Container[bytes]
-) -> Peer | None:
+    peer: DesiredPeer, told: DesiredPeer | None, seen: ActualPeerState | None, relays: Container[bytes]
+) -> DesiredPeer | None:
     """Return the settings to write for a peer, if any. An endpoint that WireGuard has learned is kept.
 
     ``relays`` holds the prefixes of the hosts that relay.
     """
-    if seen is None or _needs_endpoint(peer, told or peer, seen, relays):
+    if seen is None or _must_set_peer_endpoint(peer, told or peer, seen, relays):
         return peer
     allowed = seen.several == peer.allowed if peer.relayed else seen.address == peer.address
     if allowed and seen.keepalive == peer.keepalive:
@@ -271,11 +275,13 @@ def _peer_settings_to_write(
     return _without_endpoint(peer)
 
 
-def _without_endpoint(peer: Peer) -> Peer:
+def _without_endpoint(peer: DesiredPeer) -> DesiredPeer:
     return msgspec.structs.replace(peer, endpoint=b"")
 
 
-def _needs_endpoint(peer: Peer, told: Peer, seen: PeerState, relays: Container[bytes]) -> bool:
+def _must_set_peer_endpoint(
+    peer: DesiredPeer, told: DesiredPeer, seen: ActualPeerState, relays: Container[bytes]
+) -> bool:
     if not peer.endpoint:
         return False
     moved = (told.endpoint, told.port, told.source) != (peer.endpoint, peer.port, peer.source)
@@ -288,11 +294,13 @@ def _needs_endpoint(peer: Peer, told: Peer, seen: PeerState, relays: Container[b
     if peer.roams and peer.keepalive and seen.endpoint != peer.endpoint and (moved or relayed):
         return True
     # A late packet may have moved the peer back to a relay, away from one, or to one that has since stopped.
-    misled = relayed != peer.endpoint.startswith(SITE) or (relayed and prefix(seen.endpoint) not in relays)
+    misled = relayed != peer.endpoint.startswith(SITE) or (
+        relayed and prefix_of_tunnel_address(seen.endpoint) not in relays
+    )
     return (misled and not peer.roams) or not seen.endpoint or seen.silent_s > SILENT_S
 
 
-def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
+def unresponsive_peer_keys(want: Tunnel, seen: ActualTunnelState) -> frozenset[bytes]:
     """Return the public keys of peers that ignore the keepalives that this host sends from behind NAT.
 
     If such a peer is alive, the cause is that both hosts block incoming packets.
@@ -301,15 +309,15 @@ def unanswered(want: Tunnel, seen: TunnelState) -> frozenset[bytes]:
     return frozenset(key for key in silent if key in want.peers and want.peers[key].keepalive)
 
 
-def diff_findings(want: Tunnel, seen: TunnelState) -> Iterator[Finding]:
+def diff_findings(want: Tunnel, seen: ActualTunnelState) -> Iterator[Finding]:
     """Yield the missing or different parts of the tunnel, for ``meshctl diff``."""
-    todo = steps(want, seen, None, deletions=False)
+    todo = plan_tunnel_changes(want, seen, None, deletions=False)
     device = f"dev {want.name}"
     if todo.device:
         yield Finding(
             "link", device, "not in the kernel" if seen.device is None else "is configured differently"
         )
-    told = {part: entry.named for part, entry in barrier_entries(want).items()}
+    told = {part: entry.named for part, entry in barrier_routes_and_rule(want).items()}
     told[ADDRESS] = "addr", f"{text_ip(want.address)}/128 {device}"
     for route in todo.routes:
         yield Finding(*told[route], "not in the kernel")

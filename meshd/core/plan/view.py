@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.model import (
     Attachment,
     Bridge,
@@ -31,7 +31,7 @@ class View(msgspec.Struct, frozen=True):
     """The inputs of the desired state. Do not keep or modify the mappings: they may be the daemon's own."""
 
     me: HostId
-    cluster: str  # from names.cluster_mark
+    cluster: str  # from names.cluster_alias_mark
     networks: Mapping[NetworkId, Network]  # cluster-wide and host-local networks
     endpoints: Mapping[EndpointId, Endpoint]  # of all hosts
     hosts: Mapping[HostId, HostFacts]
@@ -52,7 +52,7 @@ class View(msgspec.Struct, frozen=True):
     bridge_netfilter: bool = False  # the kernel has br_netfilter
     services: Mapping[bytes, Service] = {}  # the services, by id; a partial view has only the requested ones
     served: Mapping[NetworkId, bool] = {}  # the networks with services, and whether any is published
-    topology: Topology = Topology()  # the paths that lead through NAT or a relay
+    topology: NatTopology = NatTopology()  # the paths that lead through NAT or a relay
 
     def frozen(self) -> "View":
         """Return a view with copies of the mappings, for use on another thread.
@@ -60,8 +60,10 @@ class View(msgspec.Struct, frozen=True):
         This takes 2 ms for 100,000 endpoints. Unlike iteration, ``dict.copy`` cannot be interrupted by other
         threads, and it is 7 times faster than ``dict()`` once any key has been deleted.
         """
-        copy = self._copy(_copy(self.endpoints), _copy(self.attachments), self.pending_attaches, None)
-        return msgspec.structs.replace(copy, services=_copy(self.services))
+        copy = self._copy(
+            _copy_as_dict(self.endpoints), _copy_as_dict(self.attachments), self.pending_attaches, None
+        )
+        return msgspec.structs.replace(copy, services=_copy_as_dict(self.services))
 
     def narrow(self, endpoints: Iterable[EndpointId]) -> "View":
         """Return a copy that has only the given endpoints and their attachments.
@@ -91,16 +93,16 @@ class View(msgspec.Struct, frozen=True):
             endpoints[id_], attachments[id_] = self.pending_attaches[id_]
         return msgspec.structs.replace(
             self,
-            networks=_copy(self.networks),
+            networks=_copy_as_dict(self.networks),
             endpoints=endpoints,
-            hosts=_copy(self.hosts),
+            hosts=_copy_as_dict(self.hosts),
             attachments=attachments,
-            bridges=_copy(self.bridges),
-            served=_copy(self.served),
+            bridges=_copy_as_dict(self.bridges),
+            served=_copy_as_dict(self.served),
             pending_attaches={},
             source=source,
         )
 
 
-def _copy(mapping: Mapping[K, V]) -> dict[K, V]:
+def _copy_as_dict(mapping: Mapping[K, V]) -> dict[K, V]:
     return mapping.copy() if isinstance(mapping, dict) else dict(mapping)

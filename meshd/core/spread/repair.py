@@ -15,7 +15,7 @@ from meshd.model import Item, Key
 HASHES_PER_MESSAGE = 8192 // BUCKET_HASH_BYTES
 
 
-def bucket_messages(store: Store, count: int) -> list[Buckets]:
+def bucket_hash_messages(store: Store, count: int) -> list[Buckets]:
     """Anti-entropy step 1: return this host's hashes of ``count`` buckets, in as few messages as possible."""
     hashes = store.digests.hashes(count)
     size = HASHES_PER_MESSAGE * BUCKET_HASH_BYTES
@@ -43,7 +43,7 @@ def _stored_records(store: Store, keys: Iterable[Key]) -> Iterator[Item]:
 
 def record_versions_in_buckets(store: Store, buckets: Iterable[int], count: int) -> list[Stamp]:
     """Return the stamp (key and version) of every record in ``buckets``."""
-    items = _stored_records(store, store.digests.keys_in(buckets, count))
+    items = _stored_records(store, store.digests.keys_in_buckets(buckets, count))
     return [Stamp(item.kind, item.id, item.version) for item in items]
 
 
@@ -76,13 +76,13 @@ def stamp_messages_if_few(
     if len(buckets) > most_buckets:
         return None
     for bucket in buckets:
-        first_keys = list(islice(store.digests.keys_in([bucket], count), limit + 1))
+        first_keys = list(islice(store.digests.keys_in_buckets([bucket], count), limit + 1))
         if len(first_keys) > limit:
             return None
     return list(record_version_messages(store, buckets, count, limit))
 
 
-def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
+def records_to_exchange(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
     """Anti-entropy step 3: return the records that the sender needs, and the keys of those this host needs.
 
     A host needs a record if it lacks it or has an older version.
@@ -99,7 +99,9 @@ def compare(store: Store, theirs: Stamps) -> tuple[list[Item], list[Key]]:
         elif stored.version > stamp.version:
             records_to_send.append(stored)
     buckets = dict.fromkeys(bucket for bucket in theirs.buckets if bucket < theirs.count)
-    unlisted_keys = (key for key in store.digests.keys_in(buckets, theirs.count) if key not in listed_keys)
+    unlisted_keys = (
+        key for key in store.digests.keys_in_buckets(buckets, theirs.count) if key not in listed_keys
+    )
     records_to_send += _stored_records(store, unlisted_keys)
     return records_to_send, keys_to_request
 

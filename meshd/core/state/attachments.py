@@ -16,7 +16,7 @@ CLIENT_RUNTIME = "client"  # how ``Attachment.owner`` starts for a WireGuard cli
 CLIENT_IFNAME = "meshd-client"  # the interface name by which other hosts recognise a client's endpoint
 
 
-def is_client(attachment: Attachment) -> bool:
+def is_wireguard_client(attachment: Attachment) -> bool:
     """Return whether an endpoint stands for a WireGuard client."""
     return attachment.owner.startswith(f"{CLIENT_RUNTIME}/")
 
@@ -38,31 +38,31 @@ class AttachmentIndex(IndexedDict[EndpointId, Attachment]):
 
         There is normally at most one, but earlier versions of meshd may have left several.
         """
-        return self._keys_for((boot_id, place))
+        return self._lookup_by_secondary_key((boot_id, place))
 
-    def in_namespace(self, boot_id: str, cookie: int) -> Set[EndpointId]:
+    def endpoints_in_namespace(self, boot_id: str, cookie: int) -> Set[EndpointId]:
         """Return the endpoints attached to the network namespace ``cookie`` during the boot ``boot_id``."""
-        return self._keys_for((boot_id, cookie))
+        return self._lookup_by_secondary_key((boot_id, cookie))
 
     def in_same_namespace(self, attachment: Attachment) -> Set[EndpointId]:
         """Return all endpoints in the network namespace of ``attachment``."""
-        return self._keys_for((attachment.boot_id, _namespace_key(attachment)))
+        return self._lookup_by_secondary_key((attachment.boot_id, _namespace_key(attachment)))
 
     def by_runtime_owner(self, owner: str) -> Set[EndpointId]:
         """Return the endpoints that a container runtime knows as ``owner`` (Attachment.owner; not empty)."""
-        return self._keys_for(("owner", owner))
+        return self._lookup_by_secondary_key(("owner", owner))
 
-    def of_container(self, container: ContainerRef) -> Set[EndpointId]:
+    def endpoints_of_container(self, container: ContainerRef) -> Set[EndpointId]:
         """Return the endpoints of the container with this runtime and id."""
-        return self._keys_for(("container", container.runtime, container.id))
+        return self._lookup_by_secondary_key(("container", container.runtime, container.id))
 
     def on_parent(self, parent: str) -> Set[EndpointId]:
         """Return the macvlan and ipvlan endpoints on a parent interface ("" for an unknown parent)."""
-        return self._keys_for(("parent", parent))
+        return self._lookup_by_secondary_key(("parent", parent))
 
     def host_access(self) -> Set[EndpointId]:
         """Return this host's --host-access endpoints, which connect the host itself to a network."""
-        return self._keys_for(HOST_NETNS)
+        return self._lookup_by_secondary_key(HOST_NETNS)
 
     def has_device(self, name: str) -> bool:
         """Return whether any attachment has a host-side device with this name."""

@@ -43,6 +43,6 @@ def is_too_old(member: Member) -> bool:
     return not _MINIMUM.issubset(member.facts.features)
 
 
-def member_text(member: Member) -> str:
+def describe_member(member: Member) -> str:
     """Name a member for a message, and say if it has failed."""
     return f"{member.facts.name} (unreachable)" if member.state is State.FAILED else member.facts.name

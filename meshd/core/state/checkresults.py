@@ -14,7 +14,7 @@ import msgspec
 from meshd.model import Endpoint
 
 
-class Result(enum.StrEnum):
+class HealthCheckResult(enum.StrEnum):
     """The result of a service's health check at one address of a backend."""
 
     PASSING = "passing"
@@ -23,57 +23,59 @@ class Result(enum.StrEnum):
     UNCHECKED = "unchecked"
 
 
-def result(endpoint: Endpoint, service: str, version: int = 4) -> Result:
+def get_check_result(endpoint: Endpoint, service: str, version: int = 4) -> HealthCheckResult:
     """Return the result for one IP version. An endpoint with one address has the same result for both."""
     if service in endpoint.passing:
-        first = Result.PASSING
+        first = HealthCheckResult.PASSING
     else:
-        first = Result.FAILING if service in endpoint.failing else Result.UNCHECKED
+        first = HealthCheckResult.FAILING if service in endpoint.failing else HealthCheckResult.UNCHECKED
     for entry in endpoint.check_details:
         name, *words = entry.split(" ")
-        if name == service and len(words) >= 2 and {*words[:2]} <= {*Result}:
-            v4, v6 = map(Result, words[:2])
+        if name == service and len(words) >= 2 and {*words[:2]} <= {*HealthCheckResult}:
+            v4, v6 = map(HealthCheckResult, words[:2])
             # After a rollback, the endpoint's host updates only ``passing`` and ``failing``.
-            if first is (Result.UNCHECKED if v4 is Result.SLOW else v4):
+            if first is (HealthCheckResult.UNCHECKED if v4 is HealthCheckResult.SLOW else v4):
                 return v6 if version == 6 else v4
     return first
 
 
-def failed(endpoint: Endpoint) -> Sequence[str]:
+def failing_service_names(endpoint: Endpoint) -> Sequence[str]:
     """Return the services whose check fails or times out at the endpoint's first address."""
     if not endpoint.check_details:
         return endpoint.failing
     slow = (
         name
         for name in map(_service_name_of_entry, endpoint.check_details)
-        if result(endpoint, name) is Result.SLOW
+        if get_check_result(endpoint, name) is HealthCheckResult.SLOW
     )
     return sorted((*endpoint.failing, *slow))
 
 
-def with_results(endpoint: Endpoint, services: Collection[str], results: Sequence[Result]) -> Endpoint:
+def with_check_results(
+    endpoint: Endpoint, services: Collection[str], results: Sequence[HealthCheckResult]
+) -> Endpoint:
     """Return the record with the results of these services' check: one for each IP version, IPv4 first."""
     first = results[0]
     last = results[-1]
     rest = _without_results_for(endpoint, services)
-    is_plain = first is last and first is not Result.SLOW
+    is_plain = first is last and first is not HealthCheckResult.SLOW
     details = () if is_plain else (f"{name} {first} {last}" for name in services)
     return msgspec.structs.replace(
         endpoint,
-        passing=tuple(sorted((*rest.passing, *(services if first is Result.PASSING else ())))),
-        failing=tuple(sorted((*rest.failing, *(services if first is Result.FAILING else ())))),
+        passing=tuple(sorted((*rest.passing, *(services if first is HealthCheckResult.PASSING else ())))),
+        failing=tuple(sorted((*rest.failing, *(services if first is HealthCheckResult.FAILING else ())))),
         check_details=tuple(sorted((*rest.check_details, *details))),
     )
 
 
-def services_of(endpoint: Endpoint) -> set[str]:
+def services_with_results(endpoint: Endpoint) -> set[str]:
     """Return the names of the services for which the record has a result."""
     return {*endpoint.passing, *endpoint.failing, *map(_service_name_of_entry, endpoint.check_details)}
 
 
 def keep_results_for(services: Collection[str], endpoint: Endpoint) -> Endpoint:
     """Return the record without the results of all other services."""
-    return _without_results_for(endpoint, services_of(endpoint).difference(services))
+    return _without_results_for(endpoint, services_with_results(endpoint).difference(services))
 
 
 def _without_results_for(endpoint: Endpoint, services: Collection[str]) -> Endpoint:

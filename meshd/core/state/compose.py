@@ -34,7 +34,7 @@ def identity_from_labels(labels: Labels) -> ComposeIdentity:
     return ComposeIdentity(found.get(PROJECT, ""), found.get(SERVICE, ""), found.get(ONE_OFF) == "True")
 
 
-def is_reserved(name: str, networks: Iterable[NetworkId], reserved: Set[Reserved]) -> bool:
+def is_reserved_project_name(name: str, networks: Iterable[NetworkId], reserved: Set[Reserved]) -> bool:
     """Return whether a lower-case name is among a project's names on one of ``networks``."""
     return any((network, name) in reserved for network in (None, *networks))
 

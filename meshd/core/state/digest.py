@@ -136,7 +136,7 @@ class DigestTable:
                 sums[bucket_of(key, count)] += value
         return b"".join((value & _BUCKET_MASK).to_bytes(BUCKET_HASH_BYTES, "big") for value in sums)
 
-    def keys_in(self, buckets: Iterable[int], count: int) -> Iterator[Key]:
+    def keys_in_buckets(self, buckets: Iterable[int], count: int) -> Iterator[Key]:
         """Yield the keys of the records in ``buckets``.
 
         The bucket numbers assume a total of ``count`` buckets.

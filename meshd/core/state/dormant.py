@@ -30,12 +30,14 @@ class RemovedNetworkFilter:
         if change.key.kind in NETWORKS:
             self._handle_network_change(change)
         elif change.key.kind in CONTENTS:
-            change = Change(change.key, self.visible(change.item), self.visible(change.before))
+            change = Change(
+                change.key, self.record_unless_dormant(change.item), self.record_unless_dormant(change.before)
+            )
             if change.item is None and change.before is None:
                 return
         self._index(change)
 
-    def visible(self, item: Item | None) -> Item | None:
+    def record_unless_dormant(self, item: Item | None) -> Item | None:
         """Return a record, or None if it is a service, rule or isolation of a dormant network."""
         if item is not None and item.kind in CONTENTS and _network_of(item) in self._dormant:
             return None
@@ -48,7 +50,7 @@ class RemovedNetworkFilter:
         self._dormant |= unused
         return unused
 
-    def unindex(self, networks: Set[NetworkId]) -> None:
+    def report_contents_removed(self, networks: Set[NetworkId]) -> None:
         """Report the contents of networks that have just become dormant as gone."""
         if networks:
             for item in self._records_in_networks(networks):

@@ -40,25 +40,25 @@ ANYONE = b""
 
 
 # --- versions -----------------------------------------------------------------------------------------------
-def _next_time(previous: int, now: int) -> int:
+def _next_edit_timestamp(previous: int, now: int) -> int:
     return max(previous + 1, min(now, TIME_MAX_MS))
 
 
 def edit_version(before: Item | None, writer: bytes, now_ms: int) -> Version:
     """Return the version of an edit that replaces ``before``, which is None for a new record."""
     if before is None:
-        return Version(0, _next_time(-1, now_ms), writer)
+        return Version(0, _next_edit_timestamp(-1, now_ms), writer)
     incarnation, counter, _ = before.version
     if before.kind in (Kind.NETWORK, Kind.LOCAL_NETWORK):
         removals, updated = divmod(counter, ROUND)
-        counter = removals * ROUND + _next_time(updated, min(now_ms // 1000, SECONDS_MAX))
+        counter = removals * ROUND + _next_edit_timestamp(updated, min(now_ms // 1000, SECONDS_MAX))
         return Version(incarnation, counter, writer)
-    return Version(incarnation, _next_time(counter, now_ms), writer)
+    return Version(incarnation, _next_edit_timestamp(counter, now_ms), writer)
 
 
 def service_creation_version(before: Item | None, writer: bytes, now_ms: int, random: int) -> Version:
     """Return the first version of a service. ``before`` is the tombstone of an earlier one of that name."""
-    created = _next_time(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
+    created = _next_edit_timestamp(-1 if before is None else before.version.incarnation >> TIE_BITS, now_ms)
     return Version(created << TIE_BITS | random % (1 << TIE_BITS), 0, writer)
 
 
@@ -73,14 +73,14 @@ def network_removal_version(before: Item, writer: bytes) -> Version:
 
 
 # --- what an edit has seen ----------------------------------------------------------------------------------
-def with_ancestry(before: Item | None, edit: Item) -> Item:
+def with_version_history(before: Item | None, edit: Item) -> Item:
     """Return an unsigned ``edit`` that lists its own version, that of ``before``, and their predecessors."""
     if edit.kind >= FIRST_LOCAL_KIND:
         return without_metadata(edit)
     versions = [edit.version]
     if before is not None:
         versions += ancestor_versions(before)
-        if not has_ancestry(before):
+        if not has_version_history(before):
             versions.append(before.version._replace(writer=ANYONE))
     return with_ancestor_versions(edit, _latest_version_per_writer(versions, HOSTS_LISTED))
 
@@ -95,7 +95,7 @@ def is_live_rule(item: Item) -> bool:
     return item.kind == Kind.RULE and not item.dead
 
 
-def has_ancestry(item: Item) -> bool:
+def has_version_history(item: Item) -> bool:
     """Return whether a record lists the versions that it builds on. Earlier versions of meshd do not."""
     return item.version in ancestor_versions(item)
 
@@ -104,7 +104,7 @@ def overwrites_concurrent_edit(winner: Item, loser: Item) -> bool:
     """Return whether ``winner`` is known to have replaced ``loser`` without building on it."""
     seen = ancestor_versions(winner)
     # An earlier version of meshd copies the list unchanged, which still shows whether it knew a listing edit.
-    can_tell = has_ancestry(winner) or (bool(seen) and has_ancestry(loser))
+    can_tell = has_version_history(winner) or (bool(seen) and has_version_history(loser))
     return can_tell and winner.version > loser.version and not _ancestry_includes(seen, loser.version)
 
 
@@ -120,10 +120,10 @@ def tombstone_with_ancestry(contents: Iterable[Item], tombstone: Item) -> Item:
     )
 
 
-def removal_overrides(tombstone: Item, edit: Item) -> bool:
+def removal_missed_edit(tombstone: Item, edit: Item) -> bool:
     """Return whether a network was removed without knowledge of an edit of the network or its contents."""
     seen = ancestor_versions(tombstone)
-    is_timed = has_ancestry(edit) or is_live_rule(edit)
+    is_timed = has_version_history(edit) or is_live_rule(edit)
     return (
         bool(seen) and is_timed and not _ancestry_includes(seen, _timestamp_version(edit.kind, edit.version))
     )

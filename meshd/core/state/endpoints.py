@@ -21,7 +21,7 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
         """Count a network's endpoints by host."""
         return Counter({host: len(self.at(network, host)) for host in self._hosts.get(network, ())})
 
-    def hosts_on(self, network: NetworkId) -> Set[HostId]:
+    def hosts_on_network(self, network: NetworkId) -> Set[HostId]:
         """Return the hosts that have endpoints on a network. The caller must not modify the result."""
         return self._hosts.get(network, {}).keys()
 
@@ -32,7 +32,7 @@ class EndpointIndex(IndexedDict[EndpointId, Endpoint]):
 
     def at(self, network: NetworkId, host: HostId) -> Set[EndpointId]:
         """Return a host's endpoints on a network. The caller must not modify the result."""
-        return self._keys_for((network, host))
+        return self._lookup_by_secondary_key((network, host))
 
     def of(self, host: HostId) -> Iterator[EndpointId]:
         """Yield a host's endpoints, network by network."""

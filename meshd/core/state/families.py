@@ -3,7 +3,7 @@
 from meshd.model import Network
 
 
-def version_of(ip: bytes) -> int:
+def ip_version_of(ip: bytes) -> int:
     """Return the IP version of a packed address."""
     return 4 if len(ip) == 4 else 6
 

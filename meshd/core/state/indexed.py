@@ -24,7 +24,7 @@ class IndexedDict(dict[K, V], ABC):
     def _index_keys(self, value: V) -> Iterable[Hashable]:
         """Return the secondary keys under which a value is indexed."""
 
-    def _keys_for(self, label: Hashable) -> Set[K]:
+    def _lookup_by_secondary_key(self, label: Hashable) -> Set[K]:
         """Return the dict keys of the values with the secondary key ``label``. Do not modify the result."""
         return self._index.get(label, {}).keys()
 

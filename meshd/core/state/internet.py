@@ -27,7 +27,7 @@ def is_public(ip: bytes) -> bool:
     return not any(address in prefix for prefix in NOT_PUBLIC)
 
 
-def host_addresses(hosts: Iterable[HostFacts]) -> frozenset[bytes]:
+def public_host_addresses(hosts: Iterable[HostFacts]) -> frozenset[bytes]:
     """Return the hosts' own public addresses, which the policy selector ``internet`` leaves out."""
     listed = (ip for host in hosts for ip in (host.vtep, *host.addresses))
     return frozenset(ip for ip in listed if len(ip) in (4, 16) and is_public(ip))

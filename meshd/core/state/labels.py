@@ -35,7 +35,7 @@ def check_label(key: str, value: str) -> str:
         raise BadRequest(f"label {key[:40]!r} has {len(label)} characters; the limit is {LABEL_MAX_CHARS}")
     if not _KEY.fullmatch(key):
         hint = "use letters, digits, '_', '.', '/' and '-', with a letter or digit at each end"
-        hint = (":" in key and not value and selector_advice(key)) or hint
+        hint = (":" in key and not value and selector_syntax_hint(key)) or hint
         raise BadRequest(f"label {label!r} has an invalid key", hint)
     if not _VALUE.fullmatch(value):
         hint = "use letters, digits, '_', '.', ':', '/', '@', '+' and '-'"
@@ -54,7 +54,7 @@ def from_mapping(labels: Mapping[str, str]) -> Labels:
     return found
 
 
-def split_invalid(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+def split_valid_and_errors(labels: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
     """Return the valid labels, and an error message for each of the others.
 
     Use this where an invalid label must not stop a container from starting. Dropping an invalid label is
@@ -95,12 +95,12 @@ def parse_selector(texts: Sequence[str]) -> Labels:
         return parse("=".join(map(str.strip, re.split("==?", term, maxsplit=1))) for term in terms)
     except BadRequest:
         for text in texts:
-            if hint := selector_advice(text):
+            if hint := selector_syntax_hint(text):
                 raise BadRequest(f"{text[:80]!r} is not a selector", hint) from None
         raise
 
 
-def selector_advice(text: str) -> str:
+def selector_syntax_hint(text: str) -> str:
     """Say what to write instead of a selector in another program's form. Return "" for any other text."""
     text = text[:LABEL_MAX_CHARS].strip()
     if re.search(r"!|\snotin\b", text):
@@ -121,17 +121,17 @@ def to_mapping(labels: Labels) -> dict[str, str]:
     return {key: value for key, _, value in (label.partition("=") for label in labels)}
 
 
-def matches(labels: Labels, selector: Iterable[str]) -> bool:
+def matches_selector(labels: Labels, selector: Iterable[str]) -> bool:
     """Return whether ``labels`` include every "key=value" of the selector."""
     return all(label in labels for label in selector)
 
 
-def docker_options(wanted: Iterable[str]) -> str:
+def docker_run_label_options(wanted: Iterable[str]) -> str:
     """Return the options of `docker run` that give a container's endpoints the labels ``wanted``."""
     return " ".join(f"--label {CONTAINER_PREFIX}{each}" for each in wanted)
 
 
-def mistyped(wanted: Iterable[str], present: Sequence[str]) -> list[str]:
+def find_typo_matches(wanted: Iterable[str], present: Sequence[str]) -> list[str]:
     """Return the labels or names among ``present`` that ``wanted`` would match but for typing errors.
 
     The result is empty unless each wanted one has a counterpart that is equal or differs by one slip.

@@ -28,15 +28,15 @@ class NetworkIndex(IndexedDict[NetworkId, Network]):
 
     def named(self, name: str) -> NetworkId | None:
         """Return the network that this name refers to, or None."""
-        return next(iter(self.all_named(name)), None)
+        return next(iter(self.networks_with_name(name)), None)
 
-    def all_named(self, name: str) -> list[NetworkId]:
+    def networks_with_name(self, name: str) -> list[NetworkId]:
         """List the networks with this name, starting with the one that the name refers to.
 
         A network that takes new endpoints comes before one that is being removed, and a network in use before
         an empty one. Otherwise the lowest id is first, which is the only rule that earlier versions know.
         """
-        ids = self._keys_for(name)
+        ids = self._lookup_by_secondary_key(name)
         if name not in self.shared_names:
             return [*ids]
         used = self._in_use(ids)
@@ -45,23 +45,27 @@ class NetworkIndex(IndexedDict[NetworkId, Network]):
     def display_name(self, id_: NetworkId) -> str | None:
         """Return a network's display name, or None if the id is unknown."""
         network = self.get(id_)
-        return None if network is None else _display_names(network.name, self.all_named(network.name))[id_]
+        return (
+            None
+            if network is None
+            else _twin_display_names(network.name, self.networks_with_name(network.name))[id_]
+        )
 
     def _index_keys(self, value: Network) -> tuple[str]:
         return (value.name,)
 
     def _add_to_index(self, key: NetworkId, value: Network) -> None:
         super()._add_to_index(key, value)
-        if len(self._keys_for(value.name)) > 1:
+        if len(self._lookup_by_secondary_key(value.name)) > 1:
             self.shared_names.add(value.name)
 
     def _remove_from_index(self, key: NetworkId, value: Network) -> None:
         super()._remove_from_index(key, value)
-        if len(self._keys_for(value.name)) <= 1:
+        if len(self._lookup_by_secondary_key(value.name)) <= 1:
             self.shared_names.discard(value.name)
 
 
-def _display_names(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str]:
+def _twin_display_names(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str]:
     """Return the display names of networks that share one name, which the first of them keeps."""
     first, *others = alike
     shown = {first: name}
@@ -74,7 +78,7 @@ def _display_names(name: str, alike: Sequence[NetworkId]) -> dict[NetworkId, str
     return shown
 
 
-def resolve(name_or_id: str, networks: NetworkIndex) -> NetworkId:
+def resolve_network(name_or_id: str, networks: NetworkIndex) -> NetworkId:
     """Find a network by display name, id, or id prefix of at least ID_PREFIX_MIN_CHARS hex digits.
 
     Raises NotFound, suggesting similar names, or Conflict if the prefix is ambiguous.

@@ -24,13 +24,13 @@ class Names:
     def put(self, id_: EndpointId, before: Endpoint | None, after: Endpoint | None) -> None:
         """Update the name and address lookup tables for an endpoint that was added, changed or removed."""
         if before is not None:
-            for name in names_of(before):
+            for name in name_and_aliases(before):
                 _remove_from_index(self._by_name, before.network, name, id_)
                 self._count_parent_domains(before.network, name, -1)
             for ip in before.ips:
                 _remove_from_index(self._by_address, before.network, ip, id_)
         if after is not None:
-            for name in names_of(after):
+            for name in name_and_aliases(after):
                 _add_to_index(self._by_name, after.network, name, id_)
                 self._count_parent_domains(after.network, name, 1)
             for ip in after.ips:
@@ -65,7 +65,7 @@ def parent_domains(name: str) -> Iterator[str]:
         yield name
 
 
-def names_of(endpoint: Endpoint) -> Iterable[str]:
+def name_and_aliases(endpoint: Endpoint) -> Iterable[str]:
     """Return an endpoint's name and aliases in lower case, without duplicates."""
     if not endpoint.aliases and endpoint.name.islower():
         return (endpoint.name,)  # the common case; lower() would copy the string

@@ -53,7 +53,7 @@ def direct_path_limit(
     return PathMtuLimit(room, encrypted, fragments and (encrypted or len(vtep) == 4))
 
 
-def relayed_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> PathMtuLimit:
+def relayed_path_mtu_limit(hosts: Sequence[HostFacts], first_leg_mtu: int = 0) -> PathMtuLimit:
     """Return the limit of encrypted networks on a path through a relay.
 
     ``hosts`` are this host, the relay and the peer. ``first_leg_mtu`` is the path MTU to the relay, if it is
@@ -87,7 +87,7 @@ def find_mtu_mismatches(
     mine = hosts.get(me)
     if mine is None:
         return []
-    found = _underlay_mismatch(me, mine, {*alive} - {me, *indirect}, hosts, name_of)
+    found = _underlay_mtu_mismatch(me, mine, {*alive} - {me, *indirect}, hosts, name_of)
     overlays = [network for network in networks.values() if network.driver == "overlay"]
     if not overlays:
         return found
@@ -110,13 +110,15 @@ def find_mtu_mismatches(
             limits = [each for each in limits if each[0].encrypted and each[0].refuses_oversized_packets]
         if not limits:
             continue
-        limit, worst = max(limits, key=lambda each: (_loses_ipv6(*each), needs(each[1]), each[1].name))
+        limit, worst = max(
+            limits, key=lambda each: (_too_narrow_for_ipv6(*each), needs(each[1]), each[1].name)
+        )
         needed = needs(worst)
         takers = "VXLAN and WireGuard" if limit.encrypted else "VXLAN"
         room = direct_path_limit(worst, mine.vtep, least).room
         fitting = f"--mtu {room}" + (" and without IPv6" if has_ipv6(worst) and room < MTU_MIN_V6 else "")
         effect = "a large UDP datagram may be lost until its sender has adapted"
-        if _loses_ipv6(limit, worst):
+        if _too_narrow_for_ipv6(limit, worst):
             effect = f"other IPv6 packets of more than {limit.room} bytes are lost"
         text = (
             f"the path from {here} to {there} carries {carried} bytes, but network {worst.name} needs "
@@ -127,12 +129,12 @@ def find_mtu_mismatches(
     return found
 
 
-def _loses_ipv6(limit: PathMtuLimit, network: Network) -> bool:
+def _too_narrow_for_ipv6(limit: PathMtuLimit, network: Network) -> bool:
     """Return whether IPv6 packets can neither shrink enough nor cross the path in fragments."""
     return has_ipv6(network) and limit.room < MTU_MIN_V6 and not limit.fragments
 
 
-def _underlay_mismatch(
+def _underlay_mtu_mismatch(
     me: HostId,
     mine: HostFacts,
     others: Collection[HostId],

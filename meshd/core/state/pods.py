@@ -20,10 +20,10 @@ and forwards the queries of all namespaces.
 """
 
 
-def full_name(pod: str, namespace: str) -> str:
+def pod_endpoint_name(pod: str, namespace: str) -> str:
     """Return the name of a pod's endpoint. An overlong pod or namespace name is shortened with a hash."""
-    tail = f".{_shorten(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
-    return _shorten(pod, NAME_MAX_CHARS - len(tail)) + tail
+    tail = f".{_shorten_with_hash(namespace, NAMESPACE_MAX_CHARS)}{SUFFIX}"
+    return _shorten_with_hash(pod, NAME_MAX_CHARS - len(tail)) + tail
 
 
 def namespace_of(name: str) -> str:
@@ -36,7 +36,7 @@ def is_pod(endpoint: Endpoint) -> bool:
     return bool(namespace_of(endpoint.name))
 
 
-def is_primary(endpoint: Endpoint) -> bool:
+def is_primary_interface(endpoint: Endpoint) -> bool:
     """Return whether an endpoint is a pod's primary interface, whose address Kubernetes reports."""
     return endpoint.ifname == PRIMARY_IFNAME and is_pod(endpoint)
 
@@ -49,9 +49,9 @@ def candidate_endpoint_names(name: str, namespace: str) -> tuple[str, ...]:
     """
     pod, its_namespace = _split_pod_name(name)
     if its_namespace:
-        return (full_name(pod, its_namespace),)
+        return (pod_endpoint_name(pod, its_namespace),)
     if namespace and namespace != CLUSTER_DNS_NAMESPACE and "." not in name:
-        return full_name(name, namespace), name
+        return pod_endpoint_name(name, namespace), name
     return (name,)
 
 
@@ -60,7 +60,7 @@ def _split_pod_name(name: str) -> tuple[str, str]:
     return (pod, namespace) if pod and name.endswith(SUFFIX) else ("", "")
 
 
-def _shorten(text: str, limit: int) -> str:
+def _shorten_with_hash(text: str, limit: int) -> str:
     if len(text) <= limit:
         return text
     digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Mapping, Set
 from typing import Literal, NamedTuple
 
 from meshd.core.state import checkresults
-from meshd.core.state.checkresults import Result
-from meshd.core.state.families import version_of
+from meshd.core.state.checkresults import HealthCheckResult
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, Service
 
@@ -68,7 +68,7 @@ class RemoteReachability(NamedTuple):
     ] = {}  # covers only the backends that the other fields put in doubt
     stopped: Set[HostId] = frozenset()  # the hosts whose daemon has announced a restart, and is not back
 
-    def is_broken(self, host: HostId, network: Network) -> bool:
+    def is_path_broken(self, host: HostId, network: Network) -> bool:
         """Return whether the path that carries a network's traffic to a host is broken."""
         return bool(self.broken) and (host, is_encrypted(network)) in self.broken
 
@@ -92,7 +92,7 @@ class Backend(NamedTuple):
     def address(self, version: int) -> bytes | None:
         """Return the address of one IP version, or None if the backend gets no new connections there."""
         for ip in self.endpoint.ips if self.active else ():
-            if version_of(ip) == version and ip not in self.unused:
+            if ip_version_of(ip) == version and ip not in self.unused:
                 return ip
         return None
 
@@ -110,10 +110,10 @@ _HOST_FAILED = Readiness("failed", "its host has failed")
 _SILENT = Readiness("failed", "its host's daemon has stopped, and its container does not answer")
 _UNREACHABLE = Readiness("unreachable", "the data path between this host and its host is broken")
 _BY_RESULT = {
-    Result.PASSING: READY,
-    Result.UNCHECKED: _UNCHECKED,
-    Result.SLOW: _SLOW,
-    Result.FAILING: _FAILING,
+    HealthCheckResult.PASSING: READY,
+    HealthCheckResult.UNCHECKED: _UNCHECKED,
+    HealthCheckResult.SLOW: _SLOW,
+    HealthCheckResult.FAILING: _FAILING,
 }
 _BY_LINK: dict[str, Readiness] = {
     InterfaceState.DOWN: Readiness("unhealthy", "its interface is down"),
@@ -136,8 +136,8 @@ _BEST: _Rank = (0, 0)
 
 def overall_readiness(endpoint: Endpoint) -> Readiness:
     """Return the endpoint's readiness across all services: one failing health check makes it unhealthy."""
-    found = _own_readiness(endpoint)
-    if found is READY and (failed := checkresults.failed(endpoint)):
+    found = _readiness_before_checks(endpoint)
+    if found is READY and (failed := checkresults.failing_service_names(endpoint)):
         return Readiness("unhealthy", f"it fails the health check of service {', '.join(failed)}")
     return found
 
@@ -146,7 +146,7 @@ def fails_checks(endpoint: Endpoint) -> bool:
     """Return whether an endpoint is paused or fails a check, unless it is starting, stopping or drained."""
     if endpoint.health in (Health.UNHEALTHY, Health.PAUSED):
         return not endpoint.draining
-    return bool(checkresults.failed(endpoint)) and _own_readiness(endpoint) is READY
+    return bool(checkresults.failing_service_names(endpoint)) and _readiness_before_checks(endpoint) is READY
 
 
 def evaluate_backends(
@@ -181,7 +181,7 @@ def select_dns_replicas(
     def rank(endpoint: Endpoint) -> tuple[bool, bool, bool]:
         if endpoint.host in reach.failed:
             return True, True, True
-        is_broken = endpoint.network in networks and reach.is_broken(
+        is_broken = endpoint.network in networks and reach.is_path_broken(
             endpoint.host, networks[endpoint.network]
         )
         return False, overall_readiness(endpoint) is not READY, is_broken
@@ -191,7 +191,7 @@ def select_dns_replicas(
     return [each for rank, each in ranked if rank == best]
 
 
-def _own_readiness(endpoint: Endpoint) -> Readiness:
+def _readiness_before_checks(endpoint: Endpoint) -> Readiness:
     """Return an endpoint's readiness, apart from the services' checks."""
     found = _DRAINED if endpoint.draining else _BY_HEALTH.get(endpoint.health, READY)
     # Losing its interface is the expected end of a draining endpoint.
@@ -210,19 +210,22 @@ def _evaluate_backend(
 
     ``offered`` holds the lengths of the service's addresses.
     """
-    own = _own_readiness(endpoint)
+    own = _readiness_before_checks(endpoint)
     at = dict.fromkeys(endpoint.ips, own)
     if own is READY and service.check:
         checked = [ip for ip in endpoint.ips if len(ip) in offered] or endpoint.ips
-        at = {ip: _BY_RESULT[checkresults.result(endpoint, service.name, version_of(ip))] for ip in checked}
-        own = _combine_results(at)
+        at = {
+            ip: _BY_RESULT[checkresults.get_check_result(endpoint, service.name, ip_version_of(ip))]
+            for ip in checked
+        }
+        own = _combine_check_results(at)
     shown = own
     doubt = 0
     silence = reach.silent.get(id_)
     if endpoint.host in reach.failed:
         shown = _HOST_FAILED
         doubt = 2 if silence else 1
-    elif reach.is_broken(endpoint.host, network):
+    elif reach.is_path_broken(endpoint.host, network):
         shown = _UNREACHABLE
         doubt = 2
     elif silence and endpoint.host in reach.stopped:
@@ -251,18 +254,18 @@ def _rank_against_best(backend: Backend, ranks: Mapping[bytes, _Rank], best: Map
     ):
         # The client has no ready backend to reconnect to, and its connection may outlast the outage.
         return backend._replace(flows=Flows.MOVE)
-    is_kept = backend.flows is Flows.KEEP and _own_readiness(backend.endpoint).state == "draining"
+    is_kept = backend.flows is Flows.KEEP and _readiness_before_checks(backend.endpoint).state == "draining"
     if is_kept and _BEST in best.values():  # a UDP flow never ends by itself
         return backend._replace(flows=Flows.MOVE)
     return backend
 
 
-def _combine_results(at: Mapping[bytes, Readiness]) -> Readiness:
+def _combine_check_results(at: Mapping[bytes, Readiness]) -> Readiness:
     """Combine the check results at a backend's addresses. One address that passes makes the backend ready."""
     if len(found := {*at.values()}) == 1:
         return found.pop()
     best = min(at.values(), key=lambda each: _USABLE.get(each, len(_USABLE)), default=_UNCHECKED)
     for ip, each in at.items():
         if best is READY and each is not READY:
-            return Readiness("ready", f"over IPv{version_of(ip)}, {each.reason}")
+            return Readiness("ready", f"over IPv{ip_version_of(ip)}, {each.reason}")
     return best

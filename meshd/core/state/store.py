@@ -118,7 +118,7 @@ class Store:
             or item.origin in self.excluded_hosts
         )
 
-    def is_newer(self, item: Item) -> bool:
+    def would_accept(self, item: Item) -> bool:
         """Return whether ``merge`` would accept this record."""
         stored = self._by_kind[item.kind].get(item.id)
         return (stored is None or item.version > stored.version) and not self.is_void(item)
@@ -129,7 +129,7 @@ class Store:
         The list is empty if the record is refused. Otherwise the record's Change comes first, followed by the
         removals of any endpoint records that the new record has made void.
         """
-        if not self.is_newer(item):
+        if not self.would_accept(item):
             return []
         key = item.key
         records = self._by_kind[item.kind]
@@ -186,7 +186,7 @@ class Store:
         self.digests.put(item.key, restored.version)
         return Change(item.key, restored, item)
 
-    def exclude_host(self, origin: HostId) -> list[Change]:
+    def drop_host_endpoints(self, origin: HostId) -> list[Change]:
         """Drop a host's endpoint records, and refuse new ones while the host is in ``excluded_hosts``."""
         self.excluded_hosts.add(origin)
         return self._drop_void_endpoints(origin)
@@ -215,7 +215,7 @@ class Store:
             self.digests.remove(item.key)
         return [Change(item.key, None, item) for item in void_records]
 
-    def own_sequence(self, me: HostId) -> int:
+    def highest_own_sequence(self, me: HostId) -> int:
         """Return the highest sequence number that host ``me`` is known to have used for endpoints."""
         return max(self._highest_seq.get(me, 0), self.floor(me))
 
@@ -232,7 +232,7 @@ class Store:
         kept_records = [item for item in own_records if not item.dead or item.version.counter >= MOVED]
         tombstone_seqs = [item.seq for item in own_records if item.dead and item.version.counter < MOVED]
         threshold = max(TOMBSTONES_MIN, len(kept_records))
-        highest = self.own_sequence(me)
+        highest = self.highest_own_sequence(me)
         floor = min((item.seq for item in kept_records), default=highest + 1) - 1
         droppable = [seq for seq in tombstone_seqs if seq <= floor]
         if len(droppable) > threshold:

@@ -81,7 +81,7 @@ class Swim:
         """When another process last claimed this host's identity; -inf for never."""
         return self._own_claim.clone_heard_at
 
-    def alive_ids(self) -> list[HostId]:
+    def alive_and_suspect_ids(self) -> list[HostId]:
         """Return the alive and suspect hosts, this one included, in an order that all hosts share."""
         return self._member_table.ring.ids()
 
@@ -112,7 +112,7 @@ class Swim:
         elif item.id != self.me:
             self._peer_states.apply_record(item, now)
         else:
-            result = self._own_claim.evaluate_record(item, now)
+            result = self._own_claim.evaluate_own_record(item, now)
             self._handle_own_claim_result(result, item.version.incarnation, facts=item.body)
 
     def readmit(self, item: Item, now: float) -> None:
@@ -145,21 +145,21 @@ class Swim:
                 self._outbox.sends.append((sender, ack))
             case Ack():
                 is_direct = self._prober.ack(sender, message.nonce, now)
-                if is_direct or self._relay_ack(sender, message.nonce, now):
+                if is_direct or self._forward_indirect_ack(sender, message.nonce, now):
                     self._handle_digest_and_view(sender, message.digest, message.you, now)
             case PingReq():
                 self._start_indirect_probe(sender, message, now)
             case IndirectAck():
-                self._prober.indirect_ack(sender, message.nonce)
+                self._prober.handle_indirect_ack(sender, message.nonce)
             case Nack():
-                self._prober.nack(sender, message.nonce)
+                self._prober.handle_nack(sender, message.nonce)
             case Suspect() if message.accused == self.me:
                 result = self._own_claim.evaluate_accusation(message.incarnation, now)
                 self._handle_own_claim_result(result, message.incarnation, message.accuser)
             case Suspect():
                 self._peer_states.handle_suspicion(sender, message, now)
             case Restarting():
-                self._peer_states.handle_restart(sender, message, now)
+                self._peer_states.handle_restart_notice(sender, message, now)
 
     def stream_pong(self, target: HostId, nonce: int, now: float) -> None:
         """Report that ``target`` has answered the TCP ping that a StreamProbe event requested."""
@@ -178,7 +178,7 @@ class Swim:
             self._peer_states.accuse(
                 self.members[failed_probe.target], self.me, failed_probe.scale, None, now
             )
-        for target, nonce in self._prober.take_pings():
+        for target, nonce in self._prober.take_pending_pings():
             self._ping(target, nonce)
         self._peer_states.tick(now)
 
@@ -248,7 +248,7 @@ class Swim:
     @property
     def next_probe(self) -> float:
         """When the next probe starts, in monotonic seconds; inf if there is no host to probe."""
-        return self._prober.next_round
+        return self._prober.next_round_time
 
     # --- this host ----------------------------------------------------------------------------------------
     def _handle_pause(self, now: float) -> None:
@@ -308,9 +308,9 @@ class Swim:
             self._indirect_probes.add(nonce, accuser, request.nonce, request.target, now)
             self._ping(request.target, nonce)
 
-    def _relay_ack(self, sender: HostId, nonce: int, now: float) -> bool:
+    def _forward_indirect_ack(self, sender: HostId, nonce: int, now: float) -> bool:
         if (relay := self._indirect_probes.ack(sender, nonce)) is None:
             return False
-        self._prober.direct_ack(self.members[sender], relay.sent, now)
+        self._prober.handle_direct_ack(self.members[sender], relay.sent, now)
         self._outbox.sends.append((relay.accuser, IndirectAck(relay.asked_nonce)))
         return True

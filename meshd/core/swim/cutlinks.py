@@ -24,7 +24,7 @@ class _SuspectedCut(msgspec.Struct):
     periods: int = 0  # the number of periods in which the member was pinged
 
 
-class CutLinks:
+class CutLinkDetector:
     """Sets and clears ``Member.cut_off``."""
 
     def __init__(self, roster: MemberTable, out: Outbox) -> None:
@@ -43,7 +43,7 @@ class CutLinks:
     def clear(self, member: Member) -> None:
         """Stop doubting the link to a member that has answered directly, failed or left."""
         self._suspected.pop(member.id, None)
-        self._set_cut(member, cut=False)
+        self._set_cut_off_flag(member, cut=False)
 
     def pings(self, now: float) -> list[tuple[HostId, int]]:
         """Start a period, and return the (target, nonce) pairs of the pings to send in it."""
@@ -54,12 +54,12 @@ class CutLinks:
             if member is None or (member.restarting(now) and not member.cut_off):
                 continue
             self._suspected[host] = doubt
-            self._set_cut(member, cut=doubt.periods >= CUT_AFTER_PERIODS)
+            self._set_cut_off_flag(member, cut=doubt.periods >= CUT_AFTER_PERIODS)
             doubt.periods += 1
             pings += [(host, doubt.nonce)] * (1 if member.cut_off else PINGS_IN_DOUBT)
         return pings
 
-    def _set_cut(self, member: Member, *, cut: bool) -> None:
+    def _set_cut_off_flag(self, member: Member, *, cut: bool) -> None:
         if member.cut_off != cut:
             member.cut_off = cut
             self._outbox.events.append(LinkCut(member.id, cut))

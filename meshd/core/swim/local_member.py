@@ -85,7 +85,7 @@ class OwnMemberRecord:
         if self.incarnation <= item.version.incarnation < INCARNATION_MAX:
             self._raise_incarnation_above(item.version.incarnation)
 
-    def evaluate_record(self, item: Item, now: float) -> ClaimResult:
+    def evaluate_own_record(self, item: Item, now: float) -> ClaimResult:
         """Evaluate a MEMBER record about this host."""
         if self.left or item.version <= self.item.version:
             return ClaimResult.STALE

@@ -61,7 +61,7 @@ class PeerStates:
                 self._declare_failed(self._roster.members[host].item(Rank.FAILED), now)
         if now >= self._remind_at:
             self._remind_at = math.inf
-            for host in self._suspicions.accused_by(self._roster.me):
+            for host in self._suspicions.suspects_accused_by(self._roster.me):
                 self._notify_suspect(self._roster.members[host], now)
 
     def _notify_suspect(self, member: Member, now: float) -> None:
@@ -145,7 +145,7 @@ class PeerStates:
         if accuser == self._roster.me:
             self._notify_suspect(member, now)
 
-    def handle_restart(self, sender: HostId, message: Restarting, now: float) -> None:
+    def handle_restart_notice(self, sender: HostId, message: Restarting, now: float) -> None:
         """Process a host's announcement that it is restarting and should not be suspected."""
         member = self._roster.members.get(message.host)
         if member is None or member.state not in PARTICIPATES or message.host == self._roster.me:

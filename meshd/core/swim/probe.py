@@ -14,7 +14,7 @@ import math
 import msgspec
 
 from meshd.config import PROBE_PERIOD_S
-from meshd.core.swim.cutlinks import CutLinks
+from meshd.core.swim.cutlinks import CutLinkDetector
 from meshd.core.swim.events import MemberDegraded, StreamProbe
 from meshd.core.swim.health import OVERLOADED, PROBE_OK, Health, failed_probe_penalty
 from meshd.core.swim.members import PARTICIPATES, Member, MemberTable, State
@@ -72,13 +72,13 @@ class Prober:
             None  # the last ping that no host had an ack for in time
         )
         self._pings: list[tuple[HostId, int]] = []
-        self._cuts = CutLinks(roster, out)
+        self._cuts = CutLinkDetector(roster, out)
 
     # --- answers ------------------------------------------------------------------------------------------
     def ack(self, sender: HostId, nonce: int, now: float) -> bool:
         """Process an ack. Returns False if it does not match a ping that this host sent to ``sender``."""
         if self._retry is not None and self._retry[:2] == (sender, nonce):
-            self.direct_ack(self._roster.members[sender], self._retry[2], now)
+            self.handle_direct_ack(self._roster.members[sender], self._retry[2], now)
             self._retry = None
             return True
         probe = self._round
@@ -86,15 +86,15 @@ class Prober:
             if self._unanswered == (sender, nonce):
                 self._health.overload.acked(sender, math.inf, now)
             if awaited := self._cuts.expects_ack(sender, nonce):
-                self.direct_ack(self._roster.members[sender], None, now)
+                self.handle_direct_ack(self._roster.members[sender], None, now)
             return awaited
         # Once the target has answered over TCP, several UDP pings share one nonce, so skip the RTT sample.
-        self.direct_ack(self._roster.members[sender], None if probe.tried_tcp else probe.sent, now)
+        self.handle_direct_ack(self._roster.members[sender], None if probe.tried_tcp else probe.sent, now)
         probe.direct, probe.again_at = True, math.inf
         self._mark_acked(probe)
         return True
 
-    def direct_ack(self, member: Member, sent: float | None, now: float) -> None:
+    def handle_direct_ack(self, member: Member, sent: float | None, now: float) -> None:
         """Record that a ping was answered over UDP: the link works, and has this round-trip time."""
         if sent is not None:
             rtt = now - sent
@@ -106,13 +106,13 @@ class Prober:
             member.unanswered_since = None
             self._outbox.events.append(MemberDegraded(member.id, degraded=False))
 
-    def indirect_ack(self, sender: HostId, nonce: int) -> None:
+    def handle_indirect_ack(self, sender: HostId, nonce: int) -> None:
         """Process the report of a host that pinged the target on this host's behalf, and got an answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
             self._mark_acked(probe)
 
-    def nack(self, sender: HostId, nonce: int) -> None:
+    def handle_nack(self, sender: HostId, nonce: int) -> None:
         """Process the report of a host that pinged the target on this host's behalf, and got no answer."""
         probe = self._round
         if probe is not None and probe.nonce == nonce and sender in probe.helpers:
@@ -132,7 +132,7 @@ class Prober:
 
     # --- time ---------------------------------------------------------------------------------------------
     @property
-    def next_round(self) -> float:
+    def next_round_time(self) -> float:
         """When the next probe starts; inf if there is no host to probe."""
         return self._clock.starts
 
@@ -165,7 +165,7 @@ class Prober:
             self._start_round(now)
         return failed
 
-    def take_pings(self) -> list[tuple[HostId, int]]:
+    def take_pending_pings(self) -> list[tuple[HostId, int]]:
         """Drain the (target, nonce) pairs of the pings to send. swim/core.py builds the messages."""
         return drain(self._pings)
 
@@ -207,7 +207,7 @@ class Prober:
             escalate_at = max(now + PROBE_TIMEOUT_S * scale, min(now + member.answer_s, self._clock.starts))
             self._round = ProbeRound(target, member.incarnation, self.nonce(), now, scale, escalate_at)
             self._pings.append((target, self._round.nonce))
-        self._retry_failed(now)
+        self._ping_random_failed_member(now)
         if scale == 1:  # a slow host cannot tell a cut link from its own delays, and needs no extra load
             self._pings += self._cuts.pings(now)
 
@@ -259,7 +259,7 @@ class Prober:
         self._health.adjust(failed_probe_penalty(len(probe.helpers), len(probe.nacks)))
         return probe
 
-    def _retry_failed(self, now: float) -> None:
+    def _ping_random_failed_member(self, now: float) -> None:
         """In some periods, ping a randomly chosen failed member.
 
         The probability is set so that a failed member gets RETRY_FAILED_PER_S pings a second from the whole

@@ -21,7 +21,7 @@ def _hash(purpose: bytes, value: bytes) -> int:
     return int.from_bytes(blake2b(value, digest_size=_HASH_BYTES, person=purpose).digest())
 
 
-def ring_offset(period: int, size: int) -> int:
+def probe_target_offset(period: int, size: int) -> int:
     """Return the distance (1..size-1) from each host to its probe target in a ring of ``size`` >= 2 hosts."""
     return 1 + _hash(b"meshd offset", period.to_bytes(16, signed=True)) % (size - 1)
 
@@ -59,7 +59,7 @@ class ProbeRing:
         if size < 2:
             return None
         here = bisect_left(self._order, self._own_position)
-        return self._order[(here + ring_offset(period, size)) % size][1]
+        return self._order[(here + probe_target_offset(period, size)) % size][1]
 
 
 class PeriodClock:

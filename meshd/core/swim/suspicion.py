@@ -28,7 +28,7 @@ def wanted_confirmations(participants: int) -> int:
     return max(0, min(SUSPICION_CONFIRMATIONS, participants - 2))
 
 
-def timeout(confirmations: int, k: int, min_s: float, max_s: float) -> float:
+def suspicion_timeout(confirmations: int, k: int, min_s: float, max_s: float) -> float:
     """Return a suspicion's duration in seconds: max - (max - min) * log(c + 1) / log(k + 1).
 
     If ``k`` < 1, no host could ever confirm, so the result is ``min_s``.
@@ -61,7 +61,10 @@ class Suspicion(msgspec.Struct, eq=False):
 
     def deadline(self, k: int) -> float:
         """Return when the suspicion expires, in monotonic seconds."""
-        return self.since + timeout(len(self.accusers) - 1, k, SUSPICION_MIN_S, SUSPICION_MAX_S) * self.scale
+        return (
+            self.since
+            + suspicion_timeout(len(self.accusers) - 1, k, SUSPICION_MIN_S, SUSPICION_MAX_S) * self.scale
+        )
 
 
 class Suspicions:
@@ -84,7 +87,7 @@ class Suspicions:
         if self._by_host.pop(host, None) is not None:
             self._next_expiry = None
 
-    def accused_by(self, accuser: HostId) -> list[HostId]:
+    def suspects_accused_by(self, accuser: HostId) -> list[HostId]:
         """Return the suspects that ``accuser`` has accused."""
         return [host for host, suspicion in self._by_host.items() if accuser in suspicion.accusers]
 

@@ -61,7 +61,7 @@ class PendingFailureVerdicts:
         elif len(self._held) < HELD_MAX:
             held = self._held[verdict.id] = _PendingFailureVerdict(verdict)
             self._send_verdict_to_accused(held)
-            self.deadline = min(self.deadline, self._next_round(now))
+            self.deadline = min(self.deadline, self._next_round_time(now))
 
     def tick(self, now: float) -> tuple[list[Member], list[Item]]:
         """Ask the accused again. Return the members to suspect, and the verdicts to believe."""
@@ -79,12 +79,12 @@ class PendingFailureVerdicts:
                 if held.asks >= ASKS_MAX and accused.suspicion is None:
                     silent.append(accused)
                 self._send_verdict_to_accused(held)
-        self.deadline = self._next_round(now) if self._held else math.inf
+        self.deadline = self._next_round_time(now) if self._held else math.inf
         return silent, believed
 
     def _send_verdict_to_accused(self, held: _PendingFailureVerdict) -> None:
         held.asks += 1
         self._outbox.sends.append((held.verdict.id, News((held.verdict,))))
 
-    def _next_round(self, now: float) -> float:
+    def _next_round_time(self, now: float) -> float:
         return now + ASK_INTERVAL_S * self._overload.slowdown

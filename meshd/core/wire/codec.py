@@ -14,15 +14,23 @@ from meshd.config import ITEM_MAX_BYTES
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.items import (
     WRITER_MAX_BYTES,
-    body_fields,
+    body_to_plain_list,
     collect_extra_fields,
-    is_ip,
-    item_fields,
+    has_ip_address_length,
     item_from_msgpack,
+    item_to_plain_list,
 )
 from meshd.core.wire.items import decode_item as decode_item
 from meshd.core.wire.items import encode_item as encode_item
-from meshd.core.wire.pack import convert, pack, pack_array, pack_struct, struct_unpacker, to_plain, unpack
+from meshd.core.wire.pack import (
+    convert_to_type,
+    pack,
+    pack_array,
+    pack_struct,
+    struct_unpacker,
+    to_plain,
+    unpack,
+)
 from meshd.errors import BadRequest
 from meshd.messages import (
     MAX_ITEMS_PER_MESSAGE,
@@ -69,17 +77,17 @@ def encode_message(message: Message) -> bytes:
     if isinstance(message, _PROBES):  # all that an idle host sends
         return pack_struct(message)
     if isinstance(message, News):
-        return pack([_TAGS[News], [item_fields(item) for item in message.items]])
+        return pack([_TAGS[News], [item_to_plain_list(item) for item in message.items]])
     if isinstance(message, Suspect):
-        facts = body_fields(message.facts)
+        facts = body_to_plain_list(message.facts)
         return pack([_TAGS[Suspect], message.accused, message.incarnation, message.accuser, facts])
     if isinstance(message, BlockAnswer):
-        grants = [item_fields(item) for item in message.grants]
+        grants = [item_to_plain_list(item) for item in message.grants]
         return pack([_TAGS[BlockAnswer], message.request, grants, message.refusal])
     return pack(to_plain(message))
 
 
-def encode_news(items: Sequence[bytes]) -> bytes:
+def encode_news_message(items: Sequence[bytes]) -> bytes:
     """Encode a News message from encoded records. Raises ValueError above MAX_ITEMS_PER_MESSAGE records."""
     if len(items) > MAX_ITEMS_PER_MESSAGE:
         raise ValueError(f"{len(items)} items; at most {MAX_ITEMS_PER_MESSAGE} fit in a message")
@@ -91,7 +99,7 @@ def join_messages(parts: Sequence[bytes]) -> bytes:
     return pack_array(parts)
 
 
-def encode_probe(nonce: int, size: int) -> bytes:
+def encode_mtu_probe(nonce: int, size: int) -> bytes:
     """Build a plaintext of exactly ``size`` bytes that holds one padded MtuProbe.
 
     Raises ValueError if the padding would be less than PROBE_PADDING_MIN_BYTES.
@@ -109,7 +117,7 @@ the padding for an exact probe size is easy to compute.
 """
 
 
-def is_probe(messages: Sequence[Message]) -> bool:
+def is_mtu_probe(messages: Sequence[Message]) -> bool:
     """Return whether these messages are an MTU probe. Only such a probe may exceed DATAGRAM_MAX_BYTES."""
     return len(messages) == 1 and isinstance(messages[0], MtuProbe)
 
@@ -130,16 +138,16 @@ def decode_messages(data: bytes) -> list[Message]:
             raise WireError("not-messages")
         message_type = _TYPES_BY_TAG.get(fields[0])
         if message_type is not None:
-            decode = _DECODERS.get(message_type, _decode_struct)
+            decode = _DECODERS.get(message_type, _decode_and_validate)
             messages.append(decode(fields, message_type))
     if len(data) > _UNCHECKED_MAX_BYTES:
         for message in messages:
             if isinstance(message, News):
-                _check_sizes(message.items)
+                _check_record_sizes(message.items)
     return messages
 
 
-def _check_sizes(items: Iterable[Item]) -> None:
+def _check_record_sizes(items: Iterable[Item]) -> None:
     """Reject records that are too large for this host to store or forward."""
     try:
         for item in items:
@@ -148,8 +156,8 @@ def _check_sizes(items: Iterable[Item]) -> None:
         raise WireError("bad-item", "too large to be forwarded") from None
 
 
-def _decode_struct(raw: tuple[Any, ...], message_type: type) -> Message:
-    message: Message = convert(raw, message_type, "bad-message")
+def _decode_and_validate(raw: tuple[Any, ...], message_type: type) -> Message:
+    message: Message = convert_to_type(raw, message_type, "bad-message")
     is_valid = _VALIDATORS.get(message_type)
     if is_valid is not None and not is_valid(message):
         raise WireError("bad-message")
@@ -165,13 +173,13 @@ def _decode_news(raw: tuple[Any, ...], message_type: type) -> Message:
 def _decode_suspect(raw: tuple[Any, ...], message_type: type) -> Message:
     if len(raw) < 5:
         raise WireError("bad-message")
-    return _decode_struct((*raw[:4], collect_extra_fields(raw[4], MemberFacts)), message_type)
+    return _decode_and_validate((*raw[:4], collect_extra_fields(raw[4], MemberFacts)), message_type)
 
 
 def _decode_block_answer(raw: tuple[Any, ...], message_type: type) -> Message:
     if len(raw) < 3:
         raise WireError("bad-message")
-    answer: _BlockAnswerHeader = convert((raw[1], *raw[3:]), _BlockAnswerHeader, "bad-message")
+    answer: _BlockAnswerHeader = convert_to_type((raw[1], *raw[3:]), _BlockAnswerHeader, "bad-message")
     return BlockAnswer(answer.request, _decode_items(raw[2], MAX_GRANTS_PER_MESSAGE), answer.refusal)
 
 
@@ -196,10 +204,10 @@ _DECODERS: dict[type, Callable[[tuple[Any, ...], type], Message]] = {
     Suspect: _decode_suspect,
     BlockAnswer: _decode_block_answer,
 }
-"""Decoders for the messages that contain records or record bodies. All others use _decode_struct."""
+"""Decoders for the messages that contain records or record bodies. All others use _decode_and_validate."""
 
 _VALIDATORS: dict[type, Callable[[Any], bool]] = {
-    Suspect: lambda suspect: is_ip(suspect.facts.address),
+    Suspect: lambda suspect: has_ip_address_length(suspect.facts.address),
     Announce: lambda announce: _are_versions_in_range(announce.stamps),
     Stamps: lambda stamps: _are_versions_in_range(stamps.stamps),
 }

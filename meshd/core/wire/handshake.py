@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NOBODY, NONCE_BYTES, TAG_SIZE, VERSION, PayloadType, source_tags
+from meshd.core.wire.header import NOBODY, NONCE_BYTES, TAG_SIZE, VERSION, PayloadType, session_header_tags
 from meshd.core.wire.hello import CHALLENGE_BYTES, open_greeting, seal_greeting
 from meshd.core.wire.keys import Keyring, RingKey, stream_keys
 from meshd.model import ID_BYTES, HostId, SessionId
@@ -99,6 +99,6 @@ class Handshake:
         return HandshakeResult(host, send, receive, reply)
 
     def _seal(self, key: RingKey, kind: PayloadType, more: bytes, binding: bytes) -> bytes:
-        tag = source_tags(self._session)[:TAG_SIZE]
+        tag = session_header_tags(self._session)[:TAG_SIZE]
         body = self._host + self._session + self._challenge + more
         return seal_greeting(key, kind, NOBODY, tag, self._entropy(NONCE_BYTES), body, binding)

@@ -45,7 +45,7 @@ class PayloadType(enum.IntEnum):
     KEY_GIVE = 9
 
 
-def source_tags(session: SessionId) -> bytes:
+def session_header_tags(session: SessionId) -> bytes:
     """Return the two 4-byte values (source tag, session tag) that identify a session in a datagram header.
 
     Datagrams to that session carry its source tag as their destination tag. So a receiver that cannot decrypt

@@ -11,7 +11,15 @@ from collections.abc import Callable
 
 from meshd.config import HEADER_BYTES, TAG_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.header import NOBODY, NONCE, NONCE_BYTES, SOURCE, TAG_SIZE, PayloadType, source_tags
+from meshd.core.wire.header import (
+    NOBODY,
+    NONCE,
+    NONCE_BYTES,
+    SOURCE,
+    TAG_SIZE,
+    PayloadType,
+    session_header_tags,
+)
 from meshd.core.wire.hello import (
     CHALLENGE_BYTES,
     Hello,
@@ -57,7 +65,7 @@ class HelloExchange:
         self._entropy = entropy
         self._incarnation = incarnation
         self._known_incarnation = known_incarnation
-        source = source_tags(session)
+        source = session_header_tags(session)
         self._tag = source[:TAG_SIZE]
         self._session_tag = source[TAG_SIZE:]
         self._binding = host + session
@@ -122,7 +130,7 @@ class HelloExchange:
             raise WireError("own-id", answer=self._build_ack(key, hello, 0))
         if hello.host in self._sessions.expelled:
             raise WireError("expelled")
-        if self._sessions.is_retired(source_tags(hello.session)):
+        if self._sessions.is_retired(session_header_tags(hello.session)):
             raise WireError("retired-session")
         known = self._known_incarnation(hello.host)
         # A HELLO with an old incarnation is answered, so that a sender whose clock went back can raise its
@@ -137,7 +145,7 @@ class HelloExchange:
     def _build_ack(self, key: RingKey, hello: Hello, known: int) -> bytes:
         """Build the answer to a handshake request. ``known`` is the requester's recorded incarnation."""
         ack = HelloAck(self._host, self._session, hello.challenge, known, self._incarnation())
-        to = source_tags(hello.session)[:TAG_SIZE]
+        to = session_header_tags(hello.session)[:TAG_SIZE]
         binding = hello.host + hello.session
         return self._seal(PayloadType.HELLO_ACK, key, to, pack_ack(ack), binding)
 

@@ -20,7 +20,7 @@ def public_key(secret: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
 
 
-def pair_key(secret: bytes, others: bytes, ids: tuple[HostId, HostId]) -> bytes:
+def derive_pairwise_key(secret: bytes, others: bytes, ids: tuple[HostId, HostId]) -> bytes:
     """Return a key that only two hosts can derive, which encrypts one host's ring key requests to the other.
 
     ``others`` is the other host's public key, and ``ids`` is (requester, responder). Raises ValueError if
@@ -30,7 +30,7 @@ def pair_key(secret: bytes, others: bytes, ids: tuple[HostId, HostId]) -> bytes:
     return derive(shared, None, b"meshd/1 pair", ids)
 
 
-def tunnel_secret(secret: bytes) -> bytes:
+def wireguard_private_key(secret: bytes) -> bytes:
     """Derive the host's private WireGuard key.
 
     It differs from the host key because any process with CAP_NET_ADMIN can read it from the kernel.
@@ -38,7 +38,7 @@ def tunnel_secret(secret: bytes) -> bytes:
     return derive(secret, None, b"meshd/1 wireguard", ())
 
 
-def expulsion_text(cluster: bytes, host: HostId, number: int) -> bytes:
+def expulsion_text_to_sign(cluster: bytes, host: HostId, number: int) -> bytes:
     """Return the text that the operator signs to expel ``host``, as the cluster's ``number``-th expulsion."""
     return b"meshd/1 expel" + cluster + host + number.to_bytes(8, "big")
 

@@ -17,7 +17,7 @@ import msgspec
 
 from meshd.config import ARRAY_MAX, ITEM_MAX_BYTES
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.pack import convert, pack, to_plain, unpack
+from meshd.core.wire.pack import convert_to_type, pack, to_plain, unpack
 from meshd.errors import BadRequest
 from meshd.model import (
     DEAD_BODY,
@@ -71,17 +71,17 @@ _FIELDS: dict[type, int] = {
 _RECORD_FIELDS: Final = len(_RecordHeader.__struct_fields__)
 
 
-def is_ip(packed: bytes) -> bool:
+def has_ip_address_length(packed: bytes) -> bool:
     """Return whether ``packed`` has the length of an IPv4 or IPv6 address."""
     return len(packed) == 4 or len(packed) == 16
 
 
 _RULES: dict[type, Callable[[Any], bool]] = {
-    MemberFacts: lambda facts: is_ip(facts.address),
-    HostFacts: lambda facts: is_ip(facts.vtep),
-    Endpoint: lambda endpoint: all(map(is_ip, endpoint.ips)),
-    Service: lambda service: all(map(is_ip, service.ips)),
-    DnsRecord: lambda record: is_ip(record.ip),
+    MemberFacts: lambda facts: has_ip_address_length(facts.address),
+    HostFacts: lambda facts: has_ip_address_length(facts.vtep),
+    Endpoint: lambda endpoint: all(map(has_ip_address_length, endpoint.ips)),
+    Service: lambda service: all(map(has_ip_address_length, service.ips)),
+    DnsRecord: lambda record: has_ip_address_length(record.ip),
 }
 """Extra validation, by body type, that the type annotations cannot express."""
 
@@ -98,7 +98,7 @@ _REPEATED: dict[type, tuple[str, ...]] = {
 """The fields, by body type, that many records have in common. Equal values share one object in memory."""
 
 
-def body_fields(body: Extensible) -> list[Any]:
+def body_to_plain_list(body: Extensible) -> list[Any]:
     """Return a body as plain values, with a newer host's further fields at the end."""
     fields: list[Any] = to_plain(body)
     fields += fields.pop()  # flatten ``rest``, the last field, which holds a newer version's extra fields
@@ -111,13 +111,13 @@ def collect_extra_fields(raw: Any, shape: type) -> Any:
     return (*raw[:known], raw[known:]) if type(raw) is tuple and len(raw) > known else raw
 
 
-def item_fields(item: Item) -> list[Any]:
+def item_to_plain_list(item: Item) -> list[Any]:
     """Return a record as a list of plain values that msgpack can encode."""
     body: Any = None
     if isinstance(item.body, Opaque):
         body = unpack(item.body.packed)
     elif item.body is not None:
-        body = body_fields(item.body)
+        body = body_to_plain_list(item.body)
     return [item.kind, item.id, *item.version, item.dead, item.origin, item.seq, body]
 
 
@@ -127,7 +127,7 @@ def encode_item(item: Item) -> bytes:
     Raises BadRequest (code too-large) above ITEM_MAX_BYTES, because a record that no stream can carry must
     not enter the journal either.
     """
-    encoded = pack(item_fields(item))
+    encoded = pack(item_to_plain_list(item))
     if len(encoded) > ITEM_MAX_BYTES:
         raise BadRequest(
             f"the record would take {len(encoded)} bytes, "
@@ -161,7 +161,7 @@ def item_from_msgpack(raw: Any, *, local: bool) -> Item:
     """Validate a record's decoded msgpack value, and convert it to an Item. Raises WireError."""
     if type(raw) is not tuple or len(raw) <= _RECORD_FIELDS:
         raise WireError("bad-item")
-    record: _RecordHeader = convert(raw[:_RECORD_FIELDS], _RecordHeader, "bad-item")
+    record: _RecordHeader = convert_to_type(raw[:_RECORD_FIELDS], _RecordHeader, "bad-item")
     if record.kind >= FIRST_LOCAL_KIND and not local:
         raise WireError("local-kind")
     return Item(
@@ -183,7 +183,7 @@ def _decode_body(kind: int, dead: bool, raw: Any) -> Body:
         if kind == Kind.ATTACHMENT and raw is None:
             return None
         raise WireError("bad-item", "a tombstone, which this kind does not allow")
-    body: Extensible = convert(collect_extra_fields(raw, shape), shape, "bad-item")
+    body: Extensible = convert_to_type(collect_extra_fields(raw, shape), shape, "bad-item")
     rule = _RULES.get(shape)
     if rule is not None and not rule(body):
         raise WireError("bad-item", "an address has neither 4 nor 16 bytes")

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from meshd.core.wire.errors import WireError
 from meshd.errors import ConfigError
 from meshd.model import HostId, SessionId
-from meshd.text import plain
+from meshd.text import replace_ascii_lookalikes
 
 RING_KEYS_MAX = 16  # the most keys in a keyring, to keep lookups short; a key rotation needs 3
 
@@ -74,7 +74,7 @@ def parse_keyring(text: str, source: str) -> Keyring:
     lines: dict[int, int] = {}  # the line number of each key id
     found: list[RingKey] = []
     for number, line in enumerate(text.splitlines(), start=1):
-        words = plain(line).partition("#")[0].strip(AROUND)
+        words = replace_ascii_lookalikes(line).partition("#")[0].strip(AROUND)
         if not words:
             continue
         where = f"{source}: line {number}"
@@ -118,7 +118,7 @@ def format_keyring(ring: Keyring) -> str:
     return "".join(f"{format_key(key)}\n" for key in ring.keys)
 
 
-def data_key(key: RingKey, session: SessionId, sender: HostId) -> bytes:
+def derive_datagram_key(key: RingKey, session: SessionId, sender: HostId) -> bytes:
     """Derive the key for all datagrams that ``sender`` encrypts in one session.
 
     The session is 128 random bits chosen at each start, so a nonce counter that starts at 0 never repeats
@@ -154,7 +154,7 @@ def stream_keys(
     )
 
 
-def cluster_secret(key: RingKey) -> bytes:
+def derive_digest_key(key: RingKey) -> bytes:
     """Derive the 32-byte key of the anti-entropy digests from the cluster's first ring key.
 
     It is stored on disk, because the digests must not change when that key is rotated.

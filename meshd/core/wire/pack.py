@@ -78,7 +78,7 @@ def unpack(data: bytes, array_max: int = ARRAY_MAX) -> Any:
     return value
 
 
-def convert(raw: Any, shape: Any, reason: str) -> Any:
+def convert_to_type(raw: Any, shape: Any, reason: str) -> Any:
     """Convert a decoded value to an annotated type. Raises WireError(reason)."""
     try:
         return msgspec.convert(raw, shape, strict=True, builtin_types=(bytes,))

@@ -13,7 +13,7 @@ import msgspec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from meshd.core.wire.hostkeys import verify_signature
-from meshd.core.wire.items import item_fields
+from meshd.core.wire.items import item_to_plain_list
 from meshd.core.wire.keys import derive
 from meshd.core.wire.pack import pack
 from meshd.model import Item
@@ -64,7 +64,7 @@ def unsigned_content(item: Item) -> bytes:
     Empty fields at the end of the body are omitted. Otherwise a later version, which fills in its new fields
     when it reads the record, would encode it differently. New fields must therefore have empty defaults.
     """
-    fields = item_fields(_with_signature(item, b""))
+    fields = item_to_plain_list(_with_signature(item, b""))
     body = fields[-1]
     while body and not body[-1]:
         body.pop()

@@ -23,10 +23,10 @@ from meshd.core.wire.header import (
     TAG_SIZE,
     VERSION,
     PayloadType,
-    source_tags,
+    session_header_tags,
 )
 from meshd.core.wire.hello_exchange import HelloExchange
-from meshd.core.wire.keys import Keyring, data_key
+from meshd.core.wire.keys import Keyring, derive_datagram_key
 from meshd.core.wire.opened import DecryptedPayload, Opened
 from meshd.core.wire.sessions import PeerSession, Sessions
 from meshd.model import Address, HostId, SessionId
@@ -78,13 +78,13 @@ class Sealer:
         self._keyring = keyring
         self._receive_ciphers.clear()  # do not keep cached ciphers for ring keys that were dropped
         self._prefix = PREFIX.pack(VERSION, PayloadType.DATA, keyring.primary.id)
-        self._send_cipher = AESGCM(data_key(keyring.primary, self.session, self._host))
+        self._send_cipher = AESGCM(derive_datagram_key(keyring.primary, self.session, self._host))
 
     # --- sessions ---------------------------------------------------------------------------------------
     def renew(self, session: SessionId) -> None:
         """Switch to a new session. The peers' replay windows are kept."""
         self.session = session
-        self._source_tags = source_tags(session)
+        self._source_tags = session_header_tags(session)
         # Identifies this session as the destination in datagram headers; the socket filter matches on it.
         self.tag = self._source_tags[:TAG_SIZE]
         self._binding = self._host + session
@@ -195,7 +195,7 @@ class Sealer:
             self._receive_ciphers.move_to_end(cache_key)
         else:
             self._receive_ciphers[cache_key] = AESGCM(
-                data_key(self._keyring.key_of(datagram), peer.session, peer.host)
+                derive_datagram_key(self._keyring.key_of(datagram), peer.session, peer.host)
             )
             if len(self._receive_ciphers) > KEYS_CACHED:
                 self._receive_ciphers.popitem(last=False)

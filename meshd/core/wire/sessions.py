@@ -9,7 +9,7 @@ list stops replays of past sessions.
 
 from collections import OrderedDict
 
-from meshd.core.wire.header import TAG_SIZE, source_tags
+from meshd.core.wire.header import TAG_SIZE, session_header_tags
 from meshd.core.wire.replay import ReplayWindow
 from meshd.model import HostId, SessionId
 
@@ -29,7 +29,7 @@ class PeerSession:
     def __init__(self, host: HostId, session: SessionId) -> None:
         self.host = host
         self.session = session
-        self.source = source_tags(session)  # the header bytes that identify this session's datagrams
+        self.source = session_header_tags(session)  # the header bytes that identify this session's datagrams
         self.destination = self.source[:TAG_SIZE]
         # The peer's id and session, which are authenticated with each datagram to the peer but not sent.
         self.binding = host + session
@@ -72,7 +72,7 @@ class Sessions:
         Returns whether ``session`` is now current. It is refused if it was replaced earlier, or if another
         host has proved it.
         """
-        source = source_tags(session)
+        source = session_header_tags(session)
         old = self._current.get(host)
         if old is not None and old.session == session:
             return True
@@ -94,7 +94,7 @@ class Sessions:
 
         Does nothing if the session is already known, or was replaced earlier.
         """
-        source = source_tags(session)
+        source = session_header_tags(session)
         if source in self._candidates:
             self._candidates.move_to_end(source)
         elif host != self._me and source not in self._retired and source not in self._by_source:

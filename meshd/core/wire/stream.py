@@ -59,7 +59,7 @@ class _DirectionCipher:
             raise WireError("bad-tag") from None
 
 
-class Channel:
+class EncryptedStream:
     """One end of a stream.
 
     Pass received bytes to ``receive``, and after every call write the result of ``outgoing`` to the socket.
@@ -90,7 +90,7 @@ class Channel:
         keyring: Keyring,
         entropy: Callable[[int], bytes],
         expect: HostId | None,
-    ) -> "Channel":
+    ) -> "EncryptedStream":
         """Create the connecting end. ``expect`` is the host that must answer, or None to accept any host."""
         handshake = Handshake(host, session, keyring, entropy, initiates=True, expect=expect)
         return cls(handshake, handshake.greeting())
@@ -103,7 +103,7 @@ class Channel:
         keyring: Keyring,
         entropy: Callable[[int], bytes],
         refuses: Refuses | None = None,
-    ) -> "Channel":
+    ) -> "EncryptedStream":
         """Create the accepting end. It accepts every host unless ``refuses`` gives a reason not to."""
         handshake = Handshake(host, session, keyring, entropy, initiates=False, expect=None, refuses=refuses)
         return cls(handshake, b"")
@@ -163,7 +163,7 @@ class Channel:
             if self._receive_cipher is None:
                 self._read_greeting()
                 return []
-            return self._read_records(self._receive_cipher)
+            return self._decrypt_inbound_frames(self._receive_cipher)
         except WireError:
             self._broken = True
             for buffer in (self._inbound, self._outbound, self._partial_message, self._waiting):
@@ -185,15 +185,15 @@ class Channel:
         )
         self._outbound += agreed.reply
         if not agreed.reply:  # we are the initiator, and the responder has echoed our challenge
-            self._establish(self._send_cipher)
+            self._mark_established(self._send_cipher)
 
-    def _establish(self, sends: _DirectionCipher) -> None:
+    def _mark_established(self, sends: _DirectionCipher) -> None:
         self.established = True
         for record in self._waiting:
             self._outbound += sends.seal(record)
         self._waiting.clear()
 
-    def _read_records(self, receives: _DirectionCipher) -> list[bytes]:
+    def _decrypt_inbound_frames(self, receives: _DirectionCipher) -> list[bytes]:
         blobs: list[bytes] = []
         at = 0
         while len(self._inbound) - at >= LENGTH_BYTES:
@@ -207,7 +207,7 @@ class Channel:
             record = receives.open(length, bytes(self._inbound[body:end]))
             at = end
             if not self.established and self._send_cipher is not None:
-                self._establish(self._send_cipher)
+                self._mark_established(self._send_cipher)
             if (blob := self._handle_frame(record[0], record[1:])) is not None:
                 blobs.append(blob)
         del self._inbound[:at]

@@ -14,7 +14,7 @@ from meshd.core.plan.rulesets import Changes, Ruleset
 from meshd.errors import KernelError
 from meshd.features.acceleration import filters, ipsec, plan, underlay
 from meshd.features.acceleration.maps import Address, Location, Maps, Role, Underlay
-from meshd.features.acceleration.plan import AcceleratedEndpoint, Handle, Plan
+from meshd.features.acceleration.plan import AcceleratedEndpoint, AccelerationPlan, Handle
 from meshd.model import EndpointId, HostFacts, NetworkId
 from meshd.system.agent.reconcile.bypass import WrittenKernelState
 from meshd.system.kernel import failures
@@ -41,10 +41,10 @@ class Datapath:
         self._vxlan_port = vxlan_port
         with failures.as_kernel_error("opening a netlink socket"):
             self._netlink = Netlink()
-        self._plan = Plan()
+        self._plan = AccelerationPlan()
         self._written: dict[EndpointId, list[Address]] = {}
         self._attached: set[int] = set()  # the ifindexes of the devices that have this object's programs
-        self._usable: dict[int, bool] = {}  # the results of ``_attach`` since the last comparison
+        self._usable: dict[int, bool] = {}  # the results of ``_attach_program`` since the last comparison
         self._queues: dict[int, set[str]] = {}  # the devices' qdiscs at the last comparison
         self._spared: set[str] = set()
         self._me: HostFacts | None = None
@@ -99,8 +99,10 @@ class Datapath:
         return [
             Finding("tc", f"filter dev {device.name} {where}", WHY_ABSENT)
             for index, usable in self._usable.items()
-            if self._running and usable and not filters.inspect(link, index, self._vxlan_port).attached
-            if (device := linkdump.get(link, "", index))
+            if self._running
+            and usable
+            and not filters.read_ingress_state(link, index, self._vxlan_port).attached
+            if (device := linkdump.read_device(link, "", index))
         ]
 
     def spare(self, port: str, *, spared: bool) -> None:
@@ -179,7 +181,9 @@ class Datapath:
         # fq has a queue for each socket, and br_netfilter separates a sample from its socket.
         has_fq = any("fq" in kinds for kinds in self._queues.values())
         with self._switches:
-            self._maps.sample_udp(has_fq and (brnetfilter.is_on(4) or brnetfilter.is_on(6)))
+            self._maps.sample_udp(
+                has_fq and (brnetfilter.filters_all_bridges(4) or brnetfilter.filters_all_bridges(6))
+            )
 
     def _excluded_endpoints(self, written: WrittenKernelState) -> Iterator[tuple[Handle, str]]:
         yield from filter(
@@ -201,14 +205,18 @@ class Datapath:
         unusable = {
             vni
             for vni, index in vxlans.items()
-            if index and (index in self._queues or not self._attach(index, "vxlan"))
+            if index and (index in self._queues or not self._attach_program(index, "vxlan"))
         }
-        sources = {index: underlay.source_ports(self._netlink, index) for index in vxlans.values() if index}
+        sources = {
+            index: underlay.vxlan_source_port_range(self._netlink, index)
+            for index in vxlans.values()
+            if index
+        }
         for id_, entry in changes.items():
             stale |= dict.fromkeys(self._written.pop(id_, ()))
             if entry is None or not (index := index_of(entry.device)):
                 continue
-            if entry.vni not in unusable and (entry.vtep or self._attach(index, "port")):
+            if entry.vni not in unusable and (entry.vtep or self._attach_program(index, "port")):
                 self._written[id_] = [Address(entry.vni, ip) for ip in entry.ips]
                 fresh |= dict.fromkeys(
                     self._written[id_], _endpoint_location(entry, index, sources.get(index, (0, 0)))
@@ -219,10 +227,10 @@ class Datapath:
         if refused := [*self._maps.update(stale | fresh).values()]:
             raise KernelError(f"an endpoint cannot be written: {refused[0].what}")
 
-    def _attach(self, index: int, role: Role) -> bool:
+    def _attach_program(self, index: int, role: Role) -> bool:
         """Attach a program, unless another program's filter could hide one direction of a flow from it."""
         if index not in self._usable:
-            seen = filters.inspect(self._netlink, index, self._vxlan_port)
+            seen = filters.read_ingress_state(self._netlink, index, self._vxlan_port)
             if not seen.foreign and not (seen.attached and index in self._attached):
                 filters.attach(self._netlink, index, self._maps.program(role), self._vxlan_port)
                 self._attached.add(index)
@@ -243,7 +251,7 @@ class Datapath:
                 or underlay.why_nic_unsupported(me.nic)
                 or self._objection
             )
-        if not reason and not self._attach(index, "nic"):
+        if not reason and not self._attach_program(index, "nic"):
             reason = "another program filters the host's interface with tc"
         self._set_underlay(None if me is None or reason else Underlay(index, me.vtep, self._vxlan_port))
         self.report = DatapathStatus(kernel_tunnel=reason)

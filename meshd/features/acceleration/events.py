@@ -25,7 +25,7 @@ def subscribe_routing_rules() -> socket.socket:
         return _subscribe(socket.NETLINK_ROUTE, RTNLGRP_IPV4_RULE)
 
 
-async def wait(*sockets: socket.socket) -> list[socket.socket]:
+async def wait_and_drain_events(*sockets: socket.socket) -> list[socket.socket]:
     """Wait for events, discard them, and return the sockets that had some."""
     changed = []
 

@@ -10,9 +10,9 @@ from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrac
 from meshd.features.acceleration.status import MARKER, AccelerationShape
 from meshd.features.base import Feature, Metric
 from meshd.features.hosts.reload import Reloaded
-from meshd.features.monitor.prober import Prober
+from meshd.features.monitor.prober import DataPathProber
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.http.exchange import NDJSON, Response
 from meshd.system.http.route import EmptyShape, RequestContext, ResponseContent, Route
 from meshd.system.process.ondemand import on_demand
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from meshd.features.acceleration.session import Session
 
 
-class Accelerator:
+class AccelerationSwitch:
     """Starts and stops acceleration as the setting changes."""
 
-    def __init__(self, cluster: Cluster, prober: Prober) -> None:
+    def __init__(self, cluster: Cluster, prober: DataPathProber) -> None:
         self._cluster = cluster
         self._prober = prober
         self.rules = SampleNotrackRules()
@@ -53,7 +53,7 @@ class Accelerator:
         from meshd.features.acceleration import leftovers
 
         cluster = self._cluster
-        await leftovers.remove(cluster.reconciler, self.rules, cluster.settings.vxlan.port)
+        await leftovers.remove_filters_and_table(cluster.reconciler, self.rules, cluster.settings.vxlan.port)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(leftovers.keep_rules_until_detached, cluster, self.closing, marker)
             await self._wait_for_setting(enabled=True)
@@ -124,7 +124,7 @@ class Accelerator:
 
 
 async def _capture(
-    accelerator: Accelerator, call: RequestContext
+    accelerator: AccelerationSwitch, call: RequestContext
 ) -> Annotated[Response, ResponseContent(EmptyShape, NDJSON)]:
     """Make accelerated packets visible on the VXLAN devices, for as long as this request stays open.
 
@@ -149,8 +149,8 @@ class AccelerationFeature(Feature):
     routes = (Route("POST", "/v1/acceleration/capture", _capture, "capture"),)
     metrics = METRICS
 
-    def __init__(self, cluster: Cluster, prober: Prober) -> None:
-        self.accelerator: Accelerator = Accelerator(cluster, prober)
+    def __init__(self, cluster: Cluster, prober: DataPathProber) -> None:
+        self.accelerator: AccelerationSwitch = AccelerationSwitch(cluster, prober)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the setting, and report if acceleration is not active."""
@@ -158,6 +158,6 @@ class AccelerationFeature(Feature):
         yield Hooks(
             on_event={Reloaded: accelerator.on_settings_reload},
             tasks=[accelerator.run],
-            jobs=[Job(accelerator.review, polls=lambda: accelerator.enabled)],
+            jobs=[PeriodicJob(accelerator.review, polls=lambda: accelerator.enabled)],
             rulesets=[accelerator.rules, accelerator.closing],
         )

@@ -52,25 +52,31 @@ def attach(link: Netlink, device: int, program: int, cluster: int) -> None:
 
     An existing ``clsact`` or ``ingress`` qdisc is used as it is.
     """
-    handles = [each.handle for each in _filters(link, device, _INGRESS) if each.belongs_to(cluster)]
+    handles = [each.handle for each in _read_hook_filters(link, device, _INGRESS) if each.belongs_to(cluster)]
     added_qdisc = not handles and _add_qdisc(link, device)
     handle = handles[0] if handles else cluster | _OWNS_QDISC * added_qdisc
-    options = frames.u32(TCA_BPF_FD, program) + frames.string(TCA_BPF_NAME, NAME)
-    options += frames.u32(tc.TCA_BPF_FLAGS, tc.ACT_DIRECT) + frames.u32(tc.TCA_BPF_FLAGS_GEN, tc.SKIP_HW)
-    body = _filter_message_header(device, handle) + frames.nested(tc.TCA_OPTIONS, options)
+    options = frames.pack_u32(TCA_BPF_FD, program) + frames.pack_string(TCA_BPF_NAME, NAME)
+    options += frames.pack_u32(tc.TCA_BPF_FLAGS, tc.ACT_DIRECT) + frames.pack_u32(
+        tc.TCA_BPF_FLAGS_GEN, tc.SKIP_HW
+    )
+    body = _filter_message_header(device, handle) + frames.pack_nested(tc.TCA_OPTIONS, options)
     flags = frames.CREATE | (frames.REPLACE if handles else frames.EXCL)
-    answers = link.transact([frames.request(tc.RTM_NEWTFILTER, flags, body)])
+    answers = link.transact([frames.pack_request(tc.RTM_NEWTFILTER, flags, body)])
     if added_qdisc and any(answers):
         _delete_unused_qdisc(link, device)
-    failures.check("the tc filter for acceleration, which needs cls_bpf", answers, (errno.ENODEV,))
+    failures.raise_first_error(
+        "the tc filter for acceleration, which needs cls_bpf", answers, (errno.ENODEV,)
+    )
 
 
 def detach(link: Netlink, device: int, cluster: int) -> None:
     """Delete the cluster's filter from a device, and the qdisc if ``attach`` added it and it is now empty."""
-    for each in _filters(link, device, _INGRESS):
+    for each in _read_hook_filters(link, device, _INGRESS):
         if each.belongs_to(cluster):
-            deletion = frames.request(tc.RTM_DELTFILTER, 0, _filter_message_header(device, each.handle))
-            failures.check("deleting the tc filter for acceleration", link.transact([deletion]), _GONE)
+            deletion = frames.pack_request(tc.RTM_DELTFILTER, 0, _filter_message_header(device, each.handle))
+            failures.raise_first_error(
+                "deleting the tc filter for acceleration", link.transact([deletion]), _GONE
+            )
             if each.handle & _OWNS_QDISC:
                 _delete_unused_qdisc(link, device)
 
@@ -90,9 +96,9 @@ def qdiscs_by_device(link: Netlink) -> dict[int, set[str]]:
     return found
 
 
-def inspect(link: Netlink, device: int, cluster: int) -> Seen:
+def read_ingress_state(link: Netlink, device: int, cluster: int) -> Seen:
     """Return whether a device has the cluster's filter, and whether other programs filter its ingress."""
-    found = _filters(link, device, _INGRESS)
+    found = _read_hook_filters(link, device, _INGRESS)
     own_preferences = (BARRIER_PREFERENCE, SECOND_PASS_PREFERENCE)
     foreign = any(not each.accelerates and each.preference not in own_preferences for each in found)
     return Seen(
@@ -102,18 +108,21 @@ def inspect(link: Netlink, device: int, cluster: int) -> Seen:
 
 
 def _filter_message_header(device: int, handle: int) -> bytes:
-    return tc.TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.string(tc.TCA_KIND, "bpf")
+    return tc.TCMSG.pack(0, device, handle, _INGRESS, _INFO) + frames.pack_string(tc.TCA_KIND, "bpf")
 
 
-def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
+def _read_hook_filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
     """Return the filters at one hook of a device."""
-    chunks = link.dump(frames.request(tc.RTM_GETTFILTER, frames.DUMP, tc.TCMSG.pack(0, device, 0, hook, 0)))
+    chunks = link.dump(
+        frames.pack_request(tc.RTM_GETTFILTER, frames.DUMP, tc.TCMSG.pack(0, device, 0, hook, 0))
+    )
     found = []
     for (_, _, handle, _, info), attributes in frames.parse(chunks, tc.RTM_NEWTFILTER, tc.TCMSG):
-        is_ours = info == _INFO and frames.text(attributes.get(tc.TCA_KIND)) == "bpf"
+        is_ours = info == _INFO and frames.parse_string(attributes.get(tc.TCA_KIND)) == "bpf"
         is_ours = (
             is_ours
-            and frames.text(frames.nested_attributes(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME)) == NAME
+            and frames.parse_string(frames.nested_attributes(attributes, tc.TCA_OPTIONS).get(TCA_BPF_NAME))
+            == NAME
         )
         if handle:  # each preference also has a message of its own, without a handle
             found.append(_Filter(info >> 16, handle, is_ours))
@@ -123,25 +132,27 @@ def _filters(link: Netlink, device: int, hook: int) -> list[_Filter]:
 def _ingress_qdisc_kind(link: Netlink, device: int) -> str:
     """Return "clsact" or "ingress" if one device has such a qdisc, without a dump of all devices."""
     echo = 0x8  # NLM_F_ECHO: the kernel sends this answer only to listeners and on request
-    request = frames.request(tc.RTM_GETQDISC, echo, tc.TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))
+    request = frames.pack_request(tc.RTM_GETQDISC, echo, tc.TCMSG.pack(0, device, 0, tc.TC_H_CLSACT, 0))
     (answer,) = link.get([request])
     if not isinstance(answer, bytes):
         return ""
-    return frames.text(frames.attributes(answer, frames.HEADER_BYTES + tc.TCMSG.size).get(tc.TCA_KIND))
+    return frames.parse_string(
+        frames.parse_attributes(answer, frames.HEADER_BYTES + tc.TCMSG.size).get(tc.TCA_KIND)
+    )
 
 
 def _add_qdisc(link: Netlink, device: int) -> bool:
     """Give a device a ``clsact`` qdisc. Return False if it already has that or an ``ingress`` qdisc."""
-    body = tc.TCMSG.pack(0, device, tc.CLSACT_HANDLE, tc.TC_H_CLSACT, 0) + frames.string(
+    body = tc.TCMSG.pack(0, device, tc.CLSACT_HANDLE, tc.TC_H_CLSACT, 0) + frames.pack_string(
         tc.TCA_KIND, "clsact"
     )
-    answers = link.transact([frames.request(tc.RTM_NEWQDISC, frames.CREATE | frames.EXCL, body)])
-    failures.check(
+    answers = link.transact([frames.pack_request(tc.RTM_NEWQDISC, frames.CREATE | frames.EXCL, body)])
+    failures.raise_first_error(
         "the qdisc for acceleration, which needs sch_ingress", answers, (errno.EEXIST, errno.ENODEV)
     )
     return not any(answers)
 
 
 def _delete_unused_qdisc(link: Netlink, device: int) -> None:
-    if not (_filters(link, device, _INGRESS) or _filters(link, device, _EGRESS)):
+    if not (_read_hook_filters(link, device, _INGRESS) or _read_hook_filters(link, device, _EGRESS)):
         tc.delete_qdiscs(link, [device])

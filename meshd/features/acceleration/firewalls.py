@@ -29,7 +29,7 @@ _SEGMENTS = (
 
 
 def conflicting_rule_alarm(
-    firewalls: foreign.Firewalls, bridges: Mapping[str, Sequence[bytes]]
+    firewalls: foreign.ForeignTablesSnapshot, bridges: Mapping[str, Sequence[bytes]]
 ) -> Alarm | None:
     """Return an alarm about the first such rule. ``bridges`` has one endpoint's addresses for each bridge.
 
@@ -39,22 +39,24 @@ def conflicting_rule_alarm(
         _server_reply_traffic(bridge, ip)
         for bridge, ips in bridges.items()
         for ip in ips
-        if brnetfilter.is_on(ip_address(ip).version)
+        if brnetfilter.filters_all_bridges(ip_address(ip).version)
     ]
-    if not replies or (summary := next(_conflicts(firewalls, replies), None)) is None:
+    if not replies or (summary := next(_describe_conflicting_rules(firewalls, replies), None)) is None:
         return None
     exempt = f"exempt the packets between meshd's containers (interfaces {names.BRIDGE}*) from it"
     return STATEFUL(summary, f"{exempt} and restrict them with `meshctl policy`, or turn acceleration off")
 
 
-def _conflicts(firewalls: foreign.Firewalls, replies: Sequence[RequiredTraffic]) -> Iterator[str]:
+def _describe_conflicting_rules(
+    firewalls: foreign.ForeignTablesSnapshot, replies: Sequence[RequiredTraffic]
+) -> Iterator[str]:
     for hooks, state, flag, consequence in _SEGMENTS:
         flags = {"tcp flags": TCP_FLAGS["ack"] | TCP_FLAGS[flag]}
         segments = [
             reply._replace(hook=hook, state=state, other_fields=flags)
             for hook, reply in product(hooks, replies)
         ]
-        for blocker in checker.find(firewalls, segments):
+        for blocker in checker.find_blocking_chains(firewalls, segments):
             if _blocks_without_acceleration(blocker):
                 continue
             if rule := blocker.rule:
@@ -64,11 +66,11 @@ def _conflicts(firewalls: foreign.Firewalls, replies: Sequence[RequiredTraffic])
                 yield f"the policy of chain {blocker.chain} drops {consequence}"
 
 
-def _blocks_without_acceleration(blocker: checker.Blocker) -> bool:
+def _blocks_without_acceleration(blocker: checker.TrafficBlockingChain) -> bool:
     ordinary = blocker.traffic._replace(
         state="established", other_fields={"tcp flags": TCP_FLAGS["ack"]}, skip_undecidable=True
     )
-    return checker.check_chain(blocker.table, blocker.base, ordinary) is not None
+    return checker.blocker_for_chain(blocker.table, blocker.base, ordinary) is not None
 
 
 def _server_reply_traffic(bridge: str, ip: bytes) -> RequiredTraffic:

@@ -53,7 +53,7 @@ def main(settings: Settings, config: Path) -> None:
                 _load_and_send_programs(connection, settings)
                 return
     with suppress(KeyboardInterrupt):
-        _listen(Path(settings.host.run_dir), config)
+        _spawn_per_connection(Path(settings.host.run_dir), config)
 
 
 def _load_and_send_programs(connection: socket.socket, settings: Settings) -> None:
@@ -71,7 +71,7 @@ def _load_and_send_programs(connection: socket.socket, settings: Settings) -> No
         socket.send_fds(connection, [message], [*descriptors.values()])
 
 
-def _listen(run_dir: Path, config: Path) -> None:
+def _spawn_per_connection(run_dir: Path, config: Path) -> None:
     """Start a helper for each connection, so that it always runs the installed version."""
     path = run_dir / SOCKET
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:

@@ -20,7 +20,8 @@ def has_policies() -> bool:
     """Return whether this namespace has a policy, or blocks packets by default. Raises KernelError."""
     with netlink.connect("reading the IPsec policies", NETLINK_XFRM) as link:
         requests = [
-            frames.request(kind, frames.ACK, bytes(4)) for kind in (XFRM_MSG_GETSPDINFO, XFRM_MSG_GETDEFAULT)
+            frames.pack_request(kind, frames.ACK, bytes(4))
+            for kind in (XFRM_MSG_GETSPDINFO, XFRM_MSG_GETDEFAULT)
         ]
         counts, defaults = link.get(requests)
     if not isinstance(counts, bytes):
@@ -30,4 +31,4 @@ def has_policies() -> bool:
             raise failures.with_context("reading the default IPsec policy", defaults)
     elif XFRM_USERPOLICY_BLOCK in defaults[frames.HEADER_BYTES :][:3]:
         return True
-    return any(frames.attributes(counts, frames.HEADER_BYTES + 4)[XFRMA_SPD_INFO][:_COUNTS_BYTES])
+    return any(frames.parse_attributes(counts, frames.HEADER_BYTES + 4)[XFRMA_SPD_INFO][:_COUNTS_BYTES])

@@ -19,7 +19,9 @@ log = structlog.get_logger("meshd.acceleration")
 CHECK_S = 30.0
 
 
-async def remove(reconciler: Reconciler, rules: SampleNotrackRules, vxlan_port: int) -> None:
+async def remove_filters_and_table(
+    reconciler: Reconciler, rules: SampleNotrackRules, vxlan_port: int
+) -> None:
     """Remove the filters and the table for samples, also those of an earlier daemon. Failures are logged."""
 
     def detach() -> None:

@@ -37,7 +37,7 @@ class Unsupported(MeshdError):
 
 
 @functools.cache
-def library() -> ctypes.CDLL:
+def load_libbpf() -> ctypes.CDLL:
     """Return libbpf, with its own log turned off. Raises Unsupported."""
     try:
         opened = ctypes.CDLL(LIBRARY, use_errno=True)

@@ -10,7 +10,7 @@ import os
 import sys
 from pathlib import Path
 
-from meshd.features.acceleration.libbpf import Unsupported, library
+from meshd.features.acceleration.libbpf import Unsupported, load_libbpf
 from meshd.system.kernel.firewall import conntrack
 from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER, Netlink
 
@@ -31,7 +31,7 @@ def load() -> dict[str, int]:
     """
     if sys.byteorder != "little":
         raise Unsupported("the BPF programs are built only for little-endian machines")
-    libbpf = library()
+    libbpf = load_libbpf()
     _require_conntrack()
     image = OBJECT.read_bytes()
     if not (loaded := libbpf.bpf_object__open_mem(image, len(image), None)):
@@ -55,7 +55,9 @@ def _require_conntrack() -> None:
     if _has_conntrack_lookup("nf_conntrack") or _has_conntrack_lookup("vmlinux"):
         return
     with contextlib.suppress(OSError), contextlib.closing(Netlink(NETLINK_NETFILTER)) as link:
-        link.get([conntrack.request(conntrack.IPCTNL_MSG_CT_GET_STATS, 0)])  # any request loads the module
+        link.get(
+            [conntrack.pack_ctnetlink_request(conntrack.IPCTNL_MSG_CT_GET_STATS, 0)]
+        )  # any request loads the module
     if not _has_conntrack_lookup("nf_conntrack"):
         raise Unsupported(
             "BPF programs cannot query conntrack: nf_conntrack is not loaded, or lacks bpf_skb_ct_lookup",
@@ -72,7 +74,7 @@ def _has_conntrack_lookup(module: str) -> bool:
 
 def _load_into_kernel(loaded: int) -> None:
     """Have the kernel create an opened object's maps and verify its programs."""
-    libbpf = library()
+    libbpf = load_libbpf()
     log = ctypes.create_string_buffer(_LOG_BYTES)
     program = None
     while program := libbpf.bpf_object__next_program(loaded, program):

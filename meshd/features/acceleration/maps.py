@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
 from meshd.errors import KernelError
-from meshd.features.acceleration.libbpf import library
+from meshd.features.acceleration.libbpf import load_libbpf
 
 Role = Literal["port", "vxlan", "nic"]
 """The kind of device for which a program is written."""
@@ -46,7 +46,7 @@ class Location(NamedTuple):
     vtep: bytes = b""  # the other host's packed IPv4 address, if the programs may bypass the VXLAN device
     nat_target: bool = False  # this host translates calls to it, so its flows with local ends are tracked
     remote: bool = False  # it is on another host, which a ``vtep`` also implies
-    source_ports: tuple[int, int] = (0, 0)  # from underlay.source_ports; required with a ``vtep``
+    source_ports: tuple[int, int] = (0, 0)  # from underlay.vxlan_source_port_range; required with a ``vtep``
 
 
 class Underlay(NamedTuple):
@@ -61,7 +61,7 @@ class Maps:
     """Owns the descriptors from ``loader.load``. Use it from one thread, in the host's namespace."""
 
     def __init__(self, fds: Mapping[str, int]) -> None:
-        self._libbpf = library()
+        self._libbpf = load_libbpf()
         self._fds = dict(fds)
         self._entries: dict[Address, Location] = {}
         self._users: Counter[int] = Counter()  # the number of entries, by device
@@ -92,7 +92,7 @@ class Maps:
             if location == self._entries.get(address):
                 continue
             try:
-                self._remove(address)
+                self._remove_endpoint(address)
                 if location is not None:
                     self._add(address, location)
             except KernelError as error:
@@ -104,16 +104,16 @@ class Maps:
         value = bytes(_UNDERLAY.size)
         if underlay is not None:
             port = underlay.port.to_bytes(2, "big")
-            value = _UNDERLAY.pack(underlay.device, _ipv4(underlay.vtep), port)
-        self._configure(self._settings._replace(underlay=value))
+            value = _UNDERLAY.pack(underlay.device, _require_ipv4(underlay.vtep), port)
+        self._write_settings(self._settings._replace(underlay=value))
 
     def sample_all(self, on: bool) -> None:
         """Send all packets over the bridge, still hidden from conntrack, or end that. Raises KernelError."""
-        self._configure(self._settings._replace(sample_all=on))
+        self._write_settings(self._settings._replace(sample_all=on))
 
     def sample_udp(self, on: bool) -> None:
         """Do the same for the UDP packets to other hosts. Raises KernelError."""
-        self._configure(self._settings._replace(sample_udp=on))
+        self._write_settings(self._settings._replace(sample_udp=on))
 
     def counters(self) -> dict[str, int]:
         """Return the number of packets on each of PATHS since loading. Raises KernelError."""
@@ -126,31 +126,31 @@ class Maps:
             totals[path] = sum(per_cpu)
         return totals
 
-    def _configure(self, settings: _Settings) -> None:
+    def _write_settings(self, settings: _Settings) -> None:
         self._put("settings", _U32.pack(0), _SETTINGS.pack(*settings))
         self._settings = settings
 
     def _add(self, address: Address, location: Location) -> None:
-        vtep = location.vtep and _ipv4(location.vtep)
+        vtep = location.vtep and _require_ipv4(location.vtep)
         serial = next(self._serials) & 0xFFFF_FFFF
         remote = location.remote or bool(vtep)
         value = _LOCATION.pack(
             location.device, vtep, serial, location.mac, remote, location.nat_target, *location.source_ports
         )
-        self._put("endpoints", _key(address), value)
+        self._put("endpoints", _pack_address_key(address), value)
         self._entries[address] = location
         self._users[location.device] += 1
         try:
             if self._users[location.device] == 1:
                 self._put("devices", _U32.pack(location.device), _U32.pack(address.vni))
         except KernelError:
-            self._remove(address)  # or only the packets towards the endpoint would be accelerated
+            self._remove_endpoint(address)  # or only the packets towards the endpoint would be accelerated
             raise
 
-    def _remove(self, address: Address) -> None:
+    def _remove_endpoint(self, address: Address) -> None:
         if address not in self._entries:
             return
-        self._delete("endpoints", _key(address))
+        self._delete("endpoints", _pack_address_key(address))
         device = self._entries.pop(address).device
         self._users[device] -= 1
         if not self._users[device]:
@@ -165,11 +165,11 @@ class Maps:
             _check_map_result(name, result)
 
 
-def _key(address: Address) -> bytes:
+def _pack_address_key(address: Address) -> bytes:
     return _ADDRESS.pack(address.vni, 4 if len(address.ip) == 4 else 6, address.ip)
 
 
-def _ipv4(vtep: bytes) -> bytes:
+def _require_ipv4(vtep: bytes) -> bytes:
     if len(vtep) != 4:
         raise ValueError("the programs tunnel only over IPv4")
     return vtep

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import BridgePortFlags, FdbKey, FdbTarget
 from meshd.core.plan.view import View
@@ -58,7 +58,7 @@ class AcceleratedEndpoint(NamedTuple):
         return (self.mac,) if self.vtep else (self.mac, self.device)
 
 
-def exclusion_for_element(ruleset: str, element: Element) -> tuple[Handle, str] | None:
+def exclusion_for_element(ruleset: str, element: SetElementKey) -> tuple[Handle, str] | None:
     """Return the endpoint that an nftables set element keeps on the bridge, and the reason."""
     if (reason := EXCLUDING.get((ruleset, element.set))) is None:
         return None
@@ -77,7 +77,7 @@ def bridges(
     }
 
 
-class Plan:
+class AccelerationPlan:
     """The accelerated endpoints, updated endpoint by endpoint."""
 
     def __init__(self) -> None:

@@ -61,7 +61,7 @@ def _helper_not_running_error(config: Path) -> NotLoadedError:
     if "INVOCATION_ID" in os.environ:
         hint = "after an upgrade by pip, run `meshctl install` first; then run"
         return NotLoadedError(what, hint, "systemctl start meshd-acceleration.socket && meshctl reload")
-    remedy = shell.command("meshd", "--config", str(config), helper.OPTION)
+    remedy = shell.quote_command("meshd", "--config", str(config), helper.OPTION)
     return NotLoadedError(what, "keep the following running as root, then run `meshctl reload`", remedy)
 
 

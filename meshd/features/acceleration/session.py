@@ -66,13 +66,15 @@ class Session:
             cluster.alarms.clear(firewalls.STATEFUL)
             if cluster.left.is_set() or not cluster.settings.acceleration.enabled:
                 with trio.CancelScope(shield=True):
-                    await leftovers.remove(cluster.reconciler, self._rules, cluster.settings.vxlan.port)
+                    await leftovers.remove_filters_and_table(
+                        cluster.reconciler, self._rules, cluster.settings.vxlan.port
+                    )
 
     def retry(self) -> None:
         """Load the programs at once if that has failed, or else check the host again."""
         self._retry.set()
         if self._datapath is not None:
-            self._cluster.reconciler.compare_soon()
+            self._cluster.reconciler.request_full_comparison()
 
     async def _run_datapath(self) -> None:
         cluster = self._cluster
@@ -97,7 +99,7 @@ class Session:
                 await reconciler.set_bypass(datapath)
                 log.info("acceleration is on")
                 while True:
-                    if ipsec in await events.wait(ipsec, routing):
+                    if ipsec in await events.wait_and_drain_events(ipsec, routing):
                         # Here, because the kernel thread may be busy for a while.
                         datapath.suspend_encapsulation()
                         await reconciler.in_kernel_thread(datapath.resume_encapsulation)
@@ -140,14 +142,19 @@ class Session:
         if self._datapath is not None:
             self._closing.set_bridges(bridges := self._eligible_bridges())
             await self.review_tunnel()
-            found = await self._cluster.reconciler.in_kernel_thread(self._examine_firewalls, bridges)
+            found = await self._cluster.reconciler.in_kernel_thread(self._firewall_conflict_alarm, bridges)
             self._cluster.alarms.update(firewalls.STATEFUL, None if self._inactive_reason() else found)
 
-    def _examine_firewalls(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
+    def _firewall_conflict_alarm(self, bridges: dict[str, tuple[bytes, ...]]) -> Alarm | None:
         """Return a conflict that two checks in a row find. At the first, meshd may yet open that chain."""
         others = self._cluster.kernel.openings.firewalls()
         (inputs, before) = self._examined
-        now = (others.generation, bridges, brnetfilter.is_on(4), brnetfilter.is_on(6))
+        now = (
+            others.generation,
+            bridges,
+            brnetfilter.filters_all_bridges(4),
+            brnetfilter.filters_all_bridges(6),
+        )
         self._examined = (now, before if now == inputs else firewalls.conflicting_rule_alarm(others, bridges))
         return before and self._examined[1]
 

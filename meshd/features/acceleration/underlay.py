@@ -53,9 +53,9 @@ def _foreign_mark_rules() -> list[int]:
         ]
 
 
-def source_ports(link: Netlink, vxlan: int) -> tuple[int, int]:
+def vxlan_source_port_range(link: Netlink, vxlan: int) -> tuple[int, int]:
     """Return the first and last source port of the VXLAN device with this ifindex. Raises KernelError."""
-    device = linkdump.get(link, "", vxlan)
+    device = linkdump.read_device(link, "", vxlan)
     packed = device.data.get(linkdump.IFLA_VXLAN_PORT_RANGE) if device else None
     first, last = linkdump.PORT_RANGE.unpack(packed) if packed else (0, 0)
     if first >= last:  # an earlier version has created the device without a range

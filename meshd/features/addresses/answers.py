@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.errors import MeshdError, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.space import grant_addresses
@@ -37,7 +37,7 @@ async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
     """Answer a peer's request for a block or subnet."""
     cluster = ctx.cluster
     answer = await grant_or_refuse(ctx, peer, ask)
-    namings = _appointment_grants(cluster, (item.id for item in answer.grants))
+    namings = _successor_grants(cluster, (item.id for item in answer.grants))
     cluster.peers.send(
         peer, [*map(record_message, _last_user_tombstones(cluster, answer.grants)), *namings, answer]
     )
@@ -56,7 +56,7 @@ def _last_user_tombstones(tables: Tables, grants: Sequence[Item]) -> Iterator[It
             yield from sorted(filter(None, found), key=lambda item: item.version)[-1:]
 
 
-def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
+def _successor_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[News]:
     """Yield the latest grants that appoint successors in the networks of ``grants``.
 
     During an upgrade from 0.1.0, a host that is not upgraded yet must have a new block confirmed by the
@@ -69,7 +69,7 @@ def _appointment_grants(tables: Tables, grants: Iterable[bytes]) -> Iterator[New
         stored = [key for key in book.appointments(network) if tables.store.get(Kind.GRANT, key) is not None]
         for grant in map(book.grant, stored[-NAMINGS_ALONG:]):
             if grant is not None and grant.parent != NO_PARENT:
-                yield record_message(grant_item(grant))
+                yield record_message(grant_to_record(grant))
 
 
 async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:
@@ -90,4 +90,4 @@ async def confirm_grants(cluster: Cluster, peer: HostId, hold: Hold) -> None:
         return
     known = tuple(key for key in here if sound(key))  # check again: a conflicting grant may have arrived
     if known and not cluster.alarms.state_in_doubt:
-        cluster.peers.send(peer, [*_appointment_grants(cluster, known), Held(known)])
+        cluster.peers.send(peer, [*_successor_grants(cluster, known), Held(known)])

@@ -10,7 +10,7 @@ SHOWN_MS = 3_600_000  # meshd cannot know when the last client has forgotten an 
 NAMED_MAX = 3
 
 
-def alarm(tables: Tables, formers: FormerAddresses, now_ms: int) -> Alarm | None:
+def changed_address_alarm(tables: Tables, formers: FormerAddresses, now_ms: int) -> Alarm | None:
     """Return an alarm if a recently started container did not get the address that was kept for it."""
     found = []
     for id_, attachment in tables.attachments.items() if formers else ():

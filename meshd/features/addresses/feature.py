@@ -13,7 +13,7 @@ from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAsk, Hold, SubnetAsk
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 
 
 class AddressesFeature(Feature):
@@ -36,7 +36,7 @@ class AddressesFeature(Feature):
                 cluster.grants.provisional.add(change.key.id)
 
         def report_changes() -> None:
-            alarm = changed.alarm(cluster, self.former_addresses, cluster.clock.wall_ms())
+            alarm = changed.changed_address_alarm(cluster, self.former_addresses, cluster.clock.wall_ms())
             cluster.alarms.update(changed.CHANGED, alarm)
 
         yield Hooks(
@@ -45,12 +45,12 @@ class AddressesFeature(Feature):
                 Kind.FORMER_ADDRESS: self.former_addresses.changed,
             },
             on_message={
-                BlockAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
-                SubnetAsk: cluster.tasks.in_background(partial(answers.answer, self.ctx)),
-                Hold: cluster.tasks.in_background(partial(answers.confirm_grants, cluster)),
+                BlockAsk: cluster.tasks.as_background_handler(partial(answers.answer, self.ctx)),
+                SubnetAsk: cluster.tasks.as_background_handler(partial(answers.answer, self.ctx)),
+                Hold: cluster.tasks.as_background_handler(partial(answers.confirm_grants, cluster)),
             },
             jobs=[
-                Job(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),
-                Job(report_changes),
+                PeriodicJob(partial(space.prefetch_blocks, cluster, self.grant_requests), needs_sync=True),
+                PeriodicJob(report_changes),
             ],
         )

@@ -11,7 +11,7 @@ import msgspec
 import structlog
 
 from meshd.core.state import compose
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.indexed import IndexedDict
 from meshd.core.state.readiness import Health
@@ -55,16 +55,23 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
 
     def on(self, network: NetworkId, runtime: str) -> list[FormerAddress]:
         """Return the former addresses of a runtime's containers on a network, oldest release first."""
-        return sorted((self[id_] for id_ in self._keys_for((network, runtime))), key=lambda each: each.serial)
+        return sorted(
+            (self[id_] for id_ in self._lookup_by_secondary_key((network, runtime))),
+            key=lambda each: each.serial,
+        )
 
     def of(self, network: NetworkId, container: ContainerRef, ifname: str) -> list[FormerAddress]:
         """Return a container's former addresses, best first. A new container gets those of its namesake."""
-        ids = self._matching(network, container, "id") or self._matching(network, container, "name")
+        ids = self._record_ids_matching(network, container, "id") or self._record_ids_matching(
+            network, container, "name"
+        )
         return sorted((self[id_] for id_ in ids), key=lambda each: (each.ifname != ifname, -each.serial))
 
-    def _matching(self, network: NetworkId, container: ContainerRef, field: str) -> set[bytes]:
+    def _record_ids_matching(self, network: NetworkId, container: ContainerRef, field: str) -> set[bytes]:
         value = container.id if field == "id" else container.name
-        return {*self._keys_for((network, container.runtime, field, value))} if value else set()
+        return (
+            {*self._lookup_by_secondary_key((network, container.runtime, field, value))} if value else set()
+        )
 
     def is_free(self, former: FormerAddress) -> bool:
         """Return whether no endpoint has or awaits a former address."""
@@ -84,7 +91,7 @@ class FormerAddresses(IndexedDict[bytes, FormerAddress]):
                 continue
             if ran_long := bool(container.name) and now_ms - endpoint.created_ms >= LONG_RUN_MS:
                 container = msgspec.structs.replace(container, restartable=True)
-            namesakes = self._matching(endpoint.network, container, "name")
+            namesakes = self._record_ids_matching(endpoint.network, container, "name")
             origin = compose.identity_from_labels(endpoint.labels)
             is_service = bool(container.name and origin.service) and not origin.one_off
             self._serial += 1
@@ -138,7 +145,7 @@ def _record_id(former: FormerAddress) -> bytes:
     return hashlib.blake2b(msgspec.msgpack.encode(key), digest_size=ID_BYTES).digest()
 
 
-async def recover(
+async def reserve_former_address(
     to: AddressRecipient,
     formers: Sequence[FormerAddress],
     allot: Callable[[tuple[bytes, ...]], Awaitable[Allocation]],
@@ -149,7 +156,7 @@ async def recover(
     """
     holders = to.cluster.usage.of(to.network.id).holders
     for former in formers:
-        if former.index not in holders and _is_automatic(to.layout, former.index):
+        if former.index not in holders and _is_auto_assignable(to.layout, former.index):
             try:
                 return await allot(former.ips)
             except (BadRequest, Conflict, Unavailable) as error:
@@ -158,7 +165,7 @@ async def recover(
     return None
 
 
-def _is_automatic(layout: Layout, index: int) -> bool:
+def _is_auto_assignable(layout: AddressLayout, index: int) -> bool:
     """Return whether an index may be assigned to an endpoint that did not ask for it."""
-    space = layout.space_at(index)
+    space = layout.index_space_containing(index)
     return space is not None and space.auto[0] <= index < space.auto[1]

@@ -10,8 +10,13 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.allocation import AddressesExhausted, NeedBlock, choose, free_space_by_owner
-from meshd.core.state.addresses.layout import IndexSpace, Layout, Prefix
+from meshd.core.state.addresses.allocation import (
+    AddressesExhausted,
+    NeedBlock,
+    choose_address_index,
+    free_space_by_owner,
+)
+from meshd.core.state.addresses.layout import AddressLayout, IndexSpace, Prefix
 from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses.context import AddressContext
 from meshd.features.networks.grant_requests import TransferRefusal
@@ -32,7 +37,7 @@ class AddressRecipient(NamedTuple):
 
     ctx: AddressContext
     network: Item
-    layout: Layout
+    layout: AddressLayout
     endpoint: EndpointId = b""
     mine: Set[EndpointId] = frozenset()  # endpoints whose addresses count as free for this recipient
 
@@ -42,17 +47,17 @@ class AddressRecipient(NamedTuple):
         return self.ctx.cluster
 
 
-async def reserve(recipient: AddressRecipient, want: int | None = None) -> int:
+async def reserve_index(recipient: AddressRecipient, want: int | None = None) -> int:
     """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
 
     Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
     addresses.
     """
     if want is not None:
-        space = recipient.layout.space_at(want)
+        space = recipient.layout.index_space_containing(want)
         if space is None:
             raise ValueError("the index is not in this network")
-        return await reserve_exactly(recipient, space, want)
+        return await reserve_exact_index(recipient, space, want)
     errors: list[Unavailable] = []
     for space in recipient.layout.spaces:
         try:
@@ -65,7 +70,7 @@ async def reserve(recipient: AddressRecipient, want: int | None = None) -> int:
     raise next(error for error in errors if not isinstance(error, AddressesExhausted))
 
 
-async def reserve_exactly(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
+async def reserve_exact_index(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
     """Reserve the index ``want``, requesting it from the host that owns it if necessary.
 
     If the index has been transferred too often, the current owner returns it to an earlier owner. This host
@@ -133,7 +138,7 @@ def _with_refusal_cause(
     cluster: Cluster, space: IndexSpace, error: Unavailable, refusals: list[Unavailable]
 ) -> Unavailable:
     """Add the cause to a "no free address" error if a block's owner refused a request or was forgotten."""
-    if isinstance(error, AddressesExhausted) or cluster.alarms.allocation_stopped:
+    if isinstance(error, AddressesExhausted) or cluster.alarms.allocation_stop_reason:
         return error
     for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
         if holding.free and holding.owner in cluster.forgotten:
@@ -149,7 +154,7 @@ async def reserve_in_range(recipient: AddressRecipient, within: Prefix) -> int:
     """Reserve an index whose address is in the range ``within``. Raises BadRequest, Unavailable."""
     cluster = recipient.cluster
     first = recipient.layout.index_of(within.network_address.packed)
-    space = None if first is None else recipient.layout.space_at(first)
+    space = None if first is None else recipient.layout.index_space_containing(first)
     if first is None or space is None:
         raise BadRequest(f"no address in {within} is allocated automatically", "use another --ip-range")
     subspace = msgspec.structs.replace(
@@ -167,7 +172,7 @@ async def reserve_in_range(recipient: AddressRecipient, within: Prefix) -> int:
         index = start + int.from_bytes(cluster.entropy(8), "big") % (end - start)
         if index not in used and space.why_reserved(index) is None:
             try:
-                return await reserve(recipient, index)
+                return await reserve_index(recipient, index)
             except (Unavailable, Conflict) as error:
                 exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
     raise exhausted
@@ -186,7 +191,7 @@ def _try_reserve(
     check_allocation_enabled(cluster.alarms)
     book = grant_book_for(cluster, recipient.network, recipient.layout)
     try:
-        index = choose(
+        index = choose_address_index(
             space,
             book,
             cluster.usage,

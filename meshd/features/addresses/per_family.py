@@ -8,7 +8,7 @@ their index. Two addresses that are not such a pair are reserved one by one (add
 import itertools
 from collections.abc import Iterator, Set
 
-from meshd.core.state.addresses.layout import Layout, Prefix
+from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.addresses.singles import (
     Allocation,
     find_pair_split_grant,
@@ -19,8 +19,8 @@ from meshd.core.state.addresses.singles import (
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.obtain import AddressRecipient
-from meshd.features.addresses.split import reserve_single
-from meshd.features.networks.networks import is_local
+from meshd.features.addresses.split import reserve_one_family
+from meshd.features.networks.networks import is_host_local
 from meshd.model import EndpointId, Item, text_ip
 from meshd.system.agent.tables import Tables
 
@@ -48,13 +48,13 @@ async def allocate(
     recipient = recipient._replace(mine=recipient.mine | {recipient.endpoint})
     for ip in requested:
         _check_address_available(recipient, ip)
-    shared_index = layout.shared_index(requested)
+    shared_index = layout.common_index_of_ips(requested)
     address_lengths = {subnet.prefix.max_prefixlen // 8 for subnet in layout.subnets}
     missing_lengths = address_lengths - {len(ip) for ip in requested}
     pair_index: int | None = None
     addresses = list(requested)
     try:
-        if shared_index is not None and await _reserve_pair(recipient, shared_index):
+        if shared_index is not None and await _reserve_both_families(recipient, shared_index):
             return Allocation(shared_index, layout.ips(shared_index))
         for ip in requested:
             index = layout.index_of(ip)
@@ -62,11 +62,11 @@ async def allocate(
                 shared_index is None
                 and pair_index is None
                 and index is not None
-                and await _reserve_pair(recipient, index)
+                and await _reserve_both_families(recipient, index)
             ):
                 pair_index = index
             else:
-                await reserve_single(recipient, ip)
+                await reserve_one_family(recipient, ip)
             _mark_reserved(recipient, ip)
         if missing_lengths and not (alone and requested):
             pair_index, free_ips = await _reserve_any(recipient, missing_lengths)
@@ -102,14 +102,14 @@ async def _reserve_any(
     partly used index (addresses/split.py), and None is returned as the index.
     """
     try:
-        index = await obtain.reserve(recipient)
+        index = await obtain.reserve_index(recipient)
         return index, tuple(ip for ip in recipient.layout.ips(index) if len(ip) in lengths)
     except Unavailable:
         prior_indices = recipient.cluster.usage.indices_of(recipient.endpoint)
         for ips in itertools.islice(_free_split_addresses(recipient, lengths), SPLIT_INDEX_TRIES):
             try:
                 for ip in ips:
-                    await reserve_single(recipient, ip)
+                    await reserve_one_family(recipient, ip)
                 return None, ips
             except (Conflict, Unavailable):
                 recipient.cluster.usage.restore(recipient.endpoint, prior_indices)
@@ -125,7 +125,7 @@ def _free_split_addresses(recipient: AddressRecipient, lengths: Set[int]) -> Ite
     singles = pseudo_network_id(recipient.network.id)
     usage = cluster.usage.of(singles)
     for owner, block in list(cluster.grants.blocks(recipient.network.id)):
-        space = recipient.layout.space_at(block.start) if owner == singles else None
+        space = recipient.layout.index_space_containing(block.start) if owner == singles else None
         if space is None:
             continue
         for index in range(*space.clip_to_auto_range(block.start, block.end)):
@@ -170,7 +170,7 @@ async def allocate_in_range(recipient: AddressRecipient, within: Prefix) -> Allo
 
 def endpoints_with_address(tables: Tables, network: Item, ip: bytes) -> list[EndpointId]:
     """Return the endpoints that have the address ``ip``."""
-    holders = tables.usage.of(network.id).holders.get(index_or_hash(Layout.of(network), ip), ())
+    holders = tables.usage.of(network.id).holders.get(index_or_hash(AddressLayout.of(network), ip), ())
     return [id_ for id_ in holders if id_ in tables.endpoints and ip in tables.endpoints[id_].ips]
 
 
@@ -195,7 +195,7 @@ def _check_address_available(recipient: AddressRecipient, ip: bytes) -> None:
         raise obtain.address_in_use_error(recipient, f"{subject} is in use", holders)
 
 
-async def _reserve_pair(recipient: AddressRecipient, index: int) -> bool:
+async def _reserve_both_families(recipient: AddressRecipient, index: int) -> bool:
     """Reserve both the IPv4 and the IPv6 address of an index, and return whether that was possible.
 
     It is not possible if the two are allocated separately (addresses/split.py), or if one of them is in use
@@ -205,9 +205,9 @@ async def _reserve_pair(recipient: AddressRecipient, index: int) -> bool:
     network = recipient.network
 
     def is_split() -> bool:
-        return not is_local(network) and find_pair_split_grant(grants, network.id, index) is not None
+        return not is_host_local(network) and find_pair_split_grant(grants, network.id, index) is not None
 
-    space = recipient.layout.space_at(index)
+    space = recipient.layout.index_space_containing(index)
     if space is None or space.why_reserved(index) is not None or is_split():
         return False
     if len(space.subnets) > 1:
@@ -215,7 +215,7 @@ async def _reserve_pair(recipient: AddressRecipient, index: int) -> bool:
         if set(holders) - recipient.mine:
             return False
     try:
-        await obtain.reserve(recipient, index)
+        await obtain.reserve_index(recipient, index)
     except Unavailable:
         if is_split():  # the owner answered that the index's addresses are allocated separately
             return False

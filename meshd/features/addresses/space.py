@@ -10,15 +10,15 @@ from functools import partial
 from meshd.config import BLOCK_SHARE
 from meshd.core.state.addresses import blocks
 from meshd.core.state.addresses.allocation import free_space_by_owner, is_running_low
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.addresses.layout import IndexSpace, Layout
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout, IndexSpace
 from meshd.core.state.addresses.singles import SingleAddressSpace, pseudo_network_id, single_address_space
 from meshd.errors import Unavailable
 from meshd.features.addresses import split
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import unreachable_owners
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.features.networks.networks import facts, is_local, live, with_granted_subnets
+from meshd.features.networks.networks import is_host_local, live, settings_from_record, with_granted_subnets
 from meshd.features.networks.peer_waits import check_state_current
 from meshd.messages import BlockAsk
 from meshd.model import HostId, Item, Kind, Network, NetworkId
@@ -28,7 +28,7 @@ from meshd.system.agent.cluster import Cluster
 
 def prefetch_if_low(cluster: Cluster, grant_requests: GrantRequests, network: Item) -> None:
     """Fetch another block in the background if few addresses are left, so that an attach rarely waits."""
-    if not is_local(network) and any(map(_is_low_predicate(cluster), Layout.of(network).spaces)):
+    if not is_host_local(network) and any(map(_is_low_predicate(cluster), AddressLayout.of(network).spaces)):
         cluster.tasks.background(request_block, cluster, grant_requests, network.id)
 
 
@@ -39,12 +39,18 @@ def prefetch_blocks(cluster: Cluster, grant_requests: GrantRequests) -> None:
     host a share are skipped: their addresses go only to hosts that need them.
     """
     hosts = len(cluster.alive())
-    if hosts < 2 or cluster.draining or cluster.alarms.allocation_stopped:
+    if hosts < 2 or cluster.draining or cluster.alarms.allocation_stop_reason:
         return
     for item in live(cluster):
-        if is_local(item) or facts(item).removing or cluster.grants.owned(item.id, cluster.me):
+        if (
+            is_host_local(item)
+            or settings_from_record(item).removing
+            or cluster.grants.owned(item.id, cluster.me)
+        ):
             continue
-        if any(space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in Layout.of(item).spaces):
+        if any(
+            space.auto[1] - space.auto[0] >= BLOCK_SHARE * hosts for space in AddressLayout.of(item).spaces
+        ):
             cluster.tasks.background(request_block, cluster, grant_requests, item.id)
 
 
@@ -60,7 +66,7 @@ async def request_block(cluster: Cluster, grant_requests: GrantRequests, network
     Failures are ignored: an attach that needs an address asks again and reports the error.
     """
     item = cluster.store.get(Kind.NETWORK, network_id)
-    if item is None or item.dead or minimum_version.old_members(cluster):
+    if item is None or item.dead or minimum_version.outdated_members(cluster):
         return
     away = {cluster.me, *unreachable_owners(cluster, network_id)}
     with cluster.locks.prefetch_guard(network_id) as first:
@@ -68,7 +74,7 @@ async def request_block(cluster: Cluster, grant_requests: GrantRequests, network
             return
         async with cluster.locks.block_request_lock(network_id):
             for space in filter(
-                _is_low_predicate(cluster), Layout.of(with_granted_subnets(cluster, item)).spaces
+                _is_low_predicate(cluster), AddressLayout.of(with_granted_subnets(cluster, item)).spaces
             ):
                 for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
                     if holding.owner in away or not holding.givable:
@@ -102,7 +108,7 @@ async def grant_addresses(ctx: AddressContext, asker: HostId, ask: BlockAsk) -> 
     if isinstance(space, SingleAddressSpace) and (first := cluster.grants.genesis(ask.network)) is not None:
         # The peer can validate these grants only with their root: the grant that gives all addresses that are
         # allocated singly to the network's creator. The peer may not have that grant yet.
-        return [grant_item(first), *grants]
+        return [grant_to_record(first), *grants]
     return grants
 
 
@@ -114,10 +120,10 @@ async def _requested_range(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
         if item is not None:
             if split.network_creator(cluster, item.id) == cluster.me:
                 await split.write_root_grant(cluster, item.id)
-            return single_address_space(item.id, facts(item).name, ask.start, "the address")
+            return single_address_space(item.id, settings_from_record(item).name, ask.start, "the address")
     if item is None or not isinstance(item.body, Network):
         raise Unavailable("the network is not known here, or was removed")
-    space = Layout.of(with_granted_subnets(cluster, item)).space_at(ask.start)
+    space = AddressLayout.of(with_granted_subnets(cluster, item)).index_space_containing(ask.start)
     if space is None or (ask.exact and ask.start + ask.size > space.end):
         raise Unavailable("no subnet known to this host contains these addresses")
     return space
@@ -125,9 +131,9 @@ async def _requested_range(cluster: Cluster, ask: BlockAsk) -> IndexSpace:
 
 def _choose_grants(cluster: Cluster, space: IndexSpace, asker: HostId, ask: BlockAsk) -> list[Item]:
     # Allocation may have stopped while this host waited for other hosts.
-    if cluster.alarms.allocation_stopped:
+    if cluster.alarms.allocation_stop_reason:
         name = cluster.host_name(cluster.me)
-        raise Unavailable(f"{name} has stopped allocating addresses: {cluster.alarms.allocation_stopped}")
+        raise Unavailable(f"{name} has stopped allocating addresses: {cluster.alarms.allocation_stop_reason}")
     use = cluster.usage.of(ask.network)
     alive = cluster.alive()
     # A recently released address is normally not granted, but it is if the peer asks for that very address.
@@ -138,7 +144,7 @@ def _choose_grants(cluster: Cluster, space: IndexSpace, asker: HostId, ask: Bloc
             # No endpoint outside the requesting host uses the address, so the address may be granted.
             busy.discard(ask.start)
     cut = partial(
-        blocks.transfer, cluster.grants, space, cluster.me, asker,
+        blocks.create_transfer_grants, cluster.grants, space, cluster.me, asker,
         size=ask.size, exact=ask.start if ask.exact else None, live=len(alive), alive=alive,
     )  # fmt: skip
     if use.kept and not ask.exact:

@@ -6,36 +6,36 @@ sends the requests and waits.
 """
 
 from meshd import shell
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import (
     create_pair_split_grant,
+    create_root_grant,
     find_pair_split_grant,
     grant_index_of,
     index_or_hash,
     pseudo_network_id,
-    root_grant,
     single_address_space,
 )
 from meshd.errors import Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import AddressRecipient
-from meshd.features.networks.networks import by_id, is_local
+from meshd.features.networks.networks import get_live_network, is_host_local
 from meshd.features.networks.peer_waits import pending_takeover_error
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 
-async def reserve_single(to: AddressRecipient, ip: bytes) -> None:
+async def reserve_one_family(to: AddressRecipient, ip: bytes) -> None:
     """Reserve ``ip`` but not the other IP family's address at its index. Raises Conflict, Unavailable."""
     cluster = to.cluster
     network = to.network.id
     layout = to.layout
     singles = pseudo_network_id(network)
     index = layout.index_of(ip)
-    if is_local(to.network):
+    if is_host_local(to.network):
         whole = cluster.usage.of(network).holders.get(index_or_hash(layout, ip), ())
         holders = {id_ for id_ in whole if not cluster.usage.has_index_in_network(id_, singles)}
         holders = (holders | {*cluster.usage.of(singles).holders.get(grant_index_of(ip), ())}) - to.mine
@@ -44,7 +44,7 @@ async def reserve_single(to: AddressRecipient, ip: bytes) -> None:
             raise obtain.address_in_use_error(to, what, holders)
         return
     await _acquire_address(to, ip)
-    space = None if index is None else layout.space_at(index)
+    space = None if index is None else layout.index_space_containing(index)
     if index is not None and space is not None and space.why_reserved(index) is None:
         async with cluster.locks.split_lock(network, index):
             await _split_address_pair(to, index)
@@ -57,7 +57,7 @@ async def _acquire_address(to: AddressRecipient, ip: bytes) -> None:
     single = single_address_space(to.network.id, to.layout.name, place, text_ip(ip))
     if cluster.grants.genesis(single.network) is None:
         await _obtain_root_grant(to, place)
-    await obtain.reserve_exactly(to, single, place)
+    await obtain.reserve_exact_index(to, single, place)
 
 
 async def _obtain_root_grant(to: AddressRecipient, place: int) -> None:
@@ -87,7 +87,7 @@ async def _obtain_root_grant(to: AddressRecipient, place: int) -> None:
         raise Unavailable(
             f"host {name}, which created the network and grants unpaired addresses, is not alive",
             f"bring {name} back, or omit --ip for one IP family; "
-            f"if it is permanently off: {shell.forget(name)}",
+            f"if it is permanently off: {shell.forget_host_command(name)}",
         )
 
 
@@ -116,7 +116,7 @@ async def _split_address_pair(to: AddressRecipient, index: int) -> None:
             raise Unavailable(
                 what,
                 f"choose another address, or bring {name} back; "
-                f"if it is permanently off: {shell.forget(name)}",
+                f"if it is permanently off: {shell.forget_host_command(name)}",
             )
     if find_pair_split_grant(cluster.grants, network, index) is None:
         raise Unavailable(f"{addresses} cannot be allocated separately", "choose another address")
@@ -133,7 +133,7 @@ async def _acquire_and_split_pair(to: AddressRecipient, index: int, using: dict[
     try:
         for id_, ip in using.items():
             await _acquire_address(keeper._replace(mine={id_}), ip)
-        await obtain.reserve(keeper._replace(mine=to.mine | using.keys()), index)
+        await obtain.reserve_index(keeper._replace(mine=to.mine | using.keys()), index)
         item = create_pair_split_grant(cluster.grants, network, index, cluster.me)
         cluster.grants.add(item)  # before any await, so that the index cannot be allocated meanwhile
         await cluster.writer.commit([item])
@@ -174,11 +174,11 @@ async def split_pair_for_peer(ctx: AddressContext, network: NetworkId, index: in
     # Wait until any concurrent change that separates this index's two addresses is on disk.
     async with cluster.locks.split_lock(network, index):
         if find_pair_split_grant(cluster.grants, network, index) is None:
-            item = by_id(cluster, network)
-            await _split_address_pair(AddressRecipient(ctx, item, Layout.of(item)), index)
+            item = get_live_network(cluster, network)
+            await _split_address_pair(AddressRecipient(ctx, item, AddressLayout.of(item)), index)
     key = find_pair_split_grant(cluster.grants, network, index)
     grant = None if key is None else cluster.grants.grant(key)
-    return None if grant is None else grant_item(grant)
+    return None if grant is None else grant_to_record(grant)
 
 
 def network_creator(tables: Tables, network: NetworkId) -> HostId | None:
@@ -193,7 +193,7 @@ async def write_root_grant(cluster: Cluster, network: NetworkId) -> Item:
     The grant makes the network's creator the first owner of all such addresses. Only the creator may call
     this function, or its successor if the creator was forgotten. Raises Unavailable.
     """
-    item = root_grant(cluster.grants, network)
+    item = create_root_grant(cluster.grants, network)
     if item is None:
         raise Unavailable("this host does not know yet which host created the network")
     if cluster.store.get(item.kind, item.id) is None:

@@ -12,7 +12,7 @@ from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.features.apply.routes import ROUTES
 
     return ROUTES
@@ -21,7 +21,7 @@ async def _routes() -> Sequence[Route]:
 class ApplyFeature(Feature):
     """Compares the cluster with a file, and writes it as one."""
 
-    routes = (DeferredHandlers(("/v1/apply", "/v1/export"), _routes),)
+    routes = (DeferredHandlers(("/v1/apply", "/v1/export"), _load_routes),)
 
     def __init__(
         self,

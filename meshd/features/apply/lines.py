@@ -20,7 +20,7 @@ _TOKEN = re.compile(
 
 def index_line_numbers(text: str) -> dict[Place, int]:
     """Return the first line of each key and array entry in ``text``, which must be valid TOML."""
-    return _Scanner(text).lines
+    return _TomlLineScanner(text).lines
 
 
 def line_of(lines: Mapping[Place, int], place: Place) -> int:
@@ -51,7 +51,7 @@ def quote_toml_string(text: str) -> str:
     return f'"{text}"'
 
 
-class _Scanner:
+class _TomlLineScanner:
     """Scans a TOML document, and notes the first line of each key and array entry in ``lines``."""
 
     def __init__(self, text: str) -> None:

@@ -16,11 +16,11 @@ class TomlWriter:
 
     def assign(self, place: Place, values: Mapping[str, object]) -> None:
         """Add values to a table, except those that are empty, false or zero."""
-        self._table_lines(place).extend(_assignments(values))
+        self._table_lines(place).extend(_key_value_assignments(values))
 
     def array(self, place: Place, name: str, entries: Sequence[Mapping[str, object]]) -> None:
         """Add an array of inline tables to a table, unless the array is empty."""
-        if rows := [f"  {{ {', '.join(_assignments(entry))} }}," for entry in entries]:
+        if rows := [f"  {{ {', '.join(_key_value_assignments(entry))} }}," for entry in entries]:
             self._table_lines(place).extend([f"{name} = [", *rows, "]"])
 
     def comment(self, place: Place, text: str) -> None:
@@ -34,7 +34,7 @@ class TomlWriter:
                 yield from map("\n".join, group.values())
 
 
-def _assignments(values: Mapping[str, object]) -> list[str]:
+def _key_value_assignments(values: Mapping[str, object]) -> list[str]:
     return [f"{key(name)} = {_format_toml_value(value)}" for name, value in values.items() if value]
 
 

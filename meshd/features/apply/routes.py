@@ -11,8 +11,8 @@ from meshd.config import APPLY_FILE_MAX_BYTES
 from meshd.errors import BadRequest, Conflict, MeshdError, NotFound
 from meshd.features.apply import tables
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import Difference, ManifestRunState, Stage
-from meshd.features.apply.tables import UNCHANGED, Table
+from meshd.features.apply.section import ApplyStage, Difference, ManifestRunState
+from meshd.features.apply.tables import UNCHANGED, TomlTable
 from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.http.route import RequestContext, Route
 
@@ -67,7 +67,7 @@ async def _apply_file(
     )
 
 
-def _read(run: ManifestRunState, body: ApplyRequest) -> Table:
+def _read(run: ManifestRunState, body: ApplyRequest) -> TomlTable:
     """Have the sections parse a file, and return its top-level table. Raises BadRequest."""
     if len(body.content) > APPLY_FILE_MAX_BYTES:
         raise BadRequest(f"{body.name} {_TOO_LARGE}{UNCHANGED}")
@@ -80,7 +80,7 @@ def _read(run: ManifestRunState, body: ApplyRequest) -> Table:
     return top
 
 
-async def _plan_changes(run: ManifestRunState, top: Table) -> None:
+async def _plan_changes(run: ManifestRunState, top: TomlTable) -> None:
     """Work out and validate all changes, without making any. Raises BadRequest, Conflict, Unavailable."""
     if run.prune and not top.values:
         what = f"{top.source.name}: the file is empty, so --prune would remove everything{UNCHANGED}"
@@ -118,7 +118,7 @@ async def _execute_changes(run: ManifestRunState) -> list[str]:
     run.warnings.clear()
     steps = [section.steps() for section in run.sections]
     try:
-        for step in (each[stage] for stage in Stage for each in steps if stage in each):
+        for step in (each[stage] for stage in ApplyStage for each in steps if stage in each):
             await step()
     except MeshdError as error:
         error.what = f"{error.cause}; the file may have been applied in part"

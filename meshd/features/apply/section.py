@@ -11,7 +11,7 @@ from meshd.model import Item
 
 if TYPE_CHECKING:
     from meshd.features.apply.output import TomlWriter
-    from meshd.features.apply.tables import SourceFile, Table
+    from meshd.features.apply.tables import SourceFile, TomlTable
 
 S = TypeVar("S", bound="Section")
 Action = Literal["add", "change", "remove"]
@@ -26,7 +26,7 @@ class Difference(msgspec.Struct, frozen=True):
     detail: str = ""
 
 
-class Stage(enum.Enum):
+class ApplyStage(enum.Enum):
     """The order of changes. Within a stage, the sections take turns.
 
     A flow that is allowed both before and after is never interrupted, and one that is denied in both never
@@ -43,7 +43,7 @@ class Stage(enum.Enum):
     CONNECT = enum.auto()  # add clients
 
 
-Steps = Mapping[Stage, Callable[[], Awaitable[None]]]
+Steps = Mapping[ApplyStage, Callable[[], Awaitable[None]]]
 
 
 class PropagationWaiter(Protocol):
@@ -99,7 +99,7 @@ class Section(ABC):
     keys: ClassVar[tuple[str, ...]]
 
     @abstractmethod
-    def read(self, top: "Table") -> None:
+    def read(self, top: "TomlTable") -> None:
         """Parse the section's keys. Runs in a thread, so it must not read the cluster's state."""
 
     async def fetch(self) -> None:  # noqa: B027 - it is optional

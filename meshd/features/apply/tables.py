@@ -31,12 +31,12 @@ class SourceFile:
     text: str
 
     @cached_property
-    def _lines(self) -> dict[Place, int]:
+    def _line_numbers(self) -> dict[Place, int]:
         return index_line_numbers(self.text)
 
     def where(self, place: Place) -> str:
         """Format a value's location for an error message, like mesh.toml:12: network.blue.allow[2]."""
-        line = line_of(self._lines, place) if place else 0
+        line = line_of(self._line_numbers, place) if place else 0
         return f"{self.name}{f':{line}' if line else ''}{f': {format_key_path(place)}' if place else ''}"
 
     @contextmanager
@@ -50,18 +50,18 @@ class SourceFile:
             raise form(what, error.hint, code=None if form is BadRequest else error.code) from None
 
 
-def read(name: str, content: bytes) -> "Table":
+def read(name: str, content: bytes) -> "TomlTable":
     """Parse a TOML file, detecting its text encoding. Raises BadRequest."""
     try:
         source = SourceFile(name, texts.decode(content))
-        return Table(source, (), toml.parse(source.text, name))
+        return TomlTable(source, (), toml.parse(source.text, name))
     except ValueError as error:
         raise BadRequest(f"{name}: {error}{UNCHANGED}", "save the file as UTF-8") from None
     except ConfigError as error:
         raise BadRequest(error.what + UNCHANGED, error.hint) from None
 
 
-class Table:
+class TomlTable:
     """One TOML table, with methods that read and validate its values."""
 
     def __init__(self, source: SourceFile, place: Place, values: Any) -> None:
@@ -81,7 +81,7 @@ class Table:
             if key not in known:
                 near = difflib.get_close_matches(key[:64].lower(), known, n=1)
                 hint = f"did you mean {near[0]}?" if near else f"the keys here are {', '.join(known)}"
-                raise self.error("unknown key", texts.first_lookalike(key) or hint, key)
+                raise self.error("unknown key", texts.describe_first_lookalike(key) or hint, key)
         for key in required:
             if key not in self.values:
                 raise self.error(f"the key {key} is missing")
@@ -120,7 +120,7 @@ class Table:
             example = _EXAMPLES.get(str(keys[0]))
             hint = f"write it like {keys[0]} = {example}" if example else ""
             raise self.error(f"expected text in quotes, but found {_value_text(value)}", hint, *keys)
-        if blemish := toml.encoding_problem(value):
+        if blemish := toml.describe_stray_character(value):
             raise self.error(f"{_value_text(value)} has {blemish}", "", *keys)
         return value
 
@@ -133,21 +133,21 @@ class Table:
                 raise table.error(f"expected text in quotes, but found {_value_text(value)}", hint, name)
         return table.values
 
-    def table(self, key: str) -> "Table":
+    def table(self, key: str) -> "TomlTable":
         """Return the nested TOML table under ``key``, or an empty table if the key is absent."""
-        return Table(self.source, (*self.place, key), self.values.get(key, {}))
+        return TomlTable(self.source, (*self.place, key), self.values.get(key, {}))
 
-    def named(self, key: str) -> Iterator[tuple[str, "Table"]]:
+    def named(self, key: str) -> Iterator[tuple[str, "TomlTable"]]:
         """Yield the name and the table for each [key.NAME]."""
         parent = self.table(key)
         return ((name, parent.table(name)) for name in parent.values)
 
-    def tables(self, key: str) -> list["Table"]:
+    def tables(self, key: str) -> list["TomlTable"]:
         """Return the array of TOML tables under ``key``. A single table counts as an array of one."""
         value = self.values.get(key, [])
         if not isinstance(value, list):
             return [self.table(key)]
-        return [Table(self.source, (*self.place, key, index), each) for index, each in enumerate(value)]
+        return [TomlTable(self.source, (*self.place, key, index), each) for index, each in enumerate(value)]
 
 
 def _value_text(value: object) -> str:

@@ -84,7 +84,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
             return await _rebuild_record(cluster, lost, nic), True
         if not nic.missing:
             raise name_taken_error(cluster, nic, await network_manager_of(nic))
-        maker = await trio.to_thread.run_sync(managers.bridge_creator, request.name)
+        maker = await trio.to_thread.run_sync(managers.manager_creating_bridge, request.name)
         if maker is not None:
             raise Conflict(
                 f"{maker.program} is configured to create bridge {request.name} ({maker.file}); "
@@ -94,7 +94,7 @@ async def create(cluster: Cluster, request: BridgeRequest) -> tuple[BridgeState,
             )
         bridge_id = cluster.entropy(ID_BYTES)
         bridge = Bridge(request.name, names.lan_bridge_mac(bridge_id), cluster.clock.wall_ms())
-        await save(cluster, bridge_id, bridge)
+        await commit_bridge_record(cluster, bridge_id, bridge)
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():
             if isinstance(op, PutLink) and op.link.name == request.name:
@@ -108,7 +108,7 @@ def unrecorded_bridge_id(tables: Tables, nic: Nic) -> bytes | None:
     """Return the id of the LAN bridge ``nic`` if this cluster created it but lost its record, else None."""
     if not names.is_lan_bridge(nic.alias):
         return None
-    bridge_id = names.alias_network(nic.alias, tables.mark)
+    bridge_id = names.network_id_from_alias(nic.alias, tables.mark)
     return None if bridge_id in tables.bridges else bridge_id
 
 
@@ -124,7 +124,7 @@ async def _rebuild_record(cluster: Cluster, bridge_id: bytes, nic: Nic) -> Bridg
         for port in ports
         if port.mac == nic.mac
     )
-    await save(cluster, bridge_id, Bridge(nic.name, nic.mac, cluster.clock.wall_ms(), kept))
+    await commit_bridge_record(cluster, bridge_id, Bridge(nic.name, nic.mac, cluster.clock.wall_ms(), kept))
     await cluster.reconciler.settled()
     log.info("existing bridge adopted", bridge=nic.name, ports=[port.name for port in kept])
     return await current_state(cluster, bridge_id)
@@ -132,7 +132,7 @@ async def _rebuild_record(cluster: Cluster, bridge_id: bytes, nic: Nic) -> Bridg
 
 async def network_manager_of(nic: Nic) -> InterfaceManager | None:
     """Return the network manager that manages a device, or None."""
-    return await trio.to_thread.run_sync(managers.owner, nic)
+    return await trio.to_thread.run_sync(managers.find_interface_manager, nic)
 
 
 def name_taken_error(tables: Tables, nic: Nic, owner: InterfaceManager | None) -> Conflict:
@@ -146,10 +146,11 @@ def name_taken_error(tables: Tables, nic: Nic, owner: InterfaceManager | None) -
     if names.is_lan_bridge(nic.alias):
         return Conflict(
             f"{nic.name} is a bridge that another cluster's meshd created; it was left alone",
-            f"if that cluster is gone, `{shell.command('ip', 'link', 'set', nic.name, 'alias', '')}` makes "
+            "if that cluster is gone, "
+            f"`{shell.quote_command('ip', 'link', 'set', nic.name, 'alias', '')}` makes "
             "it an ordinary host bridge",
         )
-    whose = f"; {advice.describe_owner(owner, nic.name)}" if owner and not owner.watches else ""
+    whose = f"; {advice.describe_manager(owner, nic.name)}" if owner and not owner.watches else ""
     return Conflict(
         f"{nic.name} exists on this host: {what} that meshd does not manage; it was left alone{whose}",
         "choose another name",
@@ -186,7 +187,7 @@ async def remove(cluster: Cluster, name: str) -> None:
         await cluster.reconciler.settled()
         for op, error in cluster.reconciler.failures().items():
             if isinstance(op, DelLink) and op.key == name:
-                await save(cluster, bridge_id, bridge)
+                await commit_bridge_record(cluster, bridge_id, bridge)
                 raise error
     log.info("bridge removed", bridge=name)
 
@@ -205,7 +206,7 @@ async def current_state(cluster: Cluster, bridge_id: bytes) -> BridgeState:
     return BridgeState(bridge_id, bridge, nic, tuple(port for port in nic.ports if port not in ours))
 
 
-async def save(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
+async def commit_bridge_record(cluster: Cluster, bridge_id: bytes, bridge: Bridge) -> None:
     """Commit a bridge's record. Raises Unavailable, with nothing changed."""
     before = cluster.store.get(Kind.LOCAL_BRIDGE, bridge_id)
     counter = before.version.counter + 1 if before is not None else 0

@@ -9,7 +9,7 @@ from meshd.features.base import Feature
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
-from meshd.system.agent.reports import DevicesChanged, KernelRepaired
+from meshd.system.agent.reports import ForeignDevicesChanged, KernelRepaired
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.features.bridges.routes import ROUTES
 
     return ROUTES
@@ -27,7 +27,7 @@ async def _routes() -> Sequence[Route]:
 class BridgesFeature(Feature):
     """Creates LAN bridges, and moves the host's NICs into them."""
 
-    routes = (DeferredHandlers(("/v1/bridges",), _routes),)
+    routes = (DeferredHandlers(("/v1/bridges",), _load_routes),)
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -39,7 +39,7 @@ class BridgesFeature(Feature):
         yield Hooks(
             index={Kind.LOCAL_BRIDGE: lambda _: self._in_use.set()},
             on_event={
-                DevicesChanged: self._devices_changed,
+                ForeignDevicesChanged: self._devices_changed,
                 KernelRepaired: self._devices_changed,  # a recreated bridge has no ports
             },
             tasks=[self._run],

@@ -16,7 +16,7 @@ from meshd.core.plan.host.bridges import Nic
 from meshd.core.plan.objects import Finding
 from meshd.errors import MeshdError
 from meshd.features.bridges import ports
-from meshd.features.bridges.bridges import boottime_ms, publish, read_nic_basics, save
+from meshd.features.bridges.bridges import boottime_ms, commit_bridge_record, publish, read_nic_basics
 from meshd.model import Bridge, BridgePort
 from meshd.system.agent.cluster import Cluster
 
@@ -60,7 +60,7 @@ class PortKeeper:
                     await self._check_port(bridge_id, port.name)
                 except MeshdError as error:
                     log.warning("bridge port", port=port.name, error=error.what, seldom=True)
-                    broken = ports.port_alarm(port.name)
+                    broken = ports.missing_port_alarm_kind(port.name)
                     self._cluster.alarms.report(broken(f"bridge port {port.name}: {error.what}"))
 
     async def _check_port(self, bridge_id: bytes, name: str) -> None:
@@ -82,12 +82,12 @@ class PortKeeper:
                 return
             had = await ports.device_configuration(cluster, nic.index)
             if not out and not had.count:
-                cluster.alarms.clear(ports.port_alarm(name))
+                cluster.alarms.clear(ports.missing_port_alarm_kind(name))
                 return
-            if self._may_repair(name):
+            if self._claim_repair_attempt(name):
                 await self._readd_port(bridge_id, bridge, port, nic, device)
 
-    def _may_repair(self, name: str) -> bool:
+    def _claim_repair_attempt(self, name: str) -> bool:
         """Return whether a bridge port may be repaired now, and if so increase its backoff."""
         now = trio.current_time()
         at, wait = self._backoff.get(name, (0.0, 0.0))
@@ -115,14 +115,14 @@ class PortKeeper:
             joined = msgspec.structs.replace(
                 joined, configuration=had.packed, before=before.packed, moved_ms=now
             )
-        changed = ports.with_port(bridge, joined)
+        changed = ports.with_port_replaced(bridge, joined)
         with trio.CancelScope(shield=True):
             kernel = cluster.reconciler.in_kernel_thread
             bridging = cluster.kernel.bridging
             await kernel(bridging.join, ports.build_nic_move(bridge, port, restore=lost))
             if changed != bridge:
-                await save(cluster, bridge_id, changed)
-        cluster.alarms.clear(ports.port_alarm(port.name))
+                await commit_bridge_record(cluster, bridge_id, changed)
+        cluster.alarms.clear(ports.missing_port_alarm_kind(port.name))
         publish("bridge-port-repaired", cluster.events, bridge=bridge.name, port=port.name)
 
 
@@ -146,8 +146,8 @@ def _missing_port_alarm(bridge: Bridge, name: str, nic: Nic) -> Alarm:
         remedy = shell.meshctl("bridge", "port", "rm", bridge.name, name)
     elif nic.master:
         hint = "stop that program, then"
-        remedy = shell.command("ip", "link", "set", "dev", name, "nomaster")
-    return ports.port_alarm(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
+        remedy = shell.quote_command("ip", "link", "set", "dev", name, "nomaster")
+    return ports.missing_port_alarm_kind(name)(why_not_in_bridge(bridge, nic), hint, remedy=remedy)
 
 
 async def missing_port_findings(cluster: Cluster) -> list[Finding]:

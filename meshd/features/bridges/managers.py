@@ -22,23 +22,26 @@ NETDEV_FOLDERS = (
 )
 
 
-def owner(nic: Nic, root: Path | None = None) -> InterfaceManager | None:
+def find_interface_manager(nic: Nic, root: Path | None = None) -> InterfaceManager | None:
     """Return the network manager that manages a device, or None. Blocks."""
     root = root or ROOT
-    found = _network_manager(nic, root)
+    found = _detect_networkmanager(nic, root)
     if found is None or found.watches:
-        found = managers.networkd(_read_text_or_empty(root / f"run/systemd/netif/links/{nic.index}")) or found
+        found = (
+            managers.parse_networkd_state(_read_text_or_empty(root / f"run/systemd/netif/links/{nic.index}"))
+            or found
+        )
     return found or next(
         (
             said
             for path, text in _ifupdown_config_files(root)
-            if (said := managers.ifupdown(text, path, nic.name))
+            if (said := managers.parse_ifupdown_config(text, path, nic.name))
         ),
         None,
     )
 
 
-def bridge_creator(bridge: str, root: Path | None = None) -> InterfaceManager | None:
+def manager_creating_bridge(bridge: str, root: Path | None = None) -> InterfaceManager | None:
     """Return the network manager that is configured to create a bridge with this name, or None. Blocks."""
     root = root or ROOT
     for folder in NETDEV_FOLDERS:
@@ -51,7 +54,7 @@ def bridge_creator(bridge: str, root: Path | None = None) -> InterfaceManager | 
     return None
 
 
-def _network_manager(nic: Nic, root: Path) -> InterfaceManager | None:
+def _detect_networkmanager(nic: Nic, root: Path) -> InterfaceManager | None:
     """Return an InterfaceManager if NetworkManager manages or watches a device, otherwise None.
 
     NetworkManager *watches* a device that another program has configured, and generates a profile named after

@@ -24,13 +24,13 @@ from meshd.errors import BadRequest, Conflict, KernelError, MeshdError, NotFound
 from meshd.features.bridges.bridges import (
     BridgeState,
     boottime_ms,
+    commit_bridge_record,
     current_state,
     find,
     name_taken_error,
     network_manager_of,
     publish,
     read_nic,
-    save,
 )
 from meshd.features.endpoints import lan
 from meshd.model import Bridge, BridgePort, text_mac
@@ -72,7 +72,7 @@ class AddedPort(msgspec.Struct, frozen=True):
     new: bool = True  # False if the NIC was already a port of the bridge
 
 
-class PendingPort(msgspec.Struct, frozen=True):
+class UnconfirmedPort(msgspec.Struct, frozen=True):
     """A NIC that was added to a LAN bridge, and is taken out again unless the operator confirms."""
 
     id: bytes
@@ -85,12 +85,12 @@ class PendingPort(msgspec.Struct, frozen=True):
         return (self.port.deadline_ms - boottime_ms()) / 1000
 
 
-def unconfirmed_port(tables: Tables) -> PendingPort | None:
+def unconfirmed_port(tables: Tables) -> UnconfirmedPort | None:
     """Return the bridge port that awaits the operator's confirmation, if any. There is at most one."""
     for bridge_id, bridge in tables.bridges.items():
         for port in bridge.ports:
             if port.deadline_ms:
-                return PendingPort(bridge_id, bridge, port)
+                return UnconfirmedPort(bridge_id, bridge, port)
     return None
 
 
@@ -118,24 +118,24 @@ async def add(cluster: Cluster, request: PortRequest) -> AddedPort:
         device = await read_nic(cluster, bridge.name)
         await _check_may_join(cluster, nic, device)
         owner = await _manager_of(nic, device)
-        notes = [advice.boot_advice(owner, device.name, nic.name)] if owner is not None else []
+        notes = [advice.ifupdown_boot_advice(owner, device.name, nic.name)] if owner is not None else []
         port = await _port(cluster, nic, device, request.confirm_within_s)
         nic_config = await device_configuration(cluster, nic.index)
-        notes += warnings(bridge, nic.name, nic_config, follows=owner is not None and owner.dhcp)
+        notes += added_port_warnings(bridge, nic.name, nic_config, follows=owner is not None and owner.dhcp)
         joined = msgspec.structs.replace(
             bridge, mac=bridge.mac if bridge.ports else nic.mac, ports=(*bridge.ports, port)
         )
         with trio.CancelScope(shield=True):  # finish the change even if the caller disconnects
-            await save(cluster, bridge_id, joined)
+            await commit_bridge_record(cluster, bridge_id, joined)
             try:
                 await cluster.reconciler.in_kernel_thread(
                     cluster.kernel.bridging.join, build_nic_move(joined, port)
                 )
             except BaseException:
-                await save(cluster, bridge_id, bridge)
+                await commit_bridge_record(cluster, bridge_id, bridge)
                 raise
         cluster.tasks.background(roll_back_at_deadline, cluster, bridge_id, port)
-        cluster.alarms.report(_pending_alarm(bridge.name, port))
+        cluster.alarms.report(_unconfirmed_port_alarm(bridge.name, port))
         within_s = request.confirm_within_s
         publish(
             "bridge-port-added", cluster.events, bridge=bridge.name, port=port.name, confirm_within_s=within_s
@@ -157,12 +157,15 @@ async def _check_may_join(cluster: Cluster, nic: Nic, device: Nic) -> None:
             f"{nic.name} cannot be a port of {device.name}: "
             f"it is the parent of endpoints of {', '.join(using)}"
         )
-        hint = f"detach them first, and recreate those networks with {shell.command('--parent', device.name)}"
+        hint = (
+            "detach them first, and recreate those networks with "
+            f"{shell.quote_command('--parent', device.name)}"
+        )
         raise Conflict(f"{what}; nothing was changed", hint)
     in_kernel_thread = cluster.reconciler.in_kernel_thread
     sharing = cluster.kernel.bridging.macvlans_and_ipvlans
     above = [] if nic.missing else await in_kernel_thread(sharing, nic.index)
-    rules.check_port(nic, device.name, [*map(str, above)])
+    rules.check_nic_can_be_port(nic, device.name, [*map(str, above)])
     if device.missing:
         raise Unavailable(f"bridge {device.name} is being recreated; nothing was changed", "try again")
 
@@ -205,12 +208,14 @@ async def _manager_of(nic: Nic, device: Nic) -> advice.InterfaceManager | None:
         remedy = advice.unmanage_commands(owner, device.name, nic.name)
         raise _conflict_error(f"{owner.program} {would}; nothing was changed", remedy)
     if owner is not None and owner.program in advice.KEEPS_AT_IT:
-        what = f"{advice.describe_owner(owner, nic.name)} and would undo meshd's changes; nothing was changed"
+        what = (
+            f"{advice.describe_manager(owner, nic.name)} and would undo meshd's changes; nothing was changed"
+        )
         raise _conflict_error(
             what, advice.create_bridge_instructions(owner, device.name, nic.name, text_mac(nic.mac))
         )
     if other is not None and other.program in advice.KEEPS_AT_IT and not other.watches:
-        what = f"{advice.describe_owner(other, device.name)} too; nothing was changed"
+        what = f"{advice.describe_manager(other, device.name)} too; nothing was changed"
         raise _conflict_error(what, advice.unmanage_commands(other, device.name))
     return owner
 
@@ -248,7 +253,7 @@ async def _port(cluster: Cluster, nic: Nic, device: Nic, confirm_within_s: float
     )  # fmt: skip
 
 
-def warnings(
+def added_port_warnings(
     bridge: Bridge, nic: str, nic_config: rules.DeviceConfiguration, *, follows: bool = False
 ) -> list[str]:
     """Return one-line warnings for the operator about a NIC that was just added to a bridge.
@@ -295,12 +300,12 @@ def build_nic_move(
     )
 
 
-def port_alarm(name: str) -> AlarmKind:
+def missing_port_alarm_kind(name: str) -> AlarmKind:
     """Return the kind of alarm for the NIC ``name`` missing from its bridge. Each NIC has its own code."""
     return AlarmKind(f"bridge-port {name}", check="bridges")
 
 
-def _pending_alarm(bridge: str, port: BridgePort) -> Alarm:
+def _unconfirmed_port_alarm(bridge: str, port: BridgePort) -> Alarm:
     return WAITS(
         f"{port.name} will be removed from bridge {bridge} unless the change is confirmed",
         remedy="meshctl bridge confirm",
@@ -321,7 +326,7 @@ async def confirm(cluster: Cluster) -> BridgeState:
                 f"too late: {waiting.port.name} is already being removed from {waiting.bridge.name}"
             )
         kept = msgspec.structs.replace(waiting.port, deadline_ms=0)
-        await save(cluster, waiting.id, with_port(waiting.bridge, kept))
+        await commit_bridge_record(cluster, waiting.id, with_port_replaced(waiting.bridge, kept))
         cluster.alarms.clear(WAITS)
         publish("bridge-port-confirmed", cluster.events, bridge=waiting.bridge.name, port=kept.name)
         return await current_state(cluster, waiting.id)
@@ -349,7 +354,7 @@ def _last_confirmed_bridge(cluster: Cluster) -> bytes:
     return max(moved)[1]
 
 
-def with_port(bridge: Bridge, port: BridgePort) -> Bridge:
+def with_port_replaced(bridge: Bridge, port: BridgePort) -> Bridge:
     """Return the bridge with ``port`` replacing the port of the same name."""
     ports = tuple(port if other.name == port.name else other for other in bridge.ports)
     return msgspec.structs.replace(bridge, ports=ports)
@@ -408,8 +413,10 @@ async def _remove_port(
         if refused and strict:
             await kernel(bridging.join, build_nic_move(bridge, port))
             return refused
-        await save(cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=remaining))
-    cluster.alarms.clear(port_alarm(port.name))
+        await commit_bridge_record(
+            cluster, bridge_id, msgspec.structs.replace(bridge, mac=mac, ports=remaining)
+        )
+    cluster.alarms.clear(missing_port_alarm_kind(port.name))
     if port.deadline_ms:
         cluster.alarms.clear(WAITS)
     return refused
@@ -476,7 +483,7 @@ async def recover_unconfirmed_port(cluster: Cluster) -> None:
     if port.boot_id != cluster.boot_id:
         why = "the host was restarted before the change was confirmed"
     elif waiting.left_s > 0 and nic.master == waiting.bridge.name:
-        cluster.alarms.report(_pending_alarm(waiting.bridge.name, port))
+        cluster.alarms.report(_unconfirmed_port_alarm(waiting.bridge.name, port))
         cluster.tasks.background(roll_back_at_deadline, cluster, waiting.id, port)
         return
     elif waiting.left_s <= 0:

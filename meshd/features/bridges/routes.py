@@ -20,7 +20,7 @@ BRIDGE = QueryParameter("bridge", "The bridge that the interface is a port of.",
 
 async def _list_bridges(cluster: Cluster, call: RequestContext) -> list[BridgeShape]:
     """List this host's LAN bridges."""
-    return [views.bridge(found) for found in await bridges.list_all(cluster)]
+    return [views.describe_bridge(found) for found in await bridges.list_all(cluster)]
 
 
 async def _create_bridge(
@@ -28,7 +28,7 @@ async def _create_bridge(
 ) -> CreateResult[BridgeShape]:
     """Create a LAN bridge on this host."""
     found, new = await bridges.create(cluster, body)
-    return CreateResult(views.bridge(found), new)
+    return CreateResult(views.describe_bridge(found), new)
 
 
 async def _remove_bridge(cluster: Cluster, call: RequestContext) -> RemovedShape:
@@ -51,7 +51,7 @@ async def _confirm_bridge_port(
     cluster: Cluster, call: RequestContext, body: EmptyShape = NOTHING
 ) -> BridgeShape:
     """Confirm the port that was added last."""
-    return views.bridge(await bridgeports.confirm(cluster))
+    return views.describe_bridge(await bridgeports.confirm(cluster))
 
 
 async def _remove_bridge_port(cluster: Cluster, call: RequestContext) -> RemovedShape:

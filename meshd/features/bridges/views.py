@@ -43,7 +43,7 @@ class BridgePortAdded(BridgeShape, frozen=True):
     warnings: list[str] = []
 
 
-def bridge(found: BridgeState) -> BridgeShape:
+def describe_bridge(found: BridgeState) -> BridgeShape:
     """Describe a LAN bridge."""
     nic = found.nic
     return BridgeShape(
@@ -60,5 +60,5 @@ def bridge(found: BridgeState) -> BridgeShape:
 
 def describe_added_port(added: AddedPort) -> BridgePortAdded:
     """Describe a bridge to which a port was just added."""
-    shown = msgspec.structs.asdict(bridge(added.found))
+    shown = msgspec.structs.asdict(describe_bridge(added.found))
     return BridgePortAdded(**shown, warnings=list(added.warnings))

@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.plan.reserved_numbers import CLIENT_PORTS
 from meshd.core.state import labels
 from meshd.core.wire import hostkeys
@@ -75,13 +75,13 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
     wanted_labels = labels.from_mapping(request.labels)
     listed = await list_all(ctx)  # unlike the endpoint records, this includes clients that are down
     async with keeper.lock:
-        network = networks.resolve(cluster, request.network)
-        check_network(networks.facts(network))
+        network = networks.find_by_name_or_id(cluster, request.network)
+        check_supports_clients(networks.settings_from_record(network))
         existing = _find_identical_client(ctx, network, request, key, listed)
         id_ = existing or cluster.entropy(ID_BYTES)
         new = existing is None
         if new:
-            networks.check_takes_endpoints(cluster, networks.facts(network))
+            networks.check_takes_endpoints(cluster, networks.settings_from_record(network))
             port = await choose_port(ctx, request.port)
             client = Client(network.id, cluster.me, request.name, key, port, (), wanted_labels, keeper.stamp)
             await cluster.writer.commit([table.item(id_, client)])
@@ -90,7 +90,7 @@ async def add(ctx: ClientContext, request: ClientRequest) -> tuple[SettingsShape
             await cluster.writer.commit([table.item(id_, confirmed)])
         client = table[id_]
     try:
-        warnings = await _warnings(ctx, client, networks.facts(network))
+        warnings = await _new_client_warnings(ctx, client, networks.settings_from_record(network))
         await keeper.sync(handshakes=True)
         if id_ not in table or network.id not in cluster.networks:
             raise Conflict(f"client {request.name} or its network was removed in the meantime")
@@ -110,14 +110,16 @@ def parse_key(text: str) -> bytes:
     """Decode a public key. The error does not quote it, because it may be a private key."""
     try:
         key = base64.b64decode(text, validate=True)
-        hostkeys.pair_key(bytes(range(32)), key, (b"", b""))  # also rejects keys that yield no shared secret
+        hostkeys.derive_pairwise_key(
+            bytes(range(32)), key, (b"", b"")
+        )  # also rejects keys that yield no shared secret
     except ValueError:
         hint = "it has 44 characters, as printed by: wg pubkey"
         raise BadRequest(f"public_key: not a WireGuard public key{UNCHANGED}", hint) from None
     return key
 
 
-def check_network(facts: Network) -> None:
+def check_supports_clients(facts: Network) -> None:
     """Raise BadRequest unless a network can confine clients."""
     if facts.driver != "overlay":
         what = f"network {facts.name} has the driver {facts.driver}, but clients need an overlay network"
@@ -133,7 +135,7 @@ def _find_identical_client(
     """Return the client that the request repeats, or None. Raises Conflict if the name is otherwise taken."""
     cluster = ctx.cluster
     name = request.name.lower()
-    network_name = networks.facts(network).name
+    network_name = networks.settings_from_record(network).name
     taken = f"network {network_name} already has"
     rename = "choose another name"
     replace = f"{rename}, or first run: {shell.meshctl('client', 'rm', network_name, request.name)}"
@@ -153,7 +155,7 @@ def _find_identical_client(
     for each in listed:
         if (each.network, each.name.lower()) == (network_name, name):
             raise Conflict(f"{taken} a client {each.name}, on {each.host}{UNCHANGED}", replace)
-    check_name(
+    check_name_unused(
         cluster,
         network_name,
         request.name,
@@ -162,7 +164,7 @@ def _find_identical_client(
     return None
 
 
-def check_name(tables: Tables, network: str, name: str, endpoints: Iterable[Endpoint]) -> None:
+def check_name_unused(tables: Tables, network: str, name: str, endpoints: Iterable[Endpoint]) -> None:
     """Raise Conflict if one of a network's endpoints has a new client's name."""
     for other in endpoints:
         if name.lower() in map(str.lower, (other.name, *other.aliases)):
@@ -181,21 +183,21 @@ async def choose_port(ctx: ClientContext, asked: int | None) -> int:
     taken |= {client.port for client in ctx.table.values()}
     taken |= {cluster.settings.vxlan.port, cluster.settings.wireguard.port}  # bound only while in use
     for port in [asked] if asked else CLIENT_PORTS:
-        wanted = Publication(0, None, port, port, 1, socket.IPPROTO_UDP)
+        wanted = PublishedPortRange(0, None, port, port, 1, socket.IPPROTO_UDP)
         if port not in taken and not [*cluster.published.clashing(wanted), *ctx.served.clashing(wanted)]:
             return port
     ports = f"port {asked}" if asked else f"every port from {CLIENT_PORTS[0]} to {CLIENT_PORTS[-1]}"
     raise Conflict(f"UDP {ports} of this host is in use{UNCHANGED}", "choose another with --port")
 
 
-async def _warnings(ctx: ClientContext, client: Client, network: Network) -> list[str]:
+async def _new_client_warnings(ctx: ClientContext, client: Client, network: Network) -> list[str]:
     found = [*encryption.plain_overlay_warnings(ctx.cluster, client.network, network)]
     for each in ctx.served.services.values():
         if (each.network, each.name) == (client.network, client.name.lower()):
             effect = "the name leads to the service" if each.selector else "the client may become its backend"
             found.append(f"network {network.name} also has a service {each.name}, so {effect}")
     with suppress(KernelError):  # the periodic check logs the error
-        found += await firewall.warnings(ctx.cluster, client)
+        found += await firewall.blocked_port_warnings(ctx.cluster, client)
     return found
 
 
@@ -212,7 +214,7 @@ def _wireguard_settings(ctx: ClientContext, id_: ClientId, warnings: list[str]) 
         server_address=Address.unpack(me.address, me.port).host,
         subnets=[each.cidr for each in subnets],
         dns=min(subnets, key=lambda each: ":" in each.cidr).gateway,
-        mtu=min(MTU, networks.mtu(cluster, networks.by_id(cluster, client.network))),
+        mtu=min(MTU, networks.mtu(cluster, networks.get_live_network(cluster, client.network))),
         internal=network.internal,
         behind_nat=me.hidden,
         warnings=warnings,

@@ -7,7 +7,7 @@ from meshd.features.clients.keeper import ClientReconciler
 from meshd.features.clients.records import ClientTable
 from meshd.features.endpoints.context import EndpointContext
 from meshd.model import Kind
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 
 
 class ClientContext:
@@ -38,7 +38,7 @@ class ClientContext:
             tasks=[at_start],
             on_leave=[keeper.leave],
             jobs=[
-                Job(keeper.sync_soon, polls=lambda: table),
-                Job(lambda: ports.check([*table.values()]), polls=lambda: table),
+                PeriodicJob(keeper.sync_soon, polls=lambda: table),
+                PeriodicJob(lambda: ports.check([*table.values()]), polls=lambda: table),
             ],
         )

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.features.clients.routes import ROUTES
 
     return ROUTES
@@ -29,7 +29,7 @@ async def _routes() -> Sequence[Route]:
 class ClientsFeature(Feature):
     """Lets laptops and phones join a network through this host."""
 
-    routes = (DeferredHandlers(("/v1/clients",), _routes),)
+    routes = (DeferredHandlers(("/v1/clients",), _load_routes),)
 
     def __init__(self, endpoint_ctx: EndpointContext, resolver: Resolver, host_key: bytes) -> None:
         def build() -> "ClientContext":
@@ -63,6 +63,6 @@ class ClientsFeature(Feature):
 
         ctx = await self.part.get()
         return [
-            listing.LIST.answered_by(partial(listing.list_local_clients, ctx)),
-            removal.REMOVE.answered_by(partial(removal.remove_local_client, ctx)),
+            listing.LIST.make_handler(partial(listing.list_local_clients, ctx)),
+            removal.REMOVE.make_handler(partial(removal.remove_local_client, ctx)),
         ]

@@ -37,12 +37,12 @@ class PortCheck:
         """Runs in the kernel thread."""
         inputs = (clients, *_read(self._cluster))
         if inputs != self._inputs:
-            self._alarm = next(_alarms(*inputs), None)
+            self._alarm = next(_blocked_port_alarms(*inputs), None)
             self._inputs = inputs
         return self._alarm
 
 
-async def warnings(cluster: Cluster, client: Client) -> list[str]:
+async def blocked_port_warnings(cluster: Cluster, client: Client) -> list[str]:
     """Warn of each firewall that does not admit a client from every address. Raises KernelError.
 
     The alarm ignores a port that is open to some addresses, because the client may have one of them.
@@ -51,24 +51,24 @@ async def warnings(cluster: Cluster, client: Client) -> list[str]:
     def examine() -> list[str]:
         return [
             f"{each.summary}, unless a rule admits the client's address; to admit any, run: {each.remedy}"
-            for each in _alarms([client], *_read(cluster), anywhere=True)
+            for each in _blocked_port_alarms([client], *_read(cluster), anywhere=True)
         ]
 
     return await cluster.reconciler.in_kernel_thread(examine)
 
 
-def _read(cluster: Cluster) -> tuple[int, list[str], foreign.Firewalls]:
+def _read(cluster: Cluster) -> tuple[int, list[str], foreign.ForeignTablesSnapshot]:
     """Return the clients' IP version, the interfaces that have it, and the other firewalls. Blocks."""
     version = ip_address(cluster.bound.host).version
     devices = [each.device for each in uplinks.read() if ip_address(each.ip).version == version]
     return version, devices, cluster.kernel.openings.firewalls()
 
 
-def _alarms(
+def _blocked_port_alarms(
     clients: Sequence[Client],
     version: int,
     devices: Sequence[str],
-    firewalls: foreign.Firewalls,
+    firewalls: foreign.ForeignTablesSnapshot,
     *,
     anywhere: bool = False,
 ) -> Iterator[Alarm]:
@@ -78,7 +78,9 @@ def _alarms(
     source = _ANYWHERE[version] if anywhere else ""
     inbound = RequiredTraffic("input", version, "udp", in_devices=devices, source=source, match_iif=True)
     required = [inbound._replace(port=client.port, owner=f"client {client.name}") for client in clients]
-    for _, blockers in groupby(checker.find(firewalls, required), key=lambda blocker: blocker.chain):
+    for _, blockers in groupby(
+        checker.find_blocking_chains(firewalls, required), key=lambda blocker: blocker.chain
+    ):
         first, *others = blockers
         ports = tuple(blocker.traffic.port for blocker in (first, *others))
         remedy = first.remedy(SuggestedAcceptRule(protocol="udp", ports=ports))

@@ -20,12 +20,18 @@ from meshd.core.wire.keys import derive
 from meshd.errors import MeshdError, NotFound
 from meshd.features.clients import helper
 from meshd.features.clients.helper import ClientReport, DesiredClient, HelperUnavailable
-from meshd.features.clients.records import ClientId, ClientTable, owner
+from meshd.features.clients.records import ClientId, ClientTable, attachment_owner
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach_all
+from meshd.features.endpoints.detach import detach_in_batches
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.features.endpoints.request import AttachedEndpoint, AttachRequest, CheckedRequest, Netns, Requester
+from meshd.features.endpoints.request import (
+    AttachedEndpoint,
+    AttachRequest,
+    CheckedRequest,
+    Netns,
+    RequestingContainer,
+)
 from meshd.features.networks import networks
 from meshd.model import ContainerRef, EndpointId, Key, Kind, text_first, text_id, text_ip
 from meshd.system.storage import identity
@@ -108,8 +114,8 @@ class ClientReconciler:
 
     def _desired_client(self, id_: ClientId) -> DesiredClient:
         client = self._table[id_]
-        network = networks.by_id(self._cluster, client.network)
-        subnets = networks.facts(network).subnets
+        network = networks.get_live_network(self._cluster, client.network)
+        subnets = networks.settings_from_record(network).subnets
         return DesiredClient(
             private_key=self.private_key(id_),
             public_key=client.public_key,
@@ -166,17 +172,17 @@ class ClientReconciler:
             former = [
                 e for e in table.endpoints_of(id_) if cluster.attachments[e].netns_cookie != netns.cookie
             ]
-            await detach_all(self._ctx, former)
+            await detach_in_batches(self._ctx, former)
             ips = tuple(map(text_ip, client.ips))
             wanted = CheckedRequest(
                 AttachRequest(text_id(client.network), netns, CLIENT_IFNAME, client.name, ips=ips),
                 mac=None,
                 published=(),
                 allow=(),
-                owner=owner(id_, client),
+                owner=attachment_owner(id_, client),
                 labels=client.labels,
                 # While the client is detached, as after a reboot, other endpoints get its address last.
-                requester=Requester(_container_ref(id_)),
+                requester=RequestingContainer(_container_ref(id_)),
             )
             found = await reclaim_and_retry(self._ctx, lambda: attach(self._ctx, wanted))
             # After a reboot, the attach has waited for the other hosts' records. The client has no access
@@ -201,7 +207,7 @@ class ClientReconciler:
         # A detach only logs a failure to delete the device, which would leave the client connected.
         for device in [cluster.attachments[each].host_if for each in endpoints]:
             await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, device)
-        await detach_all(self._ctx, endpoints)
+        await detach_in_batches(self._ctx, endpoints)
         for id_ in ids:
             client = table[id_]
             freed = formers.removed(formers.of(client.network, _container_ref(id_), CLIENT_IFNAME))

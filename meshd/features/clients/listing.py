@@ -77,7 +77,9 @@ async def list_local_clients(ctx: ClientContext, _request: EmptyShape) -> list[C
 async def list_all(ctx: ClientContext) -> list[ClientShape]:
     """List all clients. Those of a host that does not answer are known only by their endpoints."""
     cluster = ctx.cluster
-    answers, errors = await queries.ask_live(cluster, cluster.members.keys() - cluster.gone(), LIST, NOTHING)
+    answers, errors = await queries.query_live_hosts(
+        cluster, cluster.members.keys() - cluster.gone(), LIST, NOTHING
+    )
     found = [each for answer in answers.values() for each in answer]
     for host, error in errors.items():
         for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(host)):

@@ -15,8 +15,8 @@ from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.features.apply.lines import Place
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
-from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.clients import add, listing, removal
 from meshd.features.clients.add import ClientRequest
 from meshd.features.clients.context import ClientContext
@@ -48,7 +48,7 @@ class ClientSection(Section):
         self._add: list[WantedClient] = []
         self._remove: list[ClientShape] = []
 
-    def read(self, top: Table) -> None:
+    def read(self, top: TomlTable) -> None:
         for network, parent in top.named("network"):
             for name, table in parent.named("client"):
                 client = _parse_client_table(network, name, table)
@@ -75,7 +75,7 @@ class ClientSection(Section):
                 with source.at():
                     what = f"--prune cannot remove client {shape.network}/{shape.name}: {shape.problem}"
                     hint = f"try again when meshd answers on {shape.host}; if that host is permanently off"
-                    raise Unavailable(what, f"{hint}: {shell.forget(shape.host)}")
+                    raise Unavailable(what, f"{hint}: {shell.forget_host_command(shape.host)}")
             elif run.prune:
                 self._remove.append(shape)
         hosts = {cluster.host_name(host) for host in cluster.members.keys() - cluster.gone()}
@@ -105,8 +105,8 @@ class ClientSection(Section):
         for place, _, request in self._add:
             target = self._networks.targets[request.network]
             with source.at(*place):
-                add.check_network(target.network)
-                add.check_name(cluster, request.network, request.name, target.remaining_endpoints())
+                add.check_supports_clients(target.network)
+                add.check_name_unused(cluster, request.network, request.name, target.remaining_endpoints())
                 if request.port is None:
                     continue
                 if request.port in taken:
@@ -116,9 +116,9 @@ class ClientSection(Section):
                     await add.choose_port(self._ctx, request.port)
 
     def steps(self) -> Steps:
-        return {Stage.DISCONNECT: self._disconnect, Stage.CONNECT: self._connect}
+        return {ApplyStage.DISCONNECT: self._remove_clients, ApplyStage.CONNECT: self._connect}
 
-    async def _disconnect(self) -> None:
+    async def _remove_clients(self) -> None:
         for network, name in dict.fromkeys(map(_network_and_name, self._remove)):
             await removal.remove(self._ctx, network, name)
 
@@ -146,7 +146,7 @@ def _network_and_name(shape: ClientShape) -> tuple[str, str]:
     return shape.network, shape.name.lower()
 
 
-def _parse_client_table(network: str, name: str, table: Table) -> WantedClient:
+def _parse_client_table(network: str, name: str, table: TomlTable) -> WantedClient:
     table.check_keys("host", "public_key", "port", "labels", required=("host", "public_key"))
     text = table.text("public_key")
     pairs = table.pairs("labels")

@@ -1,7 +1,7 @@
 """This host's client records, and the endpoints that stand for its clients."""
 
 from meshd.core.plan.recovered import is_recovered
-from meshd.core.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME, is_client
+from meshd.core.state.attachments import CLIENT_IFNAME, CLIENT_RUNTIME, is_wireguard_client
 from meshd.core.state.store import Change
 from meshd.model import Attachment, Client, ClientRemoval, EndpointId, Item, Kind, Version, text_id
 from meshd.system.agent.tables import Tables
@@ -9,7 +9,7 @@ from meshd.system.agent.tables import Tables
 ClientId = bytes
 
 
-def owner(id_: ClientId, client: Client) -> str:
+def attachment_owner(id_: ClientId, client: Client) -> str:
     """Return the ``Attachment.owner`` of a client's endpoint."""
     return f"{CLIENT_RUNTIME}/{text_id(client.network)}/{text_id(id_)}"
 
@@ -36,7 +36,7 @@ class ClientTable(dict[ClientId, Client]):
         if (
             isinstance(body, Attachment)
             and body.ifname == CLIENT_IFNAME
-            and (is_client(body) or is_recovered(body))
+            and (is_wireguard_client(body) or is_recovered(body))
         ):
             self.endpoints.add(change.key.id)
         else:
@@ -44,7 +44,7 @@ class ClientTable(dict[ClientId, Client]):
 
     def endpoints_of(self, id_: ClientId) -> list[EndpointId]:
         """Return a client's endpoint in a list, or [] while it is not attached."""
-        return [*self._tables.attachments.by_runtime_owner(owner(id_, self[id_]))]
+        return [*self._tables.attachments.by_runtime_owner(attachment_owner(id_, self[id_]))]
 
     def obsolete_clients(self) -> list[ClientId]:
         """Return the clients that were removed, whose network is gone, or that a former identity added."""

@@ -62,14 +62,16 @@ async def remove_local_client(ctx: ClientContext, target: ClientToRemove) -> boo
 async def remove(ctx: ClientContext, network: str, name: str) -> ClientRemovedShape:
     """Remove a client. Raises NotFound, or Unavailable if a host that may serve it has not confirmed."""
     cluster = ctx.cluster
-    target = ClientToRemove(networks.facts(networks.resolve(cluster, network)).name, name)
+    target = ClientToRemove(
+        networks.settings_from_record(networks.find_by_name_or_id(cluster, network)).name, name
+    )
     holders = {
         each.host
         for each in cluster.endpoints.values()
         if each.ifname == CLIENT_IFNAME and target.matches(cluster, each)
     }
     # A client that is down has no endpoint, so any host may have its record.
-    answers, errors = await queries.ask_all(cluster, {*cluster.alive(), *holders}, REMOVE, target)
+    answers, errors = await queries.query_hosts(cluster, {*cluster.alive(), *holders}, REMOVE, target)
     for host in cluster.members.keys() - cluster.gone() - answers.keys() - errors.keys():
         errors[host] = f"host {cluster.host_name(host)} is down"
     if silent := holders & errors.keys():
@@ -83,5 +85,6 @@ async def remove(ctx: ClientContext, network: str, name: str) -> ClientRemovedSh
     called = cluster.host_name(min(silent))
     raise Unavailable(
         what,
-        f"try again when meshd answers on {called}; if that host is permanently off: {shell.forget(called)}",
+        f"try again when meshd answers on {called}; if that host is permanently off: "
+        f"{shell.forget_host_command(called)}",
     )

@@ -9,7 +9,7 @@ from meshd.features.clients.listing import ClientShape
 from meshd.features.clients.removal import ClientRemovedShape
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.request import Netns
-from meshd.features.endpoints.views import AttachedShape, EndpointView
+from meshd.features.endpoints.views import AttachedShape, EndpointDescriber
 from meshd.model import text_id
 from meshd.system.http.route import CreateResult, QueryParameter, RequestContext, Route
 
@@ -45,7 +45,7 @@ async def _attach_client(
     id_ = next((each for each in ctx.table if text_id(each) == call.path_value), None)
     if id_ is None:
         raise NotFound(f"no client has the id {call.path_value[:80]!r}")
-    return EndpointView(ctx.cluster, resolver).attached(await ctx.keeper.attach(id_, body))
+    return EndpointDescriber(ctx.cluster, resolver).attached(await ctx.keeper.attach(id_, body))
 
 
 NETWORK = QueryParameter("network", "The name or id of the client's network.", required=True)

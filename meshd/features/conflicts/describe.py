@@ -20,10 +20,10 @@ def describe_edit_differences(lost: Settings | None, winning: Settings | None) -
         kept = "added or changed" if lost or winning else "added"
         return ("removed", kept) if lost is None else (kept, "removed")
     keys = [key for key in lost | winning if lost.get(key) != winning.get(key)]
-    return "; ".join(_value_text(lost, keys)), "; ".join(_value_text(winning, keys))
+    return "; ".join(_format_settings(lost, keys)), "; ".join(_format_settings(winning, keys))
 
 
-def _value_text(values: Settings, keys: list[str]) -> Iterator[str]:
+def _format_settings(values: Settings, keys: list[str]) -> Iterator[str]:
     for key in keys:
         value = values.get(key)
         if isinstance(value, bool):

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 
 from meshd.features.base import Feature
 from meshd.features.conflicts import replaced
-from meshd.features.conflicts.lostaddresses import LostAddresses
+from meshd.features.conflicts.lostaddresses import LostServiceAddresses
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.reports import RecordSuperseded
 
 
@@ -19,7 +19,7 @@ class ConflictsFeature(Feature):
     def __init__(self, cluster: Cluster, features: Iterable[type[Feature]]) -> None:
         kinds = {kind: each for feature in features for kind, each in feature.editable.items()}
         self.notices = replaced.LostEditReporter(cluster, kinds)
-        self.lost_addresses = LostAddresses(cluster)
+        self.lost_addresses = LostServiceAddresses(cluster)
 
     def hooks(self) -> Iterator[Hooks]:
         """Check each new version of an edited record."""
@@ -28,10 +28,10 @@ class ConflictsFeature(Feature):
             index={Kind.REPLACED: notices.load},
             on_record=dict.fromkeys(notices.kinds, notices.changed),
             on_event={RecordSuperseded: lambda event: notices.check(event.item)},
-            jobs=[Job(notices.review)],
+            jobs=[PeriodicJob(notices.review)],
         )
         yield Hooks(
             index={Kind.LOST_ADDRESS: self.lost_addresses.load},
             on_record={Kind.SERVICE: self.lost_addresses.service_changed},
-            jobs=[Job(self.lost_addresses.review)],
+            jobs=[PeriodicJob(self.lost_addresses.review)],
         )

@@ -27,7 +27,7 @@ KEPT_MS = 7 * 24 * 3600 * 1000  # the least time for which new endpoints and ser
 _RANK = 1 << 65  # if addresses run short, those of stopped containers go first (addresses/former.py)
 
 
-class LostAddresses:
+class LostServiceAddresses:
     """The lost addresses that this host knew, by the id of their grant. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -53,7 +53,7 @@ class LostAddresses:
             self._racing_until[after.id] = clock.now() + RACE_S
         if before is None or is_race or (old := records.service_releasing_address(before, after)) is None:
             return
-        if edits.overwrites_concurrent_edit(after, before) or not edits.has_ancestry(after):
+        if edits.overwrites_concurrent_edit(after, before) or not edits.has_version_history(after):
             log.warning("service lost its address", service=old.name, address=_format_addresses(old.ips))
             self._add(old.grant, LostAddress(old.network, old.name, old.index, old.ips, clock.wall_ms()))
             self._cluster.tasks.background(self.review)
@@ -73,7 +73,7 @@ class LostAddresses:
             if cluster.clock.wall_ms() > lost.lost_ms + KEPT_MS and not self._affected_endpoint_names(lost):
                 cluster.usage.release_container_hold(lost.network, lost.index, _RANK + lost.lost_ms)
                 del self._lost[id_]
-        cluster.alarms.update(CHANGED, self._alarm())
+        cluster.alarms.update(CHANGED, self._lost_address_alarm())
         await self._save()
 
     async def dismiss(self) -> int:
@@ -83,19 +83,19 @@ class LostAddresses:
         await self.review()
         return len(ids)
 
-    def _present_ips(self, lost: LostAddress) -> tuple[bytes, ...]:
+    def _current_service_ips(self, lost: LostAddress) -> tuple[bytes, ...]:
         item = self._cluster.store.get(Kind.SERVICE, service_id(lost.network, lost.name))
         return () if item is None or item.dead else records.body_of(item).ips
 
     def _affected_endpoint_names(self, lost: LostAddress) -> set[str]:
         """Return the names of the local endpoints to warn about, because they may still use the address."""
-        if lost.dismissed or self._present_ips(lost) in ((), lost.ips):
+        if lost.dismissed or self._current_service_ips(lost) in ((), lost.ips):
             return set()
         endpoints = self._cluster.endpoints
         local = (endpoints[id_] for id_ in endpoints.at(lost.network, self._cluster.me))
         return {each.name for each in local if each.created_ms <= lost.lost_ms}
 
-    def _alarm(self) -> Alarm | None:
+    def _lost_address_alarm(self) -> Alarm | None:
         changes = []
         callers = set[str]()
         for lost in self._lost.values():
@@ -104,7 +104,7 @@ class LostAddresses:
                 name = f"{self._cluster.networks.display_name(lost.network)}/{lost.name}"
                 changes.append(
                     f"{name} from {_format_addresses(lost.ips)} to "
-                    f"{_format_addresses(self._present_ips(lost))}"
+                    f"{_format_addresses(self._current_service_ips(lost))}"
                 )
         if not changes:
             return None

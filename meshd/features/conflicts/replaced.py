@@ -18,7 +18,7 @@ from meshd.core.state.store import Change
 from meshd.core.wire.codec import decode_item, encode_item
 from meshd.features.base import EditableRecordKind
 from meshd.features.conflicts import describe
-from meshd.features.conflicts.lostaddresses import LostAddresses
+from meshd.features.conflicts.lostaddresses import LostServiceAddresses
 from meshd.features.networks import twins
 from meshd.features.policy.model import rulehistory
 from meshd.features.services.model import labelspec
@@ -78,10 +78,12 @@ class LostEditReporter:
         if winner is None or edit.kind not in self.kinds:
             return
         if isinstance(winner.body, Removed):
-            is_lost = edits.removal_overrides(winner, edit)
+            is_lost = edits.removal_missed_edit(winner, edit)
         else:
-            is_lost = edits.overwrites_concurrent_edit(rulehistory.with_history(self._cluster, winner), edit)
-        by_earlier_version = not edits.has_ancestry(edit) and not edits.is_live_rule(edit)
+            is_lost = edits.overwrites_concurrent_edit(
+                rulehistory.with_version_history(self._cluster, winner), edit
+            )
+        by_earlier_version = not edits.has_version_history(edit) and not edits.is_live_rule(edit)
         if is_lost and (edit.version.writer == self._cluster.me or by_earlier_version):
             self._record_lost_edit(edit)
 
@@ -92,7 +94,7 @@ class LostEditReporter:
         contents = store.all if twins.merge_target(self._cluster, tombstone.id) else store.live
         for item in itertools.chain(*map(contents, edits.CONTENTS)):
             is_mine = item.version.writer == self._cluster.me and describe.network_of(item) == tombstone.id
-            if is_mine and edits.removal_overrides(tombstone, item):
+            if is_mine and edits.removal_missed_edit(tombstone, item):
                 self._record_lost_edit(item)
 
     def _record_lost_edit(self, edit: Item) -> None:
@@ -180,13 +182,15 @@ class LostEditReporter:
             winner = cluster.store.get(lost.kind, kind.id_on(lost.body, heir))
         else:
             winner = network if network is not None and network.dead else cluster.store.lookup(lost.key)
-        if winner is None or (wanted := self._settings(lost)) == self._settings(winner):
+        if winner is None or (wanted := self._settings_of_edit(lost)) == self._settings_of_edit(winner):
             return None
         is_rule = heir is None and edits.is_live_rule(winner)
-        if is_rule and not edits.overwrites_concurrent_edit(rulehistory.with_history(cluster, winner), lost):
+        if is_rule and not edits.overwrites_concurrent_edit(
+            rulehistory.with_version_history(cluster, winner), lost
+        ):
             return None  # the rule's history has arrived late, and shows that it builds on the removal
         subject = kind.subject(lost.body, getattr(network and network.body, "name", "(unknown)"))
-        mine, theirs = describe.describe_edit_differences(wanted, self._settings(winner))
+        mine, theirs = describe.describe_edit_differences(wanted, self._settings_of_edit(winner))
         if isinstance(winner.body, Removed) and winner.key != lost.key:
             theirs = "network removed"
         by = cluster.host_name(lost.version.writer)
@@ -194,7 +198,7 @@ class LostEditReporter:
         replaced = f"was replaced by a concurrent one on {instead} ({theirs})"
         return f"{subject}: the change on {by} ({mine}) {replaced}"
 
-    def _settings(self, edit: Item) -> describe.Settings | None:
+    def _settings_of_edit(self, edit: Item) -> describe.Settings | None:
         return None if edit.dead else self.kinds[edit.kind].settings(edit.body)
 
     async def _save(self) -> None:
@@ -221,7 +225,7 @@ class DismissedShape(msgspec.Struct, frozen=True):
 
 
 async def _dismiss_replaced_changes(
-    notices: LostEditReporter, lost_addresses: LostAddresses, call: RequestContext
+    notices: LostEditReporter, lost_addresses: LostServiceAddresses, call: RequestContext
 ) -> DismissedShape:
     """Stop reporting the changes that concurrent changes on other hosts have replaced."""
     return DismissedShape(await notices.dismiss() + await lost_addresses.dismiss())

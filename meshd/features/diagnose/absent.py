@@ -9,7 +9,12 @@ from meshd.core.state import compose
 from meshd.errors import Conflict, NotFound
 from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.requests import TraceRequest
-from meshd.features.diagnose.stopped import LastRun, StoppedContainersQuery, last_runs, names_of
+from meshd.features.diagnose.stopped import (
+    ContainerLastRun,
+    StoppedContainersQuery,
+    names_of,
+    query_last_runs,
+)
 from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
@@ -24,13 +29,13 @@ class _SourceContainer(NamedTuple):
     is_local: bool
 
 
-async def last_runs_by_name(cluster: Cluster, name: str) -> list[LastRun]:
+async def last_runs_by_name(cluster: Cluster, name: str) -> list[ContainerLastRun]:
     """Return the last runs of the containers that had a name or address, those that still exist first."""
-    runs, _ = await last_runs(cluster, StoppedContainersQuery((name[:255],)))
+    runs, _ = await query_last_runs(cluster, StoppedContainersQuery((name[:255],)))
     return sorted(runs, key=lambda run: not run.exists)
 
 
-def describe_last_run(cluster: Cluster, run: LastRun) -> tuple[str, str]:
+def describe_last_run(cluster: Cluster, run: ContainerLastRun) -> tuple[str, str]:
     """Say where and until when a container ran, and what to do."""
     container = run.container
     what = f"{container.name} last ran on {container.host}"
@@ -42,11 +47,11 @@ def describe_last_run(cluster: Cluster, run: LastRun) -> tuple[str, str]:
         what += f" (exit code {container.exit_code})"
     if not run.docker_name:
         return what, f"it was stopped, removed or disconnected; on {container.host}, start or attach it again"
-    logs, start = (shell.command("docker", verb, run.docker_name) for verb in ("logs", "start"))
+    logs, start = (shell.quote_command("docker", verb, run.docker_name) for verb in ("logs", "start"))
     return what, f"on {container.host}, see why it ended with `{logs}`, then run `{start}`"
 
 
-def not_running_error(cluster: Cluster, name: str, run: LastRun) -> NotFound:
+def not_running_error(cluster: Cluster, name: str, run: ContainerLastRun) -> NotFound:
     """Return the error for a name whose container no longer runs."""
     what, remedy = describe_last_run(cluster, run)
     return NotFound(f"{_no_endpoint_message(name, run.container.project)}: {what}", remedy)
@@ -62,7 +67,9 @@ def _compose_project_of(cluster: Cluster, id_: EndpointId) -> str:
 
 def _is_reserved_project_name(context: TraceContext, sources: Sequence[EndpointId], name: str) -> bool:
     client = context.resolver.directory.client_for_endpoints(sources, ())
-    return client is not None and compose.is_reserved(name.lower(), client.networks, client.reserved)
+    return client is not None and compose.is_reserved_project_name(
+        name.lower(), client.networks, client.reserved
+    )
 
 
 async def sources_in_intended_project(
@@ -87,7 +94,7 @@ async def sources_in_intended_project(
     networks |= {
         on[id_].network for id_ in sources if _is_reserved_project_name(context, [id_], request.target)
     }
-    runs, _ = await last_runs(cluster, StoppedContainersQuery((name, request.target[:255])))
+    runs, _ = await query_last_runs(cluster, StoppedContainersQuery((name, request.target[:255])))
     networks |= {run.network for run in runs if request.target in names_of(run.container)}
     stopped = {
         _SourceContainer(

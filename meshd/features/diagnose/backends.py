@@ -7,13 +7,13 @@ from msgspec.structs import replace
 from meshd import shell
 from meshd.core.plan import portranges
 from meshd.core.state import compose, labels
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, most_likely_fault
 from meshd.features.diagnose.path import check_container_path
 from meshd.features.diagnose.targets import (
-    Trace,
+    ResolvedTrace,
     add_missing_record_caveat,
     endpoint_as_path_end,
     network_separation_fault,
@@ -26,7 +26,7 @@ EXAMINED_MAX = 3
 
 
 async def first_fault(
-    trace: Trace,
+    trace: ResolvedTrace,
     ids: Sequence[EndpointId],
     port: int,
     port_closed: Callable[[Fault, list[int]], Fault],
@@ -53,17 +53,17 @@ async def first_fault(
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
         path = replace(path, original=trace.command if port else "")
         fault = most_likely_fault(
-            check_container_path(await collect.with_evidence(cluster, path, endpoint.network))
+            check_container_path(await collect.collect_path_evidence(cluster, path, endpoint.network))
         )
         if fault is not None and fault.cause is Cause.PORT:
-            return port_closed(fault, sockets.open_ports(end.ip))
+            return port_closed(fault, sockets.listening_ports(end.ip))
         if fault is not None and fault.certainty not in (Certainty.BESIDE, Certainty.UNASKED):
             return fault
         found += filter(None, [fault])
     return most_likely_fault(found)
 
 
-def full_name(tables: Tables, service: Service) -> str:
+def qualified_service_name(tables: Tables, service: Service) -> str:
     """Return the name by which commands select a service."""
     return f"{tables.networks.display_name(service.network)}/{service.name}"
 
@@ -79,12 +79,15 @@ def no_backends_fault(tables: Tables, service: Service, symptom: str) -> Fault:
     remedy = f"start a backend that has {wanted}; to list the endpoints: {listing}"
     endpoints = [tables.endpoints[id_] for id_ in sorted(tables.endpoints.on(service.network))]
     if service.selector and any(each.ifname == labels.DOCKER_IFNAME for each in endpoints):
-        remedy = f"Docker labels need a prefix, as in {labels.docker_options(service.selector)}; {remedy}"
+        remedy = (
+            "Docker labels need a prefix, "
+            f"as in {labels.docker_run_label_options(service.selector)}; {remedy}"
+        )
     for endpoint in () if by_label else endpoints:
         if compose.identity_from_labels(endpoint.labels).one_off:  # never a backend, whatever its labels
             continue
-        present = endpoint.labels if service.selector else [*names_of(endpoint)]
-        if similar := labels.mistyped(service.selector or [service.name], present):
+        present = endpoint.labels if service.selector else [*name_and_aliases(endpoint)]
+        if similar := labels.find_typo_matches(service.selector or [service.name], present):
             what += f", but {endpoint.name} has {'' if service.selector else 'the name '}{','.join(similar)}"
             if service.selector:
                 options = (word for each in similar for word in ("--select", each))
@@ -103,10 +106,10 @@ def add_port_mapping_hint(
 
     ``open_ports`` are the ports on which the backend listens, if they are known.
     """
-    name = full_name(tables, service)
+    name = qualified_service_name(tables, service)
     right = open_ports[0] if len(open_ports) == 1 else "PORT"
     ports = []  # the suggested command repeats every port, because --port replaces the whole list
-    for each in portranges.parse_known(service.ports):
+    for each in portranges.parse_skipping_unknown(service.ports):
         if each.protocol == "tcp" and port in each.ports:
             ports += [*map(str, each.without({port})), f"{port}:{right}/tcp"]
         else:

@@ -10,7 +10,7 @@ from meshd import shell
 from meshd.core.plan import names
 from meshd.features.diagnose.facts import Device, Route, Survey
 from meshd.features.diagnose.faults import Cause, Fault, FaultLocation
-from meshd.features.diagnose.legs import Traffic
+from meshd.features.diagnose.legs import TrafficToAccept
 
 MAIN_TABLE = 254
 ARP_IGNORE_ALL = 8
@@ -43,7 +43,7 @@ def no_free_port(place: FaultLocation, survey: Survey) -> Iterator[Fault]:
 # --- routes and neighbours ----------------------------------------------------------------------------------
 
 
-def no_route(
+def no_route_faults(
     place: FaultLocation, route: Route | None, gateway: str = "", device: str = ""
 ) -> Iterator[Fault]:
     """Report a destination that has no route, or that a route or rule rejects.
@@ -91,17 +91,17 @@ def rp_filter_fault(place: FaultLocation, device: str, what: str) -> Fault:
     return place.fault(Cause.RP_FILTER, detail, "sysctl", "-w", setting, hint=hint)
 
 
-def bad_route(place: FaultLocation, route: Route, survey: Survey) -> Iterator[Fault]:
+def bad_route_faults(place: FaultLocation, route: Route, survey: Survey) -> Iterator[Fault]:
     """Report a route that discards or captures the packets for another machine's address."""
     if route.kind != "local":
         uplink = survey.devices.get("uplink")
-        yield from no_route(place, route)
+        yield from no_route_faults(place, route)
         yield from _captured_by_local_subnet(place, route, uplink, survey.devices.get("underlay"))
-        yield from no_carrier(place, uplink, route)
-        yield from misrouted(place, route)
+        yield from no_carrier_faults(place, uplink, route)
+        yield from misrouting_faults(place, route)
 
 
-def wrong_route(place: FaultLocation, route: Route, why: str) -> Fault:
+def wrong_route_fault(place: FaultLocation, route: Route, why: str) -> Fault:
     """Report a wrong route. ``why`` is the end of the message, and says what is wrong with the route."""
     ip = _ip_command_prefix(route)
     to = route.destination
@@ -126,7 +126,9 @@ def wrong_route(place: FaultLocation, route: Route, why: str) -> Fault:
     return place.fault(Cause.ROUTE, detail, *ip, "route", "del", route.prefix, *via, "dev", route.device)
 
 
-def misrouted(place: FaultLocation, route: Route | None, *, to_endpoint: bool = False) -> Iterator[Fault]:
+def misrouting_faults(
+    place: FaultLocation, route: Route | None, *, to_endpoint: bool = False
+) -> Iterator[Fault]:
     """Report a route that bypasses the destination's own subnet, or whose gateway does not answer.
 
     ``to_endpoint`` says that the destination is an endpoint in another network namespace.
@@ -146,12 +148,12 @@ def misrouted(place: FaultLocation, route: Route | None, *, to_endpoint: bool = 
             hint = "if another machine or container has that address too, give one of them another address"
             yield place.fault(Cause.ROUTE, detail, hint=hint)
     elif route.gateway and route.neighbour == "failed":
-        yield wrong_route(place, route, "and that gateway does not answer")
+        yield wrong_route_fault(place, route, "and that gateway does not answer")
     elif route.kind == "unicast" and route.subnet and (route.gateway or route.device != route.subnet_device):
-        yield wrong_route(place, route, f"although the address is on {route.subnet_device}")
+        yield wrong_route_fault(place, route, f"although the address is on {route.subnet_device}")
 
 
-def overlapping_subnet(
+def subnet_overlap_faults(
     place: FaultLocation, route: Route, device: Device, subnet: str, network: str, *, also_equal: bool = False
 ) -> Iterator[Fault]:
     """Report that packets for ``subnet`` bypass ``device``, because another interface's subnet overlaps."""
@@ -187,7 +189,7 @@ def _captured_by_local_subnet(
     if route.subnet_device == device.name and (route.neighbour == "failed" or not device.carrier):
         to = route.destination
         name = device.name
-        silence = f"{to} does not answer {Traffic.resolution(to).label} there"
+        silence = f"{to} does not answer {TrafficToAccept.neighbour_resolution(to).label} there"
         detail = (
             f"the likely cause is {place}'s route {_route_entry_text(route)} on {name}: "
             f"that subnet overlaps {to}, so "
@@ -205,13 +207,13 @@ def route_bypasses_bridge(
     place: FaultLocation, route: Route | None, bridge: Device | None, subnet: str, network: str
 ) -> Iterator[Fault]:
     """Report that a host does not route the packets for one of its containers to that container's bridge."""
-    yield from no_route(place, route)
-    yield from misrouted(place, route)
+    yield from no_route_faults(place, route)
+    yield from misrouting_faults(place, route)
     if route is None or bridge is None:
         return
     # With --host-access, the host reaches the bridge through an endpoint of its own.
     if route.device != names.HOST + bridge.name.removeprefix(names.BRIDGE):
-        yield from overlapping_subnet(place, route, bridge, subnet, network, also_equal=True)
+        yield from subnet_overlap_faults(place, route, bridge, subnet, network, also_equal=True)
 
 
 def describe_route(route: Route) -> str:
@@ -220,7 +222,7 @@ def describe_route(route: Route) -> str:
     return found + (f" (table {route.table}, which ip rule {route.rule} selects)" if route.rule else "")
 
 
-def wrong_neighbour(place: FaultLocation, route: Route, name: str, mac: str) -> Iterator[Fault]:
+def neighbour_mac_faults(place: FaultLocation, route: Route, name: str, mac: str) -> Iterator[Fault]:
     """Report a next hop whose neighbour entry differs from ``mac``. ``name`` names the next hop."""
     if mac and route.neighbour_mac not in ("", mac):
         hop = route.gateway or route.destination
@@ -228,10 +230,10 @@ def wrong_neighbour(place: FaultLocation, route: Route, name: str, mac: str) -> 
             f"{place} has a wrong {route.neighbour} neighbour (ARP) entry: it sends packets for {hop} "
             f"to {route.neighbour_mac}, but {name} has the MAC {mac}"
         )
-        yield stale_neighbour(place, route, detail)
+        yield stale_neighbour_fault(place, route, detail)
 
 
-def stale_neighbour(place: FaultLocation, route: Route, detail: str) -> Fault:
+def stale_neighbour_fault(place: FaultLocation, route: Route, detail: str) -> Fault:
     """Report a wrong neighbour entry for a route's next hop."""
     hop = route.gateway or route.destination
     return place.fault(
@@ -260,7 +262,7 @@ def _selecting_rule_text(route: Route) -> str:
 # --- devices ------------------------------------------------------------------------------------------------
 
 
-def link_down(place: FaultLocation, device: Device | None, role: str) -> Iterator[Fault]:
+def link_down_faults(place: FaultLocation, device: Device | None, role: str) -> Iterator[Fault]:
     """Report a device that is down. ``role`` says what the device is for."""
     if device is not None and not device.up:
         yield place.fault(
@@ -275,32 +277,34 @@ def bridge_port_faults(
     if port is None or bridge is None:
         return
     if not port.up:
-        yield from link_down(place, port, role)
+        yield from link_down_faults(place, port, role)
     elif port.carrier and bridge.up and port.port_state not in ("", "forwarding"):
         detail = f"the bridge port {port.name} on {place} ({role}) is in the state {port.port_state}"
-        command = shell.command("bridge", "link", "set", "dev", port.name, "state", "3")
-        no_stp = shell.command("ip", "link", "set", bridge.name, "type", "bridge", "stp_state", "0")
+        command = shell.quote_command("bridge", "link", "set", "dev", port.name, "state", "3")
+        no_stp = shell.quote_command("ip", "link", "set", bridge.name, "type", "bridge", "stp_state", "0")
         yield place.fault_with_shell_remedy(Cause.BRIDGE, detail, f"{no_stp} && {command}")
 
 
-def arp_off(place: FaultLocation, device: Device | None) -> Iterator[Fault]:
+def arp_disabled_faults(place: FaultLocation, device: Device | None) -> Iterator[Fault]:
     """Report an Ethernet interface on which ARP is turned off."""
     if device is not None and not device.arp and device.mac:
         detail = f"ARP is turned off on {place}'s {device.name} (NOARP)"
         yield place.fault(Cause.NEIGHBOUR, detail, "ip", "link", "set", device.name, "arp", "on")
 
 
-def ignores_arp(place: FaultLocation, device: Device | None, survey: Survey) -> Iterator[Fault]:
+def arp_ignore_faults(place: FaultLocation, device: Device | None, survey: Survey) -> Iterator[Fault]:
     """Report an interface that answers no ARP request. ``survey`` has its namespace's settings."""
     everywhere = survey.settings.get("net.ipv4.conf.all.arp_ignore", 0)
-    yield from arp_off(place, device)
+    yield from arp_disabled_faults(place, device)
     if device is not None and max(device.arp_ignore, everywhere) == ARP_IGNORE_ALL:
         detail = f"{place} answers no ARP requests on {device.name}: arp_ignore is {ARP_IGNORE_ALL}"
         settings = (f"net/ipv4/conf/{name}/arp_ignore=0" for name in ("all", device.name))
         yield place.fault(Cause.NEIGHBOUR, detail, "sysctl", "-w", *settings)
 
 
-def no_carrier(place: FaultLocation, device: Device | None, route: Route | None = None) -> Iterator[Fault]:
+def no_carrier_faults(
+    place: FaultLocation, device: Device | None, route: Route | None = None
+) -> Iterator[Fault]:
     """Report an interface whose link is down. ``route`` is the route that leads the probes to it, if any."""
     if device is None or device.carrier:
         return
@@ -310,7 +314,7 @@ def no_carrier(place: FaultLocation, device: Device | None, route: Route | None 
     if route is None or route.kind != "unicast":
         yield place.fault(Cause.LINK, f"{place}'s {device.name} has no carrier", hint=hint)
         return
-    found = wrong_route(place, route, f"but {device.name} has no carrier")
+    found = wrong_route_fault(place, route, f"but {device.name} has no carrier")
     if route.rule:
         yield place.fault_with_shell_remedy(
             Cause.LINK, found.detail, found.command, f"{hint}, or bypass that rule for this address"
@@ -356,7 +360,7 @@ def tc_drop_faults(
                 yield place.fault(Cause.TC, detail, "tc", "qdisc", "del", "dev", device.name, qdisc.parent)
 
 
-def wrong_mtu(
+def wrong_mtu_faults(
     place: FaultLocation, device: Device | None, mtu: int, network: str, *, exact: bool = False
 ) -> Iterator[Fault]:
     """Report a device whose MTU is smaller than ``mtu``. With ``exact``, report a larger MTU too."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.features.diagnose import causes, firewalls, ownrules
-from meshd.features.diagnose.facts import Device, End, Path, Route, Seen, Underlay
+from meshd.features.diagnose.facts import Device, End, HostUnderlayInfo, PathEvidence, Route, Seen
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -29,11 +29,11 @@ from meshd.features.diagnose.legs import (
     RECEIVE,
     SEND,
     SOURCE_NAT,
-    Leg,
+    LegEvidence,
     PathSegmentKind,
-    Traffic,
+    TrafficToAccept,
 )
-from meshd.features.monitor.local import conntrack_limit
+from meshd.features.monitor.local import conntrack_full_remedy
 
 CLOSED_MIN = 6  # fewer lost datagrams than this do not show that a port is closed
 TRACE_AGAIN = "try again; if the trace is missing again, check the path MTU and that host's meshd log"
@@ -42,7 +42,7 @@ RP_FILTER_DROPS = "TcpExtIPReversePathFilter"
 IPSET = r'match-set|xt match "?set'
 
 LegFindings = Iterator[Fault | LastSeenLocation]
-Check = Callable[[Leg], LegFindings]
+Check = Callable[[LegEvidence], LegFindings]
 _CHECKS: list[tuple[Check, tuple[PathSegmentKind, ...], bool]] = []
 
 
@@ -56,7 +56,7 @@ def check(*parts: PathSegmentKind, if_stalled: bool = False) -> Callable[[Check]
     return register
 
 
-def check_legs(legs: Iterable[Leg]) -> Iterator[Finding]:
+def check_legs(legs: Iterable[LegEvidence]) -> Iterator[Finding]:
     """Check the legs up to the first that loses the packets, and yield that leg's best finding last."""
     for leg in legs:
         findings: list[Fault | LastSeenLocation] = []
@@ -72,7 +72,7 @@ def check_legs(legs: Iterable[Leg]) -> Iterator[Finding]:
             yield leg.passed
 
 
-def remote_trace_advice(path: Path, end: End) -> str:
+def remote_trace_advice(path: PathEvidence, end: End) -> str:
     """Return advice to repeat the trace on ``end``'s host, where meshctl can inspect ``end``'s container."""
     # Name endpoints by id, because replicas share a name. To trace IPv6, the target must be given by address.
     by_address = ":" in path.target.ip or not path.target.id
@@ -81,7 +81,7 @@ def remote_trace_advice(path: Path, end: End) -> str:
     return f"as root on {end.host_name}: {command}"
 
 
-def inside_container_fault(path: Path, end: End, detail: str) -> Fault:
+def inside_container_fault(path: PathEvidence, end: End, detail: str) -> Fault:
     """Report that the fault is somewhere inside ``end``'s container, and tell the user how to look for it."""
     remedy = f"look at the firewall, routes and neighbour entries in {end.name}"
     if end.id not in path.inside:
@@ -93,7 +93,7 @@ def inside_container_fault(path: Path, end: End, detail: str) -> Fault:
 
 
 @check()
-def _not_forwarding(leg: Leg) -> LegFindings:
+def _check_ip_forwarding(leg: LegEvidence) -> LegFindings:
     if not leg.ingress:
         return
     ipv6 = ":" in leg.way.path.source.ip
@@ -110,20 +110,20 @@ def _not_forwarding(leg: Leg) -> LegFindings:
 
 
 @check(if_stalled=True)
-def _link_down(leg: Leg) -> LegFindings:
+def _link_down(leg: LegEvidence) -> LegFindings:
     role = "the loopback interface" if leg.place.inside else "its interface to the other hosts"
-    yield from causes.link_down(leg.place, leg.survey.devices.get(leg.link), role)
-    yield from causes.no_carrier(leg.place, leg.survey.devices.get(leg.link))
+    yield from causes.link_down_faults(leg.place, leg.survey.devices.get(leg.link), role)
+    yield from causes.no_carrier_faults(leg.place, leg.survey.devices.get(leg.link))
 
 
 @check(if_stalled=True)
-def _no_route(leg: Leg) -> LegFindings:
+def _no_route(leg: LegEvidence) -> LegFindings:
     device = leg.survey.device("interface")
-    yield from causes.no_route(leg.place, leg.route, leg.way.path.gateway, device.name)
+    yield from causes.no_route_faults(leg.place, leg.route, leg.way.path.gateway, device.name)
 
 
 @check(PathSegmentKind.ROUTER_IN, if_stalled=True)
-def _route_bypasses_bridge(leg: Leg) -> LegFindings:
+def _route_bypasses_bridge(leg: LegEvidence) -> LegFindings:
     path = leg.way.path
     bridge = leg.survey.devices.get("bridge")
     yield from causes.route_bypasses_bridge(leg.place, leg.route, bridge, path.subnet, path.network)
@@ -133,7 +133,7 @@ def _route_bypasses_bridge(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.HOST_IN)
-def _nat_between_hosts(leg: Leg) -> LegFindings:
+def _nat_between_hosts(leg: LegEvidence) -> LegFindings:
     """Report NAT that makes tunnel packets arrive from an address which is not the sending host's."""
     sent = leg.remote.headers.get("leaves")
     received = leg.seen.headers.get("arrives")
@@ -147,7 +147,7 @@ def _nat_between_hosts(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.HOST_OUT, PathSegmentKind.HOST_IN, PathSegmentKind.CONTROL)
-def _peer_blocked_by_firewall(leg: Leg) -> LegFindings:
+def _peer_blocked_by_firewall(leg: LegEvidence) -> LegFindings:
     """Report a firewall rule that drops all packets from or to the other host, whatever their port."""
     seen = leg.seen
     sends = leg.span is SEND
@@ -155,25 +155,25 @@ def _peer_blocked_by_firewall(leg: Leg) -> LegFindings:
     if header is None or ownrules.is_meshd_rule(seen.dropped_by):
         return
     address = header[1] if sends else header[0]
-    traffic = Traffic.of("to" if sends else "from", address)
+    traffic = TrafficToAccept.of("to" if sends else "from", address)
     hint = f"lift the ban on {address} (fail2ban, an ipset), or accept that address before the rule"
     selects_address = re.search(f"{'daddr' if sends else 'saddr'}|{IPSET}", seen.dropped)
     if selects_address and not re.search(r"[sd]ports? |!", seen.dropped):
         yield from firewalls.dropping_rule_faults(leg.place, seen, leg.what, traffic, hint)
     elif leg.lost and not seen.dropped:
         bans = [rule for rule in leg.survey.legacy if rule.by_address]
-        yield from firewalls.legacy(leg, bans, traffic, hint)
+        yield from firewalls.iptables_legacy_faults(leg, bans, traffic, hint)
 
 
-def _is_diverted(leg: Leg) -> bool:
+def _is_rewritten_by_rule(leg: LegEvidence) -> bool:
     if leg.way.path.proxied and leg.seen.change == "dnat" and not leg.place.inside:
         return False
     return (leg.stalled or leg.strict) and bool(leg.seen.changed) and leg.seen.change not in leg.harmless
 
 
 @check()
-def _dropping_rule(leg: Leg) -> LegFindings:
-    if leg.span is FORWARD and _is_diverted(leg) and ownrules.is_meshd_rule(leg.seen.dropped_by):
+def _dropping_rule(leg: LegEvidence) -> LegFindings:
+    if leg.span is FORWARD and _is_rewritten_by_rule(leg) and ownrules.is_meshd_rule(leg.seen.dropped_by):
         return  # meshd only drops what the other rule has made of the packets
     way = leg.way
     own = leg.part is PathSegmentKind.CONTAINER_OUT
@@ -191,13 +191,13 @@ def _dropping_rule(leg: Leg) -> LegFindings:
 
 
 @check()
-def _diverting_rule(leg: Leg) -> LegFindings:
-    if _is_diverted(leg):
+def _check_rewriting_rule(leg: LegEvidence) -> LegFindings:
+    if _is_rewritten_by_rule(leg):
         yield firewalls.rewriting_rule_fault(leg, leg.before_nat or leg.traffic)
 
 
 @check()
-def _untraced_nat(leg: Leg) -> LegFindings:
+def _untraced_nat(leg: LegEvidence) -> LegFindings:
     """Report packets whose addresses changed, although no nftables rule was seen to change them."""
     # Where the host forwards packets or sends answers, meshd's own NAT rules may have applied.
     if (
@@ -222,14 +222,14 @@ def _untraced_nat(leg: Leg) -> LegFindings:
 @check(
     PathSegmentKind.CONTAINER_OUT, PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, PathSegmentKind.RELAY
 )
-def _source_nat(leg: Leg) -> LegFindings:
+def _check_source_nat(leg: LegEvidence) -> LegFindings:
     before = leg.seen.headers.get("sent")
     after = leg.seen.headers.get("leaves")
     failed = "taken" not in leg.remote.stages if leg.part is PathSegmentKind.HOST_OUT else leg.stalled
     if not (failed and before and after and before[0] != after[0]):
         return
     if leg.seen.change in SOURCE_NAT:
-        yield firewalls.rewriting_rule_fault(leg, Traffic.of("to", before[1]))
+        yield firewalls.rewriting_rule_fault(leg, TrafficToAccept.of("to", before[1]))
     elif not leg.seen.changed:
         yield firewalls.untraced_nat_fault(leg, f"their source becomes {after[0]}")
 
@@ -238,19 +238,19 @@ def _source_nat(leg: Leg) -> LegFindings:
 
 
 @check()
-def _wrong_route_back(leg: Leg) -> LegFindings:
+def _wrong_route_back(leg: LegEvidence) -> LegFindings:
     """Report a route that makes the kernel reject the packets' source. A looser rp_filter would not help."""
     route = leg.survey.routes.get(leg.back_via)
     if not leg.lost or route is None or "routed" in leg.seen.stages:
         return
     if RP_FILTER_DROPS in leg.survey.counters:
-        yield from causes.bad_route(leg.place, route, leg.survey)
+        yield from causes.bad_route_faults(leg.place, route, leg.survey)
     if route.kind == "local" and leg.place.inside:  # the receiver has the sender's address too
-        yield from causes.misrouted(leg.place, route, to_endpoint=bool(leg.way.sender.id))
+        yield from causes.misrouting_faults(leg.place, route, to_endpoint=bool(leg.way.sender.id))
 
 
 @check()
-def _rp_filter_drop(leg: Leg) -> LegFindings:
+def _rp_filter_drop(leg: LegEvidence) -> LegFindings:
     if leg.lost and RP_FILTER_DROPS in leg.survey.counters and (device := leg.seen.devices.get("arrives")):
         packets = leg.what
         if leg.part is PathSegmentKind.HOST_IN:
@@ -259,7 +259,7 @@ def _rp_filter_drop(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.ROUTER_OUT)
-def _ttl_expired(leg: Leg) -> LegFindings:
+def _ttl_expired(leg: LegEvidence) -> LegFindings:
     sender = leg.way.sender
     inside = leg.way.path.container(sender)
     ttl: int | None
@@ -277,29 +277,31 @@ def _ttl_expired(leg: Leg) -> LegFindings:
         yield FaultLocation.of(sender).fault(Cause.SETTING, detail, "sysctl", "-w", f"{setting}=64")
 
 
-def _lost_in_ip_layer(leg: Leg) -> bool:
+def _lost_in_ip_layer(leg: LegEvidence) -> bool:
     """Without br_netfilter, bridged packets meet neither iptables nor conntrack."""
     return leg.lost and (leg.span is not BRIDGE or "arrives" in leg.seen.stages)
 
 
 @check()
-def _iptables_legacy_drop(leg: Leg) -> LegFindings:
+def _iptables_legacy_drop(leg: LegEvidence) -> LegFindings:
     if _lost_in_ip_layer(leg):
-        yield from firewalls.legacy(leg, leg.survey.legacy, leg.traffic, f"accept {leg.traffic.label} there")
+        yield from firewalls.iptables_legacy_faults(
+            leg, leg.survey.legacy, leg.traffic, f"accept {leg.traffic.label} there"
+        )
 
 
 @check()
-def _conntrack_full(leg: Leg) -> LegFindings:
+def _conntrack_full(leg: LegEvidence) -> LegFindings:
     count = leg.survey.settings.get("net.netfilter.nf_conntrack_count", 0)
     limit = leg.survey.settings.get("net.netfilter.nf_conntrack_max", 0)
-    if _lost_in_ip_layer(leg) and (setting := conntrack_limit(count, limit)):
+    if _lost_in_ip_layer(leg) and (setting := conntrack_full_remedy(count, limit)):
         detail = f"{leg.place}'s conntrack table is full ({count} of {limit} entries), "
         detail += "so new connections are dropped"
         yield FaultLocation(leg.place.host).fault(Cause.CONNTRACK, detail, "sysctl", "-w", setting)
 
 
 @check()
-def _ipsec_policy(leg: Leg) -> LegFindings:
+def _check_ipsec_drops(leg: LegEvidence) -> LegFindings:
     # A policy drops sent packets before the first hook, and received ones after the last.
     prefix = {SEND: "XfrmOut", RECEIVE: "XfrmIn"}.get(leg.span, "Xfrm")
     if _lost_in_ip_layer(leg) or (leg.stalled and leg.span in (SEND, RECEIVE)):
@@ -312,12 +314,12 @@ def _ipsec_policy(leg: Leg) -> LegFindings:
 
 
 @check(if_stalled=True)
-def _traffic_control(leg: Leg) -> LegFindings:
+def _check_tc_drops(leg: LegEvidence) -> LegFindings:
     return causes.tc_drop_faults(leg.place, [leg.survey.device(leg.queue)], leg.packets)
 
 
 @check(if_stalled=True)
-def _dropped_arp(leg: Leg) -> LegFindings:
+def _dropped_arp(leg: LegEvidence) -> LegFindings:
     if leg.route is None or leg.route.neighbour == "failed":
         way = leg.way
         sender = leg.way.sender
@@ -326,7 +328,9 @@ def _dropped_arp(leg: Leg) -> LegFindings:
             PathSegmentKind.UNDERLAY,
             PathSegmentKind.CONTROL,
         )
-        resolution = Traffic.resolution(way.path.address_of_host(sender) if between_hosts else sender.ip)
+        resolution = TrafficToAccept.neighbour_resolution(
+            way.path.address_of_host(sender) if between_hosts else sender.ip
+        )
         packets = resolution.label
         if leg.part is PathSegmentKind.VETH:
             packets += f" of {sender.name}"
@@ -337,25 +341,25 @@ def _dropped_arp(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.CONTAINER_OUT, if_stalled=True)
-def _container_route(leg: Leg) -> LegFindings:
+def _check_container_route(leg: LegEvidence) -> LegFindings:
     way = leg.way
     path = leg.way.path
     place = leg.place
     route = leg.route
     device = leg.survey.devices.get("interface")
-    yield from causes.arp_off(place, device if path.routed else None)
+    yield from causes.arp_disabled_faults(place, device if path.routed else None)
     if route is None or route.kind not in ("unicast", "local"):
         return
     via_gateway = bool(route.gateway) and route.gateway == path.gateway
     if device is not None and way.on_link:
-        yield from causes.overlapping_subnet(place, route, device, path.subnet, path.network)
+        yield from causes.subnet_overlap_faults(place, route, device, path.subnet, path.network)
     # A container reaches its network's other subnets directly, by a route or after the gateway's redirect.
     own_link = device is None or route.device == device.name
     direct = way.crosses_subnets and own_link and route.gateway in ("", route.destination)
     if path.translated:  # another interface, such as a VPN's, may rightly lead to a resolver
-        yield from causes.misrouted(place, None if via_gateway else route)
+        yield from causes.misrouting_faults(place, None if via_gateway else route)
     elif route.subnet or route.kind == "local":
-        yield from causes.misrouted(place, route, to_endpoint=bool(way.receiver.id))
+        yield from causes.misrouting_faults(place, route, to_endpoint=bool(way.receiver.id))
     elif device is not None and path.gateway and (route.neighbour == "failed" or path.routed):
         is_expected_route = direct or (via_gateway and own_link)
         if not is_expected_route:
@@ -364,15 +368,15 @@ def _container_route(leg: Leg) -> LegFindings:
     if own_link and (path.routed or route.neighbour == "permanent"):
         name = "the gateway" if route.gateway and not direct else way.receiver.name
         mac = way.receiver.mac if direct else way.next_hop_mac
-        yield from causes.wrong_neighbour(place, route, name, mac)
+        yield from causes.neighbour_mac_faults(place, route, name, mac)
 
 
-def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeenLocation:
+def _wrong_gateway(leg: LegEvidence, route: Route, device: Device) -> Fault | LastSeenLocation:
     """Report a route to the outside that does not use the network's gateway."""
     place = leg.place
     path = leg.way.path
     default = route.prefix.endswith("/0")
-    fault = causes.wrong_route(place, route, f"not via {path.network}'s gateway {path.gateway}")
+    fault = causes.wrong_route_fault(place, route, f"not via {path.network}'s gateway {path.gateway}")
     if route.device != device.name and route.neighbour != "failed" and default:
         return LastSeenLocation(
             fault.detail, place.host, "trace from the container's endpoint on that interface"
@@ -387,7 +391,7 @@ def _wrong_gateway(leg: Leg, route: Route, device: Device) -> Fault | LastSeenLo
 
 
 @check(PathSegmentKind.VETH)
-def _wrong_mac(leg: Leg) -> LegFindings:
+def _wrong_mac(leg: LegEvidence) -> LegFindings:
     way = leg.way
     if (
         not leg.stalled
@@ -404,7 +408,7 @@ def _wrong_mac(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.VETH, if_stalled=True)
-def _nothing_sent(leg: Leg) -> LegFindings:
+def _explain_nothing_sent(leg: LegEvidence) -> LegFindings:
     """Explain why a container sends no packets, with the likeliest cause that its host can see."""
     way = leg.way
     path = leg.way.path
@@ -424,7 +428,7 @@ def _nothing_sent(leg: Leg) -> LegFindings:
         yield inside_container_fault(path, sender, f"{detail}: {_why_target_silent(path, device)}")
 
 
-def _unanswered_neighbour_lookup(leg: Leg, addresses: list[str]) -> LegFindings:
+def _unanswered_neighbour_lookup(leg: LegEvidence, addresses: list[str]) -> LegFindings:
     """Explain why a container gets no answer when it asks for the MACs of ``addresses``."""
     way = leg.way
     path = leg.way.path
@@ -432,7 +436,7 @@ def _unanswered_neighbour_lookup(leg: Leg, addresses: list[str]) -> LegFindings:
     receiver = leg.way.receiver
     hop = receiver.ip if way.on_link else path.gateway
     devices = leg.survey.devices
-    resolution = Traffic.resolution(hop)
+    resolution = TrafficToAccept.neighbour_resolution(hop)
     if hop not in addresses:
         detail = (
             f"{sender.name} sends nothing to {receiver.ip}, and asks in vain for the MAC of {addresses[0]}: "
@@ -441,25 +445,25 @@ def _unanswered_neighbour_lookup(leg: Leg, addresses: list[str]) -> LegFindings:
         )
         yield inside_container_fault(path, sender, detail)
     elif hop == path.gateway:
-        yield from causes.ignores_arp(leg.place, devices.get("bridge"), leg.survey)
+        yield from causes.arp_ignore_faults(leg.place, devices.get("bridge"), leg.survey)
         yield from causes.tc_drop_faults(leg.place, [devices.get("bridge")], "the gateway's packets")
     elif sender.host == receiver.host:
         place = FaultLocation.of(receiver)
         inside = path.container(receiver)
-        yield from causes.ignores_arp(place, devices.get(f"interface {receiver.id}"), inside)
+        yield from causes.arp_ignore_faults(place, devices.get(f"interface {receiver.id}"), inside)
         yield from firewalls.dropping_rule_faults(
             place, inside.seen.get("arp", Seen()), resolution.label, resolution
         )
         yield from causes.tc_drop_faults(leg.place, [devices.get(f"port {receiver.id}")], way.what)
         yield from causes.tc_drop_faults(place, [inside.devices.get("interface")], way.what)
-        yield from causes.no_route(place, inside.routes.get("out"))
+        yield from causes.no_route_faults(place, inside.routes.get("out"))
     remedy = inside_container_fault(path, sender, "").remedy if sender.id not in path.inside else ""
     yield LastSeenLocation(
         f"{sender.name} gets no answer to {resolution.label} for {hop}", leg.place.host, remedy
     )
 
 
-def _why_target_silent(path: Path, device: Device) -> str:
+def _why_target_silent(path: PathEvidence, device: Device) -> str:
     """Guess why the target, whose interface is ``device``, does not answer the probes that reach it."""
     name = path.target.name
     reply = path.reply
@@ -491,7 +495,7 @@ def _why_target_silent(path: Path, device: Device) -> str:
 
 
 @check(PathSegmentKind.CONTAINER_IN, PathSegmentKind.BEYOND, if_stalled=True)
-def _target_ignores_probes(leg: Leg) -> LegFindings:
+def _target_ignores_probes(leg: LegEvidence) -> LegFindings:
     """Report why the namespace that has the target's address does not answer."""
     path = leg.way.path
     place = leg.place
@@ -507,7 +511,7 @@ def _target_ignores_probes(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.LAN)
-def _lost_on_lan(leg: Leg) -> LegFindings:
+def _lost_on_lan(leg: LegEvidence) -> LegFindings:
     """Report where macvlan or ipvlan probes were last seen. They bypass the host's IP firewall hooks."""
     way = leg.way
     path = leg.way.path
@@ -523,7 +527,10 @@ def _lost_on_lan(leg: Leg) -> LegFindings:
     unresolved = route is not None and route.neighbour == "failed"
     detail = f"{way.what} leave {sender.name} for the LAN, and no answer comes back"
     if unresolved:
-        detail = f"{sender.name} gets no answer to {Traffic.resolution(sender.ip).label} on the LAN"
+        detail = (
+            f"{sender.name} gets no answer to "
+            f"{TrafficToAccept.neighbour_resolution(sender.ip).label} on the LAN"
+        )
     if unresolved or "leaves" in inside.seen.get("out", Seen()).stages:
         yield LastSeenLocation(detail, way.near.host, remedy)
 
@@ -532,7 +539,7 @@ def _lost_on_lan(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.HOST_OUT, PathSegmentKind.CONTROL, if_stalled=True)
-def _route_to_host(leg: Leg) -> LegFindings:
+def _route_to_host(leg: LegEvidence) -> LegFindings:
     """Report a route or neighbour entry that keeps a host's packets from the other host."""
     way = leg.way
     path = leg.way.path
@@ -554,23 +561,23 @@ def _route_to_host(leg: Leg) -> LegFindings:
     # interface may be intentional, and the other host may simply be switched off.
     elsewhere = route.kind == "local" or (nic is not None and route.device != nic.name)
     if route.neighbour == "failed" or elsewhere or path.answered(way.receiver):
-        yield from causes.misrouted(place, route)
+        yield from causes.misrouting_faults(place, route)
     if connected and route.prefix:
         reason = f"while other packets take {control.device}, and they do not arrive"
-        yield causes.wrong_route(place, route, reason)
+        yield causes.wrong_route_fault(place, route, reason)
     if not route.gateway:
-        yield from causes.arp_off(place, nic if nic and nic.name == route.device else None)
+        yield from causes.arp_disabled_faults(place, nic if nic and nic.name == route.device else None)
         yield from _wrong_peer_mac(leg, route)
 
 
-def _wrong_peer_mac(leg: Leg, route: Route) -> LegFindings:
+def _wrong_peer_mac(leg: LegEvidence, route: Route) -> LegFindings:
     """Report that the neighbour entry for the other host's address has another machine's MAC."""
     way = leg.way
     near = leg.place
     far = leg.way.far
     used_mac = route.neighbour_mac
     surveyed = way.far_survey.devices.get("underlay")
-    mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, Underlay()).mac
+    mac = surveyed.mac if surveyed else way.path.underlays.get(way.receiver.host, HostUnderlayInfo()).mac
     # Beyond NAT, the address and the MAC are the router's.
     if not mac or used_mac in ("", mac) or way.path.of(way.sender).translated:
         return
@@ -579,7 +586,7 @@ def _wrong_peer_mac(leg: Leg, route: Route) -> LegFindings:
     gossip = way.path.seen(way.sender, "gossip_back" if way.direction == "out" else "gossip_out")
     if route.neighbour == "permanent":
         detail += "a permanent neighbour (ARP) entry is wrong, or leads to another machine with that address"
-        yield causes.stale_neighbour(near, route, detail)
+        yield causes.stale_neighbour_fault(near, route, detail)
     elif surveyed or "taken" in gossip.stages:
         detail += "probably another machine uses the same address; a stale entry or proxy ARP looks alike"
         yield Fault(Cause.NEIGHBOUR, detail, near.host, remedy)
@@ -590,13 +597,13 @@ def _wrong_peer_mac(leg: Leg, route: Route) -> LegFindings:
 
 
 @check(PathSegmentKind.UNDERLAY)
-def _lost_between_hosts(leg: Leg) -> LegFindings:
+def _lost_between_hosts(leg: LegEvidence) -> LegFindings:
     way = leg.way
     path = leg.way.path
     port = leg.traffic.label
     near = leg.way.near
     far = leg.place
-    vxlan = leg.traffic == Traffic.udp(path.vxlan_port)
+    vxlan = leg.traffic == TrafficToAccept.udp(path.vxlan_port)
     if vxlan and path.wireguard_port:
         detail = f"{leg.what} enter the WireGuard tunnel on {near} and do not come out of it on {far}"
         remedy = "on both hosts, check the tunnel's peers and handshakes: wg show"
@@ -606,7 +613,7 @@ def _lost_between_hosts(leg: Leg) -> LegFindings:
         yield LastSeenLocation(detail, near.host, remedy)
         return
     if (route := way.near_survey.routes.get("tunnel")) is not None and route.neighbour == "failed":
-        yield from causes.ignores_arp(far, leg.survey.devices.get("underlay"), leg.survey)
+        yield from causes.arp_ignore_faults(far, leg.survey.devices.get("underlay"), leg.survey)
     detail = f"{port} from {near} to {far} is lost on the way"
     if path.lossy:
         yield LastSeenLocation(detail, near.host)
@@ -630,7 +637,7 @@ def _lost_between_hosts(leg: Leg) -> LegFindings:
     yield Fault(Cause.TUNNEL, detail, "", remedy, certainty=Certainty.SILENCE, label=port)
 
 
-def _nic_packet_droppers(leg: Leg) -> list[str]:
+def _nic_packet_droppers(leg: LegEvidence) -> list[str]:
     ends = leg.way.sender, leg.way.receiver
     return causes.possible_packet_droppers(
         (end.host_name, leg.way.path.survey(end).device("underlay")) for end in ends
@@ -638,7 +645,7 @@ def _nic_packet_droppers(leg: Leg) -> list[str]:
 
 
 @check(PathSegmentKind.HOST_IN)
-def _missing_packet_trace(leg: Leg) -> LegFindings:
+def _missing_packet_trace(leg: LegEvidence) -> LegFindings:
     way = leg.way
     path = leg.way.path
     far = leg.way.receiver
@@ -647,7 +654,7 @@ def _missing_packet_trace(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.TUNNEL_EXIT)
-def _lost_in_tunnel(leg: Leg) -> LegFindings:
+def _lost_in_tunnel(leg: LegEvidence) -> LegFindings:
     way = leg.way
     path = leg.way.path
     near = leg.way.near
@@ -673,7 +680,7 @@ def _lost_in_tunnel(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.ROUTER_OUT)
-def _parent_interface(leg: Leg) -> LegFindings:
+def _check_macvlan_to_parent(leg: LegEvidence) -> LegFindings:
     path = leg.way.path
     if not path.routed and path.target.ip == path.address_of_host(path.source) and path.reply is not None:
         detail = "the kernel passes no packets between a macvlan or ipvlan and its parent interface"
@@ -682,13 +689,13 @@ def _parent_interface(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.BEYOND, PathSegmentKind.TO_CLIENT)
-def _bad_external_route(leg: Leg) -> LegFindings:
+def _bad_external_route(leg: LegEvidence) -> LegFindings:
     if leg.route is not None:
-        yield from causes.bad_route(leg.place, leg.route, leg.survey)
+        yield from causes.bad_route_faults(leg.place, leg.route, leg.survey)
 
 
 @check(PathSegmentKind.BEYOND)
-def _no_external_reply(leg: Leg) -> LegFindings:
+def _no_external_reply(leg: LegEvidence) -> LegFindings:
     """Explain why no answer comes back to the host, although the probes passed its firewall."""
     path = leg.way.path
     place = leg.place
@@ -697,7 +704,10 @@ def _no_external_reply(leg: Leg) -> LegFindings:
     if route is None or route.kind == "local":
         return
     if route.neighbour == "failed":
-        detail = f"{target} does not answer {Traffic.resolution(target).label} on {place}'s {route.device}"
+        detail = (
+            f"{target} does not answer {TrafficToAccept.neighbour_resolution(target).label} "
+            f"on {place}'s {route.device}"
+        )
         detail += ": no machine has the address, that machine is off, or the LAN does not pass the request"
         remedy = "check the address, and start or connect that machine"
         yield Fault(Cause.NEIGHBOUR, detail, place.host, remedy)
@@ -711,7 +721,7 @@ def _no_external_reply(leg: Leg) -> LegFindings:
         egress += f" from the address {leg.seen.headers['leaves'][0]}"
     if leg.seen.changed:
         egress += f" ({leg.seen.changed})"
-    remedy = f"look beyond {place}, starting there with: {shell.command('ping', '-c', 3, target)}"
+    remedy = f"look beyond {place}, starting there with: {shell.quote_command('ping', '-c', 3, target)}"
     if not path.onward:
         yield LastSeenLocation(
             f"{leg.what} leave {place} {egress}, and no answer comes back", place.host, remedy
@@ -719,17 +729,19 @@ def _no_external_reply(leg: Leg) -> LegFindings:
 
 
 @check(PathSegmentKind.ROUTER_IN, if_stalled=True)
-def _container_mac_unresolved(leg: Leg) -> LegFindings:
+def _container_mac_unresolved(leg: LegEvidence) -> LegFindings:
     receiver = leg.way.receiver
     if leg.route is not None:
-        yield from causes.wrong_neighbour(leg.place, leg.route, receiver.name, receiver.mac)
+        yield from causes.neighbour_mac_faults(leg.place, leg.route, receiver.name, receiver.mac)
     if "leaves" in leg.seen.stages:
         device = leg.survey.device(f"interface {receiver.id}")
-        yield from causes.ignores_arp(FaultLocation.of(receiver), device, leg.way.path.container(receiver))
+        yield from causes.arp_ignore_faults(
+            FaultLocation.of(receiver), device, leg.way.path.container(receiver)
+        )
 
 
 @check(PathSegmentKind.RELAY, if_stalled=True)
-def _silent_resolver(leg: Leg) -> LegFindings:
+def _silent_resolver(leg: LegEvidence) -> LegFindings:
     if "leaves" not in leg.seen.headers:
         return
     host = leg.place
@@ -737,7 +749,9 @@ def _silent_resolver(leg: Leg) -> LegFindings:
     detail = f"{host} relays the queries to the resolver {server}, and no answer comes back: "
     detail += "that resolver is down, or gets no answer from its own upstream servers"
     if not ip_address(server).is_loopback:
-        yield from causes.misrouted(host, leg.route if leg.route and leg.route.kind != "local" else None)
+        yield from causes.misrouting_faults(
+            host, leg.route if leg.route and leg.route.kind != "local" else None
+        )
         detail += f", or the network beyond {host} blocks UDP 53"
     # Editing the host's resolv.conf would not help, because a running container keeps its resolvers.
     remedy = f"repair {server}, or list others as [dns] upstream on {host} and restart meshd"
@@ -745,7 +759,7 @@ def _silent_resolver(leg: Leg) -> LegFindings:
 
 
 @check()
-def _last_seen_location(leg: Leg) -> LegFindings:
+def _last_seen_location(leg: LegEvidence) -> LegFindings:
     host = leg.place
     packets = leg.packets
     no_rule = "where no nftables rule drops it"

@@ -18,7 +18,7 @@ from meshd.features.diagnose.facts import End, Step
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, Finding, PassedCheck, most_likely_fault
 from meshd.features.diagnose.legs import DNS_PORT
 from meshd.features.diagnose.loss_checks import LOSS_REMEDY
-from meshd.features.diagnose.targets import Trace
+from meshd.features.diagnose.targets import ResolvedTrace
 from meshd.features.dns.zone import network_contains_ip
 from meshd.features.hosts import queries
 from meshd.system.agent.tables import Tables
@@ -32,13 +32,13 @@ ACKNOWLEDGED_S = 13
 KEEPALIVE_S = 27
 
 
-def client_restriction_fault(trace: Trace) -> Fault | None:
+def client_restriction_fault(trace: ResolvedTrace) -> Fault | None:
     """Return a fault if the source is a client, and its rules block the target (wgclients/router.py)."""
     cluster = trace.cluster
     source = trace.source
     target = trace.target
     network = cluster.networks.get(trace.network or b"")
-    if network is None or not target.ip or not _is_client(cluster, source):
+    if network is None or not target.ip or not _is_wireguard_client(cluster, source):
         return None
     endpoint = cluster.endpoints.get(bytes.fromhex(target.id))
     to_host = trace.port != DNS_PORT and any(target.ip == each.gateway for each in network.subnets)
@@ -55,17 +55,17 @@ def client_restriction_fault(trace: Trace) -> Fault | None:
     return Fault(Cause.RULES, detail, source.host_name, remedy)
 
 
-async def adjust_client_findings(trace: Trace, found: list[Finding]) -> list[Finding]:
+async def adjust_client_findings(trace: ResolvedTrace, found: list[Finding]) -> list[Finding]:
     """Drop findings about the wrong machine, and test the tunnels that no probe has crossed."""
-    if _is_client(trace.cluster, trace.target):
+    if _is_wireguard_client(trace.cluster, trace.target):
         found = _replace_misattributed_findings(trace, found)
     for end in (trace.source,) if trace.request.reply else (trace.source, trace.target):
-        if _is_client(trace.cluster, end) and not most_likely_fault(found):
+        if _is_wireguard_client(trace.cluster, end) and not most_likely_fault(found):
             found = [*found, await _check_client_tunnel(trace, end)]
     return found
 
 
-async def _check_client_tunnel(trace: Trace, end: End) -> Finding:
+async def _check_client_tunnel(trace: ResolvedTrace, end: End) -> Finding:
     """Report whether a client is connected now. Its handshake stays recent for minutes after it has left."""
     with suppress(MeshdError):
         client = await _fetch_client_status(trace, end)
@@ -85,7 +85,7 @@ async def _check_client_tunnel(trace: Trace, end: End) -> Finding:
     return Step("client", "warn", detail, end.host_name, "check its state and handshake: meshctl client ls")
 
 
-async def _fetch_client_status(trace: Trace, end: End) -> ClientShape:
+async def _fetch_client_status(trace: ResolvedTrace, end: End) -> ClientShape:
     """Ask a client's host about it. Raises MeshdError."""
     for each in await queries.ask(trace.cluster, bytes.fromhex(end.host), LIST, NOTHING):
         if each.name == end.name and end.ip in each.ips:
@@ -93,7 +93,7 @@ async def _fetch_client_status(trace: Trace, end: End) -> ClientShape:
     raise NotFound(f"no client {end.name}")
 
 
-async def _client_answers_probe(trace: Trace, end: End, before: ClientShape) -> bool:
+async def _client_answers_probe(trace: ResolvedTrace, end: End, before: ClientShape) -> bool:
     """Have a client's host probe it, and wait for any packet from the client. Raises MeshdError."""
     cluster = trace.cluster
     path = collect.describe_path(cluster, end, end, trace.network)
@@ -109,7 +109,7 @@ async def _client_answers_probe(trace: Trace, end: End, before: ClientShape) -> 
     return True
 
 
-def _replace_misattributed_findings(trace: Trace, found: list[Finding]) -> list[Finding]:
+def _replace_misattributed_findings(trace: ResolvedTrace, found: list[Finding]) -> list[Finding]:
     """Replace the findings that take a target client's namespace for the client itself."""
     target = trace.target
     reply = trace.request.reply
@@ -132,13 +132,13 @@ def _replace_misattributed_findings(trace: Trace, found: list[Finding]) -> list[
     return [*others, Fault(Cause.ANSWER, detail, target.host_name, remedy, certainty=Certainty.ROOT)]
 
 
-def _is_explained_by_tunnel(trace: Trace, fault: Fault) -> bool:
+def _is_explained_by_tunnel(trace: ResolvedTrace, fault: Fault) -> bool:
     """Return whether a fault may only mean that the probes went into the target's tunnel."""
     before_target = fault.inside == trace.source.name or fault.host not in ("", trace.target.host_name)
     return fault.cause in SYMPTOMS and not (before_target and fault.cause in (Cause.ROUTE, Cause.CONTAINER))
 
 
-def _is_client(tables: Tables, end: End) -> bool:
+def _is_wireguard_client(tables: Tables, end: End) -> bool:
     """Return whether an end of a trace is a client."""
     endpoint = tables.endpoints.get(bytes.fromhex(end.id))
     return endpoint is not None and endpoint.ifname == CLIENT_IFNAME

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from meshd.core.state.networks.encrypted import is_encrypted, required_underlay_mtu
 from meshd.features.diagnose import evidence, evidence_request, relay
-from meshd.features.diagnose.facts import End, Path, Underlay
-from meshd.features.diagnose.targets import Trace, meshd_assigns_all_addresses, same_container
+from meshd.features.diagnose.facts import End, HostUnderlayInfo, PathEvidence
+from meshd.features.diagnose.targets import ResolvedTrace, meshd_assigns_all_addresses, same_container
 from meshd.features.networks import networks
 from meshd.model import NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -16,7 +16,7 @@ from meshd.system.agent.cluster import Cluster
 WATCH_ID_BYTES = 4
 
 
-def describe_path(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> Path:
+def describe_path(cluster: Cluster, source: End, target: End, network_id: NetworkId | None) -> PathEvidence:
     """Describe a path, without evidence yet. Raises NotFound if the network was removed meanwhile."""
     source_host = cluster.hosts.get(bytes.fromhex(source.host))
     target_host = cluster.hosts.get(bytes.fromhex(target.host))
@@ -24,8 +24,10 @@ def describe_path(cluster: Cluster, source: End, target: End, network_id: Networ
     underlays = {}
     for end, host in ((source, source_host), (target, target_host)):
         if host is not None:
-            underlays[end.host] = Underlay(text_ip(host.vtep), host.hardware.hex(":"), host.vxlan_port)
-    path = Path(
+            underlays[end.host] = HostUnderlayInfo(
+                text_ip(host.vtep), host.hardware.hex(":"), host.vxlan_port
+            )
+    path = PathEvidence(
         source,
         target,
         network="",
@@ -39,8 +41,8 @@ def describe_path(cluster: Cluster, source: End, target: End, network_id: Networ
     )
     if network_id is None:
         return path
-    item = networks.by_id(cluster, network_id)
-    network = networks.facts(item)
+    item = networks.get_live_network(cluster, network_id)
+    network = networks.settings_from_record(item)
     mtu = networks.mtu(cluster, item)
     encrypted = is_encrypted(network)
     overhead = 0
@@ -61,7 +63,7 @@ def describe_path(cluster: Cluster, source: End, target: End, network_id: Networ
     )
 
 
-def describe_probe_path(trace: Trace) -> Path:
+def describe_probe_path(trace: ResolvedTrace) -> PathEvidence:
     """Describe the path that the source's probes take, with the evidence that the request has."""
     path = describe_path(trace.cluster, trace.source, trace.target, trace.network)
     request = trace.request
@@ -69,14 +71,14 @@ def describe_probe_path(trace: Trace) -> Path:
     return replace(path, port=trace.port, udp=udp, reply=request.reply, inside=request.inside)
 
 
-def with_dnat_target(path: Path, ips: Iterable[str], port: int) -> Path:
+def with_dnat_target(path: PathEvidence, ips: Iterable[str], port: int) -> PathEvidence:
     """Return a path whose target is DNATed to a port at those ``ips`` that are in the source's family."""
     destinations = [(ip, port) for ip in ips if ip and (":" in ip) == (":" in path.source.ip)]
     return replace(path, translated=tuple(destinations[: evidence_request.TRANSLATED_MAX]))
 
 
 def build_evidence_request(
-    cluster: Cluster, path: Path, network: NetworkId | None, *, watch: bool
+    cluster: Cluster, path: PathEvidence, network: NetworkId | None, *, watch: bool
 ) -> evidence_request.EvidenceRequest:
     """Return the question about a path. With ``watch``, it asks the hosts to trace packets too."""
     return evidence_request.EvidenceRequest(
@@ -84,14 +86,17 @@ def build_evidence_request(
         network=(network or b"").hex(),
         watch=cluster.entropy(WATCH_ID_BYTES).hex() if watch else "",
         port=path.port,
-        internal=network is not None and networks.facts(networks.by_id(cluster, network)).internal,
+        internal=network is not None
+        and networks.settings_from_record(networks.get_live_network(cluster, network)).internal,
         udp=path.udp,
         translated=path.translated,
         upstream=path.upstream,
     )
 
 
-async def with_evidence(cluster: Cluster, path: Path, network: NetworkId | None) -> Path:
+async def collect_path_evidence(
+    cluster: Cluster, path: PathEvidence, network: NetworkId | None
+) -> PathEvidence:
     """Return the path with the evidence from its hosts. They trace packets unless the path is known to work.
 
     Each query completes on both hosts before the next is sent, so that neither host misses a probe.

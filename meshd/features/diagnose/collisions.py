@@ -12,7 +12,7 @@ from meshd.model import text_ip
 from meshd.system.agent.hooks import WARN, Finding
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import markrules
-from meshd.system.kernel.firewall.markrules import WHOLE, Assignment, Comparison, Use
+from meshd.system.kernel.firewall.markrules import WHOLE, MarkAssignment, MarkComparison, Use
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.rtnetlink import hostroutes, routing, rules
 
@@ -21,13 +21,15 @@ NAMED_MAX = 5  # Calico alone has hundreds of such rules
 
 # In nftables mode, Tailscale had the bytes of its mask swapped until May 2026. It clears the masked
 # bits when it sets this value, so meshd's bit never changes the outcome.
-_TAILSCALE_SWAPPED = Comparison(0xFF00, 0x0400, 0x0400)
-_SWARM_ENCRYPTION = Assignment(0xD0C4E3)  # only on its own VXLAN packets, which never enter meshd's bridges
+_TAILSCALE_SWAPPED = MarkComparison(0xFF00, 0x0400, 0x0400)
+_SWARM_ENCRYPTION = MarkAssignment(
+    0xD0C4E3
+)  # only on its own VXLAN packets, which never enter meshd's bridges
 
 _RESERVED = marks.ALL | marks.POD_VERDICT
 
 
-def findings() -> list[Finding]:
+def find_rule_collisions() -> list[Finding]:
     """Read the host's firewall and routing rules, and return a warning for each collision. It blocks."""
     try:
         found = list(dict.fromkeys([*_routing_rule_collisions(), *_firewall_rule_collisions()]))
@@ -46,7 +48,7 @@ def _colliding_mark_bits(use: Use) -> int:
     """
     if use in (_TAILSCALE_SWAPPED, _SWARM_ENCRYPTION):
         return 0
-    if isinstance(use, Assignment):
+    if isinstance(use, MarkAssignment):
         return use.bits & _RESERVED
     mask, low, high = use
     if mask != WHOLE or low == 0:
@@ -61,16 +63,20 @@ def _colliding_mark_bits(use: Use) -> int:
 
 
 def _firewall_rule_collisions() -> Iterator[Finding]:
-    for family, table, chain, number, use, only_bridges in markrules.read():
-        if only_bridges and isinstance(use, Comparison) and use.mask == marks.RETURN:  # as `status` advises
+    for family, table, chain, number, use, only_bridges in markrules.read_foreign_mark_rules():
+        if (
+            only_bridges and isinstance(use, MarkComparison) and use.mask == marks.RETURN
+        ):  # as `status` advises
             continue
         if family.endswith("-legacy"):
             rule = f"rule {number} of chain {chain} in table {table} of {family}"
-            yield from _mark_warning(rule, use, shell.command(family, "-t", table, "-S", chain, number))
+            yield from _mark_collision_warning(
+                rule, use, shell.quote_command(family, "-t", table, "-S", chain, number)
+            )
         else:
             rule = f"the rule with handle {number} of chain {chain} in table {family} {table}"
-            yield from _mark_warning(
-                rule, use, shell.command("nft", "-a", "list", "chain", family, table, chain)
+            yield from _mark_collision_warning(
+                rule, use, shell.quote_command("nft", "-a", "list", "chain", family, table, chain)
             )
 
 
@@ -79,21 +85,21 @@ def _routing_rule_collisions() -> Iterator[Finding]:
         found = list(rules.read(link))
     keys = (rules.FRA_PRIORITY, rules.FRA_TABLE, rules.FRA_PROTOCOL, routing.FRA_FWMARK, routing.FRA_FWMASK)
     for (family, *_), attributes in found:
-        priority, table, protocol, mark, mask = (frames.number(attributes.get(key)) for key in keys)
+        priority, table, protocol, mark, mask = (frames.parse_uint(attributes.get(key)) for key in keys)
         source = text_ip(attributes.get(rules.FRA_SRC, bytes(4)))
         version = 6 if family == socket.AF_INET6 else 4
         rule = f"the IPv{version} routing rule with priority {priority}"
-        show = shell.command("ip", f"-{version}", "rule", "show", "priority", priority)
+        show = shell.quote_command("ip", f"-{version}", "rule", "show", "priority", priority)
         if not inventory.is_claimed(inventory.ResourceKind.ROUTING_TABLE, table):
-            yield from _mark_warning(rule, Comparison(mask, mark, mark), show)
+            yield from _mark_collision_warning(rule, MarkComparison(mask, mark, mark), show)
         elif protocol != hostroutes.RTPROT_KERNEL and source not in NAME_SERVERS:  # meshd's rules have either
             detail = f"{rule} uses table {table}, whose routes meshd may use or delete"
             yield Finding(TABLES, WARN, f"{detail}; give that rule and its routes another table", show)
 
 
-def _mark_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
+def _mark_collision_warning(rule: str, use: Use, show: str) -> Iterator[Finding]:
     if bits := _colliding_mark_bits(use):
-        verb, victim = ("sets", "meshd") if isinstance(use, Assignment) else ("tests", "the rule")
+        verb, victim = ("sets", "meshd") if isinstance(use, MarkAssignment) else ("tests", "the rule")
         detail = (
             f"{rule} {verb} the mark bits {bits:#x}, which meshd also uses, so {victim} may misjudge "
             f"containers' packets; change the rule or its program to use only bits outside {_RESERVED:#x}"

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 from meshd import shell
 from meshd.features.diagnose import causes
 from meshd.features.diagnose.checks import inside_container_fault, remote_trace_advice
-from meshd.features.diagnose.facts import Device, End, Path, Step
+from meshd.features.diagnose.facts import Device, End, PathEvidence, Step
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -21,7 +21,7 @@ from meshd.model import text_first
 PORTS_LISTED_MAX = 10
 
 
-def check_interface(path: Path, end: End) -> Iterator[Finding]:
+def check_interface(path: PathEvidence, end: End) -> Iterator[Finding]:
     """Check that a container's interface exists, is up, and has its address and MAC."""
     interface = path.of(end).interfaces.get(end.id)
     if interface is None:
@@ -39,7 +39,9 @@ def check_interface(path: Path, end: End) -> Iterator[Finding]:
         remedy = f"on {host}, restart the container, or attach it again after: {detach}"
         yield Fault(Cause.INTERFACE, detail, host, remedy)
     elif port is not None and not port.up:
-        yield from causes.link_down(FaultLocation(host), port, f"the host's end of {end.name}'s veth pair")
+        yield from causes.link_down_faults(
+            FaultLocation(host), port, f"the host's end of {end.name}'s veth pair"
+        )
     elif not interface.up:  # going down also deleted the interface's routes and IPv6 addresses
         yield repair(f"{subject} is down", "ip", "link", "set", interface.name, "up")
     elif device is not None and ":" in end.ip and not device.ipv6:
@@ -52,7 +54,7 @@ def check_interface(path: Path, end: End) -> Iterator[Finding]:
         detail += "and meshd drops frames from other MACs"
         yield place.fault(Cause.INTERFACE, detail, "ip", "link", "set", interface.name, "address", end.mac)
     elif device is not None and path.routed and not device.arp:
-        yield from causes.arp_off(place, device)
+        yield from causes.arp_disabled_faults(place, device)
     elif device is not None and (wrong_address := _prefix_excluding_next_hop(path, end, device)):
         detail = (
             f"{subject} has the address {wrong_address} instead of {path.address_of(end)}, "
@@ -65,7 +67,7 @@ def check_interface(path: Path, end: End) -> Iterator[Finding]:
         )
 
 
-def check_source_address_port(path: Path) -> Iterator[Finding]:
+def check_source_address_port(path: PathEvidence) -> Iterator[Finding]:
     """Report that the source container has no free port, or chooses a source address which does not work."""
     source = path.source
     target = path.target
@@ -79,7 +81,7 @@ def check_source_address_port(path: Path) -> Iterator[Finding]:
         yield FaultLocation.of(source).fault(Cause.ROUTE, detail, "ip", "route", "replace", *route)
 
 
-def check_application_responds(path: Path) -> Iterator[Finding]:
+def check_application_responds(path: PathEvidence) -> Iterator[Finding]:
     """Warn if the target's kernel completes TCP handshakes, but its application does not seem to run."""
     end = path.target
     inside = path.inside.get(path.target.id)
@@ -99,7 +101,7 @@ def check_application_responds(path: Path) -> Iterator[Finding]:
         yield Step("application", "warn", detail, end.host_name, remedy)
 
 
-def _prefix_excluding_next_hop(path: Path, end: End, device: Device) -> str:
+def _prefix_excluding_next_hop(path: PathEvidence, end: End, device: Device) -> str:
     """Return the device's "address/prefix" if the prefix is too long to include the next hop, or else "".
 
     The next hop is the other endpoint or, if the other end is no endpoint, the gateway.
@@ -115,21 +117,21 @@ def _prefix_excluding_next_hop(path: Path, end: End, device: Device) -> str:
     return addresses[0]
 
 
-def _interface_repair_fault(path: Path, end: End, device: str, detail: str, *first: str) -> Fault:
+def _interface_repair_fault(path: PathEvidence, end: End, device: str, detail: str, *first: str) -> Fault:
     """Report an interface that needs the command ``first``, and then its address and default route back."""
-    commands = [shell.command(*first)] if first else []
+    commands = [shell.quote_command(*first)] if first else []
     if address := path.address_of(end):
         nodad = ["nodad"] if ":" in address else []
-        commands.append(shell.command("ip", "address", "replace", address, "dev", device, *nodad))
+        commands.append(shell.quote_command("ip", "address", "replace", address, "dev", device, *nodad))
         # Adding the route may fail harmlessly: another network may provide the container's default route.
-        route = shell.command("ip", "route", "add", "default", "via", path.gateway, "dev", device)
+        route = shell.quote_command("ip", "route", "add", "default", "via", path.gateway, "dev", device)
         if path.gateway:
             commands.append(f"({route} || true)")
     hint = "" if first else "restore it"
     return FaultLocation.of(end).fault_with_shell_remedy(Cause.INTERFACE, detail, " && ".join(commands), hint)
 
 
-def check_target_port(path: Path) -> Iterator[Finding]:
+def check_target_port(path: PathEvidence) -> Iterator[Finding]:
     """Judge the target's answer to the source's probes or, if there were none, to its own host's probe."""
     end = path.target
     reply = path.reply
@@ -166,7 +168,7 @@ def check_target_port(path: Path) -> Iterator[Finding]:
         remedy = f"start the service in {end.name}, on {end.ip} or on all addresses, and not on 127.0.0.1"
         if listeners:
             detail += f" at {end.ip}: the service listens only on {', '.join(listeners)}"
-        elif ports := inside.open_ports(end.ip):
+        elif ports := inside.listening_ports(end.ip):
             detail += f", which {describe_open_ports(ports)}"
         elif listeners is None:
             detail = (

@@ -9,7 +9,7 @@ from meshd.core.state.rulings import Judge, PolicyVerdict
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.monitor.local import LocalChecks
-from meshd.features.monitor.prober import Prober
+from meshd.features.monitor.prober import DataPathProber
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -36,7 +36,7 @@ class TraceContext(NamedTuple):
     services: ServiceTable
     served: ServiceIndex
     resolver: Resolver
-    prober: Prober
+    prober: DataPathProber
     judges: Sequence[Judge]  # one for each feature that enforces a network policy
     judge_call: Callable[
         ["ServiceCall", str], Awaitable[PolicyVerdict]

@@ -12,7 +12,7 @@ HEALTH_LOG_QUERY = Query("docker-health-log", EndpointId, str, timeout_s=1.0)
 
 def _docker_command(settings: DockerSettings, *arguments: str) -> str:
     """Return a command for the Docker engine that ``settings`` names."""
-    return shell.command("docker", *docker_host_options(settings.socket), *arguments)
+    return shell.quote_command("docker", *docker_host_options(settings.socket), *arguments)
 
 
 def unpause_command(settings: DockerSettings, container: str) -> str:

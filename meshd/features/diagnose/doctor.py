@@ -27,7 +27,7 @@ from meshd.features.diagnose import (
 )
 from meshd.features.diagnose.context import CLOCK, DoctorContext
 from meshd.features.hosts import queries
-from meshd.features.hosts.health import problems
+from meshd.features.hosts.health import collect_alarms
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.hosts.peers import NO_TCP
 from meshd.features.networks import encryption
@@ -60,16 +60,16 @@ WATCHED = (
 
 def status_warning_findings(cluster: Cluster, mtu_watch: MtuWatch) -> Iterator[Finding]:
     """Turn the warnings of `status` into findings."""
-    alarms = problems(cluster, mtu_watch)
+    alarms = collect_alarms(cluster, mtu_watch)
     for alarm in alarms:
         yield Finding(alarm.kind.check, FAIL if alarm.kind.fatal else WARN, alarm.text, alarm.remedy)
     troubled = {alarm.kind.check for alarm in alarms}
-    if encryption.BARRIER_LOST.check not in troubled and encryption.in_use(cluster):
+    if encryption.BARRIER_LOST.check not in troubled and encryption.uses_encrypted_network(cluster):
         yield Finding("encryption", OK, "the routing and firewall barriers against clear text are in place")
     yield from (Finding(check, OK, "no problem found") for check in WATCHED if check not in troubled)
 
 
-def hosts(cluster: Cluster) -> Finding:
+def check_failed_hosts(cluster: Cluster) -> Finding:
     """Check for failed hosts."""
     failed = sorted(cluster.host_name(m.id) for m in cluster.members.values() if m.state == State.FAILED)
     alive = len(cluster.alive())
@@ -79,7 +79,7 @@ def hosts(cluster: Cluster) -> Finding:
     return Finding("hosts", OK, f"{alive} alive")
 
 
-def agreement(cluster: Cluster) -> Finding:
+def check_records_in_sync(cluster: Cluster) -> Finding:
     """Check that this host's records recently matched another host's."""
     since = cluster.clock.now() - cluster.node.agreed_at
     if len(cluster.alive()) == 1:
@@ -93,7 +93,7 @@ def agreement(cluster: Cluster) -> Finding:
     return Finding("agreement", WARN, detail, shell.meshctl("ping", other))
 
 
-def versions(tables: Tables) -> Finding:
+def check_same_version(tables: Tables) -> Finding:
     """Check that all live hosts run the same version."""
     alive = [each for each in tables.members.values() if each.state == State.ALIVE]
     others = {each.facts.software for each in alive} - {__version__, ""}
@@ -110,7 +110,7 @@ def check_operator_key(cluster: Cluster) -> Finding:
     return Finding("operator's key", WARN, "not set, so no host can be expelled", "meshctl key operator")
 
 
-def kernel(cluster: Cluster) -> Finding:
+def check_kernel_drift(cluster: Cluster) -> Finding:
     """Check that the kernel matches the desired state."""
     counts = {what: count for what, count in cluster.reconciler.counts().items() if count}
     if counts:
@@ -131,7 +131,7 @@ def check_disk_space(cluster: Cluster) -> Finding:
         "room on disk",
         state,
         f"{free // 2**20} MiB free at {folder}",
-        "" if state == OK else shell.command("df", folder),
+        "" if state == OK else shell.quote_command("df", folder),
     )
 
 
@@ -145,7 +145,8 @@ def check_event_loop_lag(cluster: Cluster) -> Finding:
 
 
 LOOKED_AT: tuple[Callable[[Cluster], Finding], ...] = (
-    hosts, agreement, versions, check_operator_key, kernel, check_disk_space, check_event_loop_lag,
+    check_failed_hosts, check_records_in_sync, check_same_version, check_operator_key, check_kernel_drift,
+    check_disk_space, check_event_loop_lag,
 )  # fmt: skip
 
 
@@ -202,13 +203,17 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
     found = [look(cluster) for look in LOOKED_AT]
     if unnoticed := await _undetected_drift_finding(cluster):
         found = [unnoticed if each.check == unnoticed.check else each for each in found]
-    found += await hostsurvey.findings(cluster)
-    found += await cluster.reconciler.in_kernel_thread(collisions.findings)
-    found += await paused.findings(cluster)
+    found += await hostsurvey.check_host_reachability(cluster)
+    found += await cluster.reconciler.in_kernel_thread(collisions.find_rule_collisions)
+    found += await paused.paused_container_findings(cluster)
     found += [*await check_clock_and_tcp(cluster), *status_warning_findings(cluster, mtu_watch)]
-    found += kubernetes.checks(cluster)
+    found += kubernetes.run_node_checks(cluster)
     found += [finding for check in cluster.hooks.checks for finding in check()]
-    found += [*hostsettings.findings(cluster), *flushes.check_ruleset_flush(), *managers.check_dhcp_clients()]
+    found += [
+        *hostsettings.ineffective_sysctl_findings(cluster),
+        *flushes.check_ruleset_flush(),
+        *managers.check_dhcp_clients(),
+    ]
     features = await cluster.reconciler.in_kernel_thread(cluster.kernel.lacking)
     found += [
         Finding(f"kernel: {name}", ABSENT, f"not in this kernel: {what}") for name, what in features.items()
@@ -220,7 +225,7 @@ async def run_local_checks(doctor: DoctorContext) -> list[Finding]:
 async def run_checks_on_hosts(cluster: Cluster, wanted: Sequence[HostId]) -> list[Finding]:
     """Run the checks on each of the ``wanted`` hosts. Raises BadRequest if they are too many."""
     queries.check_survey_size(wanted, "check results", "to check one host: meshctl doctor --host HOST")
-    found, errors = await queries.ask_all(cluster, wanted, EXAMINE, None)
+    found, errors = await queries.query_hosts(cluster, wanted, EXAMINE, None)
     for host, error in errors.items():
         found[host] = [Finding("daemon", FAIL, error, shell.meshctl("ping", cluster.host_name(host)))]
     return [

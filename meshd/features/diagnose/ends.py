@@ -11,7 +11,7 @@ from meshd.features.diagnose import backends, kubeservices, policy, published, s
 from meshd.features.diagnose.context import TraceContext
 from meshd.features.diagnose.requests import Ends, Replica, TraceRequest
 from meshd.features.diagnose.targets import (
-    Trace,
+    ResolvedTrace,
     endpoint_as_path_end,
     meshd_assigns_all_addresses,
     parse_packed_address,
@@ -26,7 +26,9 @@ from meshd.model import EndpointId, text_ip
 
 async def ends(context: TraceContext, source: str, target: str, port: int | None = None) -> Ends:
     """Resolve the two ends of a trace. With ``port``, also find its servers. Raises NotFound, Conflict."""
-    trace = await targets.resolve(context, TraceRequest(source, target, port or 0), any_replica=True)
+    trace = await targets.resolve_trace_request(
+        context, TraceRequest(source, target, port or 0), any_replica=True
+    )
     description = await _describe_ends(trace)
     if isinstance(call := await kubeservices.find_service_call(trace), ServiceCall):
         return _with_backends(trace, call, description)
@@ -38,15 +40,15 @@ async def ends(context: TraceContext, source: str, target: str, port: int | None
     ids = ids or [each.id for each in sorted(trace.backends, key=lambda each: not each.active)]
     local = [id_ for id_ in ids if id_ in cluster.attachments and id_ in cluster.endpoints]
     active = []
-    if port in trace.tcp_ports:
-        active = [each.id for each in services.active(trace)]
+    if port in trace.backend_tcp_port_map:
+        active = [each.id for each in services.active_backends(trace)]
     behind = [endpoint_as_path_end(cluster, id_) for id_ in local[: backends.EXAMINED_MAX]]
     return replace(
-        description, behind=behind, replicas=_replicas(trace, active, trace.tcp_ports.get(port, 0))
+        description, behind=behind, replicas=_replicas(trace, active, trace.backend_tcp_port_map.get(port, 0))
     )
 
 
-def _with_backends(trace: Trace, call: ServiceCall, description: Ends) -> Ends:
+def _with_backends(trace: ResolvedTrace, call: ServiceCall, description: Ends) -> Ends:
     """Add a Kubernetes Service's first TCP port and, if a port is traced, its backends."""
     ports = (each.called.first for each in call.ways if each.called.protocol == TCP)
     pods_behind = kubeservices.backend_pods(trace, call) if trace.port else {}
@@ -55,7 +57,7 @@ def _with_backends(trace: Trace, call: ServiceCall, description: Ends) -> Ends:
     return replace(description, port=min(ports, default=0), watch_s=0, behind=local, replicas=replicas)
 
 
-async def _describe_ends(trace: Trace) -> Ends:
+async def _describe_ends(trace: ResolvedTrace) -> Ends:
     cluster = trace.cluster
     source = trace.source
     target = trace.target
@@ -64,7 +66,7 @@ async def _describe_ends(trace: Trace) -> Ends:
         return Ends(source, target, here=False, mtu=0, watch_s=published.WATCH_S)
     local = [end.id for end in (source, target) if end.id and end.host == cluster.me.hex()]
     if trace.service is not None:
-        port = next(iter(trace.tcp_ports), 0)
+        port = next(iter(trace.backend_tcp_port_map), 0)
         name = "" if parse_packed_address(text) else _dns_name(trace, target.name)
         namesakes = [each for each in trace.context.services.values() if each.name == target.name]
         ips = [ip for service in namesakes for ip in service.ips]
@@ -84,23 +86,25 @@ async def _describe_ends(trace: Trace) -> Ends:
     if same_container(cluster, source.id, target.id):
         # One survey covers both ends. The network's MTU does not apply to the loopback interface.
         return Ends(source, target, here=bool(local), mtu=0, local=local[:1])
-    item = networks.by_id(cluster, trace.network)
+    item = networks.get_live_network(cluster, trace.network)
     arrives_on_bridge = (
-        local == [target.id] and trace.barred is None and meshd_assigns_all_addresses(networks.facts(item))
+        local == [target.id]
+        and trace.barred is None
+        and meshd_assigns_all_addresses(networks.settings_from_record(item))
     )
     bridge = names.bridge(item.id) if arrives_on_bridge else ""
     description = Ends(
         source, target, here=source.id in local, mtu=networks.mtu(cluster, item), local=local, bridge=bridge
     )
     if target.id and not parse_packed_address(text):
-        description = _with_names(trace, description)
+        description = _add_dns_name_and_replicas(trace, description)
     # Without an MTU, meshctl skips the test with large pings, which the policy would deny.
     if any(each.remedy for each in await policy.policy_verdicts(trace, 0)):
         return replace(description, mtu=0)
     return description
 
 
-def _with_names(trace: Trace, description: Ends) -> Ends:
+def _add_dns_name_and_replicas(trace: ResolvedTrace, description: Ends) -> Ends:
     """Add what a target endpoint's name stands for: its DNS name, its addresses and its replicas."""
     cluster = trace.cluster
     target = trace.target
@@ -124,7 +128,7 @@ def _with_names(trace: Trace, description: Ends) -> Ends:
     return replace(description, dns_name=name, replicas=_replicas(trace, replica_ids), addresses=addresses)
 
 
-def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Replica]:
+def _replicas(trace: ResolvedTrace, ids: Sequence[EndpointId], port: int = 0) -> list[Replica]:
     """Describe a target's endpoints, in the traced address family. Returns nothing for a single one."""
     cluster = trace.cluster
     replicas = [
@@ -140,7 +144,7 @@ def _replicas(trace: Trace, ids: Sequence[EndpointId], port: int = 0) -> list[Re
     return replicas if len(replicas) > 1 else []
 
 
-def _dns_name(trace: Trace, name: str) -> str:
+def _dns_name(trace: ResolvedTrace, name: str) -> str:
     """Return the FQDN of ``name`` on the source's network, or "" if the source might not use meshd's DNS."""
     network = trace.cluster.networks.get(trace.network or b"")
     if (

@@ -30,9 +30,9 @@ from meshd.features.diagnose.evidence_request import (
 )
 from meshd.features.diagnose.facts import End, HostEvidence, Interface, Seen, Step, Survey
 from meshd.features.diagnose.faults import Cause, FaultLocation
-from meshd.features.diagnose.host_probes import probe_local_container, send_probes
+from meshd.features.diagnose.host_probes import probe_local_container, send_tunnel_probes
 from meshd.features.diagnose.packet_trace import start_packet_trace, stop_packet_trace
-from meshd.features.diagnose.routing import Packet
+from meshd.features.diagnose.routing import RouteLookupKey
 from meshd.features.hosts import checksums, mtuwatch
 from meshd.features.networks import encryption, overlaps
 from meshd.model import HOST_NETNS, Kind, Network, text_ip
@@ -71,7 +71,9 @@ async def collect_host_facts(cluster: Cluster, request: EvidenceRequest) -> Host
     async with trio.open_nursery() as nursery:
         nursery.start_soon(collect_field, "interfaces", _inspect_local_interfaces, cluster, request)
         if peer not in ("", cluster.me.hex()):
-            nursery.start_soon(collect_field, "carried", mtuwatch.measure, cluster, bytes.fromhex(peer))
+            nursery.start_soon(
+                collect_field, "carried", mtuwatch.measure_path_mtu, cluster, bytes.fromhex(peer)
+            )
             nursery.start_soon(
                 collect_field,
                 "obstacles",
@@ -80,14 +82,14 @@ async def collect_host_facts(cluster: Cluster, request: EvidenceRequest) -> Host
                 bytes.fromhex(peer),
                 bytes.fromhex(request.network),
             )
-            fields |= sites.route(cluster, bytes.fromhex(peer))._asdict()
+            fields |= sites.describe_peer_path(cluster, bytes.fromhex(peer))._asdict()
         if request.watch:
             nursery.start_soon(collect_field, "missing", _missing_kernel_objects, cluster, request)
             if network is not None:
                 nursery.start_soon(
                     collect_field, "overlaps", _overlapping_routes, cluster, network, request.ends
                 )
-            nursery.start_soon(send_probes, cluster, request)
+            nursery.start_soon(send_tunnel_probes, cluster, request)
             if is_local_bridged_container(cluster, target) and not request.internal and not request.udp:
                 nursery.start_soon(collect_field, "answer", probe_local_container, target.ip, request.port)
     missing = {f"{each.object} {each.what}: {each.why}": each for each in fields.pop("missing", ())}
@@ -104,7 +106,7 @@ async def survey_host_network(cluster: Cluster, request: EvidenceRequest) -> Sur
     try:
         counters = await in_kernel_thread(survey.read_counters)
         if request.watch:
-            await send_probes(cluster, request)
+            await send_tunnel_probes(cluster, request)
         host_survey = await in_kernel_thread(
             survey.survey,
             path_devices_by_role(cluster, request),
@@ -119,26 +121,26 @@ async def survey_host_network(cluster: Cluster, request: EvidenceRequest) -> Sur
     cluster.forwarding = await in_kernel_thread(cluster.kernel.forwarding)
     unnamed = [""]  # only the remedy is used, so the network needs no name
     if ":" in request.ends[0].ip:
-        advice = forwarding.advice(cluster.forwarding, v4_networks=[], v6_networks=unnamed)
+        advice = forwarding.forwarding_alarms(cluster.forwarding, v4_networks=[], v6_networks=unnamed)
     else:
-        advice = forwarding.advice(cluster.forwarding, v4_networks=unnamed, v6_networks=[])
+        advice = forwarding.forwarding_alarms(cluster.forwarding, v4_networks=unnamed, v6_networks=[])
     alarms = [each for each in advice if each.kind is forwarding.NOT_FORWARDING]
     return msgspec.structs.replace(host_survey, enable_forwarding=alarms[0].remedy if alarms else "")
 
 
-def _route_lookup_packets(cluster: Cluster, request: EvidenceRequest) -> dict[str, Packet]:
+def _route_lookup_packets(cluster: Cluster, request: EvidenceRequest) -> dict[str, RouteLookupKey]:
     """Describe the packets whose routes are to be looked up, by kind of traffic (see Survey.routes)."""
     source, target = request.ends
-    packets: dict[str, Packet] = {}
+    packets: dict[str, RouteLookupKey] = {}
     ports = gossip_and_wireguard_ports(cluster, request)
     if "gossip" in ports:
         own_vtep = text_ip(cluster.hosts[cluster.me].vtep)
         (address, _, port) = ports["gossip"]
-        packets["control"] = Packet(address, own_vtep, protocol=socket.IPPROTO_TCP, port=port)
+        packets["control"] = RouteLookupKey(address, own_vtep, protocol=socket.IPPROTO_TCP, port=port)
         peer = cluster.hosts.get(bytes.fromhex(request.other(cluster.me).host))
         vxlan = (text_ip(peer.vtep) if peer is not None else address, 0, cluster.settings.vxlan.port)
         address, _, port = ports.get("sealed", vxlan)
-        packets["tunnel"] = Packet(address, own_vtep, protocol=socket.IPPROTO_UDP, port=port)
+        packets["tunnel"] = RouteLookupKey(address, own_vtep, protocol=socket.IPPROTO_UDP, port=port)
     bridge = path_devices_by_role(cluster, request).get("bridge")
     if bridge and source.ip and not target.host:
         protocol = 0
@@ -146,13 +148,13 @@ def _route_lookup_packets(cluster: Cluster, request: EvidenceRequest) -> dict[st
             protocol = socket.IPPROTO_UDP
         elif request.port:
             protocol = socket.IPPROTO_TCP
-        packets["out"] = Packet(target.ip, source.ip, bridge, protocol, request.port)
-        packets["back"] = Packet(source.ip, target.ip, survey.UPLINK, protocol)
+        packets["out"] = RouteLookupKey(target.ip, source.ip, bridge, protocol, request.port)
+        packets["back"] = RouteLookupKey(source.ip, target.ip, survey.UPLINK, protocol)
     for end in request.ends:
         if is_local_bridged_container(cluster, end):
-            packets[f"to {end.id}"] = Packet(end.ip)
+            packets[f"to {end.id}"] = RouteLookupKey(end.ip)
     if request.upstream:
-        packets["relay"] = Packet(request.upstream[0], protocol=socket.IPPROTO_UDP, port=53)
+        packets["relay"] = RouteLookupKey(request.upstream[0], protocol=socket.IPPROTO_UDP, port=53)
     return {key: packet._replace(mark=request.marks.get(key, 0)) for key, packet in packets.items()}
 
 
@@ -162,7 +164,7 @@ async def _overlapping_routes(cluster: Cluster, network: Network, ends: tuple[En
     # Skips invalid text.
     ips = [parsed.prefix for end in ends if (parsed := parse_used_prefix(end.ip, end.name))]
     steps = []
-    for route, alarm in await overlaps.read(cluster, [network]):
+    for route, alarm in await overlaps.read_overlapping_routes(cluster, [network]):
         if any(route.prefix.overlaps(ip) for ip in ips):
             detail = f"on {host}, {alarm.summary}"
             steps.append(host.fault_with_shell_remedy(Cause.ROUTE, detail, alarm.remedy, alarm.hint).step())
@@ -206,7 +208,7 @@ async def _missing_kernel_objects(cluster: Cluster, request: EvidenceRequest) ->
     for end in request.ends:
         identifiers |= {end.ip, end.mac, names.veth(bytes.fromhex(end.id))}
     identifiers |= {text_ip(facts.vtep) for facts in hosts if facts is not None}
-    main_tables = kinds.with_table_name(kinds.FIREWALL, names.table(cluster.settings.vxlan.port))
+    main_tables = kinds.with_table_name(kinds.FIREWALL, names.nft_table_name(cluster.settings.vxlan.port))
 
     def concerns_path(finding: Finding) -> bool:
         if isinstance(finding, BlockingChainFinding) or (finding.object, finding.what) == main_tables:
@@ -228,11 +230,11 @@ END = Query("path-end", EvidenceRequest, dict[str, Seen])
 EXAMINE = Query("path-examine", EvidenceRequest, Survey)
 
 
-def handlers(cluster: Cluster) -> list[Handler]:
+def path_query_handlers(cluster: Cluster) -> list[Handler]:
     """Return the handlers of the queries about a path."""
     return [
-        BEGIN.answered_by(lambda request: start_packet_trace(cluster, validate_request(request))),
-        LOOK.answered_by(lambda request: collect_host_facts(cluster, validate_request(request))),
-        END.answered_by(lambda request: stop_packet_trace(cluster, validate_request(request))),
-        EXAMINE.answered_by(lambda request: survey_host_network(cluster, validate_request(request))),
+        BEGIN.make_handler(lambda request: start_packet_trace(cluster, validate_request(request))),
+        LOOK.make_handler(lambda request: collect_host_facts(cluster, validate_request(request))),
+        END.make_handler(lambda request: stop_packet_trace(cluster, validate_request(request))),
+        EXAMINE.make_handler(lambda request: survey_host_network(cluster, validate_request(request))),
     ]

@@ -208,7 +208,7 @@ class Survey(msgspec.Struct, frozen=True):
         """Return the device with a role, or a nameless device without faults if there is none."""
         return self.devices.get(role, Device(""))
 
-    def open_ports(self, ip: str) -> list[int]:
+    def listening_ports(self, ip: str) -> list[int]:
         """Return the ports on which the container listens at its address ``ip``."""
         everywhere = ip, "*", "::" if ":" in ip else "0.0.0.0"
         return sorted({port for address, port in self.listening or () if address in everywhere})
@@ -279,7 +279,7 @@ class Reply(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.answer == "answered" and self.full is not False and not (self.lossy or self.bad_source)
 
 
-class Underlay(msgspec.Struct, frozen=True):
+class HostUnderlayInfo(msgspec.Struct, frozen=True):
     """What a host has published about its connection to the other hosts."""
 
     address: str = ""
@@ -287,7 +287,7 @@ class Underlay(msgspec.Struct, frozen=True):
     vxlan_port: int = 0
 
 
-class Path(msgspec.Struct, frozen=True):
+class PathEvidence(msgspec.Struct, frozen=True):
     """The two ends of a path, and all evidence about it."""
 
     source: End
@@ -305,7 +305,7 @@ class Path(msgspec.Struct, frozen=True):
     subnets: tuple[str, ...] = ()  # all subnets of the source's network
     gateway: str = ""  # the gateway of the source's subnet; "" on an internal network
     routed: bool = False  # the source's host is the gateway, as on overlay and bridge networks
-    underlays: Mapping[str, Underlay] = {}  # by host id
+    underlays: Mapping[str, HostUnderlayInfo] = {}  # by host id
     relayed: frozenset[str] = frozenset()  # the hosts that could be queried only through a third host
     # (lost, sent) TCP connection attempts between the hosts, if some were lost and others were not.
     connections_lost: tuple[int, int] | None = None
@@ -347,7 +347,7 @@ class Path(msgspec.Struct, frozen=True):
 
     def address_of_host(self, end: End) -> str:
         """Return the tunnel address of an end's host, or "" if it is not known."""
-        return self.underlays.get(end.host, Underlay()).address
+        return self.underlays.get(end.host, HostUnderlayInfo()).address
 
     def route_overlap_on_host(self, host_name: str) -> Step | None:
         """Return the named host's report of a route that overlaps the network, if it has one."""

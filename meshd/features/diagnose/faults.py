@@ -112,7 +112,7 @@ class LastSeenLocation(NamedTuple):
     remedy: str = ""
 
 
-class Summary(NamedTuple):
+class VerdictSummary(NamedTuple):
     """The words of the verdict that no fault supplies. Of several summaries, the last counts."""
 
     success: str  # the verdict if there is no fault
@@ -120,7 +120,7 @@ class Summary(NamedTuple):
     prefix: str = ""
 
 
-Finding = Fault | PassedCheck | LastSeenLocation | Summary | Step
+Finding = Fault | PassedCheck | LastSeenLocation | VerdictSummary | Step
 
 
 class FaultLocation(NamedTuple):
@@ -139,7 +139,7 @@ class FaultLocation(NamedTuple):
 
     def fault(self, cause: Cause, detail: str, *command: object, hint: str = "") -> Fault:
         """Return a fault in this namespace. ``command`` is the argv that fixes it."""
-        return self.fault_with_shell_remedy(cause, detail, shell.command(*command), hint)
+        return self.fault_with_shell_remedy(cause, detail, shell.quote_command(*command), hint)
 
     def fault_with_shell_remedy(self, cause: Cause, detail: str, command: str, hint: str = "") -> Fault:
         """Return a fault in this namespace. ``command`` is a shell line that fixes it."""
@@ -157,10 +157,12 @@ def most_likely_fault(findings: Iterable[Finding]) -> Fault | None:
     return min(faults, key=lambda each: each.certainty, default=None)
 
 
-def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: int | None = None) -> Verdict:
+def build_verdict(
+    findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: int | None = None
+) -> Verdict:
     """Build the verdict from findings in the order of the path. The best fault is the first failed step."""
     best = most_likely_fault(findings)
-    summary = Summary("")
+    summary = VerdictSummary("")
     steps = list[Step]()
     for finding in findings:
         match finding:
@@ -173,7 +175,7 @@ def verdict(findings: Sequence[Finding], rtt_ms: float | None = None, path_mtu: 
                 steps.append(Step(finding.step, "ok", finding.detail, finding.host))
             case LastSeenLocation():
                 steps.append(Step("last seen", "unknown", finding.detail, finding.host, finding.remedy))
-            case Summary():
+            case VerdictSummary():
                 summary = finding
             case Step():
                 steps.append(finding)

@@ -9,7 +9,7 @@ from meshd.features.base import Feature
 from meshd.features.diagnose.context import CLOCK, DoctorContext, TraceContext
 from meshd.features.hosts import modulewatch
 from meshd.model import Endpoint, HostId, Kind
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
@@ -19,14 +19,14 @@ PATH_QUERIES = ("path-begin", "path-look", "path-end", "path-examine", "path-rel
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.features.diagnose.routes import ROUTES
 
     return ROUTES
 
 
 @on_demand
-async def _stopped_routes() -> Sequence[Route]:
+async def _stopped_container_routes() -> Sequence[Route]:
     from meshd.features.diagnose.stopped import ROUTES
 
     return ROUTES
@@ -36,8 +36,8 @@ class DiagnoseFeature(Feature):
     """Examines this host and the paths to other hosts."""
 
     routes = (
-        DeferredHandlers(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _routes),
-        DeferredHandlers(("/v1/stopped",), _stopped_routes),
+        DeferredHandlers(("/v1/diff", "/v1/doctor", "/v1/paths", "/v1/trace", "/v1/ping"), _load_routes),
+        DeferredHandlers(("/v1/stopped",), _stopped_container_routes),
     )
 
     def __init__(self, examiner: DoctorContext, context: TraceContext) -> None:
@@ -51,16 +51,18 @@ class DiagnoseFeature(Feature):
     def hooks(self) -> Iterator[Hooks]:
         """Answer other hosts' queries, and check the host's kernel modules."""
         yield Hooks(
-            on_record={Kind.ENDPOINT: self._note_removal},
-            jobs=[Job(modulewatch.ModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)],
+            on_record={Kind.ENDPOINT: self._note_docker_detach_time},
+            jobs=[
+                PeriodicJob(modulewatch.KernelModuleWatch(self.reconciler).check, every_s=modulewatch.CHECK_S)
+            ],
             queries=[
-                CLOCK.answered_by(self._clock),
+                CLOCK.make_handler(self._clock),
                 DeferredHandlers(("doctor",), self._doctor_handlers),
                 DeferredHandlers(PATH_QUERIES, self._path_handlers),
             ],
         )
 
-    def _note_removal(self, change: Change) -> None:
+    def _note_docker_detach_time(self, change: Change) -> None:
         if (
             change.body is None
             and isinstance(gone := change.former, Endpoint)
@@ -75,11 +77,15 @@ class DiagnoseFeature(Feature):
     async def _doctor_handlers(self) -> list[Handler]:
         from meshd.features.diagnose import doctor
 
-        return [doctor.EXAMINE.answered_by(lambda _: doctor.run_local_checks(self.examiner))]
+        return [doctor.EXAMINE.make_handler(lambda _: doctor.run_local_checks(self.examiner))]
 
     @on_demand
     async def _path_handlers(self) -> list[Handler]:
         from meshd.features.diagnose import evidence, relay, sites
 
-        relaying = relay.RELAY.answered_by(partial(relay.answer, self.cluster))
-        return [*evidence.handlers(self.cluster), relaying, sites.relay_status_handler(self.cluster)]
+        relaying = relay.RELAY.make_handler(partial(relay.answer, self.cluster))
+        return [
+            *evidence.path_query_handlers(self.cluster),
+            relaying,
+            sites.relay_status_handler(self.cluster),
+        ]

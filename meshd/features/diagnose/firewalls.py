@@ -9,14 +9,14 @@ from meshd.core.state import kubeservices
 from meshd.features.diagnose import ownrules
 from meshd.features.diagnose.facts import Rule, Seen
 from meshd.features.diagnose.faults import Cause, Fault, FaultLocation
-from meshd.features.diagnose.legs import Leg, Traffic
+from meshd.features.diagnose.legs import LegEvidence, TrafficToAccept
 
 IPTABLES_CHAIN = re.compile(r"[A-Z][\w-]*|ufw6?-.*")
 IPTABLES_TABLES = {*product(("ip", "ip6"), ("filter", "raw", "mangle", "nat", "security"))}
 
 
 def dropping_rule_faults(
-    place: FaultLocation, seen: Seen, what: str, traffic: Traffic, hint: str = ""
+    place: FaultLocation, seen: Seen, what: str, traffic: TrafficToAccept, hint: str = ""
 ) -> Iterator[Fault]:
     """Name the nftables rule that dropped a probe, if any."""
     rule = seen.dropped_by
@@ -37,7 +37,7 @@ def dropping_rule_faults(
         )
 
 
-def rewriting_rule_fault(leg: Leg, traffic: Traffic) -> Fault:
+def rewriting_rule_fault(leg: LegEvidence, traffic: TrafficToAccept) -> Fault:
     """Report the other program's rule that rewrote or diverted the probes."""
     if _is_kube_proxy(leg.seen.changed_by):
         return _kube_proxy_fault(
@@ -53,7 +53,7 @@ def rewriting_rule_fault(leg: Leg, traffic: Traffic) -> Fault:
     )
 
 
-def untraced_nat_fault(leg: Leg, change: str, detail: str = "") -> Fault:
+def untraced_nat_fault(leg: LegEvidence, change: str, detail: str = "") -> Fault:
     """Report NAT whose rule the packet trace did not show. Either argument says what the NAT does."""
     ipv6 = any(":" in source for source, _, _ in leg.seen.headers.values())
     hint = (
@@ -64,7 +64,7 @@ def untraced_nat_fault(leg: Leg, change: str, detail: str = "") -> Fault:
     return leg.place.fault(Cause.NAT, detail or f"{leg.place} rewrites {leg.what} (NAT): {change}", hint=hint)
 
 
-def stale_source_nat(leg: Leg) -> Iterator[Fault]:
+def stale_source_nat(leg: LegEvidence) -> Iterator[Fault]:
     """Report that unanswered probes leave a host from an address that it does not have."""
     place = leg.place
     seen = leg.seen
@@ -76,7 +76,7 @@ def stale_source_nat(leg: Leg) -> Iterator[Fault]:
         detail += f"the likely cause is that {place} does not have that address"
         if seen.changed:
             command = _accept_rule_command(
-                seen.changed_by, Traffic.of("from", leg.way.path.subnet or before[0])
+                seen.changed_by, TrafficToAccept.of("from", leg.way.path.subnet or before[0])
             )
             hint = "correct or delete that rule, or exempt the network from it"
             yield place.fault_with_shell_remedy(Cause.NAT, f"{detail}: {seen.changed}", command, hint)
@@ -84,7 +84,9 @@ def stale_source_nat(leg: Leg) -> Iterator[Fault]:
             yield untraced_nat_fault(leg, "", detail)
 
 
-def legacy(leg: Leg, rules: Iterable[Rule], traffic: Traffic, hint: str) -> Iterator[Fault]:
+def iptables_legacy_faults(
+    leg: LegEvidence, rules: Iterable[Rule], traffic: TrafficToAccept, hint: str
+) -> Iterator[Fault]:
     """Report those of the iptables-legacy ``rules``, whose drop counters rose, that lie on a leg."""
     for rule in (rule for rule in rules if rule.chain not in leg.span.bypassed):
         which = f"rule {rule.handle}" if rule.handle else "the policy"
@@ -112,19 +114,22 @@ def _kube_proxy_fault(place: FaultLocation, what: str) -> Fault:
     return Fault(Cause.BACKENDS, f"kube-proxy on {place} {what}", place.host, remedy)
 
 
-def _accept_rule_command(rule: Rule | None, traffic: Traffic) -> str:
+def _accept_rule_command(rule: Rule | None, traffic: TrafficToAccept) -> str:
     """Return a command that accepts ``traffic`` at the start of ``rule``'s chain, or "" if there is none."""
     # Suggest no command for firewalld's nftables table, because firewalld may lock it against other programs.
     if rule is None or not traffic.nft or rule.table == "firewalld":
         return ""
     if traffic.with_dns and not rule.handle:
         return " && ".join(
-            _accept_rule_command(rule, each) for each in (traffic._replace(with_dns=False), Traffic.dns())
+            _accept_rule_command(rule, each)
+            for each in (traffic._replace(with_dns=False), TrafficToAccept.dns())
         )
     program = rule.family if rule.family.endswith("-legacy") else ""
     if (rule.family, rule.table) in IPTABLES_TABLES and IPTABLES_CHAIN.fullmatch(rule.chain):
         program = f"{rule.family}tables"  # a rule added with nft could make the table unreadable for iptables
     if program:
-        head = shell.command(program, "-t", rule.table, "-I", rule.chain)
+        head = shell.quote_command(program, "-t", rule.table, "-I", rule.chain)
         return f"{head} {traffic.iptables} -j ACCEPT"
-    return shell.command("nft", f"insert rule {rule.family} {rule.table} {rule.chain} {traffic.nft} accept")
+    return shell.quote_command(
+        "nft", f"insert rule {rule.family} {rule.table} {rule.chain} {traffic.nft} accept"
+    )

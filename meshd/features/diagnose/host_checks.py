@@ -6,7 +6,7 @@ from meshd import shell
 from meshd.core.plan.tunnel import ENABLE_IPV6
 from meshd.features.diagnose import causes
 from meshd.features.diagnose.checks import check_legs
-from meshd.features.diagnose.facts import NoAnswerReason, Path, Underlay
+from meshd.features.diagnose.facts import HostUnderlayInfo, NoAnswerReason, PathEvidence
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -23,7 +23,7 @@ AWAY = ("left", "forgotten")
 OTHER_FAMILIES = {4: ("ip6", "ip6tables-legacy"), 6: ("ip", "iptables-legacy")}
 
 
-def check_membership(path: Path) -> Iterator[Finding]:
+def check_membership(path: PathEvidence) -> Iterator[Finding]:
     """Report hosts that are no longer members, since the other hosts drop their packets."""
     for end in (path.source, path.target):
         if end.host_state not in AWAY:
@@ -38,14 +38,14 @@ def check_membership(path: Path) -> Iterator[Finding]:
         yield Fault(Cause.MEMBER, f"{host} is no member of the cluster any more: {reason}", host, remedy)
 
 
-def check_devices(path: Path) -> Iterator[Finding]:
+def check_devices(path: PathEvidence) -> Iterator[Finding]:
     """Check the bridges, the bridge ports on the path, and the tunnel."""
     hosts = {end.host: end for end in (path.source, path.target) if end.host}
     for end in hosts.values():
         host = FaultLocation(end.host_name)
         devices = path.survey(end).devices
         bridge = devices.get("bridge")
-        yield from causes.link_down(host, bridge, f"the bridge of {path.network}")
+        yield from causes.link_down_faults(host, bridge, f"the bridge of {path.network}")
         roles = {f"port {each.id}": f"the port of {each.name}" for each in (path.source, path.target)}
         if path.tunnelled:
             roles["vxlan"] = f"the VXLAN device of {path.network}"
@@ -54,14 +54,14 @@ def check_devices(path: Path) -> Iterator[Finding]:
     yield from check_tunnel(path)
 
 
-def check_tunnel(path: Path) -> Iterator[Finding]:
+def check_tunnel(path: PathEvidence) -> Iterator[Finding]:
     """Check both hosts' ends of the tunnel."""
     if not path.tunnelled:
         return
     source = path.source
     target = path.target
-    source_port = path.underlays.get(source.host, Underlay()).vxlan_port
-    target_port = path.underlays.get(target.host, Underlay()).vxlan_port
+    source_port = path.underlays.get(source.host, HostUnderlayInfo()).vxlan_port
+    target_port = path.underlays.get(target.host, HostUnderlayInfo()).vxlan_port
     if source_port and target_port and source_port != target_port:
         detail = (
             f"{source.host_name} uses the VXLAN port {source_port}, and {target.host_name} uses {target_port}"
@@ -81,10 +81,10 @@ def check_tunnel(path: Path) -> Iterator[Finding]:
             reason, hint = error
             yield host.fault(Cause.TUNNEL, f"{down}: {reason}", hint=hint)
         else:
-            yield from causes.link_down(host, device, "the encrypted tunnel")
+            yield from causes.link_down_faults(host, device, "the encrypted tunnel")
 
 
-def check_records_match(path: Path) -> Iterator[Finding]:
+def check_records_match(path: PathEvidence) -> Iterator[Finding]:
     """Check that each host has the same record of the remote endpoint as that endpoint's host has."""
     if not path.target.host or path.source.host == path.target.host:
         return
@@ -105,7 +105,7 @@ def check_records_match(path: Path) -> Iterator[Finding]:
         )
 
 
-def check_kernel_objects(path: Path) -> Iterator[Finding]:
+def check_kernel_objects(path: PathEvidence) -> Iterator[Finding]:
     """Report the devices, FDB entries and firewall rules of meshd that the path's hosts lack."""
     hosts = {end.host: end for end in (path.source, path.target) if end.host}
     for end in hosts.values():
@@ -126,7 +126,7 @@ def check_kernel_objects(path: Path) -> Iterator[Finding]:
             )
 
 
-def check_blocking_chains(path: Path) -> Iterator[Finding]:
+def check_blocking_chains(path: PathEvidence) -> Iterator[Finding]:
     """Report that meshd's accept rules are missing from another firewall, if that may stop the probes."""
     hosts = {end.host: end for end in (path.source, path.target)}
     for end in hosts.values():
@@ -143,7 +143,7 @@ def check_blocking_chains(path: Path) -> Iterator[Finding]:
                 return
 
 
-def check_checksum_offload(path: Path) -> Iterator[Finding]:
+def check_checksum_offload(path: PathEvidence) -> Iterator[Finding]:
     """Report the hosts whose daemon has an alarm about wrong checksums of tunnel packets."""
     if not path.tunnelled:
         return
@@ -153,7 +153,7 @@ def check_checksum_offload(path: Path) -> Iterator[Finding]:
             yield Fault(Cause.CHECKSUMS, alarm, end.host_name, remedy, certainty=Certainty.BESIDE)
 
 
-def check_daemons_answer(path: Path, *, works: bool = False) -> Iterator[Finding]:
+def check_daemons_answer(path: PathEvidence, *, works: bool = False) -> Iterator[Finding]:
     """Report hosts whose daemon did not answer. That is no fault if the path ``works``."""
     for way in (Way(path, "back"), Way(path, "out")):
         end = way.receiver
@@ -202,7 +202,7 @@ def hung_daemon_advice(host: str) -> str:
     return f"on {host}: meshctl status; if that hangs, systemctl restart meshd"
 
 
-def check_daemon_tcp(path: Path) -> Iterator[Finding]:
+def check_daemon_tcp(path: PathEvidence) -> Iterator[Finding]:
     """Check that each daemon can open a TCP connection to the other."""
     source = path.source
     target = path.target

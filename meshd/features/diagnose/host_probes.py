@@ -24,7 +24,7 @@ SO_BINDTODEVICE = 25  # asm-generic/socket.h
 _WITHOUT_PORT: dict[Answer, Answer] = {"refused": "answered", "silent": ""}
 
 
-async def send_probes(cluster: Cluster, request: EvidenceRequest) -> None:
+async def send_tunnel_probes(cluster: Cluster, request: EvidenceRequest) -> None:
     """Send UDP probes through the tunnel, using the local container's address as their source.
 
     They take the same path as the container's own packets, so tracing them shows where packets are lost. They
@@ -69,6 +69,6 @@ def _socket_with_container_source(ip: str, device: str) -> socket.socket:
 async def probe_local_container(ip: str, port: int) -> Answer:
     """Probe a local container over TCP. If ``port`` is 0, a refused connection also counts as an answer."""
     # Mark the probe as a health check, so that network policy lets it reach an isolated container.
-    answer = await known.connect(ip, port or probe_matches.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
+    answer = await known.probe_tcp_port(ip, port or probe_matches.PROBE_PORT, ANSWER_S, HEALTH_CHECK_PRIORITY)
     # If no port was requested, a timeout proves nothing: a firewall may block our default port.
     return answer if port else _WITHOUT_PORT.get(answer, answer)

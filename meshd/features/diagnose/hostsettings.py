@@ -39,7 +39,7 @@ _POLICY_TCP_S = {
 _PER_DEVICE = ("rp_filter", "arp_ignore", "arp_announce")
 
 
-def findings(cluster: Cluster) -> Iterator[Finding]:
+def ineffective_sysctl_findings(cluster: Cluster) -> Iterator[Finding]:
     """Compare the host's sysctls with what the features in use here do instead."""
     rulesets = cluster.reconciler.rulesets()
     networks = {id_: cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks}
@@ -63,7 +63,7 @@ def findings(cluster: Cluster) -> Iterator[Finding]:
                 name, value, "the bridge of a Kubernetes network, where kube-proxy needs it on"
             )
     yield from check_device_sysctls([name(id_) for id_ in networks for name in (names.bridge, names.host)])
-    yield from overridden_files(OPERATORS_FOLDER, OWN_FOLDERS)
+    yield from overridden_sysctl_findings(OPERATORS_FOLDER, OWN_FOLDERS)
 
 
 def check_half_closed_timeout() -> Iterator[Finding]:
@@ -103,7 +103,7 @@ def check_device_sysctls(devices: Sequence[str]) -> Iterator[Finding]:
             )
 
 
-def overridden_files(folder: Path, own_folders: Sequence[Path]) -> Iterator[Finding]:
+def overridden_sysctl_findings(folder: Path, own_folders: Sequence[Path]) -> Iterator[Finding]:
     """Report the operator's settings that lose to meshd's file in sysctl.d, because that sorts later."""
     own = next(filter(None, (_parse_sysctl_file(each / OWN_FILE) for each in own_folders)), {})
     latest = {
@@ -115,7 +115,10 @@ def overridden_files(folder: Path, own_folders: Sequence[Path]) -> Iterator[Find
         if file.name < OWN_FILE and name in own and value != own[name] == sysctls.read(name):
             later = file.with_name(f"99-{file.name}")
             detail = f"{name} = {value} in {file} does not apply, because {OWN_FILE} then sets {own[name]}"
-            remedy = f"{shell.command('mv', '-n', file, later)} && {shell.command('sysctl', '-p', later)}"
+            remedy = (
+                f"{shell.quote_command('mv', '-n', file, later)} && "
+                f"{shell.quote_command('sysctl', '-p', later)}"
+            )
             yield Finding(CHECK, WARN, detail, remedy)
 
 

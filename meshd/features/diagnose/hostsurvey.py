@@ -18,7 +18,7 @@ from meshd.features.diagnose import causes, survey
 from meshd.features.diagnose.checks import RP_FILTER_DROPS
 from meshd.features.diagnose.facts import Survey
 from meshd.features.diagnose.faults import Fault, FaultLocation
-from meshd.features.diagnose.routing import Packet
+from meshd.features.diagnose.routing import RouteLookupKey
 from meshd.features.networks import overlaps
 from meshd.model import Endpoint, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -33,7 +33,7 @@ STRICT = 1  # the value of rp_filter that requires the route back to use the int
 OWN_DEVICE = re.compile(r"m[a-z][0-9a-f]{8}")
 
 
-async def findings(cluster: Cluster) -> list[Finding]:
+async def check_host_reachability(cluster: Cluster) -> list[Finding]:
     """Survey this host, and return the problems found."""
     ports = {
         at.host_if: cluster.endpoints[id_]
@@ -47,14 +47,14 @@ async def findings(cluster: Cluster) -> list[Finding]:
         return []
     devices = {name: name for name in (*ports, *(names.bridge(each.network) for each in ports.values()))}
     devices["underlay"] = cluster.hosts[cluster.me].nic
-    packets = {ip: Packet(ip) for each in ports.values() for ip in map(text_ip, each.ips)}
+    packets = {ip: RouteLookupKey(ip) for each in ports.values() for ip in map(text_ip, each.ips)}
     own = text_ip(cluster.hosts[cluster.me].vtep)
-    packets |= {ip: Packet(ip, own) for ip in peers}
+    packets |= {ip: RouteLookupKey(ip, own) for ip in peers}
     try:
         found = await cluster.reconciler.in_kernel_thread(
             survey.survey, devices, packets, survey.DropCounters({RP_FILTER_DROPS: 0}, {}, {})
         )
-        overlapping = await overlaps.read(cluster, overlaps.locally_used_networks(cluster))
+        overlapping = await overlaps.read_overlapping_routes(cluster, overlaps.locally_used_networks(cluster))
     except Exception:  # pyroute2 may fail on a newer kernel's messages; doctor's other checks still run
         log.exception("survey failed")
         return []
@@ -73,7 +73,7 @@ async def findings(cluster: Cluster) -> list[Finding]:
     if uplink is not None and uplink.root_qdisc not in causes.PLAIN_QDISCS:
         detail = f"the tc qdisc {uplink.root_qdisc} on {uplink.name} may limit or delay container traffic"
         result.append(
-            Finding("tc", WARN, detail, shell.command("tc", "-s", "qdisc", "show", "dev", uplink.name))
+            Finding("tc", WARN, detail, shell.quote_command("tc", "-s", "qdisc", "show", "dev", uplink.name))
         )
     return result
 

@@ -19,7 +19,7 @@ from meshd.features.diagnose import routing, survey
 from meshd.features.diagnose.facts import Seen, Survey
 from meshd.model import text_ip
 from meshd.system.kernel.firewall import packetwatch, probe_matches
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.host import freezer, sockets
 from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import iproute
@@ -77,17 +77,17 @@ def survey_container(asked: ContainerSurveyRequest) -> Survey:
     queue: list[int] = []
     before = survey.read_counters()
     own_events = OwnEvents()
-    with closing(Firewall(own_events)) as firewall:
-        watch = packetwatch.PacketWatch(firewall, own_events, TABLE)
+    with closing(NftTableManager(own_events)) as firewall:
+        watch = packetwatch.PacketTracer(firewall, own_events, TABLE)
         with suppress(KernelError):  # routes and counters are useful even if packets cannot be traced
             watch.begin("", flows, [device])
         try:
             for _ in range(QUEUE_READS):
-                queue.append(sum(each.waiting for each in _listeners(socket.IPPROTO_TCP, asked.port)))
+                queue.append(sum(each.waiting for each in _listeners_on_port(socket.IPPROTO_TCP, asked.port)))
                 time.sleep(WATCH_S / QUEUE_READS)
         finally:
             seen = {flow: to_observed_probes(result) for flow, result in watch.end("").items()}
-    packet = routing.Packet(
+    packet = routing.RouteLookupKey(
         seen.get("forwarded", Seen()).headers.get("sent", ("", asked.peer))[1],
         asked.sender or (asked.address if device else ""),
         protocol=protocol if asked.port else 0,
@@ -97,10 +97,10 @@ def survey_container(asked: ContainerSurveyRequest) -> Survey:
     found = survey.survey({"interface": device, "loopback": "lo"}, {"out": packet}, before)
     found = msgspec.structs.replace(found, listening=listening)
     if not asked.serves:
-        return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ports(asked))
-    listeners = tuple(map(_listen_address_text, _listeners(protocol, asked.port)))
+        return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ephemeral_range(asked))
+    listeners = tuple(map(_listen_address_text, _listeners_on_port(protocol, asked.port)))
     stuck = not asked.udp and queue[0] and queue == sorted(queue)
-    frozen = freezer.frozen_cgroup(each.inode for each in _listeners(protocol, asked.port))
+    frozen = freezer.frozen_cgroup(each.inode for each in _listeners_on_port(protocol, asked.port))
     return msgspec.structs.replace(
         found, seen=seen, listeners=listeners, frozen=frozen, unaccepted=queue[-1] if stuck else 0
     )
@@ -126,7 +126,7 @@ def to_observed_probes(result: packetwatch.FlowTrace) -> Seen:
     return msgspec.convert(fields | rules, Seen)
 
 
-def _listeners(protocol: int, port: int) -> list[sockets.Listener]:
+def _listeners_on_port(protocol: int, port: int) -> list[sockets.Listener]:
     return [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
 
 
@@ -135,7 +135,7 @@ def _listen_address_text(listener: sockets.Listener) -> str:
     return text_ip(listener.address) if listener.address else every.get(listener.families, "*")
 
 
-def _exhausted_ports(asked: ContainerSurveyRequest) -> tuple[int, int] | None:
+def _exhausted_ephemeral_range(asked: ContainerSurveyRequest) -> tuple[int, int] | None:
     """Return the range of ephemeral ports if the kernel finds none free to connect to the peer, else None."""
     if not asked.port:
         return None

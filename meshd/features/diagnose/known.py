@@ -27,7 +27,7 @@ JUST_HEARD_S = 5.0  # a host whose datagram arrived within this time is taken to
 ISOLATING = {admission_checks.REFUSED: "host", FORGOTTEN: "member", ownaddress.ALARM: "host"}
 
 
-async def connect(ip: str, port: int, timeout_s: float = CONNECT_S, priority: int = 0) -> Answer:
+async def probe_tcp_port(ip: str, port: int, timeout_s: float = CONNECT_S, priority: int = 0) -> Answer:
     """Open and close a TCP connection, and return how it went. ``priority`` is the socket's SO_PRIORITY."""
     try:
         with trio.fail_after(timeout_s), trio.socket.socket(AF_INET6 if ":" in ip else AF_INET) as sock:
@@ -82,7 +82,7 @@ async def _mistaken_for_nat(cluster: Cluster, other: Member) -> list[Step]:
     apart = address_checks.mixed_families_alarm(me, [other])
     if apart and cluster.node.routes.reach(other.id).kind == "none":
         steps.append(_alarm_as_step(cluster, apart, "address"))
-    if address_checks.needs_advertise(cluster, other):
+    if address_checks.should_advertise_public_ip(cluster, other):
         steps += await _check_advertised_address(cluster, other, must_answer=True)
     return steps
 
@@ -109,7 +109,10 @@ def _check_duplicate_address(
                 name = tables.host_name(end.id)
                 second = tables.host_name(twin.id)
                 detail = f"{name} and {second} both advertise {end.address.host}, so packets for {name} "
-                remedy = f"give each host its own address; if one is permanently off: {shell.forget()}"
+                remedy = (
+                    "give each host its own address; if one is permanently off: "
+                    f"{shell.forget_host_command()}"
+                )
                 yield Step("address", "wrong", f"{detail}probably reach {second}", name, remedy)
                 return
 
@@ -144,13 +147,13 @@ async def _check_advertised_address(
     advertised = other.address
     if source is None or source.packed == advertised.packed:
         return []
-    if (answer := await connect(advertised.host, advertised.port)) == "answered":
+    if (answer := await probe_tcp_port(advertised.host, advertised.port)) == "answered":
         return []
     name = cluster.host_name(other.id)
     detail = f"{name} advertises {advertised.host}, where meshd does not answer, "
     detail += f"but its gossip comes from {source.host}: the advertised address is probably wrong"
     remedy = f'on {name}, set [gossip] advertise = "{source.host}", then: meshctl reload'
-    if await connect(source.host, advertised.port) != "answered":
+    if await probe_tcp_port(source.host, advertised.port) != "answered":
         just_heard = other.last_seen is not None and cluster.clock.now() - other.last_seen <= JUST_HEARD_S
         if must_answer or answer == "refused" or not just_heard:
             return []

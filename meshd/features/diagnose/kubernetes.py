@@ -19,7 +19,7 @@ PLUGIN_DIRS = ("/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni")
 """Where runtimes look for CNI plugins, the usual folder first. k3s uses its own only with flannel."""
 
 
-def checks(cluster: Cluster) -> Iterator[Finding]:
+def run_node_checks(cluster: Cluster) -> Iterator[Finding]:
     """Yield the checks that apply to this host."""
     pod_networks = [
         id_ for id_, each in cluster.networks.items() if is_kubernetes(each) and not each.removing
@@ -34,7 +34,7 @@ def checks(cluster: Cluster) -> Iterator[Finding]:
     for id_ in pod_networks:
         yield _check_node_host_access(cluster, id_)
     if pod_networks or unfit:
-        yield _bridge_netfilter(cluster)
+        yield _check_br_netfilter(cluster)
         yield _check_loopback_plugin(PLUGIN_DIRS)
         yield from _check_kube_proxy_mode()
 
@@ -53,7 +53,7 @@ def _check_kube_proxy_mode() -> Iterator[Finding]:
 def _ordinary_networks_with_pods(tables: Tables) -> list[str]:
     """List the networks that were created without --kubernetes but are a local pod's primary network."""
     local = (tables.endpoints[id_] for id_ in tables.endpoints.of(tables.me))
-    used = {endpoint.network for endpoint in local if pods.is_primary(endpoint)}
+    used = {endpoint.network for endpoint in local if pods.is_primary_interface(endpoint)}
     networks = (tables.networks[id_] for id_ in used & tables.networks.keys())
     return sorted(network.name for network in networks if not is_kubernetes(network))
 
@@ -77,7 +77,7 @@ def _check_node_host_access(tables: Tables, network: NetworkId) -> Finding:
     return Finding("Kubernetes network", WARN, detail)
 
 
-def _bridge_netfilter(cluster: Cluster) -> Finding:
+def _check_br_netfilter(cluster: Cluster) -> Finding:
     name = "Kubernetes br_netfilter"
     if cluster.bridge_netfilter:
         return Finding(name, OK, "loaded")

@@ -15,26 +15,26 @@ from meshd.features.diagnose.faults import (
     Fault,
     Finding,
     PassedCheck,
-    Summary,
+    VerdictSummary,
     most_likely_fault,
 )
 from meshd.features.diagnose.legs import DNS_PORT
 from meshd.features.diagnose.path import check_container_path, no_probe_sent_step
-from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
+from meshd.features.diagnose.targets import ResolvedTrace, endpoint_as_path_end
 from meshd.features.policy.explain import kubeservices
 from meshd.features.policy.explain.kubeservices import ServiceCall, Way
-from meshd.features.policy.model.selectors import ALL_PORTS, TCP, UDP, Ports
+from meshd.features.policy.model.selectors import ALL_PORTS, TCP, UDP, ProtocolPortRange
 from meshd.model import text_ip
 
 
-async def find_service_call(trace: Trace) -> ServiceCall | Step | None:
+async def find_service_call(trace: ResolvedTrace) -> ServiceCall | Step | None:
     """Return the call if the target is a Service, or a warning if that cannot be known."""
     cluster = trace.cluster
     request = trace.request
     if trace.target.id or trace.service or trace.barred or not trace.source.ip:
         return None
     port, udp = (DNS_PORT, True) if request.lookup else (request.port, request.udp)
-    ports = Ports(UDP if udp else TCP, port, port) if port else ALL_PORTS
+    ports = ProtocolPortRange(UDP if udp else TCP, port, port) if port else ALL_PORTS
     source, target = (ip_address(end.ip).packed for end in (trace.source, trace.target))
     try:
         for network in [trace.network] if trace.network else [*cluster.networks]:
@@ -45,7 +45,7 @@ async def find_service_call(trace: Trace) -> ServiceCall | Step | None:
     return None
 
 
-def backend_pods(trace: Trace, call: ServiceCall) -> dict[End, Way]:
+def backend_pods(trace: ResolvedTrace, call: ServiceCall) -> dict[End, Way]:
     """Return the backends that are endpoints."""
     cluster = trace.cluster
     ways = {each.backend: each for each in call.ways}
@@ -57,7 +57,7 @@ def backend_pods(trace: Trace, call: ServiceCall) -> dict[End, Way]:
     }
 
 
-async def diagnose(trace: Trace, call: ServiceCall) -> list[Finding]:
+async def diagnose(trace: ResolvedTrace, call: ServiceCall) -> list[Finding]:
     """Judge the call by the policies and, if they allow it but it fails, examine its path."""
     if call.problem:
         return [Fault(Cause.BACKENDS, call.problem, remedy=call.remedy)]
@@ -77,7 +77,7 @@ async def diagnose(trace: Trace, call: ServiceCall) -> list[Finding]:
     return [*found, *([fault] if fault else _probe_result_findings(trace, call))]
 
 
-async def _find_path_fault(trace: Trace, call: ServiceCall) -> Fault | None:
+async def _find_path_fault(trace: ResolvedTrace, call: ServiceCall) -> Fault | None:
     """Follow the probes through the source's host, and then examine the paths to the backends."""
     path = collect.describe_probe_path(trace)
     first = call.ways[0]
@@ -87,7 +87,7 @@ async def _find_path_fault(trace: Trace, call: ServiceCall) -> Fault | None:
         )
         path = collect.with_dnat_target(path, (each.backend for each in call.ways), first.ports.first)
         fault = most_likely_fault(
-            check_container_path(await collect.with_evidence(trace.cluster, path, trace.network))
+            check_container_path(await collect.collect_path_evidence(trace.cluster, path, trace.network))
         )
         if fault is not None and fault.certainty is Certainty.SEEN:
             return fault
@@ -104,14 +104,14 @@ async def _find_path_fault(trace: Trace, call: ServiceCall) -> Fault | None:
     return None
 
 
-def _probe_result_findings(trace: Trace, call: ServiceCall) -> Iterator[Finding]:
+def _probe_result_findings(trace: ResolvedTrace, call: ServiceCall) -> Iterator[Finding]:
     source = trace.source
     request = trace.request
     first = call.ways[0]
     reply = request.reply if trace.port else None
     udp = ["--udp"] * (first.called.protocol == UDP)
     there = call.title + f" {'UDP ' * request.udp}port {trace.port}" * bool(trace.port)
-    yield Summary(f"nothing wrong was found up to {there}")
+    yield VerdictSummary(f"nothing wrong was found up to {there}")
     if trace.network is None:
         yield Step("reply", "unknown", "not tried: meshd cannot send from an outside client's address")
     elif reply is None:
@@ -119,7 +119,7 @@ def _probe_result_findings(trace: Trace, call: ServiceCall) -> Iterator[Finding]
         yield step if trace.port else replace(step, detail="not tried: a Service answers no pings")
     elif reply.well:
         yield PassedCheck("reply", f"a backend answers {source.name}", source.host_name)
-        yield Summary(f"{source.name} reaches {there}")
+        yield VerdictSummary(f"{source.name} reaches {there}")
     elif request.udp and reply.answer == "silent":
         yield Step(
             "reply", "unknown", "no backend answers, but UDP servers often ignore probes", source.host_name

@@ -6,14 +6,14 @@ from ipaddress import ip_address, ip_network
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.features.diagnose.facts import Step
 from meshd.features.diagnose.faults import Cause, Fault, Finding, PassedCheck
-from meshd.features.diagnose.targets import Trace, lan_address
+from meshd.features.diagnose.targets import ResolvedTrace, match_service_lan_address
 from meshd.features.services.model import lanholders
 from meshd.model import HostId
 
 
-def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
+def diagnose_address_holder(trace: ResolvedTrace, *, answered: bool) -> Iterator[Finding]:
     """Name the holder of the target's address. Having none is a fault, even if some machine answers."""
-    if (ip := lan_address(trace.context, trace.target.ip)) is None:
+    if (ip := match_service_lan_address(trace.context, trace.target.ip)) is None:
         return
     claims = lanholders.all_claims(trace.cluster).get(ip, {})
     found = lanholders.describe(trace.cluster, ip, claims)
@@ -25,7 +25,7 @@ def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
         )
         remedy = f"attach {trace.source.name} to the service's network too, and call the service by its name"
         yield Fault(Cause.ADDRESS, detail, found.host, remedy)
-    elif _is_behind_nat(trace, lanholders.holder(trace.cluster, claims)):
+    elif _is_behind_nat(trace, lanholders.current_holder(trace.cluster, claims)):
         detail = (
             f"{found.host} holds the LAN address {found.address} at another site, "
             f"so from {trace.source.host_name} that address leads to another machine or to none"
@@ -44,7 +44,7 @@ def diagnose(trace: Trace, *, answered: bool) -> Iterator[Finding]:
         yield Fault(Cause.ADDRESS, detail, found.host, found.advice)
 
 
-def _is_behind_nat(trace: Trace, holder: HostId | None) -> bool:
+def _is_behind_nat(trace: ResolvedTrace, holder: HostId | None) -> bool:
     """Return whether the source is on this host, and NAT hides the holder's IPv4 LAN from it."""
     cluster = trace.cluster
     if holder is None or trace.source.host != cluster.me.hex() or trace.family != 4:
@@ -52,7 +52,7 @@ def _is_behind_nat(trace: Trace, holder: HostId | None) -> bool:
     return cluster.members[holder].facts.hidden and holder in cluster.node.routes.topology.indirect
 
 
-def _driver_on_same_lan(trace: Trace) -> str:
+def _driver_on_same_lan(trace: ResolvedTrace) -> str:
     """Return "macvlan" or "ipvlan" if the source has such an interface on the target's subnet, or else ""."""
     network = trace.cluster.networks.get(trace.network or b"")
     if network is None or network.driver not in LAN_DRIVERS:

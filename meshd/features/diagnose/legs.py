@@ -16,7 +16,7 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from meshd.features.diagnose.facts import End, Path, Route, Seen, Survey
+from meshd.features.diagnose.facts import End, PathEvidence, Route, Seen, Survey
 from meshd.features.diagnose.faults import FaultLocation, PassedCheck
 
 DNS_PORT = 53
@@ -26,7 +26,7 @@ SOURCE_NAT = frozenset({"snat", "masquerade"})
 NOTRACK = frozenset({"notrack"})
 
 
-class Traffic(NamedTuple):
+class TrafficToAccept(NamedTuple):
     """Packets that a firewall must accept."""
 
     label: str
@@ -35,31 +35,31 @@ class Traffic(NamedTuple):
     with_dns: bool = False  # a chain whose policy drops these packets must also accept the container's DNS
 
     @classmethod
-    def dns(cls) -> "Traffic":
+    def dns(cls) -> "TrafficToAccept":
         """Describe DNS queries and their answers, even if NAT changes the port, as Docker's resolver does."""
         nft = "meta l4proto udp ct original proto-dst 53"
         return cls("DNS queries and answers", nft, "-p udp -m conntrack --ctorigdstport 53")
 
     @classmethod
-    def udp(cls, port: int) -> "Traffic":
+    def udp(cls, port: int) -> "TrafficToAccept":
         """Describe the packets to a UDP port."""
         return cls(f"UDP {port}", f"udp dport {port}", f"-p udp --dport {port}")
 
     @classmethod
-    def between(cls, one: str, *others: str) -> "Traffic":
+    def between(cls, one: str, *others: str) -> "TrafficToAccept":
         """Describe the packets between some addresses, in all directions."""
         ip = "ip6" if ":" in one else "ip"
         ips = ",".join(dict.fromkeys((one, *others)))
         return cls("these packets", f"{ip} saddr {{ {ips} }} {ip} daddr {{ {ips} }}", f"-s {ips} -d {ips}")
 
     @classmethod
-    def of(cls, direction: Literal["from", "to"], ip: str) -> "Traffic":
+    def of(cls, direction: Literal["from", "to"], ip: str) -> "TrafficToAccept":
         """Describe all packets from or to an address."""
         field, option = ("saddr", "-s") if direction == "from" else ("daddr", "-d")
         return cls("these packets", f"{'ip6' if ':' in ip else 'ip'} {field} {ip}", f"{option} {ip}")
 
     @classmethod
-    def resolution(cls, address: str) -> "Traffic":
+    def neighbour_resolution(cls, address: str) -> "TrafficToAccept":
         """Describe ARP or, for an IPv6 address, neighbour discovery."""
         if ":" in address:
             nft = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
@@ -104,7 +104,7 @@ class PathSegmentKind(enum.Enum):
     OTHER = enum.auto()
 
 
-class Leg(msgspec.Struct, frozen=True):
+class LegEvidence(msgspec.Struct, frozen=True):
     """The evidence about some packets in one namespace."""
 
     way: "Way"
@@ -114,12 +114,14 @@ class Leg(msgspec.Struct, frozen=True):
     span: NetfilterHookSpan
     seen: Seen
     what: str  # the packets, for messages
-    traffic: Traffic
+    traffic: TrafficToAccept
     # The packets were not seen further on. Only then are routes, links, qdiscs and NAT rules suspected.
     stalled: bool = False
     strict: bool = False  # a rule that rewrites the packets is a fault even if they get further
     harmless: frozenset[str] = SOURCE_NAT | NOTRACK  # the statements that are no fault on this leg
-    before_nat: Traffic | None = None  # the packets as a NAT rule sees them, if that differs from ``traffic``
+    before_nat: TrafficToAccept | None = (
+        None  # the packets as a NAT rule sees them, if that differs from ``traffic``
+    )
     # The next five fields are keys of ``survey.routes`` or ``survey.devices``, or "" if they do not apply.
     via: str = ""  # the route that the packets take from here
     back_via: str = ""  # the route to their source, which rp_filter checks
@@ -150,7 +152,7 @@ class Leg(msgspec.Struct, frozen=True):
         return not stages.isdisjoint(self.span.entries) and stages.isdisjoint(self.span.exits)
 
 
-def legs_of(path: Path) -> Iterator[Leg]:
+def legs_of(path: PathEvidence) -> Iterator[LegEvidence]:
     """Yield the legs of a container's probes, and then those of the answers."""
     out = Way(path, "out")
     back = Way(path, "back")
@@ -175,7 +177,7 @@ def legs_of(path: Path) -> Iterator[Leg]:
 class Way:
     """One direction of a path: "out" for the probes, or "back" for the answers."""
 
-    def __init__(self, path: Path, direction: Literal["out", "back"]) -> None:
+    def __init__(self, path: PathEvidence, direction: Literal["out", "back"]) -> None:
         self.path = path
         self.direction = direction
         sender = path.source if direction == "out" else path.target
@@ -193,13 +195,15 @@ class Way:
             "port_in" in self.at_sender.stages and "port_in" not in self.at_receiver.stages
         )
         self.what = f"packets from {sender.name} to {receiver.name}"
-        self.traffic = Traffic.between(sender.ip, receiver.ip)
+        self.traffic = TrafficToAccept.between(sender.ip, receiver.ip)
         if path.translated:
-            self.traffic = Traffic.between(path.source.ip, path.target.ip, *(ip for ip, _ in path.translated))
+            self.traffic = TrafficToAccept.between(
+                path.source.ip, path.target.ip, *(ip for ip, _ in path.translated)
+            )
             if not sender.host:
                 self.what = f"the answers from {sender.name} to {receiver.name}"
         elif not sender.host:
-            self.traffic = Traffic.of("from", sender.ip)
+            self.traffic = TrafficToAccept.of("from", sender.ip)
 
     @property
     def on_link(self) -> bool:
@@ -229,23 +233,29 @@ class Way:
             return self.receiver.mac
         return self.near_survey.device("bridge").mac
 
-    def host_leg(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, seen: Seen = UNSEEN) -> Leg:
+    def host_leg(
+        self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, seen: Seen = UNSEEN
+    ) -> LegEvidence:
         """Return a leg on ``end``'s host."""
         survey = self.path.survey(end)
-        return Leg(self, part, FaultLocation(end.host_name), survey, span, seen, self.what, self.traffic)
+        return LegEvidence(
+            self, part, FaultLocation(end.host_name), survey, span, seen, self.what, self.traffic
+        )
 
-    def container_leg(self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, flow: str) -> Leg:
+    def container_leg(
+        self, end: End, part: PathSegmentKind, span: NetfilterHookSpan, flow: str
+    ) -> LegEvidence:
         """Return a leg in ``end``'s container. ``flow`` is a key of Survey.seen."""
         path = self.path
         survey = self.path.container(end)
         with_dns = end is path.source and not (path.looped or (path.translated and path.udp))
         traffic = self.traffic._replace(with_dns=with_dns)
-        return Leg(
+        return LegEvidence(
             self, part, FaultLocation.of(end), survey, span, survey.seen.get(flow, UNSEEN), self.what, traffic
         )
 
     # --- containers -----------------------------------------------------------------------------------------
-    def loopback_legs(self) -> Iterator[Leg]:
+    def loopback_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs of a container's packets to its own address, which never leave the container."""
         what = f"its own packets to {self.receiver.ip}"
         for part, flow in ((PathSegmentKind.OTHER, "out"), (PathSegmentKind.CONTAINER_IN, "in")):
@@ -253,7 +263,7 @@ class Way:
                 self.container_leg(self.sender, part, LOOP, flow), what=what, stalled=True, link="loopback"
             )
 
-    def container_egress_legs(self) -> Iterator[Leg]:
+    def container_egress_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs from the sending program to the container's bridge port."""
         path = self.path
         sender = self.sender
@@ -280,7 +290,7 @@ class Way:
             was_unresolved = route is not None and route.neighbour == "failed"
             yield replace(leg, stalled="port_in" not in sent.stages or was_unresolved, queue=port, arp=arp)
 
-    def container_ingress_legs(self) -> Iterator[Leg]:
+    def container_ingress_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs from the receiver's bridge port to its socket."""
         path = self.path
         receiver = self.receiver
@@ -303,7 +313,7 @@ class Way:
         )
 
     # --- bridges and tunnels --------------------------------------------------------------------------------
-    def bridge_leg(self, end: End) -> Leg:
+    def bridge_leg(self, end: End) -> LegEvidence:
         """Return the leg across the bridge on ``end``'s host."""
         seen = self.path.seen(end, f"{self.direction}_bare")
         leg = self.host_leg(end, PathSegmentKind.BRIDGE, BRIDGE if self.on_link else NO_HOOKS, seen)
@@ -311,7 +321,7 @@ class Way:
         unrouted = leg.lost and "arrives" in seen.stages and "routed" not in seen.stages
         return replace(leg, stalled=leg.lost, harmless=NOTRACK, ingress="bridge" if unrouted else "")
 
-    def endpoint_to_endpoint_legs(self) -> Iterator[Leg]:
+    def endpoint_to_endpoint_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs from the sending container to the receiving one."""
         yield from self.container_egress_legs()
         yield self.bridge_leg(self.sender)
@@ -322,7 +332,7 @@ class Way:
             yield self.host_leg(self.receiver, PathSegmentKind.LAN, NO_HOOKS, self.at_receiver)
         yield from self.container_ingress_legs()
 
-    def _tunnel_legs(self) -> Iterator[Leg]:
+    def _tunnel_legs(self) -> Iterator[LegEvidence]:
         path = self.path
         flow = self.direction
         entry = replace(self.bridge_leg(self.sender), stalled=True, queue="vxlan")
@@ -339,13 +349,13 @@ class Way:
             yield entry
             yield replace(leg, stalled=True, queue="vxlan")
 
-    def underlay_legs(self, flow: str, port: int, via: str, what: str = "") -> Iterator[Leg]:
+    def underlay_legs(self, flow: str, port: int, via: str, what: str = "") -> Iterator[LegEvidence]:
         """Yield the legs of the UDP packets ``flow`` from the sender's host to ``port`` on the receiver's.
 
         ``via`` is the key of their route in Survey.routes, or "" if they travel inside WireGuard.
         """
         path = self.path
-        traffic = Traffic.udp(port)
+        traffic = TrafficToAccept.udp(port)
         queue = "underlay" if via else "tunnel"
         sent = path.seen(self.sender, flow)
         received = path.seen(self.receiver, flow)
@@ -374,7 +384,7 @@ class Way:
         )
         yield replace(leg, part=PathSegmentKind.HOST_IN, span=RECEIVE, strict=True, passed=passed)
 
-    def daemon_tcp_legs(self, *, silent: bool = False) -> Iterator[Leg]:
+    def daemon_tcp_legs(self, *, silent: bool = False) -> Iterator[LegEvidence]:
         """Yield the legs of the sending daemon's TCP connections. ``silent`` says that they get no answer."""
         path = self.path
         near = self.near
@@ -385,13 +395,13 @@ class Way:
             (self.sender, self.receiver, SEND, "control_out"),
             (self.receiver, self.sender, RECEIVE, "control_asked"),
         ):
-            traffic = Traffic.of("to" if span is SEND else "from", path.address_of_host(peer))
+            traffic = TrafficToAccept.of("to" if span is SEND else "from", path.address_of_host(peer))
             leg = self.host_leg(end, PathSegmentKind.CONTROL, span, path.seen(end, flow))
             leg = replace(leg, what=what, traffic=traffic, stalled=silent and span is SEND, via="control")
             yield replace(leg, link="underlay", queue="underlay", arp=path.seen(end, "host_arp"))
 
     # --- addresses that the host routes or translates -------------------------------------------------------
-    def host_egress_legs(self) -> Iterator[Leg]:
+    def host_egress_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs of a container's packets through its host, which routes them."""
         path = self.path
         seen = self.at_sender
@@ -418,7 +428,7 @@ class Way:
         if is_routed and path.reply is not None and not path.seen(self.sender, "back_bare").stages:
             yield replace(leg, part=PathSegmentKind.BEYOND, span=NO_HOOKS, stalled=True, queue="uplink")
 
-    def host_ingress_legs(self) -> Iterator[Leg]:
+    def host_ingress_legs(self) -> Iterator[LegEvidence]:
         """Yield the leg of the answers through the host to the container's bridge."""
         path = self.path
         seen = self.at_receiver
@@ -435,7 +445,7 @@ class Way:
         ingress = "uplink" if outbound_route and outbound_route.kind != "local" else ""
         yield replace(leg, stalled="port_out" not in seen.stages, queue=queue, ingress=ingress)
 
-    def dns_relay_legs(self) -> Iterator[Leg]:
+    def dns_relay_legs(self) -> Iterator[LegEvidence]:
         """Yield the legs of the DNS queries that the host relays to its own resolvers."""
         sent = self.path.seen(self.sender, "relay_out")
         received = self.path.seen(self.sender, "relay_back")
@@ -446,7 +456,7 @@ class Way:
         leg = self.host_leg(self.sender, PathSegmentKind.RELAY, SEND, sent)
         what = "the queries that meshd relays"
         stalled = not (received.stages or received.dropped)
-        yield replace(leg, what=what, traffic=Traffic.udp(DNS_PORT), stalled=stalled, via="relay")
+        yield replace(leg, what=what, traffic=TrafficToAccept.udp(DNS_PORT), stalled=stalled, via="relay")
         if "sent" in sent.stages:
-            answers = Traffic("DNS answers", "udp sport 53", "-p udp --sport 53")
+            answers = TrafficToAccept("DNS answers", "udp sport 53", "-p udp --sport 53")
             yield replace(leg, span=RECEIVE, seen=received, what=f"the answers to {what}", traffic=answers)

@@ -15,12 +15,12 @@ from meshd.core.plan.names import DOCKER_RESOLVER, NAME_PORT, NAME_SERVERS
 from meshd.features.diagnose import causes, collect, kubeservices
 from meshd.features.diagnose.checks import check_legs
 from meshd.features.diagnose.evidence_request import TRANSLATED_MAX
-from meshd.features.diagnose.facts import End, Path, Seen
+from meshd.features.diagnose.facts import End, PathEvidence, Seen
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, most_likely_fault
-from meshd.features.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, PathSegmentKind, Traffic, Way
+from meshd.features.diagnose.legs import DNS_PORT, LOOP, RECEIVE, SEND, PathSegmentKind, TrafficToAccept, Way
 from meshd.features.diagnose.path import check_container_path
 from meshd.features.diagnose.requests import Lookup
-from meshd.features.diagnose.targets import Trace
+from meshd.features.diagnose.targets import ResolvedTrace
 from meshd.features.dns import outage
 from meshd.features.dns.server import ALARM
 from meshd.features.dns.zone import DOMAIN
@@ -37,7 +37,7 @@ RESULTS = {
 NOT_FORWARDED = "without --dns, Docker may send it from the host, or have no route on an internal network"
 
 
-async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
+async def diagnose(trace: ResolvedTrace, lookup: Lookup) -> Fault:
     """Diagnose a failed query to the resolver that is the trace's target."""
     source = trace.source
     local = trace.target.ip
@@ -62,7 +62,7 @@ async def diagnose(trace: Trace, lookup: Lookup) -> Fault:
     return replace(fault, detail=f"{source.name} cannot resolve {lookup.name}{joint} {fault.detail}{via}")
 
 
-async def _diagnose_kubernetes_dns(trace: Trace, call: ServiceCall, lookup: Lookup) -> Fault:
+async def _diagnose_kubernetes_dns(trace: ResolvedTrace, call: ServiceCall, lookup: Lookup) -> Fault:
     """Find out why a resolver that is a Kubernetes Service does not answer."""
     result = f"its resolver, {call.title}, {RESULTS[lookup.answer]}"
     host = trace.source.host_name
@@ -73,7 +73,7 @@ async def _diagnose_kubernetes_dns(trace: Trace, call: ServiceCall, lookup: Look
     return most_likely_fault(await kubeservices.diagnose(trace, call)) or unknown
 
 
-async def _diagnose_external_resolver(trace: Trace, path: Path, lookup: Lookup) -> Fault:
+async def _diagnose_external_resolver(trace: ResolvedTrace, path: PathEvidence, lookup: Lookup) -> Fault:
     """Find out why a resolver outside the container does not answer."""
     cluster = trace.cluster
     server = trace.context.resolver
@@ -116,18 +116,20 @@ async def _diagnose_external_resolver(trace: Trace, path: Path, lookup: Lookup) 
             result += "or the container's network may not reach that resolver"
         else:
             result += "fails other queries too"
-    test = shell.command("dig", f"@{upstream[0] if upstream else resolver}", lookup.name)
+    test = shell.quote_command("dig", f"@{upstream[0] if upstream else resolver}", lookup.name)
     return wrong(result, f"test that resolver on {source.host_name}: {test}", Certainty.SYMPTOM)
 
 
-async def _trace_dns_queries(trace: Trace, path: Path, upstream: Sequence[str]) -> Fault | None:
+async def _trace_dns_queries(
+    trace: ResolvedTrace, path: PathEvidence, upstream: Sequence[str]
+) -> Fault | None:
     """Follow the queries to meshd's name server, and from there to the resolvers ``upstream``."""
     resolver = path.target.ip
     inside = path.container(path.source)
     path = replace(path, upstream=(*upstream[:TRANSLATED_MAX],))
     path = collect.with_dnat_target(path, NAME_SERVERS, NAME_PORT)
     fault = most_likely_fault(
-        check_container_path(await collect.with_evidence(trace.cluster, path, trace.network))
+        check_container_path(await collect.collect_path_evidence(trace.cluster, path, trace.network))
     )
     if fault is not None and fault.certainty <= Certainty.SILENCE:
         return fault
@@ -139,10 +141,12 @@ async def _trace_dns_queries(trace: Trace, path: Path, upstream: Sequence[str]) 
         return None
     why = f"although meshd answers the queries to that resolver on {device.name}"
     diverted = route.rule and route.kind == "unicast" and route.device != device.name
-    return causes.wrong_route(FaultLocation.of(path.source), route, why) if diverted else None
+    return causes.wrong_route_fault(FaultLocation.of(path.source), route, why) if diverted else None
 
 
-def _diagnose_loopback_forwarder(trace: Trace, path: Path, lookup: Lookup, upstream: str) -> Fault | None:
+def _diagnose_loopback_forwarder(
+    trace: ResolvedTrace, path: PathEvidence, lookup: Lookup, upstream: str
+) -> Fault | None:
     """Report a fault of the container's resolver on loopback, which forwards to ``upstream``."""
     server = trace.context.resolver
     place = FaultLocation.of(path.source)
@@ -156,7 +160,7 @@ def _diagnose_loopback_forwarder(trace: Trace, path: Path, lookup: Lookup, upstr
         replace(
             way.container_leg(path.source, PathSegmentKind.OTHER, span, flow),
             what=what,
-            traffic=Traffic.dns(),
+            traffic=TrafficToAccept.dns(),
         )
         for flow, span, what in (
             ("out", LOOP, f"its queries to {resolver}"),
@@ -168,7 +172,7 @@ def _diagnose_loopback_forwarder(trace: Trace, path: Path, lookup: Lookup, upstr
         return fault
     # meshd's proxy in a container turns a refusal by Docker's resolver into SERVFAIL.
     proxy = server.proxy_of(bytes.fromhex(path.source.id)) if docker else None
-    if lookup.answer == "refused" or (lookup.answer == "failed" and proxy and proxy.docker_refuses):
+    if lookup.answer == "refused" or (lookup.answer == "failed" and proxy and proxy.docker_resolver_refused):
         detail = f"nothing listens at {resolver}"
         if docker:
             detail += f": either dockerd is not running, or a program in {place} has flushed the NAT rules"

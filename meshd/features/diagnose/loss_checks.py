@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from meshd import shell
 from meshd.core.state.networks.encrypted import PADDED_TO
 from meshd.features.diagnose import causes
-from meshd.features.diagnose.facts import Device, Path, Step
+from meshd.features.diagnose.facts import Device, PathEvidence, Step
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -20,13 +20,13 @@ from meshd.features.diagnose.faults import (
 LOSS_REMEDY = "look for congestion, a rate limit or a faulty link between the two hosts"
 
 
-def check_traffic_shaping(path: Path) -> Iterator[Finding]:
+def check_traffic_shaping(path: PathEvidence) -> Iterator[Finding]:
     """Point out the qdiscs that can make a working path slow."""
     for owner, device in path.devices():
         if device.root_qdisc not in causes.PLAIN_QDISCS:
             detail = f"the tc qdisc {device.root_qdisc} on {owner}'s {device.name} "
             detail += "may limit or delay the traffic"
-            show = shell.command("tc", "-s", "qdisc", "show", "dev", device.name)
+            show = shell.quote_command("tc", "-s", "qdisc", "show", "dev", device.name)
             yield Step("tc", "warn", detail, remedy=f"if the path is slow, look at it on {owner}: {show}")
 
 
@@ -37,7 +37,7 @@ def slight_loss_warnings(lost: int, sent: int) -> Iterator[Step]:
         yield Step("loss", "warn", detail, remedy=LOSS_REMEDY)
 
 
-def locate_partial_loss(path: Path) -> Iterator[Finding]:
+def locate_partial_loss(path: PathEvidence) -> Iterator[Finding]:
     """Find where packets are dropped on a path with partial loss."""
     if not path.lossy or (path.reply and path.reply.well):
         counts = (path.reply.lost, path.reply.sent) if path.reply else path.connections_lost
@@ -64,30 +64,32 @@ def locate_partial_loss(path: Path) -> Iterator[Finding]:
     yield from (Fault(Cause.LOSS, loss, "", LOSS_REMEDY, certainty=Certainty.SILENCE) for loss in losses)
 
 
-def check_large_packet_loss(path: Path) -> Iterator[Finding]:
+def check_large_packet_loss(path: PathEvidence) -> Iterator[Finding]:
     """Look for an MTU problem, if small probes were answered and full-size ones were not."""
     if path.reply is not None and path.reply.full is False:
         for end in (path.source, path.target):
             host = FaultLocation(end.host_name)
             devices = path.survey(end).devices
             interface = devices.get(f"interface {end.id}")
-            yield from causes.wrong_mtu(FaultLocation.of(end), interface, path.mtu, path.network, exact=True)
+            yield from causes.wrong_mtu_faults(
+                FaultLocation.of(end), interface, path.mtu, path.network, exact=True
+            )
             roles = [f"port {end.id}"]
             if path.tunnelled:
                 roles.append("vxlan")
             for role in roles:
-                yield from causes.wrong_mtu(host, devices.get(role), path.mtu, path.network)
+                yield from causes.wrong_mtu_faults(host, devices.get(role), path.mtu, path.network)
         yield from _compare_mtu(path)
 
 
-def check_path_mtu(path: Path) -> Iterator[Finding]:
+def check_path_mtu(path: PathEvidence) -> Iterator[Finding]:
     """Check the path MTU although no large probe has failed. A small MTU does not explain other losses."""
     # A smaller MTU is normal on the way to a home. `status` reports it if that path also drops fragments.
     for each in _compare_mtu(path, fragments=path.crosses_nat_or_relay):
         yield replace(each, certainty=Certainty.BESIDE) if isinstance(each, Fault) else each
 
 
-def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
+def _compare_mtu(path: PathEvidence, *, fragments: bool = False) -> Iterator[Finding]:
     """Compare the path MTU with the size of the network's encapsulated packets.
 
     With ``fragments``, a path that is too narrow is no fault.
@@ -98,7 +100,7 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
     if not path.crosses_nat_or_relay:
         for end in (path.source, path.target):
             underlay = path.survey(end).devices.get("underlay")
-            yield from causes.wrong_mtu(FaultLocation(end.host_name), underlay, needed, path.network)
+            yield from causes.wrong_mtu_faults(FaultLocation(end.host_name), underlay, needed, path.network)
             route = path.survey(end).routes.get("tunnel")
             yield from causes.wrong_route_mtu(FaultLocation(end.host_name), route, needed, path.network)
     for end, other in ((path.source, path.target), (path.target, path.source)):
@@ -125,14 +127,14 @@ def _compare_mtu(path: Path, *, fragments: bool = False) -> Iterator[Finding]:
                     "; the cause is either a small MTU, or the tc qdisc tbf on "
                     f"{host}'s {uplink.name}, which drops packets that are larger than its burst"
                 )
-                show = shell.command("tc", "-s", "qdisc", "show", "dev", uplink.name)
+                show = shell.quote_command("tc", "-s", "qdisc", "show", "dev", uplink.name)
                 remedy = f"on {host}, check that the burst exceeds {needed} bytes ({show}); if so, {remedy}"
             yield Fault(Cause.MTU, detail, end.host_name, remedy)
         else:
             yield PassedCheck("mtu", capacity, end.host_name, "the path MTU")
 
 
-def check_remote_site_mtu(path: Path) -> Iterator[Step]:
+def check_remote_site_mtu(path: PathEvidence) -> Iterator[Step]:
     """Warn of a network whose MTU is too large for a host at another site, where it cannot be raised."""
     nics = [(path.survey(end).device("underlay").mtu, end.host_name) for end in path.ends_with_small_mtu()]
     if nics:
@@ -144,7 +146,7 @@ def check_remote_site_mtu(path: Path) -> Iterator[Step]:
         yield Step("mtu", "warn", detail, host, f"if you need those, {_smaller_mtu_advice(path, mtu)}")
 
 
-def _smaller_mtu_advice(path: Path, limit: int) -> str:
+def _smaller_mtu_advice(path: PathEvidence, limit: int) -> str:
     """Advise a network MTU whose packets fit into ``limit`` bytes, and into the measured path MTUs."""
     measured = (path.of(end).carried or limit for end in (path.source, path.target))
     excess = path.mtu + path.overhead - min(limit, *measured)
@@ -153,7 +155,7 @@ def _smaller_mtu_advice(path: Path, limit: int) -> str:
     return f"recreate the network with --mtu {path.mtu - excess}"
 
 
-def _rate_limited_nics(path: Path) -> list[tuple[FaultLocation, Device]]:
+def _rate_limited_nics(path: PathEvidence) -> list[tuple[FaultLocation, Device]]:
     """Return (host, NIC) for each host that has a tbf qdisc on its NIC to the other hosts."""
     nics = []
     for end in (path.source, path.target):

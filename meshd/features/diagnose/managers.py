@@ -26,7 +26,7 @@ def check_dhcp_clients(root: Path = Path("/")) -> Iterator[Finding]:
     """Warn if dhcpcd or ConnMan is running, and its configuration does not exclude meshd's devices."""
     # A dhcpcd that serves a single interface has another pid file.
     if lexists(root / "run/dhcpcd/pid") and _dhcpcd_takes_devices(_read_text_or_empty(root / DHCPCD_FILE)):
-        edit = shell.command("sed", "-i", f"1i denyinterfaces {_PATTERN}", f"/{DHCPCD_FILE}")
+        edit = shell.quote_command("sed", "-i", f"1i denyinterfaces {_PATTERN}", f"/{DHCPCD_FILE}")
         flush = f"ip address flush to 169.254.0.0/16 noprefixroute label '{_PATTERN}'"
         # dhcpcd leaves its addresses behind, and has erased meshd's settings in systemd-resolved.
         remedy = f"{edit} && systemctl restart dhcpcd && {flush} && meshctl dns host"
@@ -38,7 +38,7 @@ def check_dhcp_clients(root: Path = Path("/")) -> Iterator[Finding]:
         )
         ignored = tuple(value.replace(",", " ").split())
         if taken := sorted({name[:2] for name in _EXAMPLES if not name.startswith(ignored)}):
-            text = shell.command(
+            text = shell.quote_command(
                 "printf", r"\n[General]\n%s\n", f"{CONNMAN_KEY}={','.join([*ignored, *taken])}"
             )
             detail = f"ConnMan {_PROBLEM}; restarting it briefly disconnects the host"

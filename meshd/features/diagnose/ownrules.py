@@ -116,7 +116,7 @@ def is_meshd_rule(rule: Rule | None) -> bool:
     return rule is not None and bool(OWN_TABLE.fullmatch(rule.table))
 
 
-def is_policy(rule: Rule | None) -> bool:
+def is_policy_rule(rule: Rule | None) -> bool:
     """Return whether a rule enforces a network policy."""
     return rule is not None and is_meshd_rule(rule) and rule.table.endswith(POLICY_TABLE)
 

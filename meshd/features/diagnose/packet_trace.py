@@ -15,7 +15,7 @@ from meshd.features.diagnose.evidence_request import (
 )
 from meshd.features.diagnose.facts import End, Seen
 from meshd.features.diagnose.inside import to_observed_probes
-from meshd.features.diagnose.sites import stream_address
+from meshd.features.diagnose.sites import peer_tcp_address
 from meshd.model import text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import probe_matches
@@ -86,18 +86,20 @@ def nft_matches_by_flow(cluster: Cluster, request: EvidenceRequest) -> dict[str,
     peer = bytes.fromhex(request.other(cluster.me).host)
     for direction, sender, receiver in (("out", source, target), ("back", target, source)):
         if sender.ip and receiver.ip:
-            matches |= _probe_matches(request, direction, sender, receiver, cluster.settings.vxlan.port)
+            matches |= _nft_matches_for_probes(
+                request, direction, sender, receiver, cluster.settings.vxlan.port
+            )
         sent = sender.host == cluster.me.hex()
         for kind, (address, own_port, peer_port) in gossip_and_wireguard_ports(cluster, request).items():
             match = probe_matches.match_udp_between_hosts(address, peer_port if sent else own_port, sent=sent)
-            if sent and sites.is_translated(cluster.node, peer):  # the other host's router chose its port
+            if sent and sites.is_behind_nat(cluster.node, peer):  # the other host's router chose its port
                 match = probe_matches.match_udp_from_port(address, own_port)
             matches[f"{kind}_{direction}"] = [match]
     if request.handshake and source.ip and target.ip:
         matches["acknowledged"] = [probe_matches.match_client_acks(source.ip, target.ip, request.port)]
     if gossip := gossip_and_wireguard_ports(cluster, request).get("gossip"):
         gossip_address, own_port, peer_port = gossip
-        address, port = stream_address(cluster.node, peer) or (gossip_address, peer_port)
+        address, port = peer_tcp_address(cluster.node, peer) or (gossip_address, peer_port)
         matches["control_asked"] = [probe_matches.match_syns_from(address, own_port)]
         matches["control_out"] = [probe_matches.match_syns_to(address, port, sent=True)]
         matches["control_in"] = [probe_matches.match_syns_to(address, port, sent=False)]
@@ -112,7 +114,7 @@ def nft_matches_by_flow(cluster: Cluster, request: EvidenceRequest) -> dict[str,
     return matches
 
 
-def _probe_matches(
+def _nft_matches_for_probes(
     request: EvidenceRequest, direction: str, sender: End, receiver: End, vxlan_port: int
 ) -> dict[str, list[str]]:
     """Return the nft matches, by flow, for the probes ("out") or their answers ("back")."""

@@ -20,7 +20,7 @@ from meshd.features.diagnose.container_checks import (
     check_source_address_port,
     check_target_port,
 )
-from meshd.features.diagnose.facts import End, Path, Seen, Step
+from meshd.features.diagnose.facts import End, PathEvidence, Seen, Step
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -28,7 +28,7 @@ from meshd.features.diagnose.faults import (
     Finding,
     LastSeenLocation,
     PassedCheck,
-    Summary,
+    VerdictSummary,
     most_likely_fault,
 )
 from meshd.features.diagnose.host_checks import (
@@ -52,7 +52,7 @@ from meshd.features.diagnose.loss_checks import (
 )
 
 
-def check_container_path(path: Path) -> list[Finding]:
+def check_container_path(path: PathEvidence) -> list[Finding]:
     """Run all checks on the path from a container."""
     findings = [*check_membership(path), *_nat_and_relay_findings(path), *check_remote_site_mtu(path)]
     if path.reply is not None and path.reply.well:
@@ -82,7 +82,7 @@ def check_container_path(path: Path) -> list[Finding]:
     return [*findings, *_known_problem_findings(path, findings)]
 
 
-def reply_findings(path: Path, findings: Sequence[Finding]) -> Iterator[Finding]:
+def reply_findings(path: PathEvidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Say whether the target answered. ``findings`` are those of the earlier checks."""
     reply = path.reply
     source = path.source
@@ -96,30 +96,30 @@ def reply_findings(path: Path, findings: Sequence[Finding]) -> Iterator[Finding]
             *path.options,
             inconclusive=path.remote and most_likely_fault(findings) is not None,
         )
-        yield Summary(f"nothing wrong was found up to {destination}")
+        yield VerdictSummary(f"nothing wrong was found up to {destination}")
     elif reply.well:
         caveat = " with a TCP handshake; no request was sent" if path.port and not path.udp else ""
         yield PassedCheck("reply", f"{target.name} answers {source.name}{caveat}", source.host_name)
-        yield Summary(f"{source.name} reaches {destination}{_relay_suffix_text(path)}")
+        yield VerdictSummary(f"{source.name} reaches {destination}{_relay_suffix_text(path)}")
     elif _were_udp_probes_delivered(path):
         remedy = ""
         if target.id not in path.inside:
             remedy = f"to check the socket and firewall in {target.name}, {remote_trace_advice(path, target)}"
         yield Step("reply", "unknown", f"{target.name} sends no answer", source.host_name, remedy)
-        yield Summary(f"datagrams from {source.name} reach {destination}, which does not answer them")
+        yield VerdictSummary(f"datagrams from {source.name} reach {destination}, which does not answer them")
     else:
         detail = f"{target.name} does not answer {source.name}"
         if reply.lossy:
             detail = f"{target.name} answers only some packets"
             share = f"{reply.lost} of {reply.sent} pings ({reply.lost / reply.sent:.0%})"
-            yield Summary("", prefix=f"{share} are lost: ")
+            yield VerdictSummary("", prefix=f"{share} are lost: ")
         elif reply.answer == "answered":
             detail = f"{target.name} answers small packets, and none of {path.mtu} bytes"
         symptom = Fault(Cause.REPLY, detail, source.host_name, certainty=Certainty.SYMPTOM)
         yield symptom if most_likely_fault(findings) else _unknown_cause_fault(path, symptom, findings)
 
 
-def check_host_path(path: Path, *, endpoint: bool) -> list[Finding]:
+def check_host_path(path: PathEvidence, *, endpoint: bool) -> list[Finding]:
     """Run the checks of `meshctl ping` on the path between two hosts.
 
     ``endpoint`` is true if the user pinged an endpoint, which must then answer the host that it is on. If the
@@ -163,10 +163,10 @@ def check_host_path(path: Path, *, endpoint: bool) -> list[Finding]:
             findings.append(
                 Step("reply", "unknown", f"{target.name} was not seen to answer", target.host_name)
             )
-    return [*findings, *_known_problem_findings(path, findings), Summary(success)]
+    return [*findings, *_known_problem_findings(path, findings), VerdictSummary(success)]
 
 
-def _known_problem_findings(path: Path, findings: Sequence[Finding]) -> Iterator[Finding]:
+def _known_problem_findings(path: PathEvidence, findings: Sequence[Finding]) -> Iterator[Finding]:
     """Report the problems that the two daemons know of (known.py), if they can explain the best fault."""
     best = most_likely_fault(findings)
     steps = dict.fromkeys((*path.of(path.source).obstacles, *path.of(path.target).obstacles))
@@ -189,17 +189,17 @@ def _known_problem_findings(path: Path, findings: Sequence[Finding]) -> Iterator
             yield problem if step.state == "wrong" else step
 
 
-def _nat_and_relay_findings(path: Path) -> Iterator[Finding]:
+def _nat_and_relay_findings(path: PathEvidence) -> Iterator[Finding]:
     """Say how the source's host reaches the target's, if NAT or a relay is involved."""
     if route := path.of(path.source).route:
         yield PassedCheck("path", route, path.source.host_name)
 
 
-def _relay_suffix_text(path: Path) -> str:
+def _relay_suffix_text(path: PathEvidence) -> str:
     return f" through the relay {path.relay}" if path.relay else ""
 
 
-def _were_udp_probes_delivered(path: Path) -> bool:
+def _were_udp_probes_delivered(path: PathEvidence) -> bool:
     """Return whether the target received the UDP probes, although it sent no reply.
 
     If its container was not inspected, it is enough that the probes reached the container's bridge port.
@@ -214,7 +214,7 @@ def _were_udp_probes_delivered(path: Path) -> bool:
     return "port_out" in path.seen(path.target, "out_bare").stages
 
 
-def _check_probe_legs(path: Path) -> Iterator[Finding]:
+def _check_probe_legs(path: PathEvidence) -> Iterator[Finding]:
     """Follow the probes and their answers."""
     source = path.source
     target = path.target
@@ -233,7 +233,7 @@ def no_probe_sent_step(source: End, *arguments: object, inconclusive: bool = Fal
     return Step("reply", "unknown", "not tried: it takes root on that host", source.host_name, remedy)
 
 
-def _missing_trace_warnings(path: Path) -> list[Step]:
+def _missing_trace_warnings(path: PathEvidence) -> list[Step]:
     """Return a warning for each host of a ping that answered, but whose packet trace is missing."""
     if path.source.host == path.target.host:
         return []
@@ -243,7 +243,7 @@ def _missing_trace_warnings(path: Path) -> list[Step]:
     return [Step("untested", "warn", f"{host} {detail}", host, TRACE_AGAIN) for host in missing]
 
 
-def _unexplained_loss_faults(path: Path, findings: Sequence[Finding]) -> list[Fault]:
+def _unexplained_loss_faults(path: PathEvidence, findings: Sequence[Finding]) -> list[Fault]:
     """Return a fault if the daemons' probes disappeared, and no check has named the cause."""
     lost = most_likely_fault(findings) is None and any(
         isinstance(each, LastSeenLocation) for each in findings
@@ -252,7 +252,7 @@ def _unexplained_loss_faults(path: Path, findings: Sequence[Finding]) -> list[Fa
     return [_unknown_cause_fault(path, symptom, findings)] if lost else []
 
 
-def _unknown_cause_fault(path: Path, symptom: Fault, findings: Sequence[Finding]) -> Fault:
+def _unknown_cause_fault(path: PathEvidence, symptom: Fault, findings: Sequence[Finding]) -> Fault:
     """Describe a failure of unknown cause: where the probes were last seen, and what is ruled out."""
     last_seen = next((each for each in findings if isinstance(each, LastSeenLocation)), LastSeenLocation(""))
     suspects = causes.possible_packet_droppers(path.devices())
@@ -278,11 +278,11 @@ def _unknown_cause_fault(path: Path, symptom: Fault, findings: Sequence[Finding]
     )
 
 
-def _next_step_advice(path: Path) -> str:
+def _next_step_advice(path: PathEvidence) -> str:
     """Advise how to go on if the cause is unknown: inspect the first suspected device, or else capture."""
     for owner, device in path.devices():
         if causes.possible_packet_droppers([(owner, device)]):
-            name = shell.command(device.name)
+            name = shell.quote_command(device.name)
             filters = "; ".join(f"tc filter show dev {name} {way}" for way in ("ingress", "egress"))
             show = f"tc -s qdisc show dev {name}; {filters}; ip link show {name}"
             return f"look for what diverts the packets on {owner}'s {device.name}: {show}"

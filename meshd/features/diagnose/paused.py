@@ -16,7 +16,7 @@ from meshd.errors import MeshdError
 from meshd.features.diagnose.dockeradvice import HEALTH_LOG_QUERY, UNPAUSE_QUERY, unpause_command
 from meshd.features.diagnose.facts import End, Step, Survey
 from meshd.features.diagnose.faults import Cause, Certainty, Fault, FaultLocation, Finding, most_likely_fault
-from meshd.features.diagnose.targets import Trace, endpoint_as_path_end
+from meshd.features.diagnose.targets import ResolvedTrace, endpoint_as_path_end
 from meshd.features.hosts import queries
 from meshd.features.services.model.table import Backend
 from meshd.model import EndpointId
@@ -29,7 +29,7 @@ CONTAINER_ID = re.compile(r"(?P<podman>libpod-)?(?P<id>[0-9a-f]{12})[0-9a-f]{52}
 
 
 async def add_paused_findings(
-    trace: Trace, behind: Sequence[EndpointId], found: list[Finding]
+    trace: ResolvedTrace, behind: Sequence[EndpointId], found: list[Finding]
 ) -> list[Finding]:
     """Add any paused end to a trace's findings. The containers ``behind`` serve the target's port."""
     cluster = trace.cluster
@@ -52,7 +52,7 @@ async def add_paused_findings(
     return [*found, replace(pause, label="application").step("warn")]
 
 
-async def findings(cluster: Cluster) -> list[hooks.Finding]:
+async def paused_container_findings(cluster: Cluster) -> list[hooks.Finding]:
     """List this host's paused containers for `meshctl doctor`, once each even if on several networks."""
     ends = [endpoint_as_path_end(cluster, id_) for id_ in cluster.endpoints.of(cluster.me)]
     by_command = {fault.command: fault for end in ends if (fault := await _docker_paused_fault(cluster, end))}

@@ -16,12 +16,12 @@ from meshd.features.diagnose.targets import (
     path_ends_for_endpoints,
     require_single_endpoint,
 )
-from meshd.features.monitor.prober import Prober
+from meshd.features.monitor.prober import DataPathProber
 from meshd.model import EndpointId, HostId, NetworkId
 from meshd.system.agent.tables import Tables
 
 
-async def ping(context: TraceContext, request: PingRequest) -> Verdict:
+async def diagnose_path_from_host(context: TraceContext, request: PingRequest) -> Verdict:
     """Diagnose the path from this host to a host or an endpoint. Raises NotFound, Conflict, BadRequest."""
     cluster = context.cluster
     endpoint: EndpointId | None = None
@@ -39,7 +39,7 @@ async def ping(context: TraceContext, request: PingRequest) -> Verdict:
         cluster, host, endpoint, _broken_transports(context.prober, host)
     ):
         path = collect.describe_path(cluster, source, target, network)
-        path = await collect.with_evidence(cluster, path, network)
+        path = await collect.collect_path_evidence(cluster, path, network)
         found += [each for each in check_host_path(path, endpoint=endpoint is not None) if each not in found]
         if faults.most_likely_fault(found):
             break
@@ -51,10 +51,10 @@ async def ping(context: TraceContext, request: PingRequest) -> Verdict:
             remedy = f"if meshctl status still says so in a minute: {shell.meshctl('ping', name)}"
             found.append(Step("monitor", "warn", what, remedy=remedy))
     rtt = member.rtt_s if (member := cluster.members.get(host)) and path.answered(target) else None
-    return faults.verdict(found, rtt and round(rtt * 1000, 3), path.of(source).carried or None)
+    return faults.build_verdict(found, rtt and round(rtt * 1000, 3), path.of(source).carried or None)
 
 
-def _broken_transports(prober: Prober, host: HostId) -> set[bool]:
+def _broken_transports(prober: DataPathProber, host: HostId) -> set[bool]:
     """Return the transports to ``host`` that the monitor finds broken: True is WireGuard, False is VXLAN."""
     return {each.encrypted for each in prober.outages() if host in (each.source, each.target)}
 

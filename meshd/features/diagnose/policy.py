@@ -3,10 +3,10 @@
 from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.features.diagnose.facts import End, Step
 from meshd.features.diagnose.faults import Cause, Fault, Finding
-from meshd.features.diagnose.targets import Trace, same_container
+from meshd.features.diagnose.targets import ResolvedTrace, same_container
 
 
-async def policy_verdicts(trace: Trace, port: int) -> list[PolicyVerdict]:
+async def policy_verdicts(trace: ResolvedTrace, port: int) -> list[PolicyVerdict]:
     """Return the verdicts of the policies that apply between a trace's ends. ``port`` is 0 for a ping."""
     cluster = trace.cluster
     ends = (trace.source, trace.target)
@@ -20,7 +20,7 @@ async def policy_verdicts(trace: Trace, port: int) -> list[PolicyVerdict]:
     )
 
 
-async def diagnose(trace: Trace) -> list[Finding]:
+async def diagnose(trace: ResolvedTrace) -> list[Finding]:
     """Report the policies' verdicts on the traced flow."""
     reply = trace.request.reply
     found = list[Finding]()
@@ -35,14 +35,14 @@ async def diagnose(trace: Trace) -> list[Finding]:
     return found
 
 
-async def client_denial_faults(trace: Trace, client: str, server: End, port: int) -> list[Fault]:
+async def client_denial_faults(trace: ResolvedTrace, client: str, server: End, port: int) -> list[Fault]:
     """Report the policies that keep the address ``client`` from the container behind a published port."""
     target = trace.cluster.endpoints.get(bytes.fromhex(server.id))
     found = await _evaluate_policies(trace, Flow(None, client, target, server.ip, port)) if target else []
     return [_denial_fault(each) for each in found if not each.allowed]
 
 
-async def _evaluate_policies(trace: Trace, flow: Flow) -> list[PolicyVerdict]:
+async def _evaluate_policies(trace: ResolvedTrace, flow: Flow) -> list[PolicyVerdict]:
     return [ruling for judge in trace.context.judges if (ruling := await judge(flow))]
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from meshd import shell
 from meshd.core.plan import portranges
-from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
 from meshd.errors import NotFound
 from meshd.features.diagnose import (
     backends,
@@ -28,7 +28,16 @@ from meshd.features.diagnose import (
     relay,
 )
 from meshd.features.diagnose.checks import TRACE_AGAIN, check_legs
-from meshd.features.diagnose.facts import End, HostEvidence, NoAnswerReason, Path, Seen, State, Step, Survey
+from meshd.features.diagnose.facts import (
+    End,
+    HostEvidence,
+    NoAnswerReason,
+    PathEvidence,
+    Seen,
+    State,
+    Step,
+    Survey,
+)
 from meshd.features.diagnose.faults import (
     Cause,
     Certainty,
@@ -36,16 +45,16 @@ from meshd.features.diagnose.faults import (
     FaultLocation,
     Finding,
     PassedCheck,
-    Summary,
+    VerdictSummary,
     most_likely_fault,
 )
-from meshd.features.diagnose.legs import FORWARD, Leg, PathSegmentKind, Traffic, Way
+from meshd.features.diagnose.legs import FORWARD, LegEvidence, PathSegmentKind, TrafficToAccept, Way
 from meshd.features.diagnose.targets import (
-    Trace,
+    ResolvedTrace,
     endpoint_as_path_end,
     host_addresses,
     hosts_with_address,
-    lan_address,
+    match_service_lan_address,
     meshd_assigns_all_addresses,
 )
 from meshd.features.hosts import queries
@@ -59,7 +68,7 @@ WATCH_S = 15  # for an outside client; less than packet_trace.WATCHED_S, after w
 PAUSE_S = 0.02  # between two readings of the host's drop counters
 
 
-class Publisher(NamedTuple):
+class PublishedPortTarget(NamedTuple):
     """The endpoint or service that publishes a port."""
 
     name: str
@@ -74,11 +83,11 @@ class IngressHost(NamedTuple):
 
     host: End  # the target, with the host's id and name
     client: str  # the probes' source address there, after masquerading; "" if it is not known
-    publisher: Publisher | None
+    publisher: PublishedPortTarget | None
     mapping: str  # what the host does with the port, for messages
 
 
-async def find_ingress_host(trace: Trace, *, ask: bool) -> IngressHost | None:
+async def find_ingress_host(trace: ResolvedTrace, *, ask: bool) -> IngressHost | None:
     """Find the host that has the target's address, if a TCP port is traced.
 
     For ``ask``, see hosts_with_address.
@@ -95,8 +104,8 @@ async def find_ingress_host(trace: Trace, *, ask: bool) -> IngressHost | None:
     masqueraded = trace.network is not None and meshd_assigns_all_addresses(
         cluster.networks.get(trace.network)
     )
-    if masqueraded and (ip := lan_address(trace.context, address)):
-        translates, _ = await queries.ask_live(cluster, [own], lancheck.TRANSLATES, (ip, "tcp", port))
+    if masqueraded and (ip := match_service_lan_address(trace.context, address)):
+        translates, _ = await queries.query_live_hosts(cluster, [own], lancheck.TRANSLATES, (ip, "tcp", port))
         hosts = [own] if translates.get(own) else hosts
     if len(hosts) != 1 or (hosts == [own] and not masqueraded):  # a macvlan does not reach its own host
         return None
@@ -105,7 +114,7 @@ async def find_ingress_host(trace: Trace, *, ask: bool) -> IngressHost | None:
     if masqueraded and hosts != [own]:  # the address is not known on the way to a host's further addresses
         sent_from = dict(zip(host_addresses(cluster, hosts[0]), host_addresses(cluster, own), strict=True))
         client = "" if _crosses_nat(cluster, own, hosts[0]) else sent_from.get(address, "")
-    publisher, others = _publisher_at(trace, hosts[0])
+    publisher, others = _find_port_target(trace, hosts[0])
     mapping = f"no endpoint or service publishes TCP port {port} at {address} "
     mapping += f"(published on {name}: {text_first(others, LISTED_MAX, str) or 'none'})"
     if publisher is not None:
@@ -120,43 +129,49 @@ def _crosses_nat(tables: Tables, source: HostId, target: HostId) -> bool:
     return source in hidden and target not in hidden
 
 
-def _publisher_at(trace: Trace, host: HostId) -> tuple[Publisher | None, list[str]]:
+def _find_port_target(trace: ResolvedTrace, host: HostId) -> tuple[PublishedPortTarget | None, list[str]]:
     """Find the endpoint or service that publishes a TCP port, and list all published ports of ``host``."""
     cluster = trace.cluster
     table = trace.context.services
     ip = ip_address(trace.target.ip)
     port = trace.port
-    wanted = Publication(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
+    wanted = PublishedPortRange(ip.version, ip.packed, port, port, 1, socket.IPPROTO_TCP)
     found = None
     listed = []
     for network in sorted(cluster.endpoints.networks_of(host)):
         for id_ in cluster.endpoints.at(network, host):
-            for each in parse_known(cluster.endpoints[id_].published):
+            for each in parse_skipping_unknown(cluster.endpoints[id_].published):
                 name = endpoint_as_path_end(cluster, id_).name
                 listed.append(f"{each} by {name}")
                 if each.clash(wanted) is not None:
-                    found = Publisher(name, [id_], each.inner + port - each.first)
+                    found = PublishedPortTarget(name, [id_], each.inner + port - each.first)
     for id_, service in table.items():
         name = f"service {service.name}"
         has_family = any(len(each) == len(ip.packed) for each in service.ips)
-        for public in portranges.parse_known(service.published):
+        for public in portranges.parse_skipping_unknown(service.published):
             listed.append(f"{public} by {name}")
-            for ports in portranges.map_to_backend_ports(public, portranges.parse_known(service.ports)):
+            for ports in portranges.map_to_backend_ports(
+                public, portranges.parse_skipping_unknown(service.ports)
+            ):
                 if found is None and has_family and ports.clash(wanted) is not None:
                     active = [each.id for each in table.backends(id_) if each.active]
-                    found = Publisher(name, active, ports.target_of(port), service, public.target_of(port))
+                    found = PublishedPortTarget(
+                        name, active, ports.target_port_of(port), service, public.target_port_of(port)
+                    )
     return found, sorted(listed)
 
 
-def add_single_source_caveat(trace: Trace, entry: IngressHost, summary: Summary) -> Summary:
+def add_single_source_caveat(
+    trace: ResolvedTrace, entry: IngressHost, summary: VerdictSummary
+) -> VerdictSummary:
     """Add to the summary of a published port that it holds for one source address only."""
     tested = f" from the address {entry.client}; clients with other addresses were not tested"
     tested = "; no client's connection was tested" if trace.request.reply is None else tested
     command = shell.meshctl("trace", "CLIENT_IP", trace.target.ip, "--port", trace.port)
-    return Summary(summary.success + tested, f"to test a client outside the cluster: {command}")
+    return VerdictSummary(summary.success + tested, f"to test a client outside the cluster: {command}")
 
 
-def untested_backends(entry: IngressHost) -> Iterator[Step]:
+def untested_backends_note(entry: IngressHost) -> Iterator[Step]:
     """Say that a successful connection to a published service has reached only one of its backends."""
     publisher = entry.publisher
     if publisher is not None and publisher.service is not None and len(publisher.endpoints) > 1:
@@ -165,7 +180,7 @@ def untested_backends(entry: IngressHost) -> Iterator[Step]:
         yield Step("backends", "unknown", detail, entry.host.host_name)
 
 
-async def diagnose(trace: Trace, entry: IngressHost) -> list[Finding]:
+async def diagnose(trace: ResolvedTrace, entry: IngressHost) -> list[Finding]:
     """Follow the connections from the target host to the containers behind its port. Raises NotFound."""
     cluster = trace.cluster
     publisher = entry.publisher
@@ -180,20 +195,20 @@ async def diagnose(trace: Trace, entry: IngressHost) -> list[Finding]:
     if publisher is not None and not servers:
         if publisher.service is None:
             raise NotFound(f"{publisher.name} was removed during the trace", "run the trace again")
-        return [*found, _no_backend(trace, publisher.service)]
+        return [*found, _no_ready_backend_fault(trace, publisher.service)]
 
-    path = Path(End(trace.source.name, entry.client), entry.host, "", 0, 0, trace.port)
+    path = PathEvidence(End(trace.source.name, entry.client), entry.host, "", 0, 0, trace.port)
     path = collect.with_dnat_target(path, (end.ip for end in servers), publisher.port if publisher else 0)
     # Without root on the source's host, there are no probes to watch.
     if trace.request.reply is not None and entry.client and not outsider:
-        path = await collect.with_evidence(cluster, path, None)
+        path = await collect.collect_path_evidence(cluster, path, None)
     elif outsider and (path := await _trace_external_client(trace, path, servers[0])).answered(entry.host):
         found += _client_arrival_findings(path)
-        if most_likely_fault(found) or isinstance(found[-1], Summary):
+        if most_likely_fault(found) or isinstance(found[-1], VerdictSummary):
             return found
     seen = path.seen(entry.host, "out_bare")
     anonymous = outsider or entry.client != trace.sender.ip  # the policy sees an address, not an endpoint
-    dropped = anonymous and ownrules.is_policy(seen.dropped_by)
+    dropped = anonymous and ownrules.is_policy_rule(seen.dropped_by)
     # A service's backend may be on a third host, where the probes are not watched.
     if publisher and entry.client and (dropped or publisher.service):
         found += await policy.client_denial_faults(trace, entry.client, servers[0], publisher.port)
@@ -210,23 +225,23 @@ async def diagnose(trace: Trace, entry: IngressHost) -> list[Finding]:
     return found
 
 
-def _target_host_legs(path: Path, *, published: bool, outsider: bool) -> Iterator[Leg]:
+def _target_host_legs(path: PathEvidence, *, published: bool, outsider: bool) -> Iterator[LegEvidence]:
     """Yield the target host's legs. An outside client's remedies exempt no other client from a rule."""
     client = path.source.ip
     port = path.port
     seen, answers = (path.seen(path.target, flow) for flow in ("out_bare", "back_bare"))
     label = f"TCP port {port}"
     what = f"connections from {path.source.name} to port {port}"
-    plain = Traffic(label, f"tcp dport {port}", f"-p tcp --dport {port}")
+    plain = TrafficToAccept(label, f"tcp dport {port}", f"-p tcp --dport {port}")
     nft = f"ct original proto-dst {port}"
     iptables = f"--ctorigdstport {port}"
     if outsider:
         label = f"{label} for {client}"
-        sender = Traffic.of("from", client)
-        plain = Traffic(label, f"{sender.nft} {plain.nft}", f"{sender.iptables} {plain.iptables}")
+        sender = TrafficToAccept.of("from", client)
+        plain = TrafficToAccept(label, f"{sender.nft} {plain.nft}", f"{sender.iptables} {plain.iptables}")
         nft = f"ct original {sender.nft} {nft}"
         iptables = f"--ctorigsrc {client} {iptables}"
-    tracked = Traffic(label, f"meta l4proto tcp {nft}", f"-p tcp -m conntrack {iptables}")
+    tracked = TrafficToAccept(label, f"meta l4proto tcp {nft}", f"-p tcp -m conntrack {iptables}")
     traffic = tracked if "routed" in seen.stages else plain  # DNAT has changed the port by the forward hook
     leg = Way(path, "out").host_leg(path.target, PathSegmentKind.OTHER, FORWARD, seen)
     leg = replace(leg, what=what, traffic=traffic, before_nat=plain)
@@ -237,7 +252,9 @@ def _target_host_legs(path: Path, *, published: bool, outsider: bool) -> Iterato
     yield replace(leg, part=PathSegmentKind.TO_CLIENT, via="out") if outsider and answers.stages else leg
 
 
-async def _probe_backends(trace: Trace, entry: IngressHost, publisher: Publisher) -> list[Fault]:
+async def _probe_backends(
+    trace: ResolvedTrace, entry: IngressHost, publisher: PublishedPortTarget
+) -> list[Fault]:
     """Have the host of each container behind a published port probe it."""
 
     def port_closed(fault: Fault, open_ports: list[int]) -> Fault:
@@ -253,15 +270,15 @@ async def _probe_backends(trace: Trace, entry: IngressHost, publisher: Publisher
     return [] if fault is None or (tested and fault.certainty is Certainty.UNASKED) else [fault]
 
 
-def _no_backend(trace: Trace, service: Service) -> Fault:
+def _no_ready_backend_fault(trace: ResolvedTrace, service: Service) -> Fault:
     what = f"service {service.name} publishes port {trace.port}, but has no backend that is ready"
     if trace.context.services.backends(service_id(service.network, service.name)):
-        inspect = shell.meshctl("service", "inspect", backends.full_name(trace.cluster, service))
+        inspect = shell.meshctl("service", "inspect", backends.qualified_service_name(trace.cluster, service))
         return Fault(Cause.BACKENDS, what, remedy=inspect)
     return backends.no_backends_fault(trace.cluster, service, what)
 
 
-async def _trace_external_client(trace: Trace, path: Path, server: End) -> Path:
+async def _trace_external_client(trace: ResolvedTrace, path: PathEvidence, server: End) -> PathEvidence:
     """Have the publishing host trace an outside client's packets for WATCH_S, and survey the way back."""
     cluster = trace.cluster
     host = path.target.host
@@ -294,14 +311,14 @@ async def _trace_external_client(trace: Trace, path: Path, server: End) -> Path:
     return replace(path, facts={host: HostEvidence(seen=seen, survey=survey)})
 
 
-def _client_arrival_findings(path: Path) -> Iterator[Finding]:
+def _client_arrival_findings(path: PathEvidence) -> Iterator[Finding]:
     """Say whether an outside client's packets arrived. Yield a summary last if it completed a handshake."""
     client = path.source.ip
     port = path.port
     place = FaultLocation(path.target.host_name)
     seen, answers, acks = (path.seen(path.target, flow) for flow in ("out_bare", "back_bare", "acknowledged"))
     route = (survey := path.survey(path.target)).routes.get("out")
-    misrouted = most_likely_fault(causes.bad_route(place, route, survey)) if route else None
+    misrouted = most_likely_fault(causes.bad_route_faults(place, route, survey)) if route else None
     if route is not None and route.kind == "unicast" and not misrouted:
         yield PassedCheck(
             "route", f"the route back to {client} leads {causes.describe_route(route)}", place.host
@@ -317,10 +334,12 @@ def _client_arrival_findings(path: Path) -> Iterator[Finding]:
         return
     yield PassedCheck("arrival", f"connections from {client} to port {port} arrive", place.host)
     if "leaves" in answers.stages and acks != Seen() and not (seen.dropped or answers.dropped):
-        yield Summary(f"{client} reaches {path.target.ip} port {port}: it completed a handshake")
+        yield VerdictSummary(f"{client} reaches {path.target.ip} port {port}: it completed a handshake")
 
 
-def _unknown_cause_fault(trace: Trace, entry: IngressHost, path: Path, servers: list[End]) -> Fault:
+def _unknown_cause_fault(
+    trace: ResolvedTrace, entry: IngressHost, path: PathEvidence, servers: list[End]
+) -> Fault:
     """Describe a failed connection for which the target host's evidence shows no cause."""
     host = entry.host.host_name
     client = entry.client

@@ -18,8 +18,8 @@ from meshd.errors import BadRequest, MeshdError
 from meshd.features.diagnose.evidence_request import EvidenceRequest, validate_request
 from meshd.features.diagnose.facts import LOSS_MIN, Answer, HexId, NoAnswerReason
 from meshd.features.diagnose.host_checks import AWAY, hung_daemon_advice
-from meshd.features.diagnose.known import CONNECT_S, connect
-from meshd.features.diagnose.sites import lost_relay, stream_address
+from meshd.features.diagnose.known import CONNECT_S, probe_tcp_port
+from meshd.features.diagnose.sites import dead_relay_name, peer_tcp_address
 from meshd.features.hosts import queries
 from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
@@ -114,14 +114,14 @@ class Hosts:
         Refusals are no evidence of loss: the kernel limits the rate of a firewall's ICMP rejections, so most
         rejected connections get no answer.
         """
-        address = stream_address(self._cluster.node, bytes.fromhex(host))
+        address = peer_tcp_address(self._cluster.node, bytes.fromhex(host))
         answers = dict[int, Answer]()
         if address is None or (member := self._cluster.members.get(bytes.fromhex(host))) is None:
             return False
         timeout_s = max(ATTEMPT_S, (member.rtt_s or 0) + ATTEMPT_S / 2)
 
         async def attempt(number: int) -> None:
-            answers[number] = await connect(address.host, address.port, timeout_s)
+            answers[number] = await probe_tcp_port(address.host, address.port, timeout_s)
 
         async with trio.open_nursery() as nursery:
             for number in range(attempts):
@@ -176,12 +176,12 @@ async def answer(cluster: Cluster, asked: RelayedQuery) -> msgspec.Raw:
 
 async def _explain_connect_failure(cluster: Cluster, host: HostId) -> NoAnswerReason | None:
     """Explain why a host's daemon accepts no connection, or return None if it does."""
-    address = stream_address(cluster.node, host)
+    address = peer_tcp_address(cluster.node, host)
     name = cluster.host_name(host)
     if address is None or host == cluster.me:
         return None
     back = shell.meshctl("ping", cluster.host_name(cluster.me))
-    if (answer := await connect(address.host, address.port)) == "refused":
+    if (answer := await probe_tcp_port(address.host, address.port)) == "refused":
         why = (
             f"{address} refuses connections: either no daemon runs on {name}, "
             "or it listens on another address or port, or a firewall rejects them"
@@ -189,7 +189,7 @@ async def _explain_connect_failure(cluster: Cluster, host: HostId) -> NoAnswerRe
         return NoAnswerReason(
             why, f"on {name}: systemctl start meshd; if it is running already: {back}", True
         )
-    if answer in SILENT and (relay := lost_relay(cluster, host)):
+    if answer in SILENT and (relay := dead_relay_name(cluster, host)):
         why = (
             f"{name} was reached through the relay {relay}, which is down or has left; {name} may be running"
         )
@@ -241,12 +241,12 @@ async def _only_port_blocked(cluster: Cluster, host: HostId) -> NoAnswerReason |
 
     If it does, return a diagnosis that blames a firewall. Otherwise return None.
     """
-    if (address := stream_address(cluster.node, host)) is None:
+    if (address := peer_tcp_address(cluster.node, host)) is None:
         return None
     name = cluster.host_name(host)
     back = shell.meshctl("ping", cluster.host_name(cluster.me))
     there = f"between the hosts; to check {name}'s firewall, there: {back}"
-    if await connect(address.host, PROBE_PORT) in SILENT:
+    if await probe_tcp_port(address.host, PROBE_PORT) in SILENT:
         member = cluster.members.get(host)
         heard = member.last_seen if member is not None and member.state == State.ALIVE else None
         if heard is None or cluster.clock.now() - heard > 2 * CONNECT_S:

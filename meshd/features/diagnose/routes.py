@@ -14,7 +14,7 @@ from meshd.features.diagnose.requests import Ends, PingRequest, TraceRequest
 from meshd.features.hosts import paths
 from meshd.system.agent import hooks
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.route import ALL_HOSTS, QueryParameter, RequestContext, Route, hosts_named
+from meshd.system.http.route import ALL_HOSTS, QueryParameter, RequestContext, Route, resolve_host_ids
 
 HOST = QueryParameter("host", "Check the host with this name or id.")
 TRACE_ENDS = (
@@ -56,7 +56,7 @@ async def _run_doctor(cluster: Cluster, examiner: DoctorContext, call: RequestCo
     host = call.request.query.get("host")
     if host is None and not call.switch("all"):
         return await doctor.run_local_checks(examiner)
-    wanted = cluster.alive() if host is None else sorted(hosts_named(cluster, host))
+    wanted = cluster.alive() if host is None else sorted(resolve_host_ids(cluster, host))
     return await doctor.run_checks_on_hosts(cluster, wanted)
 
 
@@ -81,7 +81,7 @@ async def _trace(context: TraceContext, call: RequestContext, body: TraceRequest
 
 async def _ping(context: TraceContext, call: RequestContext, body: PingRequest) -> Verdict:
     """Diagnose the path from this host to another."""
-    return await ping.ping(context, body)
+    return await ping.diagnose_path_from_host(context, body)
 
 
 ROUTES = (

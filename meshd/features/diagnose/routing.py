@@ -30,7 +30,7 @@ REJECT_BY_ERRNO = {errno.EINVAL: 6, errno.EHOSTUNREACH: 7, errno.EACCES: 8}
 NUD_INCOMPLETE, NUD_FAILED, NUD_PERMANENT = 0x01, 0x20, 0x80
 
 
-class Packet(NamedTuple):
+class RouteLookupKey(NamedTuple):
     """The properties of a packet that routing rules can select."""
 
     destination: str
@@ -42,7 +42,10 @@ class Packet(NamedTuple):
 
 
 def look_up_route(
-    ip: Any, link: Netlink, packet: Packet, addresses: Iterable[tuple[int, IPv4Interface | IPv6Interface]]
+    ip: Any,
+    link: Netlink,
+    packet: RouteLookupKey,
+    addresses: Iterable[tuple[int, IPv4Interface | IPv6Interface]],
 ) -> Route:
     """Return how the packet is routed. ``addresses`` has the namespace's addresses with their ifindex."""
     destination = ip_address(packet.destination)
@@ -63,7 +66,7 @@ def look_up_route(
     return msgspec.structs.replace(found, subnet=str(address.network), subnet_device=name_of(index))
 
 
-def _describe_matching_route(ip: Any, link: Netlink, packet: Packet) -> Route:
+def _describe_matching_route(ip: Any, link: Netlink, packet: RouteLookupKey) -> Route:
     """Describe the route of a packet. Raises KernelError if the kernel rejects the packet."""
     flags = hostroutes.RTM_F_FIB_MATCH | (0 if ":" in packet.destination else hostroutes.RTM_F_LOOKUP_TABLE)
     resolved = _query_kernel_route(link, packet, 0)
@@ -76,24 +79,26 @@ def _describe_matching_route(ip: Any, link: Netlink, packet: Packet) -> Route:
     kind = "local" if resolved["type"] == RTN_LOCAL else "unicast"
     state, mac = _neighbour_state_and_mac(ip, gateway or packet.destination, index)
     return Route(
-        packet.destination, kind, name_of(index), gateway or "", _prefix(entry), table, rule,
+        packet.destination, kind, name_of(index), gateway or "", _destination_cidr(entry), table, rule,
         neighbour=state, neighbour_mac=mac, mtu=entry.get(("RTA_METRICS", "RTAX_MTU")) or 0,
     )  # fmt: skip
 
 
-def _find_rejecting_route(ip: Any, link: Netlink, packet: Packet, error: int) -> Route | None:
+def _find_rejecting_route(ip: Any, link: Netlink, packet: RouteLookupKey, error: int) -> Route | None:
     """Find the routing rule or route that rejects a packet, for which the kernel gave only an errno."""
     kind = REJECT_BY_ERRNO.get(error)
     routes = []
     if kind is not None:
-        request = frames.request(RTM_GETROUTE, 0, hostroutes.header(_family(packet), kind=kind))
+        request = frames.pack_request(RTM_GETROUTE, 0, hostroutes.pack_rtmsg(_family(packet), kind=kind))
         routes = [
             _decode_route_message(chunk[start:end])
             for chunk in link.dump(request, settled=False)
-            for message, _, start, end in frames.split(chunk)
+            for message, _, start, end in frames.split_messages(chunk)
             if message == hostroutes.RTM_NEWROUTE
         ]
-    covering = [each for each in routes if ip_address(packet.destination) in ip_network(_prefix(each))]
+    covering = [
+        each for each in routes if ip_address(packet.destination) in ip_network(_destination_cidr(each))
+    ]
     for rule in _matching_rules(ip, packet):
         if rule["action"] in REJECTS:
             return Route(packet.destination, REJECTS[rule["action"]], rule=_priority(rule))
@@ -102,23 +107,25 @@ def _find_rejecting_route(ip: Any, link: Netlink, packet: Packet, error: int) ->
         if rule["action"] == FR_ACT_TO_TBL and found:
             best = max(found, key=lambda each: each["dst_len"])
             via = None if table == MAIN else _priority(rule)
-            return Route(packet.destination, REJECTS[best["type"]], "", "", _prefix(best), table, via)
+            return Route(
+                packet.destination, REJECTS[best["type"]], "", "", _destination_cidr(best), table, via
+            )
     return None
 
 
-def _query_kernel_route(link: Netlink, packet: Packet, flags: int) -> Any:
+def _query_kernel_route(link: Netlink, packet: RouteLookupKey, flags: int) -> Any:
     destination = ip_address(packet.destination)
     bits = destination.max_prefixlen
-    body = hostroutes.header(_family(packet), bits, source_bits=bits if packet.source else 0, flags=flags)
-    body += frames.attribute(RTA_DST, destination.packed) + frames.u32(RTA_MARK, packet.mark)
-    body += frames.attribute(RTA_IP_PROTO, bytes([packet.protocol]))
+    body = hostroutes.pack_rtmsg(_family(packet), bits, source_bits=bits if packet.source else 0, flags=flags)
+    body += frames.pack_attribute(RTA_DST, destination.packed) + frames.pack_u32(RTA_MARK, packet.mark)
+    body += frames.pack_attribute(RTA_IP_PROTO, bytes([packet.protocol]))
     if packet.source:
-        body += frames.attribute(RTA_SRC, ip_address(packet.source).packed)
+        body += frames.pack_attribute(RTA_SRC, ip_address(packet.source).packed)
     if packet.arrives_on:
-        body += frames.u32(RTA_IIF, socket.if_nametoindex(packet.arrives_on))
+        body += frames.pack_u32(RTA_IIF, socket.if_nametoindex(packet.arrives_on))
     if packet.port:
-        body += frames.attribute(RTA_DPORT, packet.port.to_bytes(2))
-    (answer,) = link.get([frames.request(RTM_GETROUTE, 0, body)])
+        body += frames.pack_attribute(RTA_DPORT, packet.port.to_bytes(2))
+    (answer,) = link.get([frames.pack_request(RTM_GETROUTE, 0, body)])
     if isinstance(answer, KernelError):
         raise answer
     return _decode_route_message(answer)
@@ -132,7 +139,7 @@ def _decode_route_message(message: bytes) -> Any:
     return route
 
 
-def _matching_rules(ip: Any, packet: Packet) -> list[Any]:
+def _matching_rules(ip: Any, packet: RouteLookupKey) -> list[Any]:
     """Return the routing rules that select a packet, in order."""
     rules = ip.get_rules(family=_family(packet))
     return [
@@ -140,7 +147,7 @@ def _matching_rules(ip: Any, packet: Packet) -> list[Any]:
     ]
 
 
-def _rule_matches_packet(rule: Any, packet: Packet) -> bool:
+def _rule_matches_packet(rule: Any, packet: RouteLookupKey) -> bool:
     for attribute, length, address in (
         ("FRA_DST", rule["dst_len"], packet.destination),
         ("FRA_SRC", rule["src_len"], packet.source),
@@ -174,11 +181,11 @@ def _neighbour_state_and_mac(ip: Any, address: str, index: int) -> tuple[str, st
     return "permanent" if entry["state"] & NUD_PERMANENT else "learned", entry.get("NDA_LLADDR") or ""
 
 
-def _family(packet: Packet) -> int:
+def _family(packet: RouteLookupKey) -> int:
     return socket.AF_INET6 if ":" in packet.destination else socket.AF_INET
 
 
-def _prefix(route: Any) -> str:
+def _destination_cidr(route: Any) -> str:
     everything = "::" if route["family"] == socket.AF_INET6 else "0.0.0.0"
     return f"{route.get('RTA_DST') or everything}/{route['dst_len']}"
 

@@ -21,7 +21,7 @@ RELAYING = Query("relay-obstacles", NoneType, list[Step])
 RELAYS_ASKED_S = 2.0
 
 
-class RouteFacts(NamedTuple):
+class PeerPathFacts(NamedTuple):
     """The fields of facts.HostEvidence that describe the path between two hosts."""
 
     route: str = ""
@@ -30,32 +30,32 @@ class RouteFacts(NamedTuple):
     translated: bool = False
 
 
-def stream_address(node: Node, host: HostId) -> Address | None:
+def peer_tcp_address(node: Node, host: HostId) -> Address | None:
     """Return where this daemon opens TCP connections to a host, or None if the host is unknown."""
     usual = node.address_of(host)
     return None if usual is None else node.routes.stream_address(host, usual)
 
 
-def is_translated(node: Node, host: HostId) -> bool:
+def is_behind_nat(node: Node, host: HostId) -> bool:
     """Return whether a host's packets come from another address than its own."""
     return bool(node.routes.topology.seen_at.get(host))
 
 
-def lost_relay(cluster: Cluster, host: HostId) -> str:
+def dead_relay_name(cluster: Cluster, host: HostId) -> str:
     """Return the name of the relay on the last path to a host, if that relay is not alive, or else ""."""
     relay = cluster.node.routes.reach(host).relay if host in cluster.members else b""
     return cluster.host_name(relay) if relay and relay not in cluster.alive() else ""
 
 
-def route(cluster: Cluster, host: HostId) -> RouteFacts:
+def describe_peer_path(cluster: Cluster, host: HostId) -> PeerPathFacts:
     """Describe this host's path to another."""
     if host not in cluster.members:
-        return RouteFacts()
+        return PeerPathFacts()
     reach = cluster.node.routes.reach(host)
     direct = reach.kind not in ("relay", "none")
-    translated = is_translated(cluster.node, host)
+    translated = is_behind_nat(cluster.node, host)
     if reach.lost:
-        return RouteFacts(direct=direct, translated=translated)
+        return PeerPathFacts(direct=direct, translated=translated)
     relay = cluster.host_name(reach.relay) if reach.relay else ""
     how = {
         "lan": f"over their LAN, at {reach.address.host}",
@@ -63,7 +63,7 @@ def route(cluster: Cluster, host: HostId) -> RouteFacts:
         "relay": f"through the relay {relay}",
     }.get(reach.kind)
     sentence = f"{cluster.host_name(cluster.me)} reaches {cluster.host_name(host)} {how}" if how else ""
-    return RouteFacts(sentence, relay, direct, translated)
+    return PeerPathFacts(sentence, relay, direct, translated)
 
 
 async def relay_path_problems(cluster: Cluster, host: HostId, network: NetworkId) -> list[Step]:
@@ -71,13 +71,13 @@ async def relay_path_problems(cluster: Cluster, host: HostId, network: NetworkId
     if plain := reachability.plain_overlay_alarm(cluster, network, [host]):
         return [_alarm_as_step(cluster, plain)]
     # If a direct path has broken, its fault is the better diagnosis.
-    if not reachability.has_no_path(cluster, host) or route(cluster, host).direct:
+    if not reachability.has_no_path(cluster, host) or describe_peer_path(cluster, host).direct:
         return []
     # A relay knows best why it forwards nothing.
     relays = [each for each in cluster.members[cluster.me].facts.relays if each != host]
     found: dict[HostId, list[Step]] = {}
     with trio.move_on_after(RELAYS_ASKED_S):
-        found, _ = await queries.ask_all(cluster, relays, RELAYING, None)
+        found, _ = await queries.query_hosts(cluster, relays, RELAYING, None)
     if told := [step for steps in found.values() for step in steps]:
         return told
     # A host that has just stopped also looks like this, until it becomes suspect.
@@ -98,7 +98,7 @@ def relay_status_handler(cluster: Cluster) -> Handler:
             if each
         ]
 
-    return RELAYING.answered_by(answer)
+    return RELAYING.make_handler(answer)
 
 
 def _alarm_as_step(tables: Tables, alarm: Alarm) -> Step:

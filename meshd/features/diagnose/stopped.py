@@ -45,7 +45,7 @@ class StoppedContainers(msgspec.Struct, frozen=True):
     containers: list[StoppedContainer]
 
 
-class LastRun(msgspec.Struct, frozen=True):
+class ContainerLastRun(msgspec.Struct, frozen=True):
     """A host's memory of a container that has left a network."""
 
     container: StoppedContainer
@@ -66,7 +66,7 @@ class StoppedContainersQuery(msgspec.Struct, frozen=True):
     within_s: int = 0  # if not 0, omit containers that stopped longer ago
 
 
-LAST_RUNS = query.Query("last-runs", StoppedContainersQuery, list[LastRun], timeout_s=2.0)
+LAST_RUNS = query.Query("last-runs", StoppedContainersQuery, list[ContainerLastRun], timeout_s=2.0)
 
 
 def names_of(container: StoppedContainer) -> set[str]:
@@ -76,13 +76,13 @@ def names_of(container: StoppedContainer) -> set[str]:
     return {*names, *qualified, *container.ips}
 
 
-async def last_runs(
+async def query_last_runs(
     cluster: Cluster, question: StoppedContainersQuery, hosts: Iterable[HostId] = ()
-) -> tuple[list[LastRun], list[str]]:
+) -> tuple[list[ContainerLastRun], list[str]]:
     """Ask ``hosts``, or else all hosts. Return the runs, most recent first, and the warnings."""
     alive = {*cluster.alive()}
 
-    async def ask(host: HostId) -> list[LastRun]:
+    async def ask(host: HostId) -> list[ContainerLastRun]:
         if host in alive:
             with trio.move_on_after(RECENT_WAIT_S if question.within_s else LAST_RUNS.timeout_s):
                 return await queries.ask(cluster, host, LAST_RUNS, question)
@@ -96,9 +96,9 @@ async def last_runs(
     return runs, sorted(f"stopped containers may be missing: {error}" for error in errors.values())
 
 
-async def collect(cluster: Cluster) -> StoppedContainers:
+async def list_stopped_containers(cluster: Cluster) -> StoppedContainers:
     """List the stopped containers of all hosts."""
-    runs, warnings = await last_runs(cluster, StoppedContainersQuery())
+    runs, warnings = await query_last_runs(cluster, StoppedContainersQuery())
     return StoppedContainers(warnings, [run.container for run in runs])
 
 
@@ -107,10 +107,12 @@ async def _list_stopped(
 ) -> StoppedContainers:
     """List the Docker containers that have stopped and were not removed, on all hosts."""
     if not call.switch("recent"):
-        return await collect(cluster)
+        return await list_stopped_containers(cluster)
     latest = sorted(removals, key=removals.__getitem__)[-RECENT_HOSTS_MAX:]
     hosts = [host for host in latest if cluster.clock.now() - removals[host] < RECENT_S]
-    runs, warnings = await last_runs(cluster, StoppedContainersQuery(within_s=RECENT_S), [cluster.me, *hosts])
+    runs, warnings = await query_last_runs(
+        cluster, StoppedContainersQuery(within_s=RECENT_S), [cluster.me, *hosts]
+    )
     return StoppedContainers(warnings, [run.container for run in runs])
 
 

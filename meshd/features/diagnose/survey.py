@@ -23,7 +23,7 @@ TC_H_ROOT, TC_H_INGRESS = 0xFFFFFFFF, 0xFFFFFFF1
 STATISTICS = Path("/proc/thread-self/net")
 
 UPLINK = "the uplink"
-"""A value for Packet.arrives_on that means "the interface through which the probes left this host"."""
+"""As RouteLookupKey.arrives_on, this means "the interface through which the probes left this host"."""
 
 ERRORS = re.compile(
     r"Xfrm\w+|Ip6?InHdrErrors|TcpExt(IPReversePathFilter|ListenOverflows)|Udp6?(NoPorts|InCsumErrors)"
@@ -57,7 +57,9 @@ def read_counters() -> DropCounters:
         return _read_drop_counters(ip)
 
 
-def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], before: DropCounters) -> Survey:
+def survey(
+    devices: Mapping[str, str], packets: Mapping[str, routing.RouteLookupKey], before: DropCounters
+) -> Survey:
     """Describe ``devices``, the routes of ``packets``, and the drop counters that rose since ``before``.
 
     The result uses the same keys as the arguments, and omits missing devices. A device with the key "port ID"
@@ -72,11 +74,11 @@ def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], be
             devices = {"uplink": routes["out"].device, **devices}
         found = {}
         for role, name in devices.items():
-            if name and (seen := _link(ip, ifname=name)) is not None:
+            if name and (seen := _get_link_or_none(ip, ifname=name)) is not None:
                 found[role] = _describe_device(seen, held, drops)
                 nsid = seen.get("IFLA_LINK_NETNSID")
                 if role.startswith("port ") and nsid is not None:
-                    far = _link(ip, index=seen.get("IFLA_LINK"), if_netnsid=nsid)
+                    far = _get_link_or_none(ip, index=seen.get("IFLA_LINK"), if_netnsid=nsid)
                     if far is not None:
                         found[role.replace("port", "interface")] = _describe_device(
                             far, _addresses(link, nsid), {}
@@ -94,7 +96,7 @@ def survey(devices: Mapping[str, str], packets: Mapping[str, routing.Packet], be
 
 
 def _look_up_routes(
-    ip: Any, link: netlink.Netlink, packets: Mapping[str, routing.Packet], held: Addresses
+    ip: Any, link: netlink.Netlink, packets: Mapping[str, routing.RouteLookupKey], held: Addresses
 ) -> dict[str, Route]:
     routes: dict[str, Route] = {}
     for traffic, packet in packets.items():
@@ -152,7 +154,7 @@ def _addresses(link: netlink.Netlink, nsid: int | None = None) -> Addresses:
     return [(each.ifindex, ip_interface((each.ip, each.prefix))) for each in found]
 
 
-def _link(ip: Any, **selector: object) -> Any:
+def _get_link_or_none(ip: Any, **selector: object) -> Any:
     from pyroute2 import NetlinkError
 
     try:

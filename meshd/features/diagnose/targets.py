@@ -1,4 +1,4 @@
-"""Resolves the two arguments of a trace, once, into the ``Trace`` that all later stages work on."""
+"""Resolves the two arguments of a trace, once, into the ``ResolvedTrace`` that all later stages work on."""
 
 import time
 from collections.abc import Sequence
@@ -48,7 +48,7 @@ SEARCHED_AT_ONCE = 5000  # endpoints searched before yielding to the event loop;
 NAMED_MAX = 4
 
 
-class Trace(NamedTuple):
+class ResolvedTrace(NamedTuple):
     """A request with its resolved ends."""
 
     context: TraceContext
@@ -67,15 +67,15 @@ class Trace(NamedTuple):
         return self.context.cluster
 
     @property
-    def tcp_ports(self) -> dict[int, int]:
+    def backend_tcp_port_map(self) -> dict[int, int]:
         """The backends' port for each of the service's TCP ports."""
-        ports = spec.port_maps(self.service.ports) if self.service else ()
+        ports = spec.expand_port_maps(self.service.ports) if self.service else ()
         return {each.port: each.target for each in ports if each.protocol == "tcp"}
 
     @property
     def port(self) -> int:
         """The traced port: the requested one, or a service's first TCP port, or 0 for a ping."""
-        return self.request.port or next(iter(self.tcp_ports), 0)
+        return self.request.port or next(iter(self.backend_tcp_port_map), 0)
 
     @property
     def family(self) -> int:
@@ -95,7 +95,9 @@ class Trace(NamedTuple):
         return shell.meshctl("trace", source, self.request.target, "--port", self.port)
 
 
-async def resolve(context: TraceContext, request: TraceRequest, *, any_replica: bool = False) -> Trace:
+async def resolve_trace_request(
+    context: TraceContext, request: TraceRequest, *, any_replica: bool = False
+) -> ResolvedTrace:
     """Resolve both ends. Raises NotFound, Conflict.
 
     If a name is ambiguous, prefer endpoints that share a network, then local ones. With ``any_replica``, a
@@ -141,12 +143,12 @@ async def resolve(context: TraceContext, request: TraceRequest, *, any_replica: 
             target_id = require_single_endpoint(cluster, text, preferred)
         ends = path_ends_for_endpoints(cluster, source_id, target_id, ip)
         fault = network_separation_fault(cluster, source_id, target_id)
-        return Trace(context, request, *ends, source.network, barred=fault, namesakes=namesakes)
+        return ResolvedTrace(context, request, *ends, source.network, barred=fault, namesakes=namesakes)
     if ip is None:
-        raise _unknown_target(cluster, endpoint_as_path_end(cluster, source_id), text)
+        raise _unknown_target_error(cluster, endpoint_as_path_end(cluster, source_id), text)
     ends = endpoint_as_path_end(cluster, source_id, len(ip)), End(text_ip(ip), text_ip(ip))
     fault = _external_access_fault(cluster, source_id, ip)
-    return Trace(context, request, *ends, source.network, barred=fault)
+    return ResolvedTrace(context, request, *ends, source.network, barred=fault)
 
 
 def _existing_endpoint_ids(tables: Tables, ids: Sequence[EndpointId]) -> list[EndpointId]:
@@ -187,7 +189,7 @@ def _resolve_service_target(
     request: TraceRequest,
     sources: Sequence[EndpointId],
     namesakes: Sequence[EndpointId],
-) -> Trace | None:
+) -> ResolvedTrace | None:
     """Resolve a target that is a service on one of the source's networks. Raises Conflict."""
     cluster = context.cluster
     table = context.services
@@ -210,10 +212,10 @@ def _resolve_service_target(
         ip = next((each for each in service.ips if len(each) in source_families), service.ips[0])
     backends = sorted(table.backends(id_), key=attrgetter("active", "endpoint.name", "endpoint.host"))
     ends = endpoint_as_path_end(cluster, source_id, len(ip)), End(service.name, text_ip(ip))
-    return Trace(context, request, *ends, source.network, service=service, backends=backends)
+    return ResolvedTrace(context, request, *ends, source.network, service=service, backends=backends)
 
 
-async def _resolve_external_source(context: TraceContext, request: TraceRequest) -> Trace:
+async def _resolve_external_source(context: TraceContext, request: TraceRequest) -> ResolvedTrace:
     """Resolve a source that is no endpoint: it must be a client of a host's address. Raises NotFound."""
     cluster = context.cluster
     client = parse_packed_address(request.source)
@@ -232,7 +234,7 @@ async def _resolve_external_source(context: TraceContext, request: TraceRequest)
         hosts = await hosts_with_address(context, target.ip)
         if len(hosts) == 1:
             target = replace(target, host=hosts[0].hex(), host_name=cluster.host_name(hosts[0]))
-            return Trace(context, request, source, target)
+            return ResolvedTrace(context, request, source, target)
     hint = "meshctl endpoint ls lists them"
     if client:
         hint += "; for a client outside the cluster, trace to a host's cluster address with --port"
@@ -248,7 +250,7 @@ def host_addresses(tables: Tables, host: HostId) -> list[str]:
     return [text_ip(facts.vtep), member.address.host]
 
 
-def lan_address(context: TraceContext, address: str) -> bytes | None:
+def match_service_lan_address(context: TraceContext, address: str) -> bytes | None:
     """Return an address in packed form if it is a service's LAN address, and otherwise None."""
     if address in lancheck.lan_addresses_in_use(context.services.values()):
         return parse_packed_address(address)
@@ -258,8 +260,8 @@ def lan_address(context: TraceContext, address: str) -> bytes | None:
 async def hosts_with_address(context: TraceContext, address: str, *, ask: bool = True) -> list[HostId]:
     """Return the hosts that have an address. With ``ask``, also find one on which a service is published."""
     cluster = context.cluster
-    if (ip := lan_address(context, address)) is not None:
-        holder = lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
+    if (ip := match_service_lan_address(context, address)) is not None:
+        holder = lanholders.current_holder(cluster, lanholders.all_claims(cluster).get(ip, {}))
         return [] if holder is None else [holder]
     hosts = [host for host in cluster.members if address in host_addresses(cluster, host)]
     if hosts or not ask:
@@ -267,7 +269,7 @@ async def hosts_with_address(context: TraceContext, address: str, *, ask: bool =
     return await hostports.hosts_with_address(cluster, context.served, address)
 
 
-def _unknown_target(cluster: Cluster, source: End, text: str) -> NotFound:
+def _unknown_target_error(cluster: Cluster, source: End, text: str) -> NotFound:
     hint = (
         _removed_endpoint_hint(cluster.events, text) or "meshctl endpoint ls lists them; or give an address"
     )

@@ -32,11 +32,18 @@ from meshd.features.diagnose import (
     targets,
 )
 from meshd.features.diagnose.context import TraceContext
-from meshd.features.diagnose.facts import Path, Verdict
-from meshd.features.diagnose.faults import Cause, Fault, Finding, PassedCheck, Summary, most_likely_fault
+from meshd.features.diagnose.facts import PathEvidence, Verdict
+from meshd.features.diagnose.faults import (
+    Cause,
+    Fault,
+    Finding,
+    PassedCheck,
+    VerdictSummary,
+    most_likely_fault,
+)
 from meshd.features.diagnose.path import check_container_path, reply_findings
 from meshd.features.diagnose.requests import TraceRequest
-from meshd.features.diagnose.targets import Trace
+from meshd.features.diagnose.targets import ResolvedTrace
 from meshd.features.policy.explain.kubeservices import ServiceCall
 
 
@@ -44,21 +51,24 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     """Diagnose the path between two ends. Raises NotFound, Conflict, BadRequest."""
     if request.lookup is not None and targets.parse_packed_address(request.target) is None:
         raise BadRequest("to: with a lookup, this must be the resolver's address")
-    trace = await targets.resolve(context, request)
+    trace = await targets.resolve_trace_request(context, request)
     if request.lookup is not None:
-        return faults.verdict([await lookup.diagnose(trace, request.lookup)])
+        return faults.build_verdict([await lookup.diagnose(trace, request.lookup)])
     if fault := clients.client_restriction_fault(trace) or await _stopped_target_fault(trace):
-        return faults.verdict([*_source_and_target_findings(trace), fault])
+        return faults.build_verdict([*_source_and_target_findings(trace), fault])
     answered = request.reply is not None and request.reply.answer == "answered"
     ingress = await published.find_ingress_host(trace, ask=not answered)
     call = None
     if not (ingress and ingress.publisher):
         call = await kubeservices.find_service_call(trace)
     if isinstance(call, ServiceCall):
-        return faults.verdict(
+        return faults.build_verdict(
             [*_source_and_target_findings(trace), *await kubeservices.diagnose(trace, call)]
         )
-    findings = [*_source_and_target_findings(trace), *lanaddress.diagnose(trace, answered=answered)]
+    findings = [
+        *_source_and_target_findings(trace),
+        *lanaddress.diagnose_address_holder(trace, answered=answered),
+    ]
     # If the target may be a Service, the policies' verdicts on its address mean nothing.
     if call:
         findings.append(call)
@@ -67,23 +77,23 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     if not most_likely_fault(findings):
         findings += await _examine_paths(trace, ingress, answered=answered)
     backend_ids = ingress.publisher.endpoints if ingress and ingress.publisher else []
-    if trace.service and not services.active(trace):
+    if trace.service and not services.active_backends(trace):
         backend_ids = [each.id for each in trace.backends]
     adjusted = await clients.adjust_client_findings(trace, findings)
-    return faults.verdict(await paused.add_paused_findings(trace, backend_ids, adjusted))
+    return faults.build_verdict(await paused.add_paused_findings(trace, backend_ids, adjusted))
 
 
-async def _stopped_target_fault(trace: Trace) -> Fault | None:
+async def _stopped_target_fault(trace: ResolvedTrace) -> Fault | None:
     """Return a fault for a stopped container's address, or for a service whose backends have all stopped."""
     cluster = trace.cluster
     service = trace.service
     if service is not None and not trace.backends:
         cause = Cause.BACKENDS
         symptom = f"service {service.name} has no backend"
-        runs, _ = await stopped.last_runs(
+        runs, _ = await stopped.query_last_runs(
             cluster, stopped.StoppedContainersQuery(() if service.selector else (service.name,))
         )
-        runs = [run for run in runs if run.exists and labels.matches(run.labels, service.selector)]
+        runs = [run for run in runs if run.exists and labels.matches_selector(run.labels, service.selector)]
     elif trace.barred is not None and not trace.target.id:
         cause = Cause.RULES
         symptom = trace.barred.detail
@@ -97,7 +107,7 @@ async def _stopped_target_fault(trace: Trace) -> Fault | None:
     return None
 
 
-def _source_and_target_findings(trace: Trace) -> Iterator[Finding]:
+def _source_and_target_findings(trace: ResolvedTrace) -> Iterator[Finding]:
     source = trace.source
     target = trace.target
     service = trace.service
@@ -113,7 +123,7 @@ def _source_and_target_findings(trace: Trace) -> Iterator[Finding]:
 
 
 async def _examine_paths(
-    trace: Trace, ingress: published.IngressHost | None, *, answered: bool
+    trace: ResolvedTrace, ingress: published.IngressHost | None, *, answered: bool
 ) -> list[Finding]:
     """Examine the paths that the packets take, in their order."""
     if trace.barred is not None:
@@ -133,20 +143,20 @@ async def _examine_paths(
         if most_likely_fault(findings) and path.reply is not None:
             return findings
     if ingress is not None and answered:
-        findings += published.untested_backends(ingress)
+        findings += published.untested_backends_note(ingress)
     findings += [*reply_findings(path, findings)]
     if (
         ingress
         and ingress.publisher
         and ingress.client
         and not most_likely_fault(findings)
-        and isinstance(findings[-1], Summary)
+        and isinstance(findings[-1], VerdictSummary)
     ):
         findings.append(published.add_single_source_caveat(trace, ingress, findings[-1]))
     return findings
 
 
-async def _collect_probe_evidence(trace: Trace, path: Path) -> Path:
+async def _collect_probe_evidence(trace: ResolvedTrace, path: PathEvidence) -> PathEvidence:
     """Collect the evidence about the probes, which may reach the host through a network such as Docker's.
 
     If they leave the container through an endpoint, or without reaching the host, the path starts at the
@@ -160,7 +170,7 @@ async def _collect_probe_evidence(trace: Trace, path: Path) -> Path:
         if not (left_container and await targets.endpoints_named(cluster, sender.ip)):
             # Without the endpoint's id and network, the host ignores meshd's devices, which are not in use.
             foreign_path = replace(path, source=replace(sender, id=""), subnet="", gateway="", routed=True)
-            foreign_path = await collect.with_evidence(cluster, foreign_path, None)
+            foreign_path = await collect.collect_path_evidence(cluster, foreign_path, None)
             if not left_container or "arrives" in foreign_path.seen(sender, "out_bare").stages:
                 return replace(foreign_path, source=sender, network="a network that meshd does not manage")
-    return await collect.with_evidence(cluster, path, trace.network)
+    return await collect.collect_path_evidence(cluster, path, trace.network)

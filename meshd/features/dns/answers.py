@@ -15,7 +15,7 @@ _POINTER = 0xC0
 _TTL_MAX = 2**31 - 1  # a higher value counts as 0 (RFC 2181, section 8)
 
 
-class Resolution(NamedTuple):
+class ResolvedName(NamedTuple):
     """What a reply says about the name that was asked for."""
 
     name: str  # in lower case, without the final dot
@@ -23,7 +23,7 @@ class Resolution(NamedTuple):
     addresses: dict[bytes, int]  # the addresses at the end of that chain, with their TTLs
 
 
-def read(reply: bytes) -> Resolution | None:
+def read(reply: bytes) -> ResolvedName | None:
     """Parse a successful reply to a standard query. Return None for any other message.
 
     Records that the name does not lead to are ignored, and so are the authority and additional sections.
@@ -55,7 +55,7 @@ def read(reply: bytes) -> Resolution | None:
     while last in targets and len(aliases) < ALIASES_MAX:
         last, ttl = targets.pop(last)
         aliases[last] = ttl
-    return Resolution(name, aliases, addresses.get(last, {}))
+    return ResolvedName(name, aliases, addresses.get(last, {}))
 
 
 def _parse_name(packet: bytes, at: int) -> tuple[str, int]:

@@ -19,9 +19,9 @@ from meshd.features.dns.message import Answer, Question, Reply
 from meshd.features.dns.projectnames import ProjectNames
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.resolvconf import HostResolvers
-from meshd.features.dns.snapshot import ContainerView, NetworkNames, Snapshot
+from meshd.features.dns.snapshot import ContainerView, NameSnapshot, NetworkNames
 from meshd.features.dns.watch import LookupWatcher
-from meshd.features.dns.zone import Client, ServiceNames, Zone, network_contains_ip
+from meshd.features.dns.zone import QuerySender, ServiceNames, Zone, network_contains_ip
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 
@@ -44,7 +44,7 @@ class ProxiedContainer(Protocol):
     search: list[str]  # the search domains that it has instead of the host's
 
 
-class Directory:
+class NameDirectory:
     """Looks up DNS names and clients. The results are cached until the cluster changes."""
 
     def __init__(
@@ -62,9 +62,9 @@ class Directory:
         self.outdated = trio.Event()  # set when the last snapshot may no longer be right
         self._zone: Zone | None = None
         # By source address, or by the endpoints of a container whose queries a proxy receives (proxy.py).
-        self._clients: dict[str | frozenset[EndpointId], Client | None] = {}
+        self._clients: dict[str | frozenset[EndpointId], QuerySender | None] = {}
         self._reachable: dict[tuple[str, str], bool] = {}
-        self._answers: dict[tuple[Client, str, int], Answer] = {}
+        self._answers: dict[tuple[QuerySender, str, int], Answer] = {}
         self._cached_bytes = 0
         self._services: ServiceNames | None = None
         self._broken: Set[tuple[HostId, bool]] = frozenset()
@@ -113,9 +113,9 @@ class Directory:
             del container.recent[next(iter(container.recent))]
 
     async def snapshots(self, containers: Mapping[str, ProxiedContainer]) -> AsyncGenerator[str, None]:
-        """Yield a ``Snapshot`` as JSON, and another after each change. ``containers`` may change too."""
+        """Yield a ``NameSnapshot`` as JSON, and another after each change. ``containers`` may change too."""
         while True:
-            self.outdated, snapshot = trio.Event(), Snapshot(static=[*self._static_names])
+            self.outdated, snapshot = trio.Event(), NameSnapshot(static=[*self._static_names])
             for key, container in [*containers.items()]:
                 if (client := self.container(container.endpoints)) is not None:
                     snapshot.views[key] = self._view(client._replace(internal=False), container)
@@ -128,7 +128,7 @@ class Directory:
             await self.outdated.wait()
 
     def reply_for_container(
-        self, container: ProxiedContainer, client: Client, question: Question, *, tcp: bool
+        self, container: ProxiedContainer, client: QuerySender, question: Question, *, tcp: bool
     ) -> Reply | None:
         """Like ``reply_to``, but keep a resolver from finding a stopped container in a search domain."""
         for domain in (container.search or self._resolvers.search) if client.reserved else ():
@@ -138,11 +138,11 @@ class Directory:
                 question = question._replace(name=short)
         return self.reply_to(client, question, tcp=tcp)
 
-    def is_vacant(self, client: Client, name: str) -> bool:
+    def is_vacant(self, client: QuerySender, name: str) -> bool:
         """Return whether a short name is the cluster's, but leads to no address now."""
         return self._current_zone().is_vacant(name, client)
 
-    def _view(self, client: Client, container: ProxiedContainer) -> ContainerView:
+    def _view(self, client: QuerySender, container: ProxiedContainer) -> ContainerView:
         replies = (
             (each, self.reply_for_container(container, client, each, tcp=False)) for each in container.recent
         )
@@ -202,7 +202,7 @@ class Directory:
             self.replies[source, request[2:]] = reply
         return reply.pack(request)
 
-    def reply_to(self, client: Client, question: Question, *, tcp: bool) -> Reply | None:
+    def reply_to(self, client: QuerySender, question: Question, *, tcp: bool) -> Reply | None:
         """Return meshd's reply to a client's question, or None if the name is not meshd's to answer."""
         key = client, question.name, question.type
         answer = self._answers.get(key)
@@ -230,24 +230,24 @@ class Directory:
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 
-    def client(self, source: str) -> Client | None:
+    def client(self, source: str) -> QuerySender | None:
         """Return the client at a source address, or None if it is neither this host nor a local container."""
         if source not in self._clients:
             self._count_cached_bytes(0)
             self._clients[source] = self._identify_client(source)
         return self._clients[source]
 
-    def container(self, ids: frozenset[EndpointId]) -> Client | None:
+    def container(self, ids: frozenset[EndpointId]) -> QuerySender | None:
         """Return the client that has these local endpoints, or None if none of them exists any more."""
         if ids not in self._clients:
             self._count_cached_bytes(0)
             self._clients[ids] = self.client_for_endpoints(ids & self._cluster.attachments.keys(), ())
         return self._clients[ids]
 
-    def _identify_client(self, source: str) -> Client | None:
+    def _identify_client(self, source: str) -> QuerySender | None:
         cluster = self._cluster
         if source in HOST_SOURCES:
-            return Client(tuple(sorted(cluster.networks)))
+            return QuerySender(tuple(sorted(cluster.networks)))
         ip = Address(source, 0).packed
         local = self._local_networks()
         ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
@@ -262,7 +262,7 @@ class Directory:
 
     def client_for_endpoints(
         self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]
-    ) -> Client | None:
+    ) -> QuerySender | None:
         """Describe the client that has the endpoints ``ids``, or else is on the networks ``otherwise``."""
         cluster = self._cluster
         endpoints = [cluster.endpoints[id_] for id_ in ids if id_ in cluster.endpoints]
@@ -276,8 +276,10 @@ class Directory:
         search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
         project = max((compose.identity_from_labels(each.labels).project for each in endpoints), default="")
         internal = all(cluster.networks[id_].internal for id_ in networks)
-        reserved = frozenset(name for each in endpoints for name in self.projects.reserved_for(each.labels))
-        return Client(networks, internal, namespace, search, project, reserved)
+        reserved = frozenset(
+            name for each in endpoints for name in self.projects.names_reserved_for(each.labels)
+        )
+        return QuerySender(networks, internal, namespace, search, project, reserved)
 
     def _tries_search_domains_first(self, attachment: Attachment) -> bool:
         """Return whether a container's resolver may append search domains before it tries the bare name."""
@@ -303,7 +305,7 @@ class Directory:
             )
         return self._reachable[source, server]
 
-    def meaning(self, client: Client, name: str) -> ShortNameMatches[NetworkId, Endpoint]:
+    def meaning(self, client: QuerySender, name: str) -> ShortNameMatches[NetworkId, Endpoint]:
         """Return the networks whose service a short name stands for, or else the endpoints."""
         return self._current_zone().meaning(name, client.networks, client)
 

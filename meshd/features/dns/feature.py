@@ -14,7 +14,7 @@ from meshd.features.dns.server import Resolver
 from meshd.model import Endpoint, Kind, Network, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import Hooks
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.process.ondemand import on_demand
 
 
@@ -72,7 +72,7 @@ class DnsFeature(Feature):
         def network_changed(change: Change) -> None:
             network = change.body or change.former
             if isinstance(network, Network) and not has_default_route(network):
-                resolver.check_redirect()
+                resolver.reinstall_redirect()
             resolver.forget()
 
         yield Hooks(
@@ -95,6 +95,6 @@ class DnsFeature(Feature):
             on_event={
                 swim.MemberAlive: forget,
                 swim.MemberFailed: forget,
-                DevicesChanged: resolver.device_changed,
+                ForeignDevicesChanged: resolver.device_changed,
             },
         )

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
-from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.dns import records
 from meshd.features.dns.records import RecordRequest, StaticNames, parse_address, parse_name
 from meshd.model import text_ip
@@ -21,7 +21,7 @@ class DnsSection(Section):
         self._cluster = cluster
         self._static_names = static_names
 
-    def read(self, top: Table) -> None:
+    def read(self, top: TomlTable) -> None:
         self._wanted = set(_parse_dns_table(top.table("dns"), ""))
 
     def load(self) -> None:
@@ -38,7 +38,7 @@ class DnsSection(Section):
             self._run.report("remove", "dns", name, text_ip(ip))
 
     def steps(self) -> Steps:
-        return {Stage.PUBLISH: self._write}
+        return {ApplyStage.PUBLISH: self._write}
 
     async def _write(self) -> None:
         for name, ip in self._add:
@@ -51,7 +51,7 @@ class DnsSection(Section):
             output.assign(("dns",), {name: sorted(map(text_ip, ips))})
 
 
-def _parse_dns_table(table: Table, prefix: str) -> Iterator[tuple[str, bytes]]:
+def _parse_dns_table(table: TomlTable, prefix: str) -> Iterator[tuple[str, bytes]]:
     for key, value in table.values.items():
         if isinstance(value, dict) and value:  # TOML reads printer.lan without quotes as nested tables
             yield from _parse_dns_table(table.table(key), f"{prefix}{key}.")

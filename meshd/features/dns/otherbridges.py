@@ -15,7 +15,7 @@ import trio
 
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.errors import KernelError
-from meshd.features.dns.redirect import Redirect
+from meshd.features.dns.redirect import DnsRedirectRuleset
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.watch import RTNLGRP_LINK
@@ -29,7 +29,7 @@ REST, REST_MAX_S = 2, 0.1
 class DockerBridgeWatcher:
     """Finds containers' veths on Docker's own bridges, so that DNS queries from them are redirected too."""
 
-    def __init__(self, cluster: Cluster, redirect: Redirect) -> None:
+    def __init__(self, cluster: Cluster, redirect: DnsRedirectRuleset) -> None:
         self._cluster = cluster
         self._redirect = redirect
         self._changed = trio.Event()
@@ -55,13 +55,13 @@ class DockerBridgeWatcher:
                     began = trio.current_time()
                     await self.refresh()
                     await trio.sleep(min(REST * (trio.current_time() - began), REST_MAX_S))
-                    await self._next_change(events)
+                    await self._wait_for_change(events)
         except OSError as error:  # no netlink link events; server.py still rescans periodically
             log.warning("new ports on Docker's bridges are noticed late", error=error.strerror, seldom=True)
             await self._changed.wait()
         await self.refresh()
 
-    async def _next_change(self, events: socket.socket) -> None:
+    async def _wait_for_change(self, events: socket.socket) -> None:
         async def readable() -> None:
             await trio.lowlevel.wait_readable(events)
             self._changed.set()
@@ -86,7 +86,7 @@ class DockerBridgeWatcher:
             except KernelError as error:
                 log.warning("queries on Docker's bridges are not redirected", error=error.what, seldom=True)
         addresses = self._addresses()
-        self._redirect.set_ports(
+        self._redirect.set_bridge_ports(
             {port: [ip for veth in own for ip in addresses.get(veth, ())] for port, own in ports.items()}
         )
 

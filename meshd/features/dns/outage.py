@@ -28,7 +28,9 @@ IDLE_S = 300.0  # without queries for this long, the evidence is out of date and
 _ROOT_QUERY = b"\1\0\0\1" + bytes(6) + b"\0\0\2\0\1"  # a recursive query for ". IN NS", without its id
 
 
-async def watch(cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence[str]]) -> None:
+async def watch_resolver_outage(
+    cluster: Cluster, relay: Relay, resolvers: Callable[[], Sequence[str]]
+) -> None:
     """Keep the alarm up to date until cancelled. ``resolvers`` returns the host's current resolvers."""
     failed = 0
     asked_at = 0.0

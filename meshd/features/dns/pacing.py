@@ -14,7 +14,7 @@ import trio
 PAUSE_S = 0.02
 
 
-class Pacer:
+class QueryFloodThrottle:
     """Pauses the socket of a DNS client that floods, by disabling its events in ``epoll``, and resumes it."""
 
     def __init__(self, epoll: select.epoll) -> None:

@@ -14,7 +14,7 @@ import trio
 
 from meshd.core.state import compose
 from meshd.core.state.labels import Labels, to_mapping
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.core.state.store import Change
 from meshd.errors import StateError
 from meshd.model import Endpoint, HostId
@@ -48,7 +48,7 @@ class ProjectNames:
         except (StateError, msgspec.DecodeError, ValueError):
             log.warning("cannot read the saved names of Compose projects", file=str(self._path))
 
-    def reserved_for(self, labels: Labels) -> set[compose.Reserved]:
+    def names_reserved_for(self, labels: Labels) -> set[compose.Reserved]:
         """Return the names that belong to the project of a container with these labels."""
         if not (project := compose.identity_from_labels(labels).project):
             return set()
@@ -71,7 +71,11 @@ class ProjectNames:
         elif origin.project not in self._local and before and before.labels == endpoint.labels:
             return  # `compose down` on another host must not bring back the names that this host forgot
         seen = self._seen.get(origin.project, [])
-        names = ((endpoint.network, each) for each in names_of(endpoint) if not _NOT_RESERVED.fullmatch(each))
+        names = (
+            (endpoint.network, each)
+            for each in name_and_aliases(endpoint)
+            if not _NOT_RESERVED.fullmatch(each)
+        )
         if new := [each for each in names if each not in seen]:
             self._seen[origin.project] = [*seen, *new][-NAMES_MAX:]
             for project in [each for each in self._seen if each not in self._local][:-PROJECTS_MAX]:

@@ -13,7 +13,7 @@ import trio
 
 from meshd.core.plan.names import DOCKER_RESOLVER
 from meshd.features.dns import message, tcp
-from meshd.features.dns.shares import FairSlots
+from meshd.features.dns.shares import FairSlotPool
 from meshd.features.dns.zone import DOMAIN
 from meshd.system.agent import wakeups
 
@@ -30,7 +30,7 @@ Socket = trio.socket.SocketType
 SocketKind = Literal["udp", "tcp", "probe"]
 
 
-class Container(Protocol):
+class ContainerProtocol(Protocol):
     """What a proxy needs from its container."""
 
     key: str  # identifies the container
@@ -57,9 +57,9 @@ class Proxy:
 
     def __init__(
         self,
-        container: Container,
+        container: ContainerProtocol,
         listeners: list[Socket],
-        connections: FairSlots[trio.CancelScope],
+        connections: FairSlotPool[trio.CancelScope],
         answered: Callable[[], None],
         watched: DeferredReplyHandler | None = None,
     ) -> None:
@@ -80,7 +80,9 @@ class Proxy:
         tcp.limit_buffers(self._tcp)
         lingering = trio.CancelScope(shield=True)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.serve_listeners, self._serve, [trio.SocketListener(self._tcp)])
+            nursery.start_soon(
+                trio.serve_listeners, self._admit_and_serve_tcp, [trio.SocketListener(self._tcp)]
+            )
             nursery.start_soon(self._serve_udp, lingering)
             try:
                 await self._send_heartbeats()
@@ -105,7 +107,7 @@ class Proxy:
             await trio.sleep_until(wakeups.aligned_deadline_after(BEAT_S))
 
     @property
-    def docker_refuses(self) -> bool:
+    def docker_resolver_refused(self) -> bool:
         """Whether the last UDP query that was passed on found nothing listening at Docker's resolver."""
         return self._docker is not None and self._docker.is_closed()
 
@@ -182,7 +184,7 @@ class Proxy:
         with contextlib.suppress(OSError):  # the container's firewall drops the reply
             await self._udp.sendto(reply, peer)
 
-    async def _serve(self, client: trio.SocketStream) -> None:
+    async def _admit_and_serve_tcp(self, client: trio.SocketStream) -> None:
         key = self._container.key
         with trio.move_on_after(tcp.IDLE_S) as scope, contextlib.suppress(OSError, trio.BrokenResourceError):
             if self._connections.admit(key, scope, trio.current_time()):
@@ -201,11 +203,11 @@ class Proxy:
                 self._answered()
             if self._watched and self._watched.wants(request):
                 reply = await self._watched.resolve(request, reply, tcp=True)
-            if reply is None and (reply := await self._ask_docker(request)) is None:
+            if reply is None and (reply := await self._query_docker_over_tcp(request)) is None:
                 return
             await client.send_all(tcp.with_length_prefix(reply))
 
-    async def _ask_docker(self, request: bytes) -> bytes | None:
+    async def _query_docker_over_tcp(self, request: bytes) -> bytes | None:
         with await self._container.socket("tcp") as sock:
             await sock.connect(DOCKER)
             docker = trio.SocketStream(sock)

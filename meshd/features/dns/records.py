@@ -90,7 +90,7 @@ def _record_id(name: str, ip: bytes) -> bytes:
 
 def _next_record_version(cluster: Cluster, before: Item | None, record: DnsRecord, *, dead: bool) -> Item:
     version = edits.edit_version(before, cluster.me, cluster.clock.wall_ms())
-    return edits.with_ancestry(
+    return edits.with_version_history(
         before, Item(Kind.RECORD, _record_id(record.name, record.ip), version, record, dead)
     )
 

@@ -109,7 +109,7 @@ _PORT_CHAINS = """\
 """
 
 
-class Redirect(Ruleset):
+class DnsRedirectRuleset(Ruleset):
     """The nftables table ``inet meshd_names``, which redirects DNS queries to meshd.
 
     The attribute ``labels`` is a second nftables table, which tags the queries from Docker's bridges.
@@ -121,7 +121,7 @@ class Redirect(Ruleset):
         self._ports: Mapping[ForeignBridgePort, Sequence[bytes]] = {}
         self._started = False
 
-    def set_ports(self, ports: Mapping[ForeignBridgePort, Sequence[bytes]]) -> None:
+    def set_bridge_ports(self, ports: Mapping[ForeignBridgePort, Sequence[bytes]]) -> None:
         """Also redirect DNS queries from these bridge ports, which are containers' veths on other bridges.
 
         ``ports`` gives each container's meshd addresses, which replace the source address of its queries.

@@ -19,8 +19,8 @@ import msgspec
 import trio
 
 from meshd.features.dns import message
-from meshd.features.dns.shares import FairSlots
-from meshd.system.kernel.firewall.redirected import Flow, send_unreachable
+from meshd.features.dns.shares import FairSlotPool
+from meshd.system.kernel.firewall.redirected import RedirectedDnsFlow, send_unreachable
 
 PORT = 53
 FAILOVER_S = 2.5  # wait before also asking the next upstream server; glibc waits 5 s in all
@@ -43,14 +43,14 @@ class Route(msgspec.Struct, frozen=True):
     servers: list[str]  # tried in this order
     # The client's conntrack flow. It is set only if the query is meant for the server that the client
     # addressed, and not for servers that meshd chose.
-    flow: Flow | None = None
+    flow: RedirectedDnsFlow | None = None
 
 
 Router = Callable[[int, Any, Any], Route]
 """Chooses a query's upstream servers, given the IP protocol and the local and client socket addresses."""
 
 
-class _Query:
+class _PendingQuery:
     __slots__ = ("due", "failure", "flow", "ids", "packet", "peer", "respond", "servers", "sockets")
 
     def __init__(self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None]) -> None:
@@ -70,17 +70,17 @@ class Relay:
 
     def __init__(self, slots: int, refused: Counter[str]) -> None:
         self._refused = refused
-        self._shares = FairSlots(slots, self._evict)
+        self._shares = FairSlotPool(slots, self._evict)
         self._epoll = select.epoll()
         # The upstream sockets that await a reply, each with its query, by file descriptor.
-        self._waiting: dict[int, tuple[_socket.socket, _Query]] = {}
+        self._waiting: dict[int, tuple[_socket.socket, _PendingQuery]] = {}
         # Unanswered queries, by the client's address and port. Later queries from there share the same
         # socket.
-        self._joinable: dict[Any, _Query] = {}
+        self._joinable: dict[Any, _PendingQuery] = {}
         # Set by a new query to wake the task that handles timeouts, so that task needs no timer while idle.
         self._busy = trio.Event()
         self._unsent: list[tuple[_socket.socket, bytes]] = []  # queries that ``flush`` will send
-        self._replies: list[tuple[_Query, bytes]] = []  # replies that ``flush`` will send
+        self._replies: list[tuple[_PendingQuery, bytes]] = []  # replies that ``flush`` will send
         # Whether a query was relayed, and whether one was answered, since outage.py last reset these flags.
         self.asked = self.answered = False
 
@@ -108,7 +108,7 @@ class Relay:
         self, peer: Any, packet: bytes, route: Route, respond: Callable[[bytes], None], now: float
     ) -> None:
         """Relay a query from a new upstream socket. ``respond`` is called to send the reply to the client."""
-        query = _Query(peer, packet, route, respond)
+        query = _PendingQuery(peer, packet, route, respond)
         if self._shares.admit(peer[0], query, now):
             if route.flow is not None:
                 self._joinable[peer] = query
@@ -165,11 +165,11 @@ class Relay:
             if not self._waiting:
                 self._busy = trio.Event()
 
-    def _try_next_server(self, query: _Query, now: float) -> None:
+    def _try_next_server(self, query: _PendingQuery, now: float) -> None:
         """Send the query to the next upstream server. If all servers have failed, tell the client."""
         while query.servers:
             try:
-                sock = _connect(query.servers.pop(), self._epoll)
+                sock = _open_upstream_socket(query.servers.pop(), self._epoll)
             except OSError:
                 continue
             self._unsent.append((sock, query.packet))
@@ -182,7 +182,7 @@ class Relay:
             reply = b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
             self._finish(query, reply)
 
-    def _receive(self, sock: _socket.socket, query: _Query) -> bool:
+    def _receive(self, sock: _socket.socket, query: _PendingQuery) -> bool:
         """Read one reply or ICMP error from an upstream socket. Return whether to read the socket again."""
         try:
             reply = sock.recv(message.MESSAGE_MAX_BYTES)
@@ -205,30 +205,30 @@ class Relay:
         self._handle_server_failure(sock, query)
         return False
 
-    def _handle_server_failure(self, sock: _socket.socket, query: _Query) -> None:
+    def _handle_server_failure(self, sock: _socket.socket, query: _PendingQuery) -> None:
         query.sockets.remove(sock)
-        self._close(sock)
+        self._close_upstream_socket(sock)
         self._try_next_server(query, trio.current_time())
 
-    def _evict(self, query: _Query) -> None:
+    def _evict(self, query: _PendingQuery) -> None:
         self._refused["open-queries"] += len(query.ids)
         self._finish(query, b"")
 
-    def _finish(self, query: _Query, reply: bytes) -> None:
+    def _finish(self, query: _PendingQuery, reply: bytes) -> None:
         if reply:
             query.respond(reply)
         self._shares.release(query.peer[0], query)
         if self._joinable.get(query.peer) is query:
             del self._joinable[query.peer]
         for sock in query.sockets:
-            self._close(sock)
+            self._close_upstream_socket(sock)
 
-    def _close(self, sock: _socket.socket) -> None:
+    def _close_upstream_socket(self, sock: _socket.socket) -> None:
         del self._waiting[sock.fileno()]
         sock.close()
 
 
-def _connect(server: str, epoll: select.epoll) -> _socket.socket:
+def _open_upstream_socket(server: str, epoll: select.epoll) -> _socket.socket:
     """Open a UDP socket that is connected to a DNS server, and register it with ``epoll``. Raises OSError."""
     family = socket.AF_INET6 if ":" in server else socket.AF_INET
     sock = _socket.socket(family, _DATAGRAM)

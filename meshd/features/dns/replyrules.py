@@ -12,7 +12,7 @@ from meshd.model import Network
 _SERVERS = [Prefix.host(ip_address(server).packed) for server in NAME_SERVERS]
 
 
-def route_set() -> RouteSet:
+def new_reply_route_set() -> RouteSet:
     """Create the set for the rules. After a restart, they stay until the name server has started."""
     return RouteSet(_is_dns_reply_rule, from_records=False)
 

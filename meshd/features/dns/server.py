@@ -20,10 +20,10 @@ from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.features.dns import outage, replyrules
-from meshd.features.dns.directory import Directory
+from meshd.features.dns.directory import NameDirectory
 from meshd.features.dns.otherbridges import DockerBridgeWatcher
 from meshd.features.dns.records import StaticNames
-from meshd.features.dns.redirect import Redirect
+from meshd.features.dns.redirect import DnsRedirectRuleset
 from meshd.features.dns.relay import Route
 from meshd.features.dns.resolvconf import HostResolvers, parse_server_addresses
 from meshd.features.dns.tcp import TcpServer
@@ -31,7 +31,7 @@ from meshd.features.dns.udp import UdpServer
 from meshd.model import Address, EndpointId
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reports import DevicesChanged, ExtrasRepaired
+from meshd.system.agent.reports import AuxiliaryObjectsRepaired, ForeignDevicesChanged
 from meshd.system.agent.sockets import bind
 from meshd.system.kernel.firewall import nameserver
 from meshd.system.kernel.firewall.redirected import Flows
@@ -64,13 +64,13 @@ class Resolver:
         self._resolvers = HostResolvers()
         self._run_dir = Path(cluster.settings.host.run_dir)
         state_dir = cluster.settings.host.state_dir
-        self.directory = Directory(cluster, static_names, self._resolvers, state_dir)
+        self.directory = NameDirectory(cluster, static_names, self._resolvers, state_dir)
         self._upstream: list[str] = []
         self._udp: UdpServer | None = None
         self._check_now = trio.Event()
         self._refused = Counter(dict.fromkeys(REFUSALS, 0))
-        self.redirect = Redirect()
-        self.reply_rules = replyrules.route_set()
+        self.redirect = DnsRedirectRuleset()
+        self.reply_rules = replyrules.new_reply_route_set()
         self.other_bridges = DockerBridgeWatcher(cluster, self.redirect)
         # Called with the list of redirected resolvers whenever that list changes.
         self.listeners: list[Callable[[Sequence[str]], None]] = []
@@ -94,7 +94,7 @@ class Resolver:
         return self._resolvers.own
 
     @property
-    def current_resolvers(self) -> Sequence[str]:
+    def active_host_resolvers(self) -> Sequence[str]:
         """The redirected resolvers that the host still uses."""
         return self._resolvers.current
 
@@ -114,14 +114,14 @@ class Resolver:
         client = self.directory.client(source)
         return client is None or not client.internal
 
-    def check_redirect(self) -> None:
+    def reinstall_redirect(self) -> None:
         """Reinstall the DNS redirect now, because a new network may need a routing rule for DNS replies."""
         self._check_now.set()
 
-    def device_changed(self, event: DevicesChanged) -> None:
+    def device_changed(self, event: ForeignDevicesChanged) -> None:
         """Check the name server's addresses now, if their device has changed."""
         if not event.device or event.device in nameserver.DEVICES:
-            self.check_redirect()
+            self.reinstall_redirect()
 
     async def missing(self) -> list[Finding]:
         """List the addresses and devices that the name server lacks. Raises KernelError."""
@@ -138,10 +138,10 @@ class Resolver:
         self.waits = bool(passed)
         with contextlib.ExitStack() as stack:
             try:
-                sockets = [stack.enter_context(sock) for sock in passed or _listen()]
+                sockets = [stack.enter_context(sock) for sock in passed or _open_listening_sockets()]
             except OSError as error:
-                users = shell.command("ss", "-tulpn", f"sport = :{NAME_PORT}")
-                self._alarm(
+                users = shell.quote_command("ss", "-tulpn", f"sport = :{NAME_PORT}")
+                self._report_dns_alarm(
                     f"port {NAME_PORT} cannot be used: {error.strerror}",
                     f"stop the program that uses it ({users}), then run",
                     "systemctl restart meshd",
@@ -158,7 +158,7 @@ class Resolver:
         # The limits below leave half of the file descriptors for other work.
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         open_queries = min(OPEN_QUERIES_MAX, descriptors // 4)
-        connections = connections_max()
+        connections = max_tcp_clients()
         router = functools.partial(self._choose_upstream, flows)
         self._udp = UdpServer(self.directory, router, open_queries, self.queries, self._refused)
         streams = TcpServer(self.directory, router, connections, self.queries, self._refused)
@@ -169,7 +169,9 @@ class Resolver:
             nursery.start_soon(self._maintain_redirect)
             nursery.start_soon(self.other_bridges.run)
             nursery.start_soon(self._udp.run, udp)
-            nursery.start_soon(outage.watch, self._cluster, self._udp.relay, lambda: self.upstream_for(""))
+            nursery.start_soon(
+                outage.watch_resolver_outage, self._cluster, self._udp.relay, lambda: self.upstream_for("")
+            )
             for sock in tcp:
                 nursery.start_soon(streams.run, sock)
             for sock in udp[:1]:
@@ -198,7 +200,7 @@ class Resolver:
                 listener(self.redirected)
         return changed
 
-    def _is_unused(self) -> bool:
+    def _is_idle_without_clients(self) -> bool:
         """Return whether this host is quiet, and has no container whose queries could be redirected."""
         cluster = self._cluster
         return not (cluster.attachments or cluster.kept) and cluster.activity.is_quiet
@@ -208,12 +210,14 @@ class Resolver:
         reported = self.refused()
         while not self._stopping:
             self._check_now = trio.Event()
-            check_at = wakeups.aligned_deadline_after(UNUSED_CHECK_S if self._is_unused() else CHECK_S)
+            check_at = wakeups.aligned_deadline_after(
+                UNUSED_CHECK_S if self._is_idle_without_clients() else CHECK_S
+            )
             try:
                 await self._start_redirect()
                 cluster.alarms.clear(ALARM)
             except KernelError as error:
-                self._alarm(error.problem, error.hint, error.remedy)
+                self._report_dns_alarm(error.problem, error.hint, error.remedy)
             before = reported
             reported = self.refused()
             for reason in (each for each in REFUSALS if reported[each] > before[each]):
@@ -224,18 +228,20 @@ class Resolver:
     async def _send_heartbeats(self, family: int, address: str) -> None:
         """Send the heartbeat that keeps the redirect active (redirect.py), and follow resolv.conf."""
         while True:
-            if self._is_unused():
+            if self._is_idle_without_clients():
                 with trio.move_on_at(wakeups.aligned_deadline_after(BEAT_S)):
                     await self._cluster.activity.wait_for_activity()  # an attach ends this before it returns
-                if not self._stopping and (self._reload_host_resolvers() or not self._is_unused()):
-                    self.check_redirect()
+                if not self._stopping and (
+                    self._reload_host_resolvers() or not self._is_idle_without_clients()
+                ):
+                    self.reinstall_redirect()
                 continue
             with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
                 sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
                 sock.sendto(b"", (address, 53))  # raises PermissionError when the redirect's rule takes it
             await trio.sleep_until(wakeups.aligned_deadline_after(BEAT_S))
             if not self._stopping and self._reload_host_resolvers():
-                self.check_redirect()
+                self.reinstall_redirect()
 
     async def _start_redirect(self) -> None:
         """Redirect containers' queries here, unless a firewall would drop them. Raises KernelError."""
@@ -254,7 +260,7 @@ class Resolver:
             self.redirect.start(self.redirected)
         await cluster.reconciler.settled()
         if repaired:
-            cluster.hooks.on_event(ExtrasRepaired(repaired))
+            cluster.hooks.on_event(AuxiliaryObjectsRepaired(repaired))
             await trio.sleep(REPAIR_PAUSE_S)
         if self.redirect.error is not None:
             raise self.redirect.error
@@ -275,17 +281,17 @@ class Resolver:
         await self._cluster.reconciler.settled()
         await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
 
-    def _alarm(self, why: str, hint: str = "", remedy: str = "") -> None:
+    def _report_dns_alarm(self, why: str, hint: str = "", remedy: str = "") -> None:
         summary = f"containers do not find each other by name: {why}"
         self._cluster.alarms.report(ALARM(summary, hint, remedy=remedy))
 
 
-def connections_max() -> int:
+def max_tcp_clients() -> int:
     """Return how many TCP clients a server may have, given the limit on file descriptors."""
     return min(CONNECTIONS_MAX, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
 
 
-def _listen() -> Iterator[socket.socket]:
+def _open_listening_sockets() -> Iterator[socket.socket]:
     """Open the listening sockets of each address family that this kernel has. Raises OSError."""
     for host, kind in itertools.product(NAME_SERVERS, (socket.SOCK_DGRAM, socket.SOCK_STREAM)):
         try:

@@ -12,7 +12,7 @@ The delay also breaks DNS forwarding loops, in which each query causes another.
 """
 
 
-class FairSlots(Generic[T]):
+class FairSlotPool(Generic[T]):
     """A pool of slots. When it is full, the client that holds the most loses its least recently used slot."""
 
     def __init__(self, slots: int, evict: Callable[[T], None]) -> None:

@@ -21,13 +21,13 @@ class NetworkNames(msgspec.Struct, frozen=True):
 class ContainerView(msgspec.Struct, frozen=True):
     """The part of the cluster that one container sees."""
 
-    networks: list[str]  # keys of ``Snapshot.networks``
-    search: tuple[str, ...]  # see zone.Client
+    networks: list[str]  # keys of ``NameSnapshot.networks``
+    search: tuple[str, ...]  # see zone.QuerySender
     replies: list[tuple[Question, bytes]]  # the current UDP replies to its recent questions
     vacant: list[str] = []  # the names of its Compose project's stopped containers
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class NameSnapshot(msgspec.Struct, frozen=True):
     """The names that this host's containers may ask for."""
 
     networks: dict[str, NetworkNames] = {}

@@ -18,8 +18,8 @@ import trio
 
 from meshd.features.dns import message
 from meshd.features.dns.proxy import DOCKER, Proxy, Socket, SocketKind
-from meshd.features.dns.shares import FairSlots
-from meshd.features.dns.snapshot import Snapshot
+from meshd.features.dns.shares import FairSlotPool
+from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.zone import DOMAIN
 
 # For this long, answers are repeated and queries are held. A released address rests twice as long.
@@ -31,7 +31,7 @@ DRAIN_S = 3.0  # how long a replaced proxy still passes on replies
 OPEN_MAX = 256  # limit on a container's held queries and TCP connections
 
 
-class Namespace(Protocol):
+class RedirectedNamespace(Protocol):
     """A container's network namespace, whose DNS queries are redirected to ``listeners``."""
 
     @property
@@ -49,7 +49,11 @@ class StandbyDnsServer:
     """Serves the container ``key``. ``is_local`` says whether the container's own resolver knows a name."""
 
     def __init__(
-        self, key: str, namespace: Namespace, snapshot: Snapshot, is_local: Callable[[str], bool]
+        self,
+        key: str,
+        namespace: RedirectedNamespace,
+        snapshot: NameSnapshot,
+        is_local: Callable[[str], bool],
     ) -> None:
         self.key = key
         self._namespace = namespace
@@ -67,7 +71,9 @@ class StandbyDnsServer:
         """Serve until another proxy gets the container's queries, or the container stops."""
         udp, tcp = (trio.socket.from_stdlib_socket(each.dup()) for each in self._namespace.listeners)
         with udp, tcp:
-            proxy = Proxy(self, [udp, tcp], FairSlots(OPEN_MAX, trio.CancelScope.cancel), lambda: None, self)
+            proxy = Proxy(
+                self, [udp, tcp], FairSlotPool(OPEN_MAX, trio.CancelScope.cancel), lambda: None, self
+            )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(proxy.run)
                 while not self._namespace.is_stale():

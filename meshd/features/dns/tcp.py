@@ -13,9 +13,9 @@ from collections.abc import Sequence
 import trio
 
 from meshd.features.dns import message
-from meshd.features.dns.directory import Directory
+from meshd.features.dns.directory import NameDirectory
 from meshd.features.dns.relay import FAILOVER_S, Router, socket_address
-from meshd.features.dns.shares import FairSlots
+from meshd.features.dns.shares import FairSlotPool
 
 IDLE_S = 30.0
 # Size of each socket's send and receive buffers, which could otherwise grow to megabytes.
@@ -26,13 +26,18 @@ class TcpServer:
     """Serves DNS over TCP. It counts queries in ``queries`` and refusals in ``refused``, for the metrics."""
 
     def __init__(
-        self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
+        self,
+        directory: NameDirectory,
+        router: Router,
+        slots: int,
+        queries: Counter[str],
+        refused: Counter[str],
     ) -> None:
         self._directory = directory
         self._router = router
         self._queries = queries
         self._refused = refused
-        self._shares = FairSlots(slots, self._evict)
+        self._shares = FairSlotPool(slots, self._evict_connection)
         self._turns: weakref.WeakValueDictionary[str, trio.Lock] = weakref.WeakValueDictionary()
 
     async def run(self, listener: socket.socket) -> None:
@@ -40,13 +45,13 @@ class TcpServer:
         limit_buffers(listener)
         listener.listen(socket.SOMAXCONN)
         sock = trio.socket.from_stdlib_socket(listener)
-        await trio.serve_listeners(self._serve, [trio.SocketListener(sock)])
+        await trio.serve_listeners(self._admit_and_serve, [trio.SocketListener(sock)])
 
-    def _evict(self, scope: trio.CancelScope) -> None:
+    def _evict_connection(self, scope: trio.CancelScope) -> None:
         self._refused["connections"] += 1
         scope.cancel()
 
-    async def _serve(self, client: trio.SocketStream) -> None:
+    async def _admit_and_serve(self, client: trio.SocketStream) -> None:
         try:
             with trio.move_on_after(IDLE_S) as scope:
                 source = client.socket.getpeername()[0]
@@ -99,7 +104,7 @@ class TcpServer:
                 if reply is None and server is None:
                     ends = client.socket.getsockname(), client.socket.getpeername()
                     route = self._router(socket.IPPROTO_TCP, *ends)
-                    server = await _connect(route.servers)
+                    server = await _connect_to_upstream(route.servers)
                     if server is not None:
                         nursery.start_soon(copy_replies, await stack.enter_async_context(server))
                     elif route.flow is not None:
@@ -112,7 +117,7 @@ class TcpServer:
                 await server.send_eof()
 
 
-async def _connect(servers: Sequence[str]) -> trio.SocketStream | None:
+async def _connect_to_upstream(servers: Sequence[str]) -> trio.SocketStream | None:
     """Connect to the first of ``servers`` that accepts."""
     for server in servers:
         patience = IDLE_S if server == servers[-1] else FAILOVER_S

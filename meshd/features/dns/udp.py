@@ -20,8 +20,8 @@ from typing import Any
 import trio
 
 from meshd.features.dns import message
-from meshd.features.dns.directory import Directory
-from meshd.features.dns.pacing import Pacer
+from meshd.features.dns.directory import NameDirectory
+from meshd.features.dns.pacing import QueryFloodThrottle
 from meshd.features.dns.relay import Relay, Router
 from meshd.features.dns.watch import LookupWatcher
 
@@ -40,7 +40,12 @@ class UdpServer:
     """Serves DNS over UDP. It counts queries in ``queries`` and refusals in ``refused``, for the metrics."""
 
     def __init__(
-        self, directory: Directory, router: Router, slots: int, queries: Counter[str], refused: Counter[str]
+        self,
+        directory: NameDirectory,
+        router: Router,
+        slots: int,
+        queries: Counter[str],
+        refused: Counter[str],
     ) -> None:
         self._directory = directory
         self._router = router
@@ -48,7 +53,7 @@ class UdpServer:
         self._refused = refused
         self.relay = Relay(slots, refused)
         self._epoll = select.epoll()
-        self._pacer = Pacer(self._epoll)
+        self._pacer = QueryFloodThrottle(self._epoll)
         # By file descriptor: the socket, its local address, and its client ("" for a listening socket).
         self._sockets: dict[int, tuple[socket.socket, Any, str]] = {}
         self._queues: dict[str, socket.socket] = {}  # each client's socket, least recently used first
@@ -67,7 +72,7 @@ class UdpServer:
 
     def dropped_query_count(self) -> int:
         """Return how many queries the kernel has dropped from the sockets that are open now."""
-        return sum(_drop_count(sock) for sock, _, _ in self._sockets.values())
+        return sum(_socket_drop_count(sock) for sock, _, _ in self._sockets.values())
 
     async def run(self, listeners: Sequence[socket.socket]) -> None:
         """Serve until cancelled, then close the sockets."""
@@ -126,9 +131,9 @@ class UdpServer:
                     self._open_client_socket(sock, local, source)
         if relayed:
             self._queries["relayed"] += len(relayed)
-            self._relay_all(local, relayed)
+            self._relay_queries_upstream(local, relayed)
             if client:
-                self._pacer.relayed(sock, len(relayed), _drop_count(sock))
+                self._pacer.relayed(sock, len(relayed), _socket_drop_count(sock))
 
     def _answer_locally(self, local: Any, packet: bytes, peer: Any, answers: list[tuple[bytes, Any]]) -> bool:
         """Handle a DNS packet locally if possible. Return False if it must be relayed upstream instead.
@@ -153,7 +158,7 @@ class UdpServer:
             return False
         return True
 
-    def _relay_all(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
+    def _relay_queries_upstream(self, local: Any, queries: Sequence[tuple[bytes, Any]]) -> None:
         relay = self.relay
         now = trio.current_time()
         relay.asked = True
@@ -167,7 +172,9 @@ class UdpServer:
                 route = routes.get(peer) or self._router(socket.IPPROTO_UDP, local, peer)
                 held = watch and watch.wants(packet)
                 respond = (
-                    functools.partial(self._reply_when_admitted, watch) if watch and held else self._respond
+                    functools.partial(self._reply_when_admitted, watch)
+                    if watch and held
+                    else self._send_upstream_reply
                 )
                 relay.start(peer, packet, route, functools.partial(respond, local, peer), now)
         relay.flush()
@@ -178,7 +185,7 @@ class UdpServer:
         async def release() -> None:
             await watch.admit(reply)
             self._pending_replies -= Counter([peer[0]])
-            self._respond(local, peer, reply)
+            self._send_upstream_reply(local, peer, reply)
 
         if self._nursery is None or self._pending_replies[peer[0]] >= HELD_MAX:
             self._refused["open-queries"] += 1
@@ -186,7 +193,7 @@ class UdpServer:
             self._pending_replies[peer[0]] += 1
             self._nursery.start_soon(release)
 
-    def _respond(self, local: Any, peer: Any, reply: bytes) -> None:
+    def _send_upstream_reply(self, local: Any, peer: Any, reply: bytes) -> None:
         """Send an upstream server's reply to the client, even if its per-client socket has been closed."""
         sock = self._queues.get(peer[0]) or next(s for s, at, _ in self._sockets.values() if at == local)
         self._pacer.replied(sock)
@@ -223,7 +230,7 @@ class UdpServer:
         del self._sockets[fd]
         with self._queues.pop(client) as sock:
             self._pacer.forget(sock)
-            self._refused["queue-full"] += _drop_count(sock)
+            self._refused["queue-full"] += _socket_drop_count(sock)
 
     def _watch(self, sock: socket.socket, client: str) -> None:
         with contextlib.suppress(PermissionError):  # needs CAP_NET_ADMIN; the kernel doubles the given size
@@ -232,5 +239,5 @@ class UdpServer:
         self._sockets[sock.fileno()] = sock, sock.getsockname(), client
 
 
-def _drop_count(sock: socket.socket) -> int:
+def _socket_drop_count(sock: socket.socket) -> int:
     return int(_MEMINFO.unpack(sock.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, _MEMINFO.size))[0])

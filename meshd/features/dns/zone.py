@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from meshd.core.state import pods, readiness
-from meshd.core.state.compose import Reserved, ShortNameMatches, is_reserved, resolve_short_name
+from meshd.core.state.compose import Reserved, ShortNameMatches, is_reserved_project_name, resolve_short_name
 from meshd.core.state.labels import Labels
 from meshd.core.state.names import Names, parent_domains
 from meshd.features.dns import message
@@ -40,7 +40,7 @@ _APEX = message.pack_name(DOMAIN)
 _SOA = _APEX + b"\x0ahostmaster" + _APEX + struct.pack(">5I", 1, 3600, 600, 86400, NEGATIVE_TTL_S)
 
 
-class Client(NamedTuple):
+class QuerySender(NamedTuple):
     """Everything about the sender of a query that the answer depends on."""
 
     networks: tuple[NetworkId, ...]  # the client sees the names of these networks
@@ -85,7 +85,7 @@ class Zone:
     reach: readiness.RemoteReachability
     services: ServiceNames | None = None
 
-    def answer(self, name: str, kind: int, client: Client) -> Answer | None:
+    def answer(self, name: str, kind: int, client: QuerySender) -> Answer | None:
         """Return the cluster's answer, or None if the query is to be relayed."""
         if name == DOMAIN and kind == message.SOA:
             return Answer(NOERROR, [message.pack_record(kind, TTL_S, _SOA)])
@@ -93,13 +93,13 @@ class Zone:
             # Remove ".mesh.internal", twice if the client's search list appended it to a name that had it.
             short = name[: -len(_SUFFIX)].removesuffix(_SUFFIX)
             asker = self._client_for_full_name(short, client)
-            code = NOERROR if self._exists(short, asker) else NXDOMAIN
+            code = NOERROR if self._name_exists(short, asker) else NXDOMAIN
             records = self._addresses(short, kind, asker) if kind in _ADDRESS_BYTES else None
             if kind == message.SRV:
                 records = self._srv_records(short, client)
-            return _answer(code, records or [], _APEX)
+            return _build_answer(code, records or [], _APEX)
         if kind == message.PTR and (pointers := self._ptr_records(name, client)) is not None:
-            return _answer(NOERROR if pointers else NXDOMAIN, pointers)
+            return _build_answer(NOERROR if pointers else NXDOMAIN, pointers)
         if kind in _ADDRESS_BYTES:
             # A name with only IPv4 addresses gets NOERROR for AAAA, and vice versa. After an NXDOMAIN for
             # either type, musl would discard the other answer too.
@@ -108,13 +108,13 @@ class Zone:
                 if records is None and name.endswith(suffix):
                     records = self._addresses(name[: -len(suffix)].removesuffix(_SUFFIX), kind, client)
             if records is not None:
-                return _answer(NOERROR, records)
+                return _build_answer(NOERROR, records)
         if client.internal:
-            known = self._cluster_addresses(name, client) is not None or name in self.records
-            return _answer(NOERROR if known else NXDOMAIN, [])
+            known = self._resolve_cluster_name(name, client) is not None or name in self.records
+            return _build_answer(NOERROR if known else NXDOMAIN, [])
         return None
 
-    def _client_for_full_name(self, name: str, client: Client) -> Client:
+    def _client_for_full_name(self, name: str, client: QuerySender) -> QuerySender:
         """Remove the client's project: a full name means the same in all, unless it lists replicas."""
         anybody = client._replace(project="", reserved=frozenset())
         (label, _, rest) = name.partition(".")
@@ -122,20 +122,20 @@ class Zone:
             return anybody
         return client if label in (ALL, TASKS) else anybody
 
-    def is_vacant(self, name: str, client: Client) -> bool:
+    def is_vacant(self, name: str, client: QuerySender) -> bool:
         """Return whether a short name is the cluster's, but leads to no address now."""
-        return self._cluster_addresses(name, client) == []
+        return self._resolve_cluster_name(name, client) == []
 
-    def _addresses(self, name: str, kind: int, client: Client) -> list[bytes] | None:
+    def _addresses(self, name: str, kind: int, client: QuerySender) -> list[bytes] | None:
         """Return the A or AAAA records (``kind``) of a name that is given without ".mesh.internal".
 
         The result is empty if the name has only addresses of the other family, and None if it has no address.
         """
-        ips = self._cluster_addresses(name, client)
+        ips = self._resolve_cluster_name(name, client)
         ips = ips or self.records.get(name) or ips
         return None if ips is None else _address_records(kind, ips)
 
-    def _cluster_addresses(self, name: str, client: Client) -> Collection[bytes] | None:
+    def _resolve_cluster_name(self, name: str, client: QuerySender) -> Collection[bytes] | None:
         """Return the addresses of the services or endpoints called ``name``, or None if there are none.
 
         If the whole name matches nothing, it is tried as NAME.NETWORK.
@@ -144,7 +144,7 @@ class Zone:
         if found is not None:
             return found
         for network in client.networks:
-            short = name.removesuffix(self._suffix(network))
+            short = name.removesuffix(self._network_suffix(network))
             if short == name:
                 continue
             there = client._replace(
@@ -154,18 +154,23 @@ class Zone:
                 found = [*(found or ()), *more]
         return found
 
-    def _lookup(self, name: str, networks: Collection[NetworkId], client: Client) -> Collection[bytes] | None:
+    def _lookup(
+        self, name: str, networks: Collection[NetworkId], client: QuerySender
+    ) -> Collection[bytes] | None:
         """Look up one name: as a service or an endpoint, then as a name of their replicas."""
         if self._is_in_use(name, networks, client):
             having, holders = self.meaning(name, networks, client)
             if having and self.services:
                 return [ip for network in having for ip in self.services.addresses(network, name)]
             best = readiness.select_dns_replicas(holders, self.networks, self.reach)
-            if best or is_reserved(name, networks, client.reserved):
+            if best or is_reserved_project_name(name, networks, client.reserved):
                 return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
         label, _, short = name.partition(".")
         if label in (ALL, TASKS):
-            if any(self._suffix(each) == f".{short}" and self.names.named(each, label) for each in networks):
+            if any(
+                self._network_suffix(each) == f".{short}" and self.names.named(each, label)
+                for each in networks
+            ):
                 return None  # this is NAME.NETWORK of a container called "tasks"
             return self._replica_addresses(label, short, networks, client)
         return (
@@ -174,7 +179,7 @@ class Zone:
             else None
         )
 
-    def _is_in_use(self, name: str, networks: Collection[NetworkId], client: Client) -> bool:
+    def _is_in_use(self, name: str, networks: Collection[NetworkId], client: QuerySender) -> bool:
         """Return whether a service, an endpoint or the client's project has this name.
 
         Every relayed query asks this, and ``resolve_short_name`` would take several times as long to find
@@ -186,10 +191,10 @@ class Zone:
             for candidate in pods.candidate_endpoint_names(name, client.namespace):
                 if self.names.named(network, candidate):
                     return True
-        return bool(client.reserved) and is_reserved(name, networks, client.reserved)
+        return bool(client.reserved) and is_reserved_project_name(name, networks, client.reserved)
 
     def meaning(
-        self, name: str, networks: Collection[NetworkId], client: Client
+        self, name: str, networks: Collection[NetworkId], client: QuerySender
     ) -> ShortNameMatches[NetworkId, Endpoint]:
         """Return the networks whose service a name stands for, or else the endpoints that it stands for."""
         services = {
@@ -203,25 +208,27 @@ class Zone:
                 (each, each.labels) for each in self._endpoints_named(name, networks, client.namespace)
             )
 
-        reserved = is_reserved(name, networks, client.reserved)
+        reserved = is_reserved_project_name(name, networks, client.reserved)
         return resolve_short_name(client.project, services, containers(), reserved=reserved)
 
-    def _backends(self, name: str, networks: Collection[NetworkId]) -> Iterator[readiness.Backend]:
+    def _service_backends(self, name: str, networks: Collection[NetworkId]) -> Iterator[readiness.Backend]:
         for network in networks:
             if self.services and self.services.addresses(network, name):
                 yield from self.services.backends(network, name)
 
     def _replica_addresses(
-        self, label: str, name: str, networks: Collection[NetworkId], client: Client
+        self, label: str, name: str, networks: Collection[NetworkId], client: QuerySender
     ) -> list[bytes] | None:
         """Return the addresses of all.NAME or tasks.NAME."""
         having, holders = self.meaning(name, networks, client)
         if having and label == ALL:
-            return [ip for each in self._backends(name, having) for ip in each.ips]
+            return [ip for each in self._service_backends(name, having) for ip in each.ips]
         if having:
-            backends = ((each.endpoint, each.endpoint.labels) for each in self._backends(name, having))
+            backends = (
+                (each.endpoint, each.endpoint.labels) for each in self._service_backends(name, having)
+            )
             holders = resolve_short_name(client.project, {}, backends).containers
-        elif "." in name or not (holders or is_reserved(name, networks, client.reserved)):
+        elif "." in name or not (holders or is_reserved_project_name(name, networks, client.reserved)):
             return None  # an alias example.org must not hide tasks.example.org
         running = [each for each in holders if each.link != readiness.InterfaceState.GONE]
         alive = [each for each in running if each.host not in self.reach.failed]
@@ -231,12 +238,14 @@ class Zone:
         self, label: str, name: str, networks: Collection[NetworkId]
     ) -> list[bytes] | None:
         """Return the addresses of ADDRESS.NAME, which SRV and PTR records point to."""
-        backends = (each for each in self._backends(name, networks) if _backend_label(each.endpoint) == label)
+        backends = (
+            each for each in self._service_backends(name, networks) if _backend_label(each.endpoint) == label
+        )
         named = (each for each in self._endpoints_named(name, networks, "") if _backend_label(each) == label)
         ips = [ip for each in backends for ip in each.ips or each.endpoint.ips]
         return ips or [ip for each in named for ip in each.ips] or None
 
-    def _srv_records(self, name: str, client: Client) -> list[bytes] | None:
+    def _srv_records(self, name: str, client: QuerySender) -> list[bytes] | None:
         """Return an SRV record for each active backend and port, or None if the name does not exist."""
         services = self.services
         asked = _SRV_NAME.fullmatch(name)
@@ -245,7 +254,7 @@ class Zone:
         records = []
         exists = False
         for network in client.networks:
-            suffix = self._suffix(network)
+            suffix = self._network_suffix(network)
             short = asked["service"].removesuffix(suffix)
             if not services.addresses(network, short):
                 continue
@@ -269,27 +278,31 @@ class Zone:
                 return [self.endpoints[id_] for id_ in found if id_ in self.endpoints]
         return []
 
-    def _exists(self, name: str, client: Client) -> bool:
+    def _name_exists(self, name: str, client: QuerySender) -> bool:
         """Return whether a name has records or subdomains, and so must not get NXDOMAIN (RFC 8020)."""
-        if not name or name in self._record_names or self._cluster_addresses(name, client) is not None:
+        if (
+            not name
+            or name in self._record_names_and_parents
+            or self._resolve_cluster_name(name, client) is not None
+        ):
             return True
         if name.startswith("_") and self._srv_records(name, client) is not None:
             return True
         return any(
-            self._suffix(network).endswith(f".{name}")
+            self._network_suffix(network).endswith(f".{name}")
             or self.names.has_subdomains(network, name)
-            or self.names.has_subdomains(network, name.removesuffix(self._suffix(network)))
+            or self.names.has_subdomains(network, name.removesuffix(self._network_suffix(network)))
             for network in client.networks
         )
 
     @functools.cached_property
-    def _record_names(self) -> set[str]:
+    def _record_names_and_parents(self) -> set[str]:
         return {each for name in self.records for each in (name, *parent_domains(name))}
 
-    def _suffix(self, network: NetworkId) -> str:
+    def _network_suffix(self, network: NetworkId) -> str:
         return f".{self.networks[network].name.lower()}"
 
-    def _ptr_records(self, name: str, client: Client) -> list[bytes] | None:
+    def _ptr_records(self, name: str, client: QuerySender) -> list[bytes] | None:
         """Return a reverse name's PTR records, or None if its address is outside the client's networks."""
         ip = message.address_from_ptr_name(name)
         networks = [id_ for id_ in client.networks if ip and network_contains_ip(self.networks[id_], ip)]
@@ -297,7 +310,9 @@ class Zone:
             return None
         records = []
         for network in networks:
-            found = [self._unique_name(id_) for id_ in self.names.at(network, ip) if id_ in self.endpoints]
+            found = [
+                self._unique_endpoint_name(id_) for id_ in self.names.at(network, ip) if id_ in self.endpoints
+            ]
             if self.services and (service := self.services.name_at(network, ip)):
                 found.append(service)
             for short in found:
@@ -306,7 +321,7 @@ class Zone:
                     records.append(message.pack_record(message.PTR, TTL_S, message.pack_name(full)))
         return records
 
-    def _unique_name(self, id_: EndpointId) -> str:
+    def _unique_endpoint_name(self, id_: EndpointId) -> str:
         """Return an endpoint's name, or ADDRESS.NAME if a service or another endpoint has that name too."""
         endpoint = self.endpoints[id_]
         key = endpoint.network, endpoint.name.lower()
@@ -316,7 +331,7 @@ class Zone:
 
 def answer_with_addresses(kind: int, ips: Collection[bytes]) -> Answer:
     """Answer a query for a short name that has these addresses, and no other records."""
-    return _answer(NOERROR, _address_records(kind, ips))
+    return _build_answer(NOERROR, _address_records(kind, ips))
 
 
 def _address_records(kind: int, ips: Collection[bytes]) -> list[bytes]:
@@ -328,7 +343,7 @@ def _backend_label(endpoint: Endpoint) -> str:
     return re.sub(r"[.:]", "-", ipaddress.ip_address(endpoint.ips[0]).exploded) if endpoint.ips else ""
 
 
-def _answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
+def _build_answer(code: int, records: list[bytes], apex: bytes = b"\0") -> Answer:
     """Build an answer. If ``records`` is empty, add an SOA record for negative caching (RFC 2308).
 
     ``apex`` is the packed name of the DNS zone that the SOA record belongs to.

@@ -2,7 +2,7 @@
 
 from meshd.config import VANISHED_GRACE_S
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.model import HOST_NETNS, EndpointId
 
 JOINED_GRACE_S = 300.0
@@ -37,7 +37,7 @@ class UnfinishedAttachTracker:
 
     async def release(self) -> None:
         """Release the endpoints whose veth was never moved into a container. Call periodically."""
-        await release_vanished(self._ctx, await self.find())
+        await detach_vanished_endpoints(self._ctx, await self.find())
 
     async def find(self) -> list[EndpointId]:
         """List the endpoints whose veth still has both ends on the host after their grace period."""

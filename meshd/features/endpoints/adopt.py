@@ -21,12 +21,12 @@ from meshd.core.plan import names, recovered
 from meshd.core.plan.objects import Link
 from meshd.core.plan.recovered import RunningEndpoint
 from meshd.features.endpoints import originals
-from meshd.features.endpoints.adoption import Adoption
-from meshd.features.endpoints.adoption_alarms import ADOPTING, report_outcome, report_waiting
+from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.endpoints.adoption_alarms import ADOPTING, raise_adopting_alarm, update_lost_record_alarms
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach, release
+from meshd.features.endpoints.detach import detach, write_endpoint_tombstones
 from meshd.features.endpoints.records import endpoint_record
-from meshd.features.endpoints.takeover import take_over
+from meshd.features.endpoints.takeover import adopt_running_endpoint
 from meshd.features.networks import networks
 from meshd.features.networks.adopted import adopt_networks
 from meshd.model import Endpoint, EndpointId, Item, Kind, Network, Released, text_id
@@ -43,7 +43,7 @@ def endpoints_without_attachment(tables: Tables) -> list[EndpointId]:
     return [e for e in tables.endpoints.of(tables.me) if e not in tables.attachments]
 
 
-def adoption_pending(tables: Tables, adoption: Adoption) -> bool:
+def adoption_pending(tables: Tables, adoption: AdoptionState) -> bool:
     """Return whether devices without a record may still be adopted, in which case none may be deleted."""
     on = (each.network for each in adoption.waiting.values())
     return any(id_ not in tables.kept or id_ in tables.networks for id_ in on) or bool(
@@ -55,7 +55,7 @@ async def adopt_at_startup(ctx: EndpointContext) -> None:
     """Find running containers without a record, and adopt those that need no information from peers.
 
     Call before the reconciler starts. Raises KernelError, or Unavailable on a disk error, in which case
-    ``adopt`` finishes the work later.
+    ``finish_adoptions`` finishes the work later.
     """
     cluster = ctx.cluster
     ctx.adoption.inherited = dict(cluster.attachments)
@@ -69,19 +69,19 @@ async def adopt_at_startup(ctx: EndpointContext) -> None:
         return
     await _read_kernel_state(cluster, ctx.adoption, strange)
     try:
-        await _adopt_ready(ctx, in_sync=False)
+        await _adopt_ready_objects(ctx, in_sync=False)
     finally:
         records = _records_by_device(cluster, ctx.adoption)
         if not all(_is_tombstone(records.get(device)) for device in ctx.adoption.waiting):
-            report_waiting(cluster.alarms)
+            raise_adopting_alarm(cluster.alarms)
 
 
 def _is_unknown_bridge(tables: Tables, link: Link) -> bool:
-    network = names.alias_network(link.alias, tables.mark)
+    network = names.network_id_from_alias(link.alias, tables.mark)
     return network is not None and link.name == names.bridge(network) and network not in tables.claims
 
 
-async def _read_kernel_state(cluster: Cluster, adoption: Adoption, strange: Sequence[str]) -> None:
+async def _read_kernel_state(cluster: Cluster, adoption: AdoptionState, strange: Sequence[str]) -> None:
     """Read the networks and running endpoints from the kernel.
 
     ``strange`` names the endpoint devices that have no attachment record. Only their endpoints are read.
@@ -103,7 +103,7 @@ async def _read_kernel_state(cluster: Cluster, adoption: Adoption, strange: Sequ
     adoption.knew_others = recovered.had_peers(ours, (facts.vtep for facts in cluster.hosts.values()))
 
 
-async def adopt(ctx: EndpointContext) -> None:
+async def finish_adoptions(ctx: EndpointContext) -> None:
     """Finish pending adoptions, and release endpoints that have no device on this host.
 
     Call periodically once in sync with peers. Raises KernelError, or Unavailable on a disk error.
@@ -111,24 +111,24 @@ async def adopt(ctx: EndpointContext) -> None:
     cluster = ctx.cluster
     adoption = ctx.adoption
     if adoption.waiting or adoption.networks:
-        await _adopt_ready(ctx, in_sync=True)
+        await _adopt_ready_objects(ctx, in_sync=True)
         unknown = {each.network for each in adoption.waiting.values()}
         cluster.keep(unknown, encrypted=bool(unknown & adoption.encrypted))
         cluster.alarms.clear(ADOPTING)
-    await _resolve_unattached(ctx)
-    for host in originals.former_identities(cluster):
+    await _adopt_or_release_unattached(ctx)
+    for host in originals.former_host_ids(cluster):
         for id_ in [*cluster.endpoints.of(host)]:
-            await originals.copy_original(cluster, id_)
-    report_outcome(cluster, ctx.adoption)
+            await originals.copy_original_to_adopted(cluster, id_)
+    update_lost_record_alarms(cluster, ctx.adoption)
 
 
-def stop_adoption(cluster: Cluster, adoption: Adoption) -> None:
+def stop_adoption(cluster: Cluster, adoption: AdoptionState) -> None:
     """Stop adoption as this host leaves, and let the devices of networks without a record be deleted."""
     adoption.waiting.clear()
     cluster.keep((), encrypted=False)
 
 
-async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
+async def _adopt_ready_objects(ctx: EndpointContext, *, in_sync: bool) -> None:
     """Adopt the networks and endpoints that can be adopted now.
 
     An endpoint is given up if its container has exited, or if an existing record contradicts it.
@@ -154,9 +154,9 @@ async def _adopt_ready(ctx: EndpointContext, *, in_sync: bool) -> None:
         await _release_deviceless_endpoints(ctx)
         records = _records_by_device(cluster, ctx.adoption)
         for each in due:
-            await take_over(cluster, ctx.adoption, each, records.get(each.device))
+            await adopt_running_endpoint(cluster, ctx.adoption, each, records.get(each.device))
             adoption.waiting.pop(each.device, None)
-    report_outcome(cluster, ctx.adoption)
+    update_lost_record_alarms(cluster, ctx.adoption)
 
 
 def _lacks_subnet(network: Network, found: RunningEndpoint) -> bool:
@@ -172,7 +172,7 @@ def _is_tombstone(item: Item | None) -> bool:
     return item is not None and item.dead
 
 
-async def _drop_exited_containers(cluster: Cluster, adoption: Adoption) -> None:
+async def _drop_exited_containers(cluster: Cluster, adoption: AdoptionState) -> None:
     """Remove containers that have exited from the endpoints that await adoption.
 
     If a network has neither a record nor containers, its --host-access endpoint is removed as well.
@@ -196,14 +196,14 @@ async def _release_deviceless_endpoints(ctx: EndpointContext) -> None:
         ends[id_] = at.host_if, at.parent_index if at.boot_id == cluster.boot_id else 0
     ended = await cluster.reconciler.in_kernel_thread(cluster.kernel.ended, dict(ends.values()))
     running = {each.id[:ID_START] for each in ctx.adoption.waiting.values()}
-    await release(
+    await write_endpoint_tombstones(
         cluster,
         ctx.former_addresses,
         [id_ for id_, (end, _) in ends.items() if end in ended and id_[:ID_START] not in running],
     )
 
 
-def _matching_records(tables: Tables, adoption: Adoption) -> Iterator[tuple[str, Item]]:
+def _matching_records(tables: Tables, adoption: AdoptionState) -> Iterator[tuple[str, Item]]:
     """Yield (device name, record) for each record or tombstone that matches an endpoint awaiting adoption."""
     devices = {(each.network, each.id[:ID_START]): each.device for each in adoption.waiting.values()}
     for kind in (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT):
@@ -214,7 +214,7 @@ def _matching_records(tables: Tables, adoption: Adoption) -> Iterator[tuple[str,
                     yield device, item
 
 
-def _records_by_device(tables: Tables, adoption: Adoption) -> dict[str, Item]:
+def _records_by_device(tables: Tables, adoption: AdoptionState) -> dict[str, Item]:
     """Map the devices that await adoption to their endpoints' records. A live record beats a tombstone."""
     found = dict[str, Item]()
     outdated = adoption.outdated
@@ -224,7 +224,7 @@ def _records_by_device(tables: Tables, adoption: Adoption) -> dict[str, Item]:
     return found
 
 
-async def _resolve_unattached(ctx: EndpointContext) -> None:
+async def _adopt_or_release_unattached(ctx: EndpointContext) -> None:
     """Adopt or release this host's endpoints that have a record from a peer, but no attachment here."""
     cluster = ctx.cluster
     ask = cluster.reconciler.in_kernel_thread
@@ -237,8 +237,8 @@ async def _resolve_unattached(ctx: EndpointContext) -> None:
         twins = [each for each in cluster.attachments if each[:ID_START] == id_[:ID_START]]
         if there and not twins:
             found = RunningEndpoint(id_, body.network, names.veth(id_), body.ifname, body.mac, body.ips)
-            await take_over(cluster, ctx.adoption, found, endpoint_record(cluster, id_))
+            await adopt_running_endpoint(cluster, ctx.adoption, found, endpoint_record(cluster, id_))
             continue
-        await originals.copy_original(cluster, id_)
+        await originals.copy_original_to_adopted(cluster, id_)
         log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))
         await detach(ctx, id_)

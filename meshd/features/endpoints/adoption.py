@@ -4,7 +4,7 @@ from meshd.core.plan.recovered import RunningEndpoint
 from meshd.model import Attachment, EndpointId, Network, NetworkId, Version
 
 
-class Adoption:
+class AdoptionState:
     """The objects found in the kernel and in the state at start-up, and the progress of their adoption."""
 
     def __init__(self) -> None:

@@ -6,10 +6,10 @@ import structlog
 
 from meshd.alarms import AlarmKind
 from meshd.core.plan import recovered
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.networks import networks
 from meshd.model import Endpoint, Network, text_first, text_id
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.cluster import Cluster
 
 log = structlog.get_logger()
@@ -21,19 +21,19 @@ CUT_OFF = AlarmKind("cut-off", check="state")
 NAMED_MAX = 4
 
 
-def report_waiting(alarms: Alarms) -> None:
+def raise_adopting_alarm(alarms: ActiveAlarms) -> None:
     """Raise the ADOPTING alarm, which stops the allocation of addresses."""
     why = "this host runs containers that it has no record of, and is asking the other hosts for the records"
     hint = "start any host that is off"
     alarms.report(ADOPTING(f"{why}; no endpoint can be added here until that is done", hint))
 
 
-def report_outcome(cluster: Cluster, adoption: Adoption) -> None:
+def update_lost_record_alarms(cluster: Cluster, adoption: AdoptionState) -> None:
     """Raise or clear the alarms about lost names and about networks that no host has a record of."""
     said = []
-    if named := _list_unnamed(adoption, cluster.networks):
+    if named := _describe_unnamed_objects(adoption, cluster.networks):
         said.append(f"networks {named} ({networks.NAME_AGAIN})")
-    if named := _list_unnamed(adoption, cluster.endpoints):
+    if named := _describe_unnamed_objects(adoption, cluster.endpoints):
         said.append(f"endpoints {named} (a container gets its name back when it is restarted)")
     rebuilt = "records were lost and have been rebuilt from the kernel's state, without names"
     cluster.alarms.update(ADOPTED, ADOPTED(f"{rebuilt}: {'; '.join(said)}") if said else None)
@@ -45,15 +45,16 @@ def report_outcome(cluster: Cluster, adoption: Adoption) -> None:
     cluster.alarms.update(KEPT, kept if cluster.kept else None)
 
 
-def _list_unnamed(adoption: Adoption, records: Mapping[bytes, Network | Endpoint]) -> str:
+def _describe_unnamed_objects(adoption: AdoptionState, records: Mapping[bytes, Network | Endpoint]) -> str:
     """List the first few adopted networks or endpoints whose original name is still lost, or return ""."""
     adopted = (id_ for id_ in adoption.written if id_ in records)
     return text_first(
-        [records[id_].name for id_ in adopted if records[id_].name == recovered.name(id_)], NAMED_MAX
+        [records[id_].name for id_ in adopted if records[id_].name == recovered.placeholder_name(id_)],
+        NAMED_MAX,
     )
 
 
-def report_deleted_devices(alarms: Alarms, adoption: Adoption, devices: Sequence[str]) -> None:
+def report_deleted_devices(alarms: ActiveAlarms, adoption: AdoptionState, devices: Sequence[str]) -> None:
     """Report that container devices without a record were deleted.
 
     An alarm is raised only if this host has lost state. Otherwise the devices are usually left over from an

@@ -7,11 +7,11 @@ import trio
 from msgspec.structs import replace
 
 from meshd.core.plan.changes import ops
-from meshd.core.plan.publish import Publication, stored_form
+from meshd.core.plan.publish import PublishedPortRange, normalize_for_storage
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.errors import NotFound
 from meshd.features.endpoints import publish
-from meshd.features.endpoints.records import local_endpoint_record, next_version
+from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.features.networks import networks
 from meshd.model import Attachment, Endpoint, EndpointId, Kind, text_id
 from meshd.system.agent.cluster import Cluster
@@ -24,11 +24,11 @@ async def update_attachment(cluster: Cluster, endpoint_id: EndpointId, **fields:
     async with cluster.locks.endpoint_lock(endpoint_id):
         item = cluster.store.get(Kind.ATTACHMENT, endpoint_id)
         if item is not None and isinstance(item.body, Attachment) and item.body.owner == before.owner:
-            await cluster.writer.commit([next_version(cluster, item, replace(item.body, **fields))])
+            await cluster.writer.commit([next_record_version(cluster, item, replace(item.body, **fields))])
 
 
-async def publish_ports(
-    cluster: Cluster, served: ServiceIndex, endpoint_id: EndpointId, published: tuple[Publication, ...]
+async def replace_published_ports(
+    cluster: Cluster, served: ServiceIndex, endpoint_id: EndpointId, published: tuple[PublishedPortRange, ...]
 ) -> None:
     """Replace a local endpoint's published ports, and wait until the firewall is updated.
 
@@ -41,7 +41,7 @@ async def publish_ports(
         return
     await _update_fields(cluster, endpoint_id, published=())
     if published and endpoint is not None:
-        network = networks.by_id(cluster, endpoint.network)
+        network = networks.get_live_network(cluster, endpoint.network)
         with publish.reserve_ports(cluster, served, published, endpoint_id):
             await publish.check(cluster, network, published)
             await _update_fields(cluster, endpoint_id, published=texts)
@@ -54,7 +54,9 @@ async def publish_ports(
             raise error
 
 
-async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequence[Publication]]) -> None:
+async def replace_container_ports(
+    cluster: Cluster, ports: Mapping[EndpointId, Sequence[PublishedPortRange]]
+) -> None:
     """Replace the published ports of one container's endpoints in a single journal write.
 
     This only moves ports between the endpoints. It does not check for conflicts, so it must not add any port.
@@ -68,15 +70,17 @@ async def redistribute_ports(cluster: Cluster, ports: Mapping[EndpointId, Sequen
             item = local_endpoint_record(cluster, endpoint_id)
             if item is None or not isinstance(item.body, Endpoint):
                 return
-            texts = tuple(map(str, stored_form(published)))
+            texts = tuple(map(str, normalize_for_storage(published)))
             if texts != item.body.published:
                 changed.append((item, replace(item.body, published=texts)))
         if changed:
-            await cluster.writer.commit([next_version(cluster, item, body) for item, body in changed])
+            await cluster.writer.commit([next_record_version(cluster, item, body) for item, body in changed])
     await cluster.reconciler.settled()
 
 
-async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[Endpoint], Endpoint]) -> None:
+async def update_endpoint_record(
+    cluster: Cluster, endpoint_id: EndpointId, change: Callable[[Endpoint], Endpoint]
+) -> None:
     """Call ``change`` with a local endpoint's record, and commit the result if it is different.
 
     Raises NotFound, or Unavailable on a disk error.
@@ -86,8 +90,8 @@ async def update(cluster: Cluster, endpoint_id: EndpointId, change: Callable[[En
         if item is None or not isinstance(item.body, Endpoint):
             raise NotFound(f"endpoint {text_id(endpoint_id)} is not on this host any more")
         if (changed := change(item.body)) != item.body:
-            await cluster.writer.commit([next_version(cluster, item, changed)])
+            await cluster.writer.commit([next_record_version(cluster, item, changed)])
 
 
 async def _update_fields(cluster: Cluster, endpoint_id: EndpointId, **fields: object) -> None:
-    await update(cluster, endpoint_id, lambda endpoint: replace(endpoint, **fields))
+    await update_endpoint_record(cluster, endpoint_id, lambda endpoint: replace(endpoint, **fields))

@@ -17,25 +17,30 @@ import structlog
 import trio
 
 from meshd.core.plan import lanroutes, names
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.singles import Allocation, reuse_index, tombstone_index
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.singles import Allocation, address_reuse_key, tombstone_index
 from meshd.core.state.attachments import namespace_and_ifname
 from meshd.core.state.networks import allowed
-from meshd.core.state.networks.lan import LAN_DRIVERS, is_routed, with_article
+from meshd.core.state.networks.lan import LAN_DRIVERS, driver_with_article, is_ipvlan_l3
 from meshd.errors import BadRequest, Conflict, InUse, KernelError, MeshdError
 from meshd.features.addresses import former, per_family, space
 from meshd.features.addresses.former import FormerAddresses
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import firstsync, hostaccess, inherited, lan, publish
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release
-from meshd.features.endpoints.kernel_errors import delete_link, device_of, failures_of, with_explanation
-from meshd.features.endpoints.limits import check_ports
-from meshd.features.endpoints.reattach import matching_endpoint, renew_device
+from meshd.features.endpoints.detach import write_endpoint_tombstones
+from meshd.features.endpoints.kernel_errors import (
+    device_set_up_by,
+    failed_ops_of_endpoint,
+    try_delete_link,
+    with_explanation,
+)
+from meshd.features.endpoints.limits import check_bridge_port_limit
+from meshd.features.endpoints.reattach import recreate_orphaned_device, require_matching_endpoint
 from meshd.features.endpoints.records import (
     endpoint_record,
     fresh_endpoint_id,
-    has_device,
+    is_device_name_taken,
     new_endpoint_record,
 )
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
@@ -44,7 +49,7 @@ from meshd.features.networks.removal import keep_if_in_use
 from meshd.model import Attachment, Endpoint, EndpointId, Item, Kind, Network, text_id, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 
 log = structlog.get_logger("meshd.attach")
 
@@ -65,28 +70,29 @@ async def attach(ctx: EndpointContext, checked: CheckedRequest) -> AttachedEndpo
     interface_key = namespace_and_ifname(request.netns.cookie, request.ifname, checked.owner)
     async with cluster.locks.interface_lock(interface_key):
         await twins.wait_for_isolations(cluster, request.network)
-        network = networks.resolve(cluster, request.network)
+        network = networks.find_by_name_or_id(cluster, request.network)
         await inherited.refresh_from_parent(
             cluster, [*cluster.attachments.at(cluster.boot_id, interface_key)]
         )
         for existing_id in cluster.attachments.at(cluster.boot_id, interface_key):
             if existing_id in cluster.endpoints:
-                existing = matching_endpoint(cluster, existing_id, network, checked)
+                existing = require_matching_endpoint(cluster, existing_id, network, checked)
                 if existing_id in cluster.reconciler.orphans():
-                    return await renew_device(cluster, ctx.adoption, existing)
+                    return await recreate_orphaned_device(cluster, ctx.adoption, existing)
                 return existing
-        facts = networks.facts(network)
+        facts = networks.settings_from_record(network)
         networks.check_takes_endpoints(cluster, facts)
         await firstsync.wait_until_attach_allowed(cluster, network)
-        await encryption.check(cluster, facts)
-        check_ports(cluster, network.id, facts.name, facts.driver)
+        await encryption.require_wireguard_support(cluster, facts)
+        check_bridge_port_limit(cluster, network.id, facts.name, facts.driver)
         if checked.allow and facts.driver not in allowed.DRIVERS:
             message = (
-                f"allow: {with_article(facts.driver)} network like {facts.name} is not filtered by meshd"
+                f"allow: {driver_with_article(facts.driver)} network like "
+                f"{facts.name} is not filtered by meshd"
             )
             raise BadRequest(message, "omit it")
         try:
-            return await _create(ctx, network, checked)
+            return await _create_endpoint(ctx, network, checked)
         except BaseException:
             if facts.host_access:
                 cluster.tasks.background(hostaccess.reconcile_endpoint, ctx, network)
@@ -103,11 +109,11 @@ class _ReservedResources(NamedTuple):
     warnings: tuple[str, ...]
 
 
-async def _create(ctx: EndpointContext, network: Item, checked: CheckedRequest) -> AttachedEndpoint:
+async def _create_endpoint(ctx: EndpointContext, network: Item, checked: CheckedRequest) -> AttachedEndpoint:
     """Reserve the endpoint's resources, program the kernel and write the records. Roll back on failure."""
     cluster = ctx.cluster
     async with AsyncExitStack() as until_recorded:
-        reserved = await _reserve(ctx, network, checked, until_recorded)
+        reserved = await _reserve_resources(ctx, network, checked, until_recorded)
         new = _build_records(cluster, network, checked, reserved)
         uplink = reserved.uplink
         try:
@@ -115,7 +121,7 @@ async def _create(ctx: EndpointContext, network: Item, checked: CheckedRequest) 
             async with cluster.locks.endpoint_lock(new.id):
                 if endpoint_record(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
-                    await delete_link(cluster, new.attachment.host_if)
+                    await try_delete_link(cluster, new.attachment.host_if)
                 if uplink is None:
                     await _create_devices_and_records(cluster, new, checked.request.netns.pid)
                 else:
@@ -125,25 +131,25 @@ async def _create(ctx: EndpointContext, network: Item, checked: CheckedRequest) 
                 cluster.usage.unreserve(new.id)
             raise
         network_restored = await keep_if_in_use(cluster, network)
-        on_lan_with_host = uplink is not None and networks.facts(network).host_access
+        on_lan_with_host = uplink is not None and networks.settings_from_record(network).host_access
         # Writing the endpoint's records causes further kernel changes in two cases: if the network was
         # removed during the attach and has just been restored, or if it is a macvlan or ipvlan network with
         # --host-access.
         if network_restored or on_lan_with_host:
-            await _check_programmed(cluster, ctx.former_addresses, new)
+            await _wait_until_programmed(cluster, ctx.former_addresses, new)
         if checked.caller:
             cluster.locks.callers[new.id] = checked.caller
     space.prefetch_if_low(cluster, ctx.address_ctx.grant_requests, network)
     return new
 
 
-async def _reserve(
+async def _reserve_resources(
     ctx: EndpointContext, network: Item, checked: CheckedRequest, until_recorded: AsyncExitStack
 ) -> _ReservedResources:
     """Choose a new endpoint's id, MAC and addresses, and reserve those and the ports that it publishes."""
     cluster = ctx.cluster
-    facts = networks.facts(network)
-    layout = Layout.of(network)
+    facts = networks.settings_from_record(network)
+    layout = AddressLayout.of(network)
     reservation = checked.reserved
     id_ = reservation.endpoint if reservation else fresh_endpoint_id(cluster)
     until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, id_))
@@ -152,11 +158,11 @@ async def _reserve(
     )
     warnings = await publish.check(cluster, network, checked.published, checked.own_sockets)
     warnings += encryption.plain_overlay_warnings(cluster, network.id, facts)
-    ips = layout.parse_requested(checked.request.ips)
+    ips = layout.parse_requested_ips(checked.request.ips)
     mac = checked.mac
     uplink = None
     if mac is not None:
-        _check_mac(cluster, network, mac)
+        _check_mac_unused(cluster, network, mac)
         cluster.locks.macs[network.id, mac] = id_
         until_recorded.callback(cluster.locks.macs.pop, (network.id, mac))
     recipient = AddressRecipient(ctx.address_ctx, network, layout, id_)
@@ -166,13 +172,15 @@ async def _reserve(
         )
         warnings += uplink.warnings
     if uplink:
-        allocate = partial(lan.claim, recipient, parent=uplink.parent)
+        allocate = partial(lan.probe_and_reserve_ips, recipient, parent=uplink.parent)
     else:
         allocate = partial(per_family.allocate, recipient)
     if reservation is not None:
         allocation = reservation.allocation
         has_fixed_address = reservation.named
-    elif not ips and (recovered := await former.recover(recipient, checked.requester.formers, allocate)):
+    elif not ips and (
+        recovered := await former.reserve_former_address(recipient, checked.requester.formers, allocate)
+    ):
         allocation = recovered
         has_fixed_address = True
     else:
@@ -185,11 +193,14 @@ async def _reserve(
     return _ReservedResources(id_, allocation, mac or names.endpoint_mac(id_), uplink, warnings)
 
 
-def _check_mac(cluster: Cluster, network: Item, mac: bytes) -> None:
+def _check_mac_unused(cluster: Cluster, network: Item, mac: bytes) -> None:
     """Raise Conflict if the MAC is already in use on the network."""
     subject = f"mac: {text_mac(mac)} is"
     if mac == names.gateway_mac(network.id):
-        raise Conflict(f"{subject} used by the gateway of network {networks.facts(network).name}", OTHER_MAC)
+        raise Conflict(
+            f"{subject} used by the gateway of network {networks.settings_from_record(network).name}",
+            OTHER_MAC,
+        )
     for id_ in cluster.endpoints.on(network.id):
         other = cluster.endpoints[id_]
         if other.mac == mac:
@@ -205,13 +216,13 @@ def _reusable_endpoint_id(tables: Tables, network: Item, allocation: Allocation)
     An endpoint with a fixed or former address reuses that id, and so keeps its MAC when it moves or restarts.
     This matters because other containers cache the MAC in their neighbour tables for up to a minute.
     """
-    kind = Kind.LOCAL_ENDPOINT if networks.is_local(network) else Kind.ENDPOINT
-    usage_key, index = tombstone_index(network.id, reuse_index(allocation))
+    kind = Kind.LOCAL_ENDPOINT if networks.is_host_local(network) else Kind.ENDPOINT
+    usage_key, index = tombstone_index(network.id, address_reuse_key(allocation))
     ids = tables.usage.of(usage_key).former.get(index, ())
     records = (tables.store.get(kind, id_) for id_ in ids)
     tombstones = [item for item in records if item is not None]
     last = max(tombstones, key=lambda item: item.version, default=None)
-    if last is None or has_device(tables, last.id):
+    if last is None or is_device_name_taken(tables, last.id):
         return None
     # If an endpoint's record was rebuilt from the kernel (adopt.py), its id encodes its MAC. Do not reuse
     # such an id while a container still has that MAC.
@@ -260,11 +271,11 @@ def _build_records(
         container=checked.requester.container,
         pod_labels=checked.pod_labels,
     )
-    facts = networks.facts(network)
+    facts = networks.settings_from_record(network)
     warnings = reserved.warnings
     if uplink is not None:
         endpoint = inherited.with_parent_values(endpoint, facts, uplink.parent)
-        if is_routed(facts):
+        if is_ipvlan_l3(facts):
             warnings += tuple(
                 lanroutes.lan_routing_advice(uplink.parent.name, endpoint.next_hops, endpoint.ips)
             )
@@ -279,35 +290,37 @@ async def _create_devices_and_records(cluster: Cluster, new: AttachedEndpoint, p
     """
     attachment = new.attachment
     name = attachment.ifname if pid else attachment.peer_if
-    peer = PeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
+    peer = VethPeerSpec(name, new.endpoint.mac, networks.mtu(cluster, new.network), pid)
     for is_retry in (False, True):
         try:
             async with cluster.reconciler.attaching(new.id, new.endpoint, attachment, peer):
-                tunnel_error = encryption.tunnel_error(cluster.reconciler, networks.facts(new.network))
+                tunnel_error = encryption.tunnel_error(
+                    cluster.reconciler, networks.settings_from_record(new.network)
+                )
                 if tunnel_error is not None:
                     raise tunnel_error  # first, because it explains why the kernel may have refused the rest
-                for op, error in failures_of(cluster.reconciler, new.network, attachment):
-                    if pid and device_of(op) == attachment.host_if:
+                for op, error in failed_ops_of_endpoint(cluster.reconciler, new.network, attachment):
+                    if pid and device_set_up_by(op) == attachment.host_if:
                         raise _veth_peer_error(new, peer, error)
                     raise await with_explanation(cluster, new.network, op, error)
                 await cluster.writer.commit(_build_store_items(cluster, new))
                 return
-        except _NameTaken:
+        except _InterfaceNameTaken:
             if is_retry or not await delete_leftover_interface(cluster, pid, peer.peer):
                 raise
 
 
-class _NameTaken(Conflict):
+class _InterfaceNameTaken(Conflict):
     """The caller's namespace already has an interface with the requested name."""
 
 
-def _veth_peer_error(new: AttachedEndpoint, peer: PeerSpec, error: KernelError) -> MeshdError:
+def _veth_peer_error(new: AttachedEndpoint, peer: VethPeerSpec, error: KernelError) -> MeshdError:
     """Translate a failure to create the veth's container end into an error that the caller can act on."""
     # EEXIST means that a name is taken. If the error has no hint, the taken name is that of the interface in
     # the container. Otherwise it is that of the veth's host end.
     if error.errno == errno.EEXIST and not error.hint:
         namespace = new.attachment.netns_path or "the namespace"
-        return _NameTaken(f"{namespace} already has an interface {peer.peer}", "use another ifname")
+        return _InterfaceNameTaken(f"{namespace} already has an interface {peer.peer}", "use another ifname")
     if error.errno == errno.ESRCH:
         message = f"netns.pid: there is no process {peer.pid} here"
         return BadRequest(message, "the process must keep running until the request is answered")
@@ -324,11 +337,11 @@ async def delete_leftover_interface(cluster: Cluster, pid: int, ifname: str) -> 
     strays = [name for name in ends if not cluster.attachments.has_device(name)]
     for name in strays:
         log.info("deleted a link left by an interrupted attach", link=name)
-        await delete_link(cluster, name)
+        await try_delete_link(cluster, name)
     return bool(strays)
 
 
-async def _check_programmed(
+async def _wait_until_programmed(
     cluster: Cluster, former_addresses: FormerAddresses, new: AttachedEndpoint
 ) -> None:
     """Wait for the kernel changes that follow from the endpoint's records.
@@ -336,10 +349,10 @@ async def _check_programmed(
     If the kernel rejects any of them, removes the endpoint and raises KernelError.
     """
     await cluster.reconciler.settled()
-    for op, error in failures_of(cluster.reconciler, new.network, new.attachment):
+    for op, error in failed_ops_of_endpoint(cluster.reconciler, new.network, new.attachment):
         with trio.CancelScope(shield=True):
-            await release(cluster, former_addresses, [new.id])
-            await delete_link(cluster, new.attachment.host_if)
+            await write_endpoint_tombstones(cluster, former_addresses, [new.id])
+            await try_delete_link(cluster, new.attachment.host_if)
             raise await with_explanation(cluster, new.network, op, error)
 
 
@@ -351,10 +364,12 @@ def _build_store_items(cluster: Cluster, new: AttachedEndpoint) -> list[Item]:
     """
     network = cluster.store.get(new.network.kind, new.network.id)
     if network is None or network.dead or (isinstance(network.body, Network) and network.body.removing):
-        raise Conflict(f"network {networks.facts(new.network).name} was removed during the attach")
+        raise Conflict(
+            f"network {networks.settings_from_record(new.network).name} was removed during the attach"
+        )
     existing = endpoint_record(cluster, new.id)
     if existing is not None and not existing.dead:
         host_name = cluster.host_name(cluster.endpoints[new.id].host)
         raise Conflict(f"{new.endpoint.name}'s address was attached on {host_name} in the meantime")
-    endpoint = new_endpoint_record(cluster, new.id, new.endpoint, local=networks.is_local(new.network))
+    endpoint = new_endpoint_record(cluster, new.id, new.endpoint, local=networks.is_host_local(new.network))
     return [endpoint, Item(Kind.ATTACHMENT, new.id, endpoint.version._replace(counter=0), new.attachment)]

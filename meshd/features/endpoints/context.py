@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.former import FormerAddresses
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.system.agent.cluster import Cluster
 
 
@@ -15,4 +15,4 @@ class EndpointContext:
     cluster: Cluster
     address_ctx: AddressContext
     former_addresses: FormerAddresses
-    adoption: Adoption
+    adoption: AdoptionState

@@ -14,18 +14,18 @@ import trio
 
 from meshd.config import TOMBSTONES_MIN
 from meshd.core.plan import names
-from meshd.core.state.addresses.singles import reuse_index
+from meshd.core.state.addresses.singles import address_reuse_key
 from meshd.core.state.attachments import namespace_and_ifname
 from meshd.errors import Conflict, MeshdError, NotFound
 from meshd.features.addresses.former import FormerAddresses
 from meshd.features.endpoints import lan
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.kernel_errors import delete_link
-from meshd.features.endpoints.records import local_endpoint_record, next_version
+from meshd.features.endpoints.kernel_errors import try_delete_link
+from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Key, Kind, Released, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.agent.tasks import Tasks
+from meshd.system.agent.tasks import TaskSpawner
 
 log = structlog.get_logger("meshd.detach")
 
@@ -53,7 +53,7 @@ async def detach(
         host = cluster.host_name(endpoint.host)
         raise Conflict(f"endpoint {endpoint.name} is on {host}, not on this host", f"detach it on {host}")
     if attachment is None:
-        return await release(cluster, ctx.former_addresses, [endpoint_id])
+        return await write_endpoint_tombstones(cluster, ctx.former_addresses, [endpoint_id])
     if attachment.netns_cookie == HOST_NETNS and not force:
         what = f"endpoint {text_id(endpoint_id)} is the host's own endpoint"
         hint = (
@@ -64,19 +64,21 @@ async def detach(
     return await _release_and_delete(ctx, {endpoint_id: attachment}, ended)
 
 
-async def detach_all(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
+async def detach_in_batches(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches. Unlike ``detach``, this also accepts --host-access endpoints."""
-    for some in _batches(ctx.cluster, endpoint_ids):
+    for some in _attachment_batches(ctx.cluster, endpoint_ids):
         await _release_and_delete(ctx, some)
 
 
 async def detach_all_nowait(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach local endpoints in batches, without waiting for the kernel to delete their devices."""
-    for some in _batches(ctx.cluster, endpoint_ids):
+    for some in _attachment_batches(ctx.cluster, endpoint_ids):
         await _detach_in_background(ctx.cluster.tasks, partial(_release_and_delete, ctx, some))
 
 
-def _batches(tables: Tables, endpoint_ids: Iterable[EndpointId]) -> Iterator[dict[EndpointId, Attachment]]:
+def _attachment_batches(
+    tables: Tables, endpoint_ids: Iterable[EndpointId]
+) -> Iterator[dict[EndpointId, Attachment]]:
     """Yield attachments in batches of DETACHED_TOGETHER, looking up each batch only when it is needed."""
     ids = list(endpoint_ids)
     for start in range(0, len(ids), DETACHED_TOGETHER):
@@ -105,12 +107,12 @@ async def _release_and_delete(
         }
         if not mine:
             return False
-        gone = await release(cluster, ctx.former_addresses, [*mine])
+        gone = await write_endpoint_tombstones(cluster, ctx.former_addresses, [*mine])
         ended()
         await cluster.reconciler.settled()  # the reconciler deletes the links in one batch
         for attachment in mine.values():
             # In case the reconciler has not deleted it.
-            await delete_link(cluster, attachment.host_if)
+            await try_delete_link(cluster, attachment.host_if)
         if any(
             at.host_if.startswith(names.CONTAINER_DEVICE) and lan.may_be_made_for(at.parent)
             for at in mine.values()
@@ -133,7 +135,9 @@ async def detach_nowait(ctx: EndpointContext, endpoint_id: EndpointId) -> bool:
     return await _detach_in_background(ctx.cluster.tasks, lambda ended: detach(ctx, endpoint_id, ended=ended))
 
 
-async def _detach_in_background(tasks: Tasks, end: Callable[[Callable[[], None]], Awaitable[bool]]) -> bool:
+async def _detach_in_background(
+    tasks: TaskSpawner, end: Callable[[Callable[[], None]], Awaitable[bool]]
+) -> bool:
     """Run a detach in the background, and return as soon as its tombstones are on disk.
 
     ``end`` performs the detach. It is passed a callback, which it calls once the tombstones are written.
@@ -162,7 +166,7 @@ async def _detach_in_background(tasks: Tasks, end: Callable[[Callable[[], None]]
     return outcome
 
 
-async def release(
+async def write_endpoint_tombstones(
     cluster: Cluster, former_addresses: FormerAddresses, endpoint_ids: Sequence[EndpointId]
 ) -> bool:
     """Write the tombstones of local endpoints in one journal entry. Return False if none was live."""
@@ -173,21 +177,23 @@ async def release(
     ]
     forget = [Key(Kind.ATTACHMENT, e) for e in endpoint_ids if e in cluster.attachments]
     if ended or forget:
-        tombstones = [_tombstone(cluster, item) for item in ended]
+        tombstones = [_build_tombstone(cluster, item) for item in ended]
         formers, replaced = former_addresses.remember(endpoint_ids, cluster.clock.wall_ms(), cluster.boot_id)
         await cluster.writer.commit(
             [*tombstones, *formers], [*forget, *replaced, *_old_local_tombstones(cluster)]
         )
     # An endpoint that was rewritten while its tombstone was being committed needs another tombstone.
     while again := [item for old in ended if (item := local_endpoint_record(cluster, old.id)) is not None]:
-        await cluster.writer.commit([_tombstone(cluster, item) for item in again])
+        await cluster.writer.commit([_build_tombstone(cluster, item) for item in again])
     return bool(ended)
 
 
-def _tombstone(cluster: Cluster, item: Item) -> Item:
+def _build_tombstone(cluster: Cluster, item: Item) -> Item:
     if not isinstance(item.body, Endpoint):
         raise TypeError("not a live endpoint item")
-    return next_version(cluster, item, Released(item.body.network, reuse_index(item.body)), dead=True)
+    return next_record_version(
+        cluster, item, Released(item.body.network, address_reuse_key(item.body)), dead=True
+    )
 
 
 def _old_local_tombstones(tables: Tables) -> list[Key]:
@@ -200,7 +206,7 @@ def _old_local_tombstones(tables: Tables) -> list[Key]:
     return [Key(Kind.LOCAL_ENDPOINT, id_) for id_ in ended] if len(ended) > TOMBSTONES_MIN else []
 
 
-async def release_vanished(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
+async def detach_vanished_endpoints(ctx: EndpointContext, endpoint_ids: Iterable[EndpointId]) -> None:
     """Detach endpoints whose links vanished with their namespaces, unless they were reattached meanwhile."""
     cluster = ctx.cluster
     vanished = {endpoint_id: cluster.attachments.get(endpoint_id) for endpoint_id in endpoint_ids}
@@ -216,12 +222,12 @@ async def release_from_earlier_boots(cluster: Cluster, former_addresses: FormerA
     """Release endpoints from earlier boots, whose namespaces are gone, and count them. Call once at start."""
     left = [e for e, attachment in cluster.attachments.items() if attachment.boot_id != cluster.boot_id]
     if left:
-        await release(cluster, former_addresses, left)
+        await write_endpoint_tombstones(cluster, former_addresses, left)
         log.info("released endpoints left from an earlier boot", endpoints=len(left))
     return len(left)
 
 
-def find(tables: Tables, text: str) -> EndpointId:
+def find_endpoint_by_hex_id(tables: Tables, text: str) -> EndpointId:
     """Find a live endpoint by its id in hex. Raises NotFound."""
     try:
         endpoint_id = bytes.fromhex(text)

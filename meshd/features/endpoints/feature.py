@@ -14,14 +14,14 @@ from meshd.features.base import Feature
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import hostaccess, inherited, reserved, staleflows, views
 from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
-from meshd.features.endpoints.adopt import adopt, adoption_pending
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adopt import adoption_pending, finish_adoptions
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.adoption_alarms import report_deleted_devices
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release_vanished
-from meshd.features.endpoints.limits import NeighbourWatch
+from meshd.features.endpoints.detach import detach_vanished_endpoints
+from meshd.features.endpoints.limits import NeighbourLimitWatch
 from meshd.features.endpoints.orphans import PARENT_GONE, OrphanedEndpointReporter
-from meshd.features.endpoints.propagation import Propagation
+from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.endpoints.routes import ROUTES
 from meshd.features.endpoints.shadowed import SHADOWED, shadowed_sockets_alarm
 from meshd.features.endpoints.voided import DroppedEndpointRecords
@@ -29,7 +29,7 @@ from meshd.features.networks.removal import on_endpoint_gone
 from meshd.messages import RowsAsk, RowsTold
 from meshd.model import Endpoint, Kind, Network, NetworkId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.reports import OrphanDevicesDeleted
 from meshd.system.agent.tables import Tables
 
@@ -49,12 +49,12 @@ class EndpointsFeature(Feature):
         self.cluster = cluster
         self.tables: Tables = cluster
         self.resolver = resolver
-        self.adoption = Adoption()
+        self.adoption = AdoptionState()
         self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
-        self.propagation = Propagation(cluster)
+        self.propagation = PropagationAckTracker(cluster)
         self.voided = DroppedEndpointRecords(cluster)
-        self.stale_flows = staleflows.StaleFlows(cluster, address_ctx.served)
-        self.listings = views.Listings(partial(views.endpoints, cluster, resolver))
+        self.stale_flows = staleflows.StaleFlowCleaner(cluster, address_ctx.served)
+        self.listings = views.SharedEndpointListings(partial(views.endpoints, cluster, resolver))
 
     def hooks(self) -> Iterator[Hooks]:
         """Release, adopt and update endpoints."""
@@ -76,7 +76,7 @@ class EndpointsFeature(Feature):
         def endpoint_changed(change: Change) -> None:
             self.stale_flows.changed(change)
             if change.body is None and isinstance(change.former, Endpoint):
-                cluster.tasks.background(_endpoint_gone, self.ctx, change.former.network)
+                cluster.tasks.background(_clean_up_after_detach, self.ctx, change.former.network)
 
         async def check_orphans() -> None:
             cluster.alarms.update(PARENT_GONE, await orphans.check())
@@ -88,7 +88,7 @@ class EndpointsFeature(Feature):
             # First rewrite the records of running endpoints that this host's floor has voided. Otherwise
             # adoption would treat those records as lost.
             await self.voided.rewrite_records()
-            await adopt(self.ctx)
+            await finish_adoptions(self.ctx)
 
         yield Hooks(
             on_record={
@@ -104,33 +104,35 @@ class EndpointsFeature(Feature):
                 ),
             },
             on_message={
-                RowsAsk: cluster.tasks.in_background(propagation.handle_request),
+                RowsAsk: cluster.tasks.as_background_handler(propagation.handle_ack_request),
                 RowsTold: propagation.handle_ack,
             },
             blocks_deletions=[lambda: bool(self.voided.records) or adoption_pending(cluster, adoption)],
             jobs=[
-                Job(
-                    lambda: release_vanished(self.ctx, cluster.reconciler.vanished(cluster.clock.now())),
+                PeriodicJob(
+                    lambda: detach_vanished_endpoints(
+                        self.ctx, cluster.reconciler.vanished(cluster.clock.now())
+                    ),
                     polls=lambda: cluster.reconciler.missing(),
                 ),
-                Job(abandoned.release, polls=lambda: abandoned.is_waiting),
-                Job(self.stale_flows.delete, every_s=staleflows.EVERY_S),
-                Job(check_orphans, polls=lambda: cluster.reconciler.orphans()),
-                Job(partial(inherited.refresh_all_from_parents, cluster)),
-                Job(
-                    lambda: reserved.expire(cluster, adoption, cluster.clock.now()),
+                PeriodicJob(abandoned.release, polls=lambda: abandoned.is_waiting),
+                PeriodicJob(self.stale_flows.delete, every_s=staleflows.EVERY_S),
+                PeriodicJob(check_orphans, polls=lambda: cluster.reconciler.orphans()),
+                PeriodicJob(partial(inherited.refresh_all_from_parents, cluster)),
+                PeriodicJob(
+                    lambda: reserved.expire_reservations(cluster, adoption, cluster.clock.now()),
                     polls=lambda: cluster.locks.reserved,
                 ),
-                Job(recover, needs_sync=True),
-                Job(cluster.writer.collect_tombstones),
-                Job(NeighbourWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
-                Job(check_sockets, every_s=UNDERLAY_CHECK_S),
-                Job(partial(hostaccess.reconcile_all_endpoints, self.ctx)),
+                PeriodicJob(recover, needs_sync=True),
+                PeriodicJob(cluster.writer.garbage_collect_tombstones),
+                PeriodicJob(NeighbourLimitWatch(cluster).check, every_s=UNDERLAY_CHECK_S),
+                PeriodicJob(check_sockets, every_s=UNDERLAY_CHECK_S),
+                PeriodicJob(partial(hostaccess.reconcile_all_endpoints, self.ctx)),
             ],
         )
 
 
-async def _endpoint_gone(ctx: EndpointContext, network: NetworkId) -> None:
+async def _clean_up_after_detach(ctx: EndpointContext, network: NetworkId) -> None:
     """Clean up a network after one of its endpoints was deleted.
 
     If the network has no endpoints left, this finishes its pending removal. If it has no local containers

@@ -25,12 +25,12 @@ async def wait_until_attach_allowed(cluster: Cluster, network: Item) -> None:
     Raises Unavailable if this host is new and cannot get the cluster's records. A rebooted host waits
     only for hosts that answer, because it must be able to start its containers while the others are off.
     """
-    if networks.is_local(network):
+    if networks.is_host_local(network):
         return
     if not cluster.node.freshness.lacks_initial_sync:
         await _wait_after_reboot(cluster)
-    elif networks.facts(network).creator != cluster.me:
-        await _wait_for_first_sync(cluster.node, networks.facts(network).name)
+    elif networks.settings_from_record(network).creator != cluster.me:
+        await _wait_for_first_sync(cluster.node, networks.settings_from_record(network).name)
 
 
 async def _wait_for_first_sync(node: Node, network: str) -> None:

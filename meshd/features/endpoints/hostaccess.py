@@ -16,8 +16,8 @@ import re
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.host.parents import Parent
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.plan.host.parents import ParentInterface
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.networks.lan import LAN_DRIVERS
@@ -25,14 +25,14 @@ from meshd.errors import MeshdError
 from meshd.features.addresses import per_family
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import inherited, lan
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release
+from meshd.features.endpoints.detach import write_endpoint_tombstones
 from meshd.features.endpoints.records import (
     endpoint_record,
     fresh_endpoint_id,
     new_endpoint_record,
-    next_version,
+    next_record_version,
 )
 from meshd.features.networks import encryption, networks
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId, Item, Kind, NetworkId
@@ -48,20 +48,20 @@ async def reconcile_endpoint(ctx: EndpointContext, network: Item) -> None:
     Raises Unavailable if there is no free address, or on a disk error.
     """
     cluster = ctx.cluster
-    if not networks.facts(network).host_access:
+    if not networks.settings_from_record(network).host_access:
         return
     async with cluster.locks.host_access_lock(network.id):
-        mine, others = _local_endpoint(cluster, network.id)
-        permanent = _is_permanent(cluster, network.id)
-        if mine is None and not cluster.alarms.allocation_stopped:
+        mine, others = _find_host_endpoint(cluster, network.id)
+        permanent = _is_kept_without_containers(cluster, network.id)
+        if mine is None and not cluster.alarms.allocation_stop_reason:
             if others:
-                await _create(ctx, network)
+                await _create_host_endpoint(ctx, network)
             elif permanent and not _may_be_adopted(cluster, ctx.adoption, network.id):
-                await encryption.check(cluster, networks.facts(network))
-                await _create(ctx, network)
+                await encryption.require_wireguard_support(cluster, networks.settings_from_record(network))
+                await _create_host_endpoint(ctx, network)
         elif mine is not None and not others and not permanent:
-            await release(cluster, ctx.former_addresses, [mine])
-            if networks.facts(network).driver in LAN_DRIVERS:
+            await write_endpoint_tombstones(cluster, ctx.former_addresses, [mine])
+            if networks.settings_from_record(network).driver in LAN_DRIVERS:
                 await cluster.reconciler.settled()
                 await lan.delete_unused_vlans(cluster, ctx.adoption)
         elif mine is not None and cluster.endpoints[mine].ifname != _device_name(network):
@@ -72,13 +72,13 @@ async def handle_network_change(ctx: EndpointContext, network_id: NetworkId) -> 
     """Create or release this host's --host-access endpoint after a network's record has changed."""
     cluster = ctx.cluster
     if network_id in cluster.networks:
-        await reconcile_endpoint(ctx, networks.by_id(cluster, network_id))
+        await reconcile_endpoint(ctx, networks.get_live_network(cluster, network_id))
         return
     async with cluster.locks.host_access_lock(network_id):
         item = cluster.store.get(Kind.NETWORK, network_id)
-        mine, others = _local_endpoint(cluster, network_id)
+        mine, others = _find_host_endpoint(cluster, network_id)
         if item is not None and item.dead and mine is not None and not others:
-            await release(cluster, ctx.former_addresses, [mine])
+            await write_endpoint_tombstones(cluster, ctx.former_addresses, [mine])
 
 
 async def reconcile_all_endpoints(ctx: EndpointContext) -> None:
@@ -107,7 +107,11 @@ async def resume_after_boot(cluster: Cluster) -> None:
     for id_ in [*cluster.attachments.host_access()]:
         endpoint = cluster.endpoints.get(id_)
         attachment = cluster.attachments[id_]
-        if endpoint and attachment.boot_id != cluster.boot_id and _is_permanent(cluster, endpoint.network):
+        if (
+            endpoint
+            and attachment.boot_id != cluster.boot_id
+            and _is_kept_without_containers(cluster, endpoint.network)
+        ):
             endpoint = msgspec.structs.replace(endpoint, name=host_endpoint_name(cluster))
             await _rewrite_records(
                 cluster, id_, endpoint, msgspec.structs.replace(attachment, boot_id=cluster.boot_id)
@@ -120,16 +124,16 @@ def count_undrained_endpoints(tables: Tables) -> int:
     Endpoints that connect the host itself to a Kubernetes network do not count.
     """
     own = (tables.endpoints[id_] for id_ in tables.attachments.host_access() if id_ in tables.endpoints)
-    return len(tables.attachments) - sum(_is_permanent(tables, each.network) for each in own)
+    return len(tables.attachments) - sum(_is_kept_without_containers(tables, each.network) for each in own)
 
 
-def _is_permanent(tables: Tables, network_id: NetworkId) -> bool:
+def _is_kept_without_containers(tables: Tables, network_id: NetworkId) -> bool:
     """Return whether this host keeps its --host-access endpoint on a network even without containers."""
     network = tables.networks.get(network_id)
     return network is not None and is_kubernetes(network) and not network.removing
 
 
-def _may_be_adopted(cluster: Cluster, adoption: Adoption, network_id: NetworkId) -> bool:
+def _may_be_adopted(cluster: Cluster, adoption: AdoptionState, network_id: NetworkId) -> bool:
     """Return whether the kernel may have a --host-access device whose records were lost (adopt.py)."""
     return (
         not cluster.ready
@@ -154,11 +158,11 @@ async def _rewrite_records(
 ) -> None:
     records = (endpoint_record(cluster, id_), endpoint), (cluster.store.get(Kind.ATTACHMENT, id_), attachment)
     await cluster.writer.commit(
-        [next_version(cluster, item, body) for item, body in records if item and item.body != body]
+        [next_record_version(cluster, item, body) for item, body in records if item and item.body != body]
     )
 
 
-def _local_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
+def _find_host_endpoint(cluster: Cluster, network_id: bytes) -> tuple[EndpointId | None, bool]:
     """Return this host's --host-access endpoint on a network, or None, and a flag.
 
     The flag is true if another local endpoint of the network exists or is being attached.
@@ -175,22 +179,22 @@ def host_endpoint_name(tables: Tables) -> str:
 
 
 def _device_name(network: Item) -> str:
-    on_the_lan = networks.facts(network).driver in LAN_DRIVERS
+    on_the_lan = networks.settings_from_record(network).driver in LAN_DRIVERS
     return names.shim(network.id) if on_the_lan else names.host(network.id)
 
 
-async def _create(ctx: EndpointContext, network: Item) -> None:
+async def _create_host_endpoint(ctx: EndpointContext, network: Item) -> None:
     """Allocate an address and record this host's --host-access endpoint. The reconciler adds the device."""
-    to = AddressRecipient(ctx.address_ctx, network, Layout.of(network), fresh_endpoint_id(ctx.cluster))
-    if networks.facts(network).driver not in LAN_DRIVERS:
+    to = AddressRecipient(ctx.address_ctx, network, AddressLayout.of(network), fresh_endpoint_id(ctx.cluster))
+    if networks.settings_from_record(network).driver not in LAN_DRIVERS:
         await _write_endpoint_records(to, await per_family.allocate(to))
         return
     async with lan.choose_parent(ctx.cluster, ctx.adoption, network, None) as where:
-        await _write_endpoint_records(to, await lan.claim(to, (), where.parent), where.parent)
+        await _write_endpoint_records(to, await lan.probe_and_reserve_ips(to, (), where.parent), where.parent)
 
 
 async def _write_endpoint_records(
-    to: AddressRecipient, allotted: Allocation, parent: Parent | None = None
+    to: AddressRecipient, allotted: Allocation, parent: ParentInterface | None = None
 ) -> None:
     cluster = to.cluster
     network = to.network
@@ -204,7 +208,7 @@ async def _write_endpoint_records(
     )
     attachment = Attachment(cluster.boot_id, HOST_NETNS, "", name, host_if=names.veth(id_), peer_if=name)
     if parent is not None:
-        endpoint = inherited.with_parent_values(endpoint, networks.facts(network), parent)
+        endpoint = inherited.with_parent_values(endpoint, networks.settings_from_record(network), parent)
         attachment = msgspec.structs.replace(attachment, host_if=name, parent=parent.name)
     item = new_endpoint_record(cluster, id_, endpoint, local=False)
     try:

@@ -9,8 +9,8 @@ from functools import partial
 
 import msgspec
 
-from meshd.core.plan.host.parents import Parent
-from meshd.core.state.networks.lan import is_routed, shares_parents_mac
+from meshd.core.plan.host.parents import ParentInterface
+from meshd.core.state.networks.lan import is_ipvlan_l3, shares_parents_mac
 from meshd.errors import NotFound
 from meshd.features.endpoints import amend
 from meshd.model import Endpoint, EndpointId, Network
@@ -19,16 +19,16 @@ from meshd.system.agent.cluster import Cluster
 NEXT_HOPS_PER_FAMILY = 4
 
 
-def with_parent_values(endpoint: Endpoint, network: Network, parent: Parent) -> Endpoint:
+def with_parent_values(endpoint: Endpoint, network: Network, parent: ParentInterface) -> Endpoint:
     """Return the endpoint with the MAC and next hops that it inherits from its parent interface."""
     if not shares_parents_mac(network):
         return endpoint
-    return msgspec.structs.replace(endpoint, mac=parent.mac, next_hops=next_hops(network, parent))
+    return msgspec.structs.replace(endpoint, mac=parent.mac, next_hops=parent_next_hops(network, parent))
 
 
-def next_hops(network: Network, parent: Parent) -> tuple[str, ...]:
+def parent_next_hops(network: Network, parent: ParentInterface) -> tuple[str, ...]:
     """Return the parent interface's addresses through which other hosts may route to endpoints on it."""
-    usable = parent.stable if is_routed(network) else ()
+    usable = parent.stable if is_ipvlan_l3(network) else ()
     v4, v6 = ([text for text in usable if (":" in text) == is_v6] for is_v6 in (False, True))
     return (*v4[:NEXT_HOPS_PER_FAMILY], *v6[:NEXT_HOPS_PER_FAMILY])
 
@@ -46,7 +46,7 @@ async def refresh_from_parent(cluster: Cluster, endpoint_ids: Iterable[EndpointI
 
     Raises KernelError, or Unavailable on a disk error.
     """
-    parents: dict[str, Parent] = {}
+    parents: dict[str, ParentInterface] = {}
     for id_ in endpoint_ids:
         attachment = cluster.attachments.get(id_)
         endpoint = cluster.endpoints.get(id_)
@@ -59,6 +59,6 @@ async def refresh_from_parent(cluster: Cluster, endpoint_ids: Iterable[EndpointI
         if parents[name].missing or attachment.parent_index not in (0, parents[name].index):
             continue  # the endpoint's device was deleted together with its parent interface
         with suppress(NotFound):  # the endpoint was detached meanwhile
-            await amend.update(
+            await amend.update_endpoint_record(
                 cluster, id_, partial(with_parent_values, network=network, parent=parents[name])
             )

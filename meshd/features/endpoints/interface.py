@@ -5,10 +5,10 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from meshd.core.plan.firewall_elements import link_local
+from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.core.plan.source_routing import Way, has_default_route
-from meshd.core.state.addresses.layout import network_cache
+from meshd.core.state.addresses.layout import cache_per_network
 from meshd.core.state.networks.lan import LAN_DRIVERS, ROUTED_MODES, mode_of
 from meshd.model import Endpoint, Network, text_ip
 
@@ -52,7 +52,7 @@ class PlumbShape(msgspec.Struct, frozen=True):
     link_local: str = ""
 
 
-_prefix = network_cache(ip_network)
+_prefix = cache_per_network(ip_network)
 
 
 def on_link_routes(network: Network, endpoint: Endpoint) -> list[RouteShape]:
@@ -96,7 +96,7 @@ def link_local_address(network: Network, endpoint: Endpoint) -> str:
     """
     if network.driver in LAN_DRIVERS or all(len(ip) == 4 for ip in endpoint.ips):
         return ""
-    return f"{text_ip(link_local(endpoint.mac))}/64"
+    return f"{text_ip(link_local_from_mac(endpoint.mac))}/64"
 
 
 def _default_routes_via(network: Network, endpoint: Endpoint) -> list[RouteShape]:

@@ -21,7 +21,7 @@ IPV6_OFF_HINT = (
 )
 
 
-def failures_of(
+def failed_ops_of_endpoint(
     reconciler: Reconciler, network: Item, attachment: Attachment
 ) -> Iterator[tuple[ops.Op, KernelError]]:
     """Yield the failed kernel operations that affect a local endpoint's devices or nftables set elements."""
@@ -34,11 +34,11 @@ def failures_of(
         guards = isinstance(op, ops.SetFirewall) or (
             isinstance(op, ops.PutElement) and op.device in ("", attachment.host_if)
         )
-        if guards or device_of(op) in devices:
+        if guards or device_set_up_by(op) in devices:
             yield op, error
 
 
-def device_of(op: ops.Op) -> str | None:
+def device_set_up_by(op: ops.Op) -> str | None:
     """Return the device's name if ``op`` sets up a device, an address or a local endpoint's FDB entry.
 
     Returns None for other operations, whose failure does not fail an attach. For example, a rejected FDB
@@ -50,15 +50,15 @@ def device_of(op: ops.Op) -> str | None:
 
 async def with_explanation(cluster: Cluster, network: Item, op: ops.Op, error: KernelError) -> MeshdError:
     """Add the cause or remedy to a kernel error about a VXLAN conflict or disabled IPv6."""
-    if device_of(op) == names.vxlan(network.id):
-        return await vxlans.explain_vxlan_error(cluster, networks.facts(network), error)
+    if device_set_up_by(op) == names.vxlan(network.id):
+        return await vxlans.explain_vxlan_error(cluster, networks.settings_from_record(network), error)
     # EACCES means that IPv6 is disabled on the device (Linux: net/ipv6/addrconf.c, addrconf_add_dev).
     if isinstance(op, ops.PutAddr) and error.errno == errno.EACCES:
         return KernelError(error.what, IPV6_OFF_HINT, errno=error.errno)
     return error
 
 
-async def delete_link(cluster: Cluster, name: str) -> None:
+async def try_delete_link(cluster: Cluster, name: str) -> None:
     """Delete a link. If that fails, log it and leave the stale link for the reconciler to retry."""
     try:
         await cluster.reconciler.in_kernel_thread(cluster.kernel.delete_link, name)

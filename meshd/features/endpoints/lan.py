@@ -18,28 +18,28 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.host import parents
-from meshd.core.plan.host.parents import NetworkSharingParent, Parent, ParentRequest
+from meshd.core.plan.host.parents import NetworkSharingParent, ParentInterface, ParentRequest
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.families import has_ipv6
 from meshd.core.state.networks.lan import (
     LAN_DRIVERS,
+    driver_with_article,
     mode_of,
     parent_of,
+    parse_vlan_name,
     shares_parents_mac,
-    vlan_of,
-    with_article,
 )
 from meshd.errors import BadRequest, Conflict, InUse, MeshdError
 from meshd.features.addresses import per_family
 from meshd.features.addresses.obtain import AddressRecipient
-from meshd.features.endpoints.adoption import Adoption
-from meshd.features.endpoints.kernel_errors import delete_link
+from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.endpoints.kernel_errors import try_delete_link
 from meshd.features.endpoints.request import AttachedEndpoint
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, EndpointId, Item, Network, NetworkId, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.lan import LanDeviceSpec
 
 log = structlog.get_logger("meshd.lan")
 
@@ -62,27 +62,27 @@ T = TypeVar("T")
 class ChosenParent(msgspec.Struct, frozen=True):
     """The parent interface on which an endpoint's device is created, and warnings about it."""
 
-    parent: Parent
+    parent: ParentInterface
     warnings: tuple[str, ...] = ()
 
 
 @asynccontextmanager
 async def choose_parent(
-    cluster: Cluster, adoption: Adoption, network: Item, wanted_mac: bytes | None
+    cluster: Cluster, adoption: AdoptionState, network: Item, wanted_mac: bytes | None
 ) -> AsyncIterator[ChosenParent]:
     """Find and check a new endpoint's parent interface. meshd does not delete it during the attach.
 
     Raises BadRequest, Conflict, Unavailable or KernelError.
     """
-    facts = networks.facts(network)
+    facts = networks.settings_from_record(network)
     if wanted_mac is not None and shares_parents_mac(facts):
-        what = f"mac: endpoints of {with_article(facts.driver)} network in mode {mode_of(facts)}"
+        what = f"mac: endpoints of {driver_with_article(facts.driver)} network in mode {mode_of(facts)}"
         raise BadRequest(f"{what} use their parent's MAC address", "omit --mac")
     async with cluster.locks.parent_lock:
         parent = await _ensure_parent(cluster, network)
         cluster.locks.parents[parent.name] += 1
     try:
-        await _check_mode(cluster, facts, parent)
+        await _check_ipvlan_mode(cluster, facts, parent)
         async with _parent_with_link_local(cluster, parent, facts) as ready:
             warnings = [*parents.warnings(ready, facts)]
             for line in warnings:
@@ -92,18 +92,18 @@ async def choose_parent(
             yield ChosenParent(ready, tuple(warnings))
     except BaseException:
         cluster.locks.parents[parent.name] -= 1
-        if vlan_of(parent.name) is not None:
+        if parse_vlan_name(parent.name) is not None:
             with trio.CancelScope(shield=True):
                 await delete_unused_vlans(cluster, adoption)
         raise
     cluster.locks.parents[parent.name] -= 1
 
 
-async def _ensure_parent(cluster: Cluster, network: Item) -> Parent:
+async def _ensure_parent(cluster: Cluster, network: Item) -> ParentInterface:
     """Read and check the parent interface, first creating it if it is a missing VLAN sub-interface."""
-    facts = networks.facts(network)
+    facts = networks.settings_from_record(network)
     parent = await _read_parent(cluster, parent_of(facts))
-    vlan = vlan_of(parent.name) if parent.missing else None
+    vlan = parse_vlan_name(parent.name) if parent.missing else None
     if vlan is not None:
         carrier = await _read_parent(cluster, vlan[0])
         parents.check_vlan_parent(carrier, facts.name, parent.name)
@@ -119,7 +119,7 @@ async def _ensure_parent(cluster: Cluster, network: Item) -> Parent:
             if user != network.id
         ]
         try:
-            parents.check(ParentRequest(facts, parent, others, network.id in using))
+            parents.check_parent_usable(ParentRequest(facts, parent, others, network.id in using))
         # Name the parent's endpoints, so that those of dead containers get released.
         except Conflict as error:
             there = cluster.attachments.on_parent(parent.name) - lost
@@ -127,23 +127,25 @@ async def _ensure_parent(cluster: Cluster, network: Item) -> Parent:
     except BaseException:
         if vlan is not None:
             with trio.CancelScope(shield=True):
-                await delete_link(cluster, parent.name)
+                await try_delete_link(cluster, parent.name)
         raise
     return parent
 
 
-async def _create_vlan(cluster: Cluster, network: NetworkId, name: str, carrier: Parent, number: int) -> None:
+async def _create_vlan(
+    cluster: Cluster, network: NetworkId, name: str, carrier: ParentInterface, number: int
+) -> None:
     make = cluster.kernel.lan.make_vlan
-    alias = names.alias(cluster.mark, network)
+    alias = names.ownership_alias(cluster.mark, network)
     await cluster.reconciler.in_kernel_thread(make, name, carrier.index, number, alias)
 
 
-async def _check_mode(cluster: Cluster, facts: Network, parent: Parent) -> None:
+async def _check_ipvlan_mode(cluster: Cluster, facts: Network, parent: ParentInterface) -> None:
     """Raise Conflict if a new ipvlan could change the mode of the parent's existing ipvlans."""
 
     async def conflict() -> tuple[str, str] | None:
         found = await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.ipvlan_on, parent.index)
-        return parents.mode_conflict(parent.name, mode_of(facts), found)
+        return parents.ipvlan_mode_conflict(parent.name, mode_of(facts), found)
 
     if facts.driver == "ipvlan" and (refusal := await _wait_until_gone(conflict)):
         what, hint = refusal
@@ -161,7 +163,9 @@ async def _wait_until_gone(find: Callable[[], Awaitable[T | None]]) -> T | None:
 
 
 @asynccontextmanager
-async def _parent_with_link_local(cluster: Cluster, parent: Parent, facts: Network) -> AsyncIterator[Parent]:
+async def _parent_with_link_local(
+    cluster: Cluster, parent: ParentInterface, facts: Network
+) -> AsyncIterator[ParentInterface]:
     """Yield the parent once it has the link-local address that is needed to probe for IPv6 addresses.
 
     The VLAN sub-interfaces that meshd creates have no address, so that the host cannot be reached through
@@ -181,11 +185,11 @@ async def _parent_with_link_local(cluster: Cluster, parent: Parent, facts: Netwo
             await kernel(cluster.kernel.lan.remove_link_local, parent.index, ip)
 
 
-def _is_own_vlan(tables: Tables, device: Parent) -> bool:
-    return device.kind == "vlan" and names.alias_network(device.alias, tables.mark) is not None
+def _is_own_vlan(tables: Tables, device: ParentInterface) -> bool:
+    return device.kind == "vlan" and names.network_id_from_alias(device.alias, tables.mark) is not None
 
 
-async def _wait_for_ipv6_ready(cluster: Cluster, parent: Parent, facts: Network) -> Parent:
+async def _wait_for_ipv6_ready(cluster: Cluster, parent: ParentInterface, facts: Network) -> ParentInterface:
     """Wait up to SOLICITS_WAIT_S until the parent can send IPv6 probes, and return its current state.
 
     A NIC that has just come up cannot send neighbour solicitations yet.
@@ -200,7 +204,7 @@ async def _wait_for_ipv6_ready(cluster: Cluster, parent: Parent, facts: Network)
     return parent
 
 
-async def _read_parent(cluster: Cluster, name: str | None) -> Parent:
+async def _read_parent(cluster: Cluster, name: str | None) -> ParentInterface:
     return await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.parent, name)
 
 
@@ -221,15 +225,16 @@ async def _network_ids_on_parent(
         if other is None or other.driver not in LAN_DRIVERS:
             continue
         here = cluster.endpoints.at(network_id, cluster.me)
-        if _share_endpoint(here, noted, but) or (
-            _share_endpoint(here, unnoted, but) and await _parent_interface_name(cluster, other) == parent
+        if _have_common_endpoint(here, noted, but) or (
+            _have_common_endpoint(here, unnoted, but)
+            and await _parent_interface_name(cluster, other) == parent
         ):
             found[network_id] = other
     return found
 
 
-async def claim(
-    to: AddressRecipient, wanted: tuple[bytes, ...], parent: Parent, *, alone: bool = False
+async def probe_and_reserve_ips(
+    to: AddressRecipient, wanted: tuple[bytes, ...], parent: ParentInterface, *, alone: bool = False
 ) -> Allocation:
     """Reserve addresses for an endpoint, after probing that no other device on the LAN uses them.
 
@@ -253,9 +258,13 @@ async def claim(
                 return allotted
             cluster.usage.unreserve(endpoint)
             told = ", ".join(f"{text_ip(ip)} by {text_mac(mac)}" for ip, mac in taken.items())
-            log.warning("address in use on the LAN", network=networks.facts(network).name, by=told)
+            log.warning(
+                "address in use on the LAN", network=networks.settings_from_record(network).name, by=told
+            )
             cluster.events.publish(
-                "conflict", network=networks.facts(network).name, text=f"in use on the LAN: {told}"
+                "conflict",
+                network=networks.settings_from_record(network).name,
+                text=f"in use on the LAN: {told}",
             )
             if wanted:
                 what = f"address in use on the LAN of {parent.name}: {told}; nothing was changed"
@@ -263,7 +272,7 @@ async def claim(
             keeper = cluster.entropy(ID_BYTES)
             passed_over.append(keeper)
             cluster.usage.reserve(network.id, allotted.index, keeper)
-            cluster.usage.start_cooldown(network.id, allotted.index, cluster.clock.now())
+            cluster.usage.start_reuse_cooldown(network.id, allotted.index, cluster.clock.now())
     finally:
         for keeper in passed_over:
             cluster.usage.unreserve(keeper)
@@ -272,7 +281,9 @@ async def claim(
     raise Conflict(f"{what}; nothing was changed", hint)
 
 
-async def _addresses_in_use(cluster: Cluster, parent: Parent, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+async def _addresses_in_use(
+    cluster: Cluster, parent: ParentInterface, ips: Sequence[bytes]
+) -> dict[bytes, bytes]:
     """Return the addresses among ``ips`` that are in use on the LAN, each with its holder's MAC.
 
     The LAN is probed PROBES times. The parent's own addresses are checked directly, since no other device
@@ -300,7 +311,7 @@ async def _addresses_in_use(cluster: Cluster, parent: Parent, ips: Sequence[byte
             await kernel(lan.forget, parent.index, ips)
 
 
-def _share_endpoint(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) -> bool:
+def _have_common_endpoint(here: Set[EndpointId], there: Set[EndpointId], but: Set[EndpointId]) -> bool:
     """Return whether two sets share an endpoint that is not in ``but``."""
     return bool((here & there) - but) if but else not here.isdisjoint(there)
 
@@ -323,9 +334,9 @@ async def create(
 
     Raises Conflict, Unavailable, KernelError.
     """
-    facts = networks.facts(endpoint.network)
+    facts = networks.settings_from_record(endpoint.network)
     host_if = endpoint.attachment.host_if
-    device = ContainerDevice(
+    device = LanDeviceSpec(
         name=host_if,
         kind=facts.driver,
         mode=mode_of(facts),
@@ -337,13 +348,13 @@ async def create(
     with cluster.reconciler.protecting(host_if):
         async with cluster.locks.parent_lock:
             # Check the mode again: another ipvlan may have appeared while the address was being allocated.
-            await _check_mode(cluster, facts, where.parent)
+            await _check_ipvlan_mode(cluster, facts, where.parent)
             await cluster.reconciler.in_kernel_thread(cluster.kernel.lan.make_container_device, device)
         try:
             await cluster.writer.commit(records())
         except BaseException:
             with trio.CancelScope(shield=True):
-                await delete_link(cluster, host_if)
+                await try_delete_link(cluster, host_if)
             raise
         finally:
             cluster.reconciler.changed(endpoint.network.id, endpoint.id)
@@ -357,7 +368,7 @@ async def restore_vlans(cluster: Cluster) -> None:
     for network_id in cluster.endpoints.networks_of(cluster.me):
         facts = cluster.networks.get(network_id)
         parent = parent_of(facts) if facts is not None and facts.driver in LAN_DRIVERS else None
-        vlan = vlan_of(parent) if parent is not None else None
+        vlan = parse_vlan_name(parent) if parent is not None else None
         if parent is None or vlan is None or not cluster.endpoints.at(network_id, cluster.me):
             continue
         async with cluster.locks.parent_lock:
@@ -380,10 +391,10 @@ def may_be_made_for(parent: str) -> bool:
 
     An empty name counts too, because an earlier version did not record the parent.
     """
-    return not parent or vlan_of(parent) is not None
+    return not parent or parse_vlan_name(parent) is not None
 
 
-async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
+async def delete_unused_vlans(cluster: Cluster, adoption: AdoptionState) -> None:
     """Delete unused VLAN sub-interfaces that meshd created. Failures are retried on the next call.
 
     A VLAN stays if it has an address, is a port of a bridge, or carries another program's device.
@@ -405,6 +416,6 @@ async def delete_unused_vlans(cluster: Cluster, adoption: Adoption) -> None:
                 if upper := await _wait_until_gone(partial(kernel, dependent, device.index)):
                     log.info("VLAN sub-interface kept", link=name, carries=str(upper), seldom=True)
                 else:
-                    await delete_link(cluster, name)
+                    await try_delete_link(cluster, name)
         except MeshdError as error:
             log.warning("could not check VLAN sub-interfaces", error=error.what, seldom=True)

@@ -27,7 +27,7 @@ _SYSCTL: dict[int, str] = {
 }
 
 
-def check_ports(tables: Tables, network: NetworkId, name: str, driver: str) -> None:
+def check_bridge_port_limit(tables: Tables, network: NetworkId, name: str, driver: str) -> None:
     """Raise Unavailable if the network's bridge has no free port for another endpoint."""
     if driver in LAN_DRIVERS:
         return  # macvlan and ipvlan networks have no bridge
@@ -51,7 +51,7 @@ def neighbours_needed(tables: Tables) -> dict[int, int]:
     return {socket.AF_INET: needed[4], socket.AF_INET6: needed[16]}
 
 
-def neighbour_alarm(
+def neighbour_limit_alarm(
     needed: Mapping[int, int], limits: Mapping[int, NeighLimit], before: Mapping[int, NeighLimit]
 ) -> Alarm | None:
     """Return an alarm if the neighbour tables are too small.
@@ -75,11 +75,11 @@ def neighbour_alarm(
             continue
         hint = f"raise {name} from {limit.maximum} (the package's sysctl.d sets 32768)"
         enough = max(32768, 2 * limit.maximum, 2 * count)
-        return NEIGHBOURS(summary, hint, remedy=shell.command("sysctl", "-w", f"{name}={enough}"))
+        return NEIGHBOURS(summary, hint, remedy=shell.quote_command("sysctl", "-w", f"{name}={enough}"))
     return None
 
 
-class NeighbourWatch:
+class NeighbourLimitWatch:
     """Compares the kernel's neighbour table limits with the number of entries that this host needs."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -97,5 +97,5 @@ class NeighbourWatch:
                 self._before[family] = limit
         self._limits |= limits
         self._cluster.alarms.update(
-            NEIGHBOURS, neighbour_alarm(neighbours_needed(self._cluster), limits, self._before)
+            NEIGHBOURS, neighbour_limit_alarm(neighbours_needed(self._cluster), limits, self._before)
         )

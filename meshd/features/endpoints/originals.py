@@ -18,14 +18,14 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 
-def former_identities(tables: Tables) -> list[HostId]:
+def former_host_ids(tables: Tables) -> list[HostId]:
     """Return the ids that this machine had before it lost its state: other hosts with its address."""
     address = tables.members[tables.me].facts.address
     found = (id_ for id_, facts in tables.hosts.items() if id_ != tables.me and facts.vtep == address)
     return [id_ for id_ in found if not tables.at_different_sites(id_, tables.me)]
 
 
-async def copy_original(cluster: Cluster, original_id: EndpointId) -> None:
+async def copy_original_to_adopted(cluster: Cluster, original_id: EndpointId) -> None:
     """Copy an original record to the endpoint that was adopted in its place, if there is one.
 
     Raises Unavailable on a disk error.
@@ -38,8 +38,8 @@ async def copy_original(cluster: Cluster, original_id: EndpointId) -> None:
     if adopted is None or attachment is None or adopted.created_ms == original.created_ms:
         return
     # A container that was attached later may have reused the id. Its record is complete.
-    if recovered.is_recovered(attachment) or adopted.name == recovered.name(id_):
-        await amend.update(cluster, id_, partial(_with_original_fields, id_, original))
+    if recovered.is_recovered(attachment) or adopted.name == recovered.placeholder_name(id_):
+        await amend.update_endpoint_record(cluster, id_, partial(_with_original_fields, id_, original))
 
 
 def _with_original_fields(id_: EndpointId, original: Endpoint, adopted: Endpoint) -> Endpoint:
@@ -54,7 +54,7 @@ def _with_original_fields(id_: EndpointId, original: Endpoint, adopted: Endpoint
         declares=original.declares if adopted.declares is None else adopted.declares,
         rest=original.rest,
     )
-    if adopted.name != recovered.name(id_):
+    if adopted.name != recovered.placeholder_name(id_):
         return adopted  # Docker has reported the container's current name and health
     return replace(adopted, name=original.name, aliases=original.aliases, health=original.health)
 

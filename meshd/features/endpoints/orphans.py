@@ -12,9 +12,9 @@ import structlog
 from meshd.alarms import Alarm, AlarmKind
 from meshd.features.endpoints import lan
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.model import EndpointId
-from meshd.system.agent.eventlog import endpoint_fields
+from meshd.system.agent.eventlog import endpoint_event_fields
 from meshd.system.agent.tables import Tables
 
 log = structlog.get_logger("meshd.orphans")
@@ -40,24 +40,24 @@ class OrphanedEndpointReporter:
         cluster = self._cluster
         await lan.restore_vlans(cluster)
         lost = {id_: why for id_, why in cluster.reconciler.orphans().items() if id_ in cluster.attachments}
-        ended = [id_ for id_ in lost if namespace_ended(cluster.attachments[id_].netns_path)]
-        await release_vanished(self._ctx, ended)
+        ended = [id_ for id_ in lost if is_namespace_path_gone(cluster.attachments[id_].netns_path)]
+        await detach_vanished_endpoints(self._ctx, ended)
         lost = {id_: why for id_, why in lost.items() if id_ not in ended and id_ in cluster.endpoints}
         for id_ in lost.keys() - self._reported:
-            fields = endpoint_fields(cluster, id_, cluster.endpoints[id_])
+            fields = endpoint_event_fields(cluster, id_, cluster.endpoints[id_])
             log.warning("endpoint-stale", **fields, why=lost[id_])
             cluster.events.publish("endpoint-stale", **fields, why=lost[id_])
         self._reported = set(lost)
-        return PARENT_GONE(_summary(cluster, lost)) if lost else None
+        return PARENT_GONE(_summarize_orphans(cluster, lost)) if lost else None
 
 
-def _summary(tables: Tables, lost: Mapping[EndpointId, str]) -> str:
+def _summarize_orphans(tables: Tables, lost: Mapping[EndpointId, str]) -> str:
     lines = [f"{tables.endpoints[id_].name}: {reason}" for id_, reason in lost.items()]
     more = [f"and {len(lines) - NAMED_MAX} more endpoints"] if len(lines) > NAMED_MAX else []
     return "; ".join([*lines[:NAMED_MAX], *more])
 
 
-def namespace_ended(path: str) -> bool:
+def is_namespace_path_gone(path: str) -> bool:
     """Return whether the path by which a namespace was attached no longer exists.
 
     Returns False for an unreadable path, and for a path in /proc, because the systemd unit hides other users'

@@ -55,7 +55,7 @@ class _PendingPropagation(NamedTuple):
     answered: trio.Semaphore  # released once for each host that acknowledges the endpoint
 
 
-class Propagation:
+class PropagationAckTracker:
     """Requests and sends acknowledgements that an endpoint is programmed. There is one per daemon."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -128,7 +128,7 @@ class Propagation:
                 wait.unacknowledged.remove(peer)
                 wait.answered.release()
 
-    async def handle_request(self, peer: HostId, request: RowsAsk) -> None:
+    async def handle_ack_request(self, peer: HostId, request: RowsAsk) -> None:
         """Acknowledge a peer's endpoint once it is programmed here. Unknown endpoints get no answer."""
         item = self._cluster.store.get(Kind.ENDPOINT, request.endpoint)
         if item is None or item.dead or (item.origin, item.seq) != (peer, request.seq):

@@ -20,12 +20,12 @@ from meshd.config import ARRAY_MAX, Settings
 from meshd.core.plan.elements import PROTOCOLS
 from meshd.core.plan.publish import (
     PortIndex,
-    Publication,
-    check_count,
+    PublishedPortRange,
     check_disjoint,
+    check_port_count_limit,
     merge_adjacent,
+    normalize_for_storage,
     parse_all,
-    stored_form,
 )
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.lan import LAN_DRIVERS
@@ -34,7 +34,7 @@ from meshd.features.networks import networks
 from meshd.model import EndpointId, Item, Network, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.kernel.firewall.nft import ForeignPort
+from meshd.system.kernel.firewall.nft import OtherClusterPort
 from meshd.system.kernel.host.sockets import Listener
 
 log = structlog.get_logger("meshd.publish")
@@ -53,17 +53,19 @@ class PortsInUse(Conflict):
         self.inodes = inodes
 
 
-async def read(texts: Sequence[str]) -> tuple[Publication, ...]:
+async def read(texts: Sequence[str]) -> tuple[PublishedPortRange, ...]:
     """Parse --publish values, yielding to the event loop if there are many. Raises BadRequest."""
-    check_count(len(texts))
+    check_port_count_limit(len(texts))
     if len(texts) <= ARRAY_MAX:
         return parse_all(texts)
-    return check_disjoint(stored_form(await _merge_ranges(map(Publication.parse, dict.fromkeys(texts)))))
+    return check_disjoint(
+        normalize_for_storage(await _merge_ranges(map(PublishedPortRange.parse, dict.fromkeys(texts))))
+    )
 
 
-async def _merge_ranges(publications: Iterable[Publication]) -> tuple[Publication, ...]:
+async def _merge_ranges(publications: Iterable[PublishedPortRange]) -> tuple[PublishedPortRange, ...]:
     """Merge adjacent published ports into ranges, yielding to the event loop between batches."""
-    found: list[Publication] = []
+    found: list[PublishedPortRange] = []
     some = iter(publications)
     while ranges := merge_adjacent(itertools.islice(some, READ_AT_ONCE)):
         found += ranges
@@ -71,7 +73,7 @@ async def _merge_ranges(publications: Iterable[Publication]) -> tuple[Publicatio
     return merge_adjacent(found)
 
 
-def unsupported_error(facts: Network) -> BadRequest | None:
+def unsupported_network_error(facts: Network) -> BadRequest | None:
     """Return why a network does not support published ports, or None if it does."""
     what = f"network {facts.name} is"
     if facts.internal:
@@ -85,7 +87,7 @@ def unsupported_error(facts: Network) -> BadRequest | None:
 
 
 async def check(
-    cluster: Cluster, network: Item, wanted: Sequence[Publication], own_sockets: Set[int] = frozenset()
+    cluster: Cluster, network: Item, wanted: Sequence[PublishedPortRange], own_sockets: Set[int] = frozenset()
 ) -> tuple[str, ...]:
     """Check that the ports can be published on this network and host. Log and return any warnings.
 
@@ -94,8 +96,8 @@ async def check(
     """
     if not wanted:
         return ()
-    facts = networks.facts(network)
-    if (why := unsupported_error(facts)) is not None:
+    facts = networks.settings_from_record(network)
+    if (why := unsupported_network_error(facts)) is not None:
         raise BadRequest(f"published: {why.what}", why.hint)
     served = {ipaddress.ip_network(subnet.cidr).version for subnet in facts.subnets}
     for one in wanted:
@@ -104,7 +106,7 @@ async def check(
     # On an IPv4-only or IPv6-only network, check for port conflicts in that family only.
     if len(served) == 1:
         wanted = [msgspec.structs.replace(one, family=min(served)) for one in wanted]
-    tunnel = _vxlan_listener(cluster.settings)
+    tunnel = _vxlan_port_placeholder(cluster.settings)
     if _listener_conflicts(tunnel, _build_port_index(wanted)):
         what = f"{_port_message_prefix(tunnel)} reserved for overlay network traffic"
         raise BadRequest(what, "choose another host port")
@@ -133,12 +135,12 @@ async def check(
     return warnings
 
 
-def _port_message_prefix(taken: Listener | ForeignPort) -> str:
+def _port_message_prefix(taken: Listener | OtherClusterPort) -> str:
     return f"published: port {taken.port}/{PROTOCOL_NAMES[taken.protocol]} of this host is"
 
 
 def _missing_address_warnings(
-    tables: Tables, wanted: Iterable[Publication], local: Set[bytes]
+    tables: Tables, wanted: Iterable[PublishedPortRange], local: Set[bytes]
 ) -> tuple[str, ...]:
     """Return a warning for each address that a port is to be published on, but that this host lacks.
 
@@ -164,7 +166,7 @@ def _missing_address_warnings(
 class DynamicPortRequest(NamedTuple):
     """A request to publish one container port on any free host port in a range."""
 
-    wanted: Publication  # the port mapping to publish; its host port is the first one of the range
+    wanted: PublishedPortRange  # the port mapping to publish; its host port is the first one of the range
     last: int  # the last host port of the range
     anywhere: bool  # start at a random port, so that a recently released port is unlikely to be reused
 
@@ -173,8 +175,8 @@ async def choose_host_ports(
     cluster: Cluster,
     served: ServiceIndex,
     wanted: Iterable[DynamicPortRequest],
-    fixed: Iterable[Publication] = (),
-) -> tuple[Publication, ...]:
+    fixed: Iterable[PublishedPortRange] = (),
+) -> tuple[PublishedPortRange, ...]:
     """Choose a free host port for each of ``wanted``, and return the endpoint's list of published ports.
 
     The list includes ``fixed``, the mappings whose host port is already given.
@@ -184,9 +186,9 @@ async def choose_host_ports(
     Unavailable. Raises BadRequest if there are too many ports.
     """
     ask = cluster.reconciler.in_kernel_thread
-    others: dict[int, list[Listener | ForeignPort]] = {}
-    found: list[Listener | ForeignPort] = [
-        _vxlan_listener(cluster.settings),
+    others: dict[int, list[Listener | OtherClusterPort]] = {}
+    found: list[Listener | OtherClusterPort] = [
+        _vxlan_port_placeholder(cluster.settings),
         *await ask(cluster.kernel.listeners),
     ]
     for each in found + await ask(cluster.kernel.published_elsewhere):
@@ -218,26 +220,26 @@ async def choose_host_ports(
             one = choice.wanted
         chosen.append(one)
         taken.add(None, one)
-    return stored_form(merge_adjacent(chosen))
+    return normalize_for_storage(merge_adjacent(chosen))
 
 
-def _build_port_index(publications: Iterable[Publication]) -> PortIndex[None]:
+def _build_port_index(publications: Iterable[PublishedPortRange]) -> PortIndex[None]:
     index: PortIndex[None] = PortIndex()
     for one in publications:
         index.add(None, one)
     return index
 
 
-def _vxlan_listener(settings: Settings) -> Listener:
+def _vxlan_port_placeholder(settings: Settings) -> Listener:
     """Return a dummy socket on the VXLAN UDP port, so that the port is never published, even if unused."""
     return Listener(PROTOCOLS["udp"], (4, 6), None, settings.vxlan.port, 0)
 
 
-def _listener_conflicts(listener: Listener | ForeignPort, wanted: PortIndex[None]) -> bool:
+def _listener_conflicts(listener: Listener | OtherClusterPort, wanted: PortIndex[None]) -> bool:
     return any(_listener_occupies_port(listener, one) for one in wanted.at(listener.protocol, listener.port))
 
 
-def _listener_occupies_port(listener: Listener | ForeignPort, one: Publication) -> bool:
+def _listener_occupies_port(listener: Listener | OtherClusterPort, one: PublishedPortRange) -> bool:
     if listener.protocol != one.protocol or not one.first <= listener.port < one.first + one.count:
         return False
     if not set(listener.families) & set(one.families()):
@@ -247,7 +249,7 @@ def _listener_occupies_port(listener: Listener | ForeignPort, one: Publication) 
 
 @contextmanager
 def reserve_ports(
-    cluster: Cluster, served: ServiceIndex, wanted: Sequence[Publication], endpoint: EndpointId
+    cluster: Cluster, served: ServiceIndex, wanted: Sequence[PublishedPortRange], endpoint: EndpointId
 ) -> Iterator[None]:
     """Reserve ports for an endpoint that is being created. Raises InUse naming the holder of a port."""
     coming = cluster.locks.publishing
@@ -273,7 +275,7 @@ def reserve_ports(
             coming.remove(endpoint, one)
 
 
-def _port_taken_text(one: Publication, other: Publication, holder: str) -> str:
+def _port_taken_text(one: PublishedPortRange, other: PublishedPortRange, holder: str) -> str:
     return (
         f"published: port {one.clash(other)}/{PROTOCOL_NAMES[one.protocol]} of this host is already used by "
         f"{holder} ({other})"

@@ -7,20 +7,20 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.errors import Conflict, InUse
 from meshd.features.endpoints import inherited, lan
-from meshd.features.endpoints.adoption import Adoption
-from meshd.features.endpoints.records import local_endpoint_record, next_version
+from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import networks
 from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.eventlog import endpoint_fields
+from meshd.system.agent.eventlog import endpoint_event_fields
 from meshd.system.agent.tables import Tables
 
 
-def matching_endpoint(
+def require_matching_endpoint(
     tables: Tables, there: EndpointId, network: Item, wanted: CheckedRequest
 ) -> AttachedEndpoint:
     """Return the existing endpoint ``there`` if it matches the request. Raises Conflict otherwise."""
@@ -35,11 +35,14 @@ def matching_endpoint(
         other = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
         what = f"{here} endpoint {endpoint.name} of network {other}"
         raise InUse(what, "use another --ifname, or detach it", [there])
-    ips = Layout.of(network).parse_requested(request.ips)
+    ips = AddressLayout.of(network).parse_requested_ips(request.ips)
     asked = {
         "name": (request.name, endpoint.name),
         "mac": (text_mac(wanted.mac) if wanted.mac else "", text_mac(endpoint.mac)),
-        "ip": ("" if {*ips} <= {*endpoint.ips} else _join_addresses(ips), _join_addresses(endpoint.ips)),
+        "ip": (
+            "" if {*ips} <= {*endpoint.ips} else _format_address_list(ips),
+            _format_address_list(endpoint.ips),
+        ),
         "alias": (_join_sorted(request.aliases), _join_sorted(endpoint.aliases)),
         "publish": (_join_sorted(map(str, wanted.published)), _join_sorted(endpoint.published)),
         "allow": (_join_sorted(wanted.allow), _join_sorted(attachment.allow) or "nothing"),
@@ -57,7 +60,7 @@ def matching_endpoint(
     return AttachedEndpoint(there, endpoint, attachment, network, created=False)
 
 
-def _join_addresses(ips: Iterable[bytes]) -> str:
+def _format_address_list(ips: Iterable[bytes]) -> str:
     return ", ".join(map(text_ip, ips))
 
 
@@ -65,7 +68,9 @@ def _join_sorted(words: Iterable[str]) -> str:
     return ", ".join(sorted(set(words)))
 
 
-async def renew_device(cluster: Cluster, adoption: Adoption, found: AttachedEndpoint) -> AttachedEndpoint:
+async def recreate_orphaned_device(
+    cluster: Cluster, adoption: AdoptionState, found: AttachedEndpoint
+) -> AttachedEndpoint:
     """Recreate an endpoint's device that was deleted with its parent interface (plan/host/orphans.py).
 
     The endpoint keeps its addresses. Raises as ``attach`` does, leaving the endpoint unchanged.
@@ -82,14 +87,14 @@ async def renew_device(cluster: Cluster, adoption: Adoption, found: AttachedEndp
         if before is None or item is None:
             raise Conflict(f"endpoint {endpoint.name} was detached in the meantime")
         current = cluster.endpoints[id_]
-        endpoint = inherited.with_parent_values(current, networks.facts(network), where.parent)
+        endpoint = inherited.with_parent_values(current, networks.settings_from_record(network), where.parent)
         changes: list[tuple[Item, Body]] = [(before, attachment)]
         if endpoint != current:
             changes.append((item, endpoint))
         found = found._replace(endpoint=endpoint, attachment=attachment, warnings=where.warnings)
         await lan.create(
-            cluster, found, where, lambda: [next_version(cluster, *change) for change in changes]
+            cluster, found, where, lambda: [next_record_version(cluster, *change) for change in changes]
         )
     await cluster.reconciler.settled()
-    cluster.events.publish("endpoint-up", **endpoint_fields(cluster, id_, endpoint))
+    cluster.events.publish("endpoint-up", **endpoint_event_fields(cluster, id_, endpoint))
     return found

@@ -14,7 +14,7 @@ from meshd.core.state.addresses.allocation import AddressesExhausted
 from meshd.core.swim.members import State
 from meshd.errors import InUse
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.locks import Locks
@@ -39,20 +39,23 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             ended = await endpoints_of_dead_containers(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
-                    error.hint += _forget_hint(cluster, holders)
+                    error.hint += _forget_failed_host_hint(cluster, holders)
                 raise
-            await release_vanished(ctx, sorted(ended))
+            await detach_vanished_endpoints(ctx, sorted(ended))
             if ended & cluster.attachments.keys():
                 raise
 
 
-def _forget_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
+def _forget_failed_host_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:
     """Return advice to forget the host of a conflicting endpoint if that host has failed, otherwise ""."""
     for host in sorted({tables.endpoints[id_].host for id_ in holders if id_ in tables.endpoints}):
         member = tables.members.get(host)
         if member is not None and member.state == State.FAILED:
             name = member.facts.name
-            return f"; its host {name} has failed; if that host is permanently off: {shell.forget(name)}"
+            return (
+                f"; its host {name} has failed; if that host is permanently off: "
+                f"{shell.forget_host_command(name)}"
+            )
     return ""
 
 
@@ -67,13 +70,13 @@ async def endpoints_of_dead_containers(cluster: Cluster, holders: Iterable[Endpo
         return set()
     ask = cluster.reconciler.in_kernel_thread
     ended = await ask(cluster.kernel.ended, {each.host_if: each.parent_index for each in there.values()})
-    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_abandoned(cluster.locks, id_)}
+    waiting = {each.peer_if: id_ for id_, each in there.items() if _is_attach_abandoned(cluster.locks, id_)}
     here = await ask(cluster.kernel.links_exist, [*waiting]) if waiting else ()
     never_taken = {waiting[name] for name in here}
     return never_taken | {id_ for id_, each in there.items() if each.host_if in ended}
 
 
-def _is_abandoned(locks: Locks, endpoint: EndpointId) -> bool:
+def _is_attach_abandoned(locks: Locks, endpoint: EndpointId) -> bool:
     """Return whether nobody is still going to move the endpoint's device into a container.
 
     That is so if the container runtime has finished with the endpoint, or the attaching process has exited.

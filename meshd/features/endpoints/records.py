@@ -44,11 +44,16 @@ def new_endpoint_record(
     if former is not None and (former.origin != cluster.me or former.version.counter >= MOVED):
         version = version._replace(counter=MOVED)
     return Item(
-        Kind.ENDPOINT, endpoint_id, version, endpoint, origin=cluster.me, seq=cluster.writer.next_seq()
+        Kind.ENDPOINT,
+        endpoint_id,
+        version,
+        endpoint,
+        origin=cluster.me,
+        seq=cluster.writer.next_endpoint_sequence(),
     )
 
 
-def next_version(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
+def next_record_version(cluster: Cluster, item: Item, body: Body, *, dead: bool = False) -> Item:
     """Build the next version of one of this host's records.
 
     ``version.incarnation`` stays the same, and is raised only when a new endpoint reuses the id. So the old
@@ -60,7 +65,9 @@ def next_version(cluster: Cluster, item: Item, body: Body, *, dead: bool = False
     session = cluster.members[cluster.me].facts.session
     version = item.version._replace(counter=item.version.counter + 1, writer=session)
     origin, seq = (
-        (cluster.me, cluster.writer.next_seq()) if item.kind == Kind.ENDPOINT else (item.origin, item.seq)
+        (cluster.me, cluster.writer.next_endpoint_sequence())
+        if item.kind == Kind.ENDPOINT
+        else (item.origin, item.seq)
     )
     return msgspec.structs.replace(item, version=version, body=body, dead=dead, origin=origin, seq=seq)
 
@@ -69,10 +76,10 @@ def fresh_endpoint_id(cluster: Cluster) -> EndpointId:
     """Generate an endpoint id with an unused prefix, since device names are derived from the prefix."""
     while True:
         endpoint_id = cluster.entropy(ID_BYTES)
-        if not has_device(cluster, endpoint_id):
+        if not is_device_name_taken(cluster, endpoint_id):
             return endpoint_id
 
 
-def has_device(tables: Tables, endpoint_id: EndpointId) -> bool:
+def is_device_name_taken(tables: Tables, endpoint_id: EndpointId) -> bool:
     """Return whether a local endpoint already uses a device name derived from this id."""
     return any(map(tables.attachments.has_device, (veth(endpoint_id), container_device(endpoint_id))))

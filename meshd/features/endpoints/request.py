@@ -9,7 +9,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.state.labels import Labels, from_mapping
 from meshd.core.state.networks import allowed
 from meshd.errors import BadRequest
@@ -71,7 +71,7 @@ class AttachRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     labels: dict[str, str] = {}  # services and policies select endpoints by their labels
 
 
-class Requester(NamedTuple):
+class RequestingContainer(NamedTuple):
     """The container for which a runtime requests an address."""
 
     container: ContainerRef | None = None
@@ -83,7 +83,7 @@ class CheckedRequest(NamedTuple):
 
     request: AttachRequest
     mac: bytes | None
-    published: tuple[Publication, ...]
+    published: tuple[PublishedPortRange, ...]
     allow: tuple[str, ...]
     owner: str = ""  # the string by which a container runtime identifies the endpoint; "" for meshctl
     caller: int = 0  # the process that will move the device into the container, or 0 if unknown
@@ -93,7 +93,7 @@ class CheckedRequest(NamedTuple):
     reserved: ReservedAddresses | None = None  # set if Docker has reserved the requested addresses beforehand
     labels: Labels = ()
     labels_pending: bool = False  # true until Docker has reported the container's own labels
-    requester: Requester = Requester()
+    requester: RequestingContainer = RequestingContainer()
     pod_uid: str = ""  # set for a Kubernetes pod
     pod_labels: tuple[str, ...] = ()  # the keys of the ``labels`` that were copied from that pod
 
@@ -115,7 +115,7 @@ async def check(request: AttachRequest) -> CheckedRequest:
         what = f"ifname: {request.ifname} cannot be an endpoint's interface"
         raise BadRequest(what, "use a name such as eth0")
     mac = None if request.mac is None else _parse_mac(request.mac)
-    allow = allowed.parse(",".join(request.allow)) if request.allow else ()
+    allow = allowed.parse_permissions(",".join(request.allow)) if request.allow else ()
     labels = from_mapping(request.labels)
     return CheckedRequest(request, mac, await publish.read(request.published), allow, labels=labels)
 

@@ -9,16 +9,16 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from meshd.core.state.addresses.layout import Layout, Prefix
+from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.addresses.singles import Allocation
 from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of
 from meshd.features.addresses import former, per_family, space
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.endpoints import lan
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.records import fresh_endpoint_id
-from meshd.features.endpoints.request import Requester
+from meshd.features.endpoints.request import RequestingContainer
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
@@ -28,14 +28,14 @@ RESERVED_S = 60.0
 """The lifetime of a reservation. Docker requests the endpoint within milliseconds, unless it is killed."""
 
 
-async def reserve(
+async def reserve_address(
     ctx: EndpointContext,
     network: Item,
     subnet: Prefix,
     want: bytes | None,
     within: Prefix | None = None,
     container: str = "",
-    identify: Callable[[], Awaitable[Requester]] | None = None,
+    identify: Callable[[], Awaitable[RequestingContainer]] | None = None,
 ) -> ReservedAddresses:
     """Reserve an address of the subnet's family.
 
@@ -52,27 +52,27 @@ async def reserve(
         both = msgspec.structs.replace(earlier, families=earlier.families | {subnet.version})
         cluster.locks.reserved[earlier.endpoint] = both
         return both
-    facts = networks.facts(network)
+    facts = networks.settings_from_record(network)
     networks.check_takes_endpoints(cluster, facts)
-    requester = await identify() if identify is not None and want is None else Requester()
+    requester = await identify() if identify is not None and want is None else RequestingContainer()
     to = AddressRecipient(
         ctx.address_ctx,
         network,
-        _single_family_layout(Layout.of(network), subnet),
+        _single_family_layout(AddressLayout.of(network), subnet),
         fresh_endpoint_id(cluster),
     )
 
     async def allot(wanted: tuple[bytes, ...]) -> Allocation:
         if facts.driver in LAN_DRIVERS:
             async with lan.choose_parent(cluster, ctx.adoption, network, None) as where:
-                return await lan.claim(to, wanted, where.parent, alone=True)
+                return await lan.probe_and_reserve_ips(to, wanted, where.parent, alone=True)
         if within is not None and not wanted:
             return await per_family.allocate_in_range(to, within)
         return await per_family.allocate(to, wanted, alone=True)
 
     formers = [each for each in requester.formers if _has_suitable_address(each.ips, subnet, within)]
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
-        recovered = await former.recover(to, formers, allot)
+        recovered = await former.reserve_former_address(to, formers, allot)
         allotted = recovered or await allot(() if want is None else (want,))
     until = cluster.clock.now() + RESERVED_S
     families = frozenset((subnet.version,))
@@ -91,7 +91,7 @@ def _has_suitable_address(ips: Collection[bytes], subnet: Prefix, within: Prefix
     return any(ip.version == subnet.version and (within is None or ip in within) for ip in addresses)
 
 
-def _single_family_layout(layout: Layout, subnet: Prefix) -> Layout:
+def _single_family_layout(layout: AddressLayout, subnet: Prefix) -> AddressLayout:
     """Return a network's address layout with only the subnets of one IP family, starting with ``subnet``."""
     of_family = [s for s in layout.spaces if any(prefix.version == subnet.version for prefix in s.prefixes)]
     of_family.sort(key=lambda space: subnet not in space.prefixes)
@@ -120,7 +120,7 @@ def _half_claimed_reservation(
     return found[-1] if found else None
 
 
-def find(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[ReservedAddresses]:
+def find_reservations(locks: Locks, network: NetworkId, ips: Collection[bytes]) -> list[ReservedAddresses]:
     """Return the reservations that have one of these addresses."""
     return [
         reserved
@@ -138,12 +138,12 @@ async def pop_reservation(
     reservations are merged. If that fails, both are freed, and the errors are those of attach.
     """
     cluster = ctx.cluster
-    found = find(cluster.locks, network.id, ips)
+    found = find_reservations(cluster.locks, network.id, ips)
     for reserved in found:
         del cluster.locks.reserved[reserved.endpoint]
     if not found:
         return None
-    (first, *others), layout = found, Layout.of(network)
+    (first, *others), layout = found, AddressLayout.of(network)
     families = {subnet.prefix.version for subnet in layout.subnets}
     if {*ips} <= {*first.allocation.ips} and len(first.allocation.ips) == len(families):
         return first
@@ -153,24 +153,26 @@ async def pop_reservation(
             AddressRecipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
         )
     except BaseException:
-        free(cluster, ctx.adoption, network.id, first.endpoint)
+        cancel_reservation(cluster, ctx.adoption, network.id, first.endpoint)
         raise
     finally:
         for reserved in others:
-            free(cluster, ctx.adoption, network.id, reserved.endpoint)
+            cancel_reservation(cluster, ctx.adoption, network.id, reserved.endpoint)
     return msgspec.structs.replace(
         first, allocation=allotted, named=any(reserved.named for reserved in found)
     )
 
 
-def release_address(cluster: Cluster, adoption: Adoption, network: NetworkId, ip: bytes) -> None:
+def release_address(cluster: Cluster, adoption: AdoptionState, network: NetworkId, ip: bytes) -> None:
     """Free an address, if it is reserved."""
-    for reserved in find(cluster.locks, network, (ip,)):
+    for reserved in find_reservations(cluster.locks, network, (ip,)):
         del cluster.locks.reserved[reserved.endpoint]
-        free(cluster, adoption, network, reserved.endpoint)
+        cancel_reservation(cluster, adoption, network, reserved.endpoint)
 
 
-def free(cluster: Cluster, adoption: Adoption, network: NetworkId, endpoint: EndpointId) -> None:
+def cancel_reservation(
+    cluster: Cluster, adoption: AdoptionState, network: NetworkId, endpoint: EndpointId
+) -> None:
     """Undo a reservation, unless its endpoint now exists.
 
     A VLAN sub-interface that was created to probe the LAN is deleted too, unless it is in use.
@@ -183,9 +185,9 @@ def free(cluster: Cluster, adoption: Adoption, network: NetworkId, endpoint: End
         cluster.tasks.background(lan.delete_unused_vlans, cluster, adoption)
 
 
-def expire(cluster: Cluster, adoption: Adoption, now: float) -> None:
+def expire_reservations(cluster: Cluster, adoption: AdoptionState, now: float) -> None:
     """Free the reservations that have expired by ``now``."""
     for reserved in list(cluster.locks.reserved.values()):
         if reserved.until <= now:
             del cluster.locks.reserved[reserved.endpoint]
-            free(cluster, adoption, reserved.network, reserved.endpoint)
+            cancel_reservation(cluster, adoption, reserved.network, reserved.endpoint)

@@ -3,18 +3,18 @@
 from typing import Annotated
 
 from meshd import shell
-from meshd.core.state.attachments import is_client
+from meshd.core.state.attachments import is_wireguard_client
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import views
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach, find
-from meshd.features.endpoints.propagation import Propagation, unreachable_hosts
+from meshd.features.endpoints.detach import detach, find_endpoint_by_hex_id
+from meshd.features.endpoints.propagation import PropagationAckTracker, unreachable_hosts
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.request import AttachedEndpoint, AttachRequest, check
-from meshd.features.endpoints.steps import NamespaceState, StepShape, steps_for
-from meshd.features.endpoints.views import AttachedShape, EndpointShape, Listings, ReachedShape
+from meshd.features.endpoints.steps import NamespaceState, StepShape, interface_setup_steps
+from meshd.features.endpoints.views import AttachedShape, EndpointShape, ReachedShape, SharedEndpointListings
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
 from meshd.system.agent.cluster import Cluster
@@ -28,7 +28,7 @@ from meshd.system.http.route import (
     RequestContext,
     ResponseContent,
     Route,
-    hosts_named,
+    resolve_host_ids,
 )
 
 U64_DIGITS = 20
@@ -47,7 +47,7 @@ async def _remove_network(ctx: EndpointContext, call: RequestContext) -> Removed
 
 
 async def _list_endpoints(
-    tables: Tables, listings: Listings, call: RequestContext
+    tables: Tables, listings: SharedEndpointListings, call: RequestContext
 ) -> Annotated[Response, ResponseContent(list[EndpointShape])]:
     """List the endpoints of all hosts."""
     query = call.request.query
@@ -58,7 +58,7 @@ async def _list_endpoints(
     host = query.get("host")
     wanted = views.EndpointFilter(
         network=None if name is None else networks.endpoint_network_id(tables, name),
-        hosts=None if host is None else frozenset(hosts_named(tables, host)),
+        hosts=None if host is None else frozenset(resolve_host_ids(tables, host)),
         netns_cookie=None if cookie is None else int(cookie),
         boot_id=query.get("boot_id"),
     )
@@ -79,7 +79,7 @@ async def _attach(
     if wanted.request.netns.pid:
         wanted = wanted._replace(caller=call.request.peer.pid)
     found = await reclaim_and_retry(ctx, lambda: attach(ctx, wanted))
-    return CreateResult(views.EndpointView(ctx.cluster, resolver).attached(found), found.created)
+    return CreateResult(views.EndpointDescriber(ctx.cluster, resolver).attached(found), found.created)
 
 
 async def _get_steps(
@@ -90,25 +90,27 @@ async def _get_steps(
     This is for `meshctl attach` of the same version. Other callers should use the `plumb` field of the
     response to POST /v1/endpoints.
     """
-    id_ = find(cluster, call.path_value)
+    id_ = find_endpoint_by_hex_id(cluster, call.path_value)
     if id_ not in cluster.attachments:
         raise NotFound(f"endpoint {id_.hex()} is on another host")
     endpoint = cluster.endpoints[id_]
     found = AttachedEndpoint(
-        id_, endpoint, cluster.attachments[id_], networks.by_id(cluster, endpoint.network)
+        id_, endpoint, cluster.attachments[id_], networks.get_live_network(cluster, endpoint.network)
     )
-    return steps_for(views.EndpointView(cluster, resolver).attached(found).plumb, body)
+    return interface_setup_steps(views.EndpointDescriber(cluster, resolver).attached(found).plumb, body)
 
 
 async def _get_endpoint(cluster: Cluster, resolver: Resolver, call: RequestContext) -> EndpointShape:
     """Get an endpoint."""
-    endpoint_id = find(cluster, call.path_value)
-    return views.EndpointView(cluster, resolver).show(endpoint_id, cluster.endpoints[endpoint_id])
+    endpoint_id = find_endpoint_by_hex_id(cluster, call.path_value)
+    return views.EndpointDescriber(cluster, resolver).show(endpoint_id, cluster.endpoints[endpoint_id])
 
 
-async def _wait_for_endpoint(tables: Tables, propagation: Propagation, call: RequestContext) -> ReachedShape:
+async def _wait_for_endpoint(
+    tables: Tables, propagation: PropagationAckTracker, call: RequestContext
+) -> ReachedShape:
     """Wait until the other hosts have programmed a new endpoint, and name those that have not."""
-    endpoint = find(tables, call.path_value)
+    endpoint = find_endpoint_by_hex_id(tables, call.path_value)
     names = tables.host_name
     # List the unreachable hosts first, because the endpoint may be detached during the wait.
     unreachable = [*map(names, unreachable_hosts(tables, endpoint))]
@@ -120,10 +122,12 @@ async def _detach(ctx: EndpointContext, call: RequestContext) -> RemovedShape:
 
     If it does not exist, the request succeeds with `removed` false."""
     try:
-        endpoint_id = find(ctx.cluster, call.path_value)
+        endpoint_id = find_endpoint_by_hex_id(ctx.cluster, call.path_value)
     except NotFound:
         return RemovedShape(removed=False)
-    if (attachment := ctx.cluster.attachments.get(endpoint_id)) is not None and is_client(attachment):
+    if (attachment := ctx.cluster.attachments.get(endpoint_id)) is not None and is_wireguard_client(
+        attachment
+    ):
         endpoint = ctx.cluster.endpoints[endpoint_id]
         network = ctx.cluster.networks.display_name(endpoint.network) or endpoint.network.hex()
         raise Conflict(

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.features.endpoints.publish import PROTOCOL_NAMES
 from meshd.model import text_first, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -25,7 +25,7 @@ async def shadowed_sockets_alarm(cluster: Cluster) -> Alarm | None:
     if not any((found := cluster.endpoints.get(id_)) and found.published for id_ in cluster.attachments):
         return None
     sockets = await cluster.reconciler.in_kernel_thread(cluster.kernel.listeners)
-    told = sorted({text for socket in sockets for text in _shadowing_ports(cluster, socket)})
+    told = sorted({text for socket in sockets for text in _describe_shadowing_ports(cluster, socket)})
     if not told:
         return None
     return SHADOWED(
@@ -36,12 +36,12 @@ async def shadowed_sockets_alarm(cluster: Cluster) -> Alarm | None:
     )
 
 
-def _shadowing_ports(tables: Tables, socket: Listener) -> Iterator[str]:
+def _describe_shadowing_ports(tables: Tables, socket: Listener) -> Iterator[str]:
     """Yield a description of each published port that diverts a host socket's traffic to a container."""
     if socket.address == _LOOPBACK_V6:
         return  # ports are never published on ::1
     family = socket.families[0] if len(socket.families) == 1 else 0
-    wanted = Publication(family, socket.address, socket.port, 1, 1, socket.protocol)
+    wanted = PublishedPortRange(family, socket.address, socket.port, 1, 1, socket.protocol)
     for id_, one in tables.published.clashing(wanted):
         endpoint = tables.endpoints.get(id_)
         attachment = tables.attachments.get(id_)

@@ -7,7 +7,7 @@ table, so addresses are collected for a periodic job, unless one is assigned aga
 
 from typing import NamedTuple
 
-from meshd.core.plan.changes.stale_flows import FlowChanges
+from meshd.core.plan.changes.stale_flows import FlowInvalidatingChanges
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.addresses.singles import occupied_indices
 from meshd.core.state.store import Change
@@ -17,19 +17,19 @@ from meshd.system.agent.cluster import Cluster
 EVERY_S = 5.0
 
 
-class _Interface(NamedTuple):
+class _EndpointIdentity(NamedTuple):
     id: EndpointId
     mac: bytes
     created_ms: int
 
 
-class StaleFlows:
+class StaleFlowCleaner:
     """The released addresses that may still have conntrack entries on this host."""
 
     def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
         self._served = served
-        self._released: dict[bytes, _Interface] = {}  # each address's former holder
+        self._released: dict[bytes, _EndpointIdentity] = {}  # each address's former holder
 
     def changed(self, change: Change) -> None:
         """Follow a change to an endpoint's record."""
@@ -43,7 +43,7 @@ class StaleFlows:
             and before.created_ms == after.created_ms
         )
         if isinstance(before, Endpoint) and not is_same and self._may_have_local_flows(change, before):
-            self._released |= dict.fromkeys(before.ips, _Interface(id_, before.mac, before.created_ms))
+            self._released |= dict.fromkeys(before.ips, _EndpointIdentity(id_, before.mac, before.created_ms))
             # The record of the address's next holder may have overtaken the tombstone.
             for network, index in occupied_indices(before):
                 for holder in self._cluster.usage.of(network).holders.get(index, ()):
@@ -78,4 +78,6 @@ class StaleFlows:
         self._released.clear()
         if released:
             forget = self._cluster.kernel.forget_connections
-            await self._cluster.reconciler.in_kernel_thread(forget, FlowChanges(released_ips=released))
+            await self._cluster.reconciler.in_kernel_thread(
+                forget, FlowInvalidatingChanges(released_ips=released)
+            )

@@ -45,11 +45,11 @@ class StepShape(msgspec.Struct, frozen=True):
     data: str
 
 
-def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
+def interface_setup_steps(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     """Return the steps that configure an interface in a namespace that is in ``state``."""
     index = state.interfaces.get(plumb.ifname, -1)
     defaults = tuple(
-        inside.Default(FAMILIES[each.version], each.ifindex, b"", each.metric)
+        inside.ExistingDefaultRoute(FAMILIES[each.version], each.ifindex, b"", each.metric)
         for each in state.default_routes
     )
     ifindex_by_address = {
@@ -62,8 +62,10 @@ def steps_for(plumb: PlumbShape, state: NamespaceState) -> list[StepShape]:
     packed = [(each.ip.packed, each.network.prefixlen) for each in addresses]
     steps: list[inside.Step] = []
     if state.moved:
-        steps.append(inside.set_mtu(plumb.ifname, plumb.mtu))
-    steps += inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved)
+        steps.append(inside.set_mtu_step(plumb.ifname, plumb.mtu))
+    steps += inside.move_and_configure_steps(
+        plumb.link, plumb.ifname, plumb.mtu, packed, routes, moved=state.moved
+    )
     steps += inside.source_routing_steps(plumb.ifname, plumb.ways, routes, container)
     # Drop the step that enables IPv6: unlike the CNI plugin, meshctl leaves IPv6 off if it was turned off.
     records = (step.record() for step in steps if step.message or step.optional)

@@ -5,11 +5,11 @@ import structlog
 
 from meshd.core.plan import recovered
 from meshd.core.plan.recovered import RunningEndpoint
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import hostaccess
-from meshd.features.endpoints.adoption import Adoption
-from meshd.features.endpoints.originals import former_identities
+from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.endpoints.originals import former_host_ids
 from meshd.features.endpoints.records import new_endpoint_record
 from meshd.features.networks import networks
 from meshd.model import MOVED, Item, Kind, Version, text_id
@@ -18,8 +18,8 @@ from meshd.system.agent.cluster import Cluster
 log = structlog.get_logger()
 
 
-async def take_over(
-    cluster: Cluster, adoption: Adoption, found: RunningEndpoint, record: Item | None
+async def adopt_running_endpoint(
+    cluster: Cluster, adoption: AdoptionState, found: RunningEndpoint, record: Item | None
 ) -> None:
     """Write the missing records of a running endpoint, unless an existing record contradicts it.
 
@@ -51,18 +51,18 @@ def _rebuild_record(cluster: Cluster, found: RunningEndpoint) -> Item | None:
     Returns None if the endpoint has no address that its network could have assigned, or if its address is
     taken.
     """
-    network = networks.by_id(cluster, found.network)
+    network = networks.get_live_network(cluster, found.network)
     now = cluster.clock.wall_ms()
-    body = recovered.endpoint(found, Layout.of(network), cluster.me, now)
+    body = recovered.endpoint(found, AddressLayout.of(network), cluster.me, now)
     if body is None or any(endpoints_with_address(cluster, network, ip) for ip in body.ips):
         return None
     if found.own:
         body = msgspec.structs.replace(body, name=hostaccess.host_endpoint_name(cluster))
     # An unreachable host may have the original record under the same id. With the lowest version, the rebuilt
     # record gives way to it. It must not give way to a record that places the endpoint on a former identity.
-    since = now if former_identities(cluster) else 0
-    id_ = recovered.endpoint_id(found)
-    local = networks.is_local(network)
+    since = now if former_host_ids(cluster) else 0
+    id_ = recovered.recover_endpoint_id(found)
+    local = networks.is_host_local(network)
     return new_endpoint_record(cluster, id_, body, local=local, since=since)
 
 
@@ -75,8 +75,15 @@ def _with_own_host(cluster: Cluster, record: Item) -> Item | None:
     body = cluster.endpoints[record.id]
     if body.host == cluster.me:
         return record
-    if body.host not in former_identities(cluster):
+    if body.host not in former_host_ids(cluster):
         return None
     version = Version(record.version.incarnation + 1, MOVED, cluster.me)
     body = msgspec.structs.replace(body, host=cluster.me)
-    return Item(Kind.ENDPOINT, record.id, version, body, origin=cluster.me, seq=cluster.writer.next_seq())
+    return Item(
+        Kind.ENDPOINT,
+        record.id,
+        version,
+        body,
+        origin=cluster.me,
+        seq=cluster.writer.next_endpoint_sequence(),
+    )

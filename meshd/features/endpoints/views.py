@@ -11,7 +11,7 @@ import trio
 from meshd.core.plan import publish
 from meshd.core.plan.source_routing import Way, source_routes
 from meshd.core.state import labels, readiness
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.swim.members import State
 from meshd.errors import NotFound
 from meshd.features.dns.server import Resolver
@@ -90,13 +90,13 @@ class ReachedShape(msgspec.Struct, frozen=True):
     away: list[str]
 
 
-class EndpointView:
+class EndpointDescriber:
     """Describes endpoints. It caches host and network lookups, so create one per response."""
 
     def __init__(self, cluster: Cluster, resolver: Resolver) -> None:
         self._resolver = resolver
         self._cluster = cluster
-        self._layouts: dict[NetworkId, Layout] = {}
+        self._layouts: dict[NetworkId, AddressLayout] = {}
         self._networks: dict[NetworkId, tuple[str, str]] = {}  # each network's name, and its id as text
         # Cache of each host's name, its id as text, and the reason why its endpoints are stale, if any.
         self._hosts: dict[HostId, tuple[str, str, str]] = {}
@@ -110,14 +110,14 @@ class EndpointView:
         )
         why = self._orphans.get(endpoint_id, failed)
         attachment = self._cluster.attachments.get(endpoint_id)
-        runtime, runtime_id = ("", "") if attachment is None else _runtime(attachment)
+        runtime, runtime_id = ("", "") if attachment is None else _runtime_and_owner_id(attachment)
         return EndpointShape(
             text_id(endpoint_id),
             network,
             host,
             endpoint.name,
             list(endpoint.aliases),
-            self._ips(endpoint),
+            self._ips_with_prefix_length(endpoint),
             text_mac(endpoint.mac),
             endpoint.ifname,
             "stale" if why else "up",
@@ -155,26 +155,26 @@ class EndpointView:
         found = self._networks[network] = self._cluster.networks.display_name(network) or id_, id_
         return found
 
-    def _ips(self, endpoint: Endpoint) -> list[str]:
+    def _ips_with_prefix_length(self, endpoint: Endpoint) -> list[str]:
         """Return the addresses with their prefix lengths, or as /32 and /128 if the network is unknown."""
         layout = self._layouts.get(endpoint.network)
         if layout is None:
             try:
-                item = networks.by_id(self._cluster, endpoint.network)
+                item = networks.get_live_network(self._cluster, endpoint.network)
             except NotFound:
                 return [f"{text_ip(ip)}/{len(ip) * 8}" for ip in endpoint.ips]
-            layout = self._layouts[endpoint.network] = Layout.of(item)
+            layout = self._layouts[endpoint.network] = AddressLayout.of(item)
         return [f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in endpoint.ips]
 
     def _interface_config(self, found: AttachedEndpoint) -> PlumbShape:
-        body = networks.facts(found.network)
+        body = networks.settings_from_record(found.network)
         endpoint = found.endpoint
         return PlumbShape(
             link=found.attachment.peer_if,
             ifname=found.attachment.ifname,
             mac=text_mac(endpoint.mac),
             mtu=networks.mtu(self._cluster, found.network),
-            addresses=self._ips(endpoint),
+            addresses=self._ips_with_prefix_length(endpoint),
             routes=[*interface.on_link_routes(body, endpoint), *interface.default_routes(body, endpoint)],
             ipv6=any(len(ip) > 4 for ip in endpoint.ips),
             existing=not found.created,
@@ -188,7 +188,7 @@ class EndpointView:
         """Yield the source routing for each address in a namespace, those of ``found`` first."""
         attachments = self._cluster.attachments
         attachment = found.attachment
-        there = attachments.in_namespace(attachment.boot_id, attachment.netns_cookie)
+        there = attachments.endpoints_in_namespace(attachment.boot_id, attachment.netns_cookie)
         ids = (found.id, *(other for other in there if other != found.id))
         endpoints = [each for id_ in ids if (each := self._cluster.endpoints.get(id_)) is not None]
         for endpoint in endpoints:
@@ -200,7 +200,7 @@ class EndpointView:
                 )
 
 
-def _runtime(attachment: Attachment) -> tuple[str, str]:
+def _runtime_and_owner_id(attachment: Attachment) -> tuple[str, str]:
     """Return the runtime that created an endpoint, and the runtime's id for it (Attachment.owner)."""
     words = attachment.owner.split("/")
     return (words[0], words[RUNTIME_ID_AT]) if len(words) > RUNTIME_ID_AT else ("", "")
@@ -240,7 +240,7 @@ class EndpointFilter(msgspec.Struct, frozen=True, kw_only=True):
                 yield endpoint_id
 
 
-class Listings(SingleFlightByKey[EndpointFilter, bytes]):
+class SharedEndpointListings(SingleFlightByKey[EndpointFilter, bytes]):
     """Lets concurrent requests with the same filter share one encoded list of endpoints."""
 
 
@@ -250,7 +250,7 @@ async def endpoints(cluster: Cluster, resolver: Resolver, wanted: EndpointFilter
     There may be 100,000, so this yields to the event loop after every LISTED_AT_ONCE. Endpoints that are
     removed meanwhile are left out.
     """
-    view = EndpointView(cluster, resolver)
+    view = EndpointDescriber(cluster, resolver)
     there = cluster.endpoints
     runs: list[list[bytes]] = []
     for ids in _key_batches([*wanted.select(cluster)], SORTED_AT_ONCE):

@@ -1,6 +1,6 @@
 """Rewrites running endpoints' records that the store has dropped after a restore (agent/running.py)."""
 
-from meshd.features.endpoints.records import new_endpoint_record, next_version
+from meshd.features.endpoints.records import new_endpoint_record, next_record_version
 from meshd.model import Endpoint, Kind
 from meshd.system.agent.cluster import Cluster
 
@@ -21,6 +21,6 @@ class DroppedEndpointRecords:
             if id_ not in cluster.attachments or cluster.me in cluster.forgotten:
                 cluster.release_held_endpoint(id_)
             elif cluster.store.get(Kind.ENDPOINT, id_) is None:
-                await cluster.writer.commit([next_version(cluster, item, item.body)])
+                await cluster.writer.commit([next_record_version(cluster, item, item.body)])
             else:
                 await cluster.writer.commit([new_endpoint_record(cluster, id_, item.body, local=False)])

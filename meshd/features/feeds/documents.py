@@ -10,7 +10,7 @@ import trio
 from meshd.errors import BadRequest, Forbidden, NotFound, Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.feeds import prometheus
-from meshd.features.feeds.traefik import HostNames
+from meshd.features.feeds.traefik import HttpsHostNameClaims
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, NetworkId
 from meshd.system.agent.cluster import Cluster
@@ -27,7 +27,7 @@ class FeedRenderer:
     """Builds the document that a request asks for, from the cluster's current records."""
 
     def __init__(
-        self, cluster: Cluster, resolver: Resolver, table: ServiceTable, host_names: HostNames
+        self, cluster: Cluster, resolver: Resolver, table: ServiceTable, host_names: HttpsHostNameClaims
     ) -> None:
         self._resolver = resolver
         self._cluster = cluster
@@ -60,7 +60,7 @@ class FeedRenderer:
         if cluster.alarms.state_in_doubt and not cluster.node.in_sync(cluster.clock.now()):
             raise Unavailable("this host may have lost records", "see: meshctl status")
         networks = self._select_networks(client.networks, request.query)
-        async with self._rate_limited(feed):
+        async with self._throttle_by_cpu_time(feed):
             return Response(200, await self._builders[feed](networks))
 
     def _select_networks(
@@ -77,7 +77,7 @@ class FeedRenderer:
         raise NotFound(f"the caller is on no network {name[:80]!r}")
 
     @contextlib.asynccontextmanager
-    async def _rate_limited(self, feed: str) -> AsyncIterator[None]:
+    async def _throttle_by_cpu_time(self, feed: str) -> AsyncIterator[None]:
         async with self._turns[feed]:
             await trio.sleep_until(self._next_at[feed])
             before = time.thread_time()
@@ -107,4 +107,6 @@ class FeedRenderer:
         endpoint = cluster.endpoints[id_]
         services = [table[service].name for service in table.services_with_backend(id_)]
         network = cluster.networks.display_name(endpoint.network) or ""
-        return prometheus.target_group(id_, endpoint, network, cluster.host_name(endpoint.host), services)
+        return prometheus.endpoint_target_group(
+            id_, endpoint, network, cluster.host_name(endpoint.host), services
+        )

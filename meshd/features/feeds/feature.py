@@ -9,11 +9,11 @@ from meshd.features.dns.server import Resolver
 from meshd.features.feeds.documents import FeedRenderer
 from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.features.feeds.listener import Listener
-from meshd.features.feeds.traefik import HostNames
+from meshd.features.feeds.traefik import HttpsHostNameClaims
 from meshd.features.hosts.reload import Reloaded
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 
 CONTESTED = AlarmKind("https-conflict", check="services")
 
@@ -25,7 +25,7 @@ class FeedsFeature(Feature):
         self.cluster = cluster
         self.service_table = service_table
         self.resolver = resolver
-        self.host_names = HostNames(service_table)
+        self.host_names = HttpsHostNameClaims(service_table)
         self.documents = FeedRenderer(cluster, resolver, service_table, self.host_names)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -51,8 +51,8 @@ class FeedsFeature(Feature):
             cluster.alarms.update(CONTESTED, conflict())
 
         yield Hooks(
-            on_event={Reloaded: lambda _: listener.settings_changed()},
+            on_event={Reloaded: lambda _: listener.apply_settings_change()},
             tasks=[listener.run],
-            jobs=[Job(check_host_names)],
+            jobs=[PeriodicJob(check_host_names)],
             rulesets=[guard],
         )

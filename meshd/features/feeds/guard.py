@@ -38,6 +38,6 @@ class FeedPortFirewall(Ruleset):
         chains = _CHAINS.format(v4=NAME_SERVERS[0], v6=NAME_SERVERS[1], label=FEED_LABEL, uid=uid)
         super().__init__("feeds", _SETS, {"inet": chains}, from_records=False)
 
-    def set_open(self, *, wanted: bool) -> None:
+    def set_table_enabled(self, *, wanted: bool) -> None:
         """Create or remove the table."""
         self.put("port", {self.key("port", FEED_PORT): b""} if wanted else {})

@@ -21,7 +21,7 @@ from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.model import Address
 from meshd.system.agent import sockets
 from meshd.system.agent.cluster import Cluster
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.http.exchange import Request, Response
 from meshd.system.http.server import Server
 
@@ -48,7 +48,7 @@ class Listener:
         feeds = self._cluster.settings.feeds
         return feeds.traefik or feeds.prometheus
 
-    def settings_changed(self) -> None:
+    def apply_settings_change(self) -> None:
         """Open or close the port if the settings ask for it."""
         if self._is_any_feed_enabled() != self._open:
             self._current.cancel()
@@ -59,7 +59,7 @@ class Listener:
         await self._resolver.started.wait()
         while True:
             self._current, self._open = trio.CancelScope(), self._is_any_feed_enabled()
-            self._guard.set_open(wanted=self._open)
+            self._guard.set_table_enabled(wanted=self._open)
             with self._current:
                 if self._open:
                     await self._serve()
@@ -70,15 +70,15 @@ class Listener:
     async def _serve(self) -> None:
         with contextlib.ExitStack() as stack:
             try:
-                listeners = [stack.enter_context(sock) for sock in _listen()]
+                listeners = [stack.enter_context(sock) for sock in _open_listening_sockets()]
             except OSError as error:
                 summary = f"the feeds are not served: port {FEED_PORT} cannot be used: {error.strerror}"
-                users = shell.command("ss", "-tlpn", f"sport = :{FEED_PORT}")
+                users = shell.quote_command("ss", "-tlpn", f"sport = :{FEED_PORT}")
                 self._cluster.alarms.report(PORT_TAKEN(summary, f"stop the program that uses it ({users})"))
             else:
                 self._cluster.alarms.clear(PORT_TAKEN)
                 server = Server(
-                    self._handle,
+                    self._handle_request,
                     lambda _: True,
                     peer_of=_peer_from_address,
                     body_max_bytes=0,
@@ -87,16 +87,16 @@ class Listener:
                 await server.serve(listeners)
         await trio.sleep(RETRY_S)
 
-    async def _handle(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         return await self._documents.answer(str(ip_address(request.peer.uid)), request)
 
 
-def _peer_from_address(sock: socket.socket) -> Peer:
+def _peer_from_address(sock: socket.socket) -> PeerCredentials:
     """Use a client's address as its user id, so that the server limits the connections of each address."""
-    return Peer(uid=int(ip_address(sock.getpeername()[0])), gid=0, pid=0)
+    return PeerCredentials(uid=int(ip_address(sock.getpeername()[0])), gid=0, pid=0)
 
 
-def _listen() -> Iterator[socket.socket]:
+def _open_listening_sockets() -> Iterator[socket.socket]:
     """Open a listening socket for each address family that this kernel has. Raises OSError."""
     for host in NAME_SERVERS:
         try:

@@ -27,7 +27,7 @@ class TargetGroup(TypedDict):
     labels: dict[str, str]
 
 
-def target_group(
+def endpoint_target_group(
     id_: EndpointId, endpoint: Endpoint, network: str, host: str, services: Iterable[str]
 ) -> TargetGroup:
     """Describe one endpoint. Its target is its first address, with the port of the label metrics.port."""
@@ -54,7 +54,7 @@ def target_group(
     }
 
 
-def check_label(key: str, value: str) -> None:
+def check_metrics_label(key: str, value: str) -> None:
     """Raise BadRequest if an endpoint label is meant for this feed, but cannot be used."""
     if key == PORT_LABEL and value and not _is_port(value):
         raise BadRequest(f"it is not a port number from 1 to {PORT_HIGHEST}")

@@ -17,17 +17,17 @@ DIAL_TIMEOUT = "2s"  # by default, a backend on a dead host would hold a request
 SHARED = "meshd"  # the name of the middleware and the transport that all routes use
 
 
-class HostNames:
+class HttpsHostNameClaims:
     """Tracks which services claim which HTTPS host names."""
 
     def __init__(self, table: ServiceTable) -> None:
         self._table = table
         self._names: dict[ServiceId, list[str]] = {}
-        table.listeners.append(self._changed)
+        table.listeners.append(self._update_service_claims)
         for id_ in table:
-            self._changed(id_)
+            self._update_service_claims(id_)
 
-    def _changed(self, id_: ServiceId) -> None:
+    def _update_service_claims(self, id_: ServiceId) -> None:
         service = self._table.get(id_)
         # Validate the names again: another host wrote the record, and they become part of Traefik's rules.
         names = (

@@ -13,7 +13,7 @@ from meshd.core.plan.elements import PROTOCOL_NAMES
 from meshd.core.state import compose, pods
 from meshd.core.state.attachments import CLIENT_IFNAME
 from meshd.core.state.labels import DOCKER_IFNAME
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows.shapes import Called, Party, PartyKind
 from meshd.features.services.model import lanspec
@@ -35,7 +35,7 @@ class End(NamedTuple):
 _SOME_HOST = End(Party("host", "any host"), frozenset())
 
 
-def container_end(
+def describe_container_end(
     party: Party, origin: compose.ComposeIdentity, known_as: Iterable[str], *, expand: bool
 ) -> End:
     """Describe a container. Unless ``expand`` is set, it takes the name of its Compose service."""
@@ -52,11 +52,11 @@ def container_end(
     return End(party, frozenset(map(str.lower, found)), argument)
 
 
-def stopped_end(container: StoppedContainer, *, expand: bool) -> End:
+def describe_stopped_container(container: StoppedContainer, *, expand: bool) -> End:
     """Describe a stopped container."""
     party = Party("endpoint", container.name, container.network, hosts=(container.host,), stopped=True)
     origin = compose.ComposeIdentity(container.project, container.service, one_off=False)
-    return container_end(party, origin, [*container.aliases, *container.ips], expand=expand)
+    return describe_container_end(party, origin, [*container.aliases, *container.ips], expand=expand)
 
 
 class Ends:
@@ -88,7 +88,7 @@ class Ends:
         for id_, endpoint in self.endpoints.items():
             owner = (endpoint.host, endpoint.name) if endpoint.ifname == DOCKER_IFNAME else id_
             self._ambiguous |= {
-                name for name in names_of(endpoint) if owners.setdefault(name, owner) != owner
+                name for name in name_and_aliases(endpoint) if owners.setdefault(name, owner) != owner
             }
             for ip in endpoint.ips:
                 self._holders[endpoint.network, ip] = self._holders[None, ip] = id_
@@ -110,7 +110,9 @@ class Ends:
                 if subnet.gateway:
                     self._host_at[ip_address(subnet.gateway).packed] = self.me
         for each in stopped:
-            self._stopped |= {(each.network, ip): stopped_end(each, expand=self.expand) for ip in each.ips}
+            self._stopped |= {
+                (each.network, ip): describe_stopped_container(each, expand=self.expand) for ip in each.ips
+            }
 
     def all_ends(self) -> Iterator[End]:
         """Yield all hosts, services, endpoints and stopped containers."""
@@ -136,7 +138,7 @@ class Ends:
             return self.of(id_)
         return End(Party("outside", text), frozenset([text]), text)
 
-    def caller_at(self, callee: EndpointId, ip: bytes) -> End:
+    def identify_caller(self, callee: EndpointId, ip: bytes) -> End:
         """Describe the source of a connection to a local endpoint."""
         network = self.networks[id_ := self.endpoints[callee].network]
         # All hosts have an overlay's gateway address, and may call a published service's backends from it.
@@ -149,25 +151,25 @@ class Ends:
         """Return the endpoint or service behind a port of a host's address or a LAN address, and its port."""
         host = self._host_at.get(ip, b"")
         for id_ in self._publishers.get(host, ()):
-            for each in publish.parse_known(self.endpoints[id_].published):
+            for each in publish.parse_skipping_unknown(self.endpoints[id_].published):
                 matches = PROTOCOL_NAMES[each.protocol] == protocol and each.address in (None, ip)
                 if matches and 0 <= port - each.first < each.count:
                     return self.of(id_), each.inner + port - each.first
         for id_, service in self._services.items() if host or ip in self._lan_addresses else ():
-            for ports in portranges.parse_known(service.published):
+            for ports in portranges.parse_skipping_unknown(service.published):
                 if ports.protocol == protocol and port in ports.ports and ports.has_address(ip):
-                    return self.of(id_), ports.target_of(port)
+                    return self.of(id_), ports.target_port_of(port)
         return None
 
     def reached_as(self, id_: EndpointId, protocol: str, port: int) -> Iterator[Called]:
         """Yield an endpoint's port, and the ports of its host and of services that lead there."""
         endpoint = self.endpoints[id_]
         yield self.of(id_).party.called(f"{port}/{protocol}")
-        for each in publish.parse_known(endpoint.published):
+        for each in publish.parse_skipping_unknown(endpoint.published):
             if PROTOCOL_NAMES[each.protocol] == protocol and 0 <= port - each.inner < each.count:
                 yield self.of(endpoint.host).party.called(f"{each.first + port - each.inner}/{protocol}")
         for service in (service for service, backends in self._backends.items() if id_ in backends):
-            for ports in portranges.parse_known(self._services[service].ports):
+            for ports in portranges.parse_skipping_unknown(self._services[service].ports):
                 if ports.protocol == protocol and 0 <= port - ports.target < ports.size:
                     yield self.of(service).party.called(f"{ports.port + port - ports.target}/{protocol}")
 
@@ -194,7 +196,7 @@ class Ends:
         kind: PartyKind = "client" if endpoint.ifname == CLIENT_IFNAME else "endpoint"
         ids = [text_id(id_)[:length] for length in (8, 12, None)]
         network = self.network_names.get(endpoint.network, "")
-        end = container_end(
+        end = describe_container_end(
             Party(kind, endpoint.name or ids[0], network, hosts=host.party.hosts),
             compose.identity_from_labels(endpoint.labels),
             [*endpoint.aliases, *map(text_ip, endpoint.ips), *ids],

@@ -6,7 +6,7 @@ from functools import partial
 import trio
 
 from meshd.features.base import Feature
-from meshd.features.policy.audit.recorder import Recorder
+from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
 from meshd.system.agent.hooks import Hooks
 from meshd.system.agent.query import Handler
@@ -15,7 +15,7 @@ from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_api_routes() -> Sequence[Route]:
     from meshd.features.flows.routes import ROUTES
 
     return ROUTES
@@ -24,9 +24,9 @@ async def _routes() -> Sequence[Route]:
 class FlowsFeature(Feature):
     """Reports the connections that the policy's nftables table tracks."""
 
-    routes = (DeferredHandlers(("/v1/flows",), _routes),)
+    routes = (DeferredHandlers(("/v1/flows",), _load_api_routes),)
 
-    def __init__(self, policy_ctx: PolicyContext, recorder: Recorder) -> None:
+    def __init__(self, policy_ctx: PolicyContext, recorder: DeniedFlowRecorder) -> None:
         self.cluster = policy_ctx.cluster
         self._policy_ctx = policy_ctx
         self._recorder = recorder
@@ -38,6 +38,8 @@ class FlowsFeature(Feature):
 
     @on_demand
     async def _handlers(self) -> list[Handler]:
-        from meshd.features.flows.report import QUERY, answer
+        from meshd.features.flows.report import QUERY, answer_flow_query
 
-        return [QUERY.answered_by(partial(answer, self._policy_ctx, self._recorder, self._one_reader))]
+        return [
+            QUERY.make_handler(partial(answer_flow_query, self._policy_ctx, self._recorder, self._one_reader))
+        ]

@@ -54,7 +54,7 @@ def _merge_party_hosts(one: Party, other: Party) -> Party:
     return replace(one, hosts=tuple(sorted({*one.hosts, *other.hosts})))
 
 
-def cut(rows: list[HostFlowRow]) -> list[str]:
+def truncate_rows(rows: list[HostFlowRow]) -> list[str]:
     """Shorten ``rows`` to FLOWS_MAX, and return a warning if any were dropped.
 
     Flows within the cluster are kept first, so that a port scan or a crawler cannot displace them.
@@ -82,10 +82,10 @@ def merge_host_rows(
     def named(party: Party) -> Party:
         return stopped.get((party.network, party.name), party) if party.kind == "unknown" else party
 
-    flows = _with_denials_at_callers([*_without_masqueraded([*rows])], expand)
+    flows = _with_denials_at_callers([*_subtract_masqueraded_calls([*rows])], expand)
     flows = (replace(each, source=named(each.source), destination=named(each.destination)) for each in flows)
     found = aggregate_rows(map(HostFlowRow, flows), expand=expand)
-    warnings = cut(found)
+    warnings = truncate_rows(found)
     return sorted((row.flow for row in found), key=_flow_sort_key), warnings
 
 
@@ -95,7 +95,7 @@ def _flow_sort_key(flow: FlowTotal) -> tuple[object, ...]:
     return urgency, flow.network, ends, len(flow.port), flow.port, flow.via, flow.source.hosts
 
 
-def _without_masqueraded(rows: list[HostFlowRow]) -> Iterator[HostFlowRow]:
+def _subtract_masqueraded_calls(rows: list[HostFlowRow]) -> Iterator[HostFlowRow]:
     """Take containers' calls to published ports out of the rows that attribute them to their host."""
     calls: dict[tuple[str, Called], FlowTotal] = {}
     for flow in (row.flow for row in rows if row.masqueraded):

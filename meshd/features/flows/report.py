@@ -17,15 +17,15 @@ from meshd.core.plan import names
 from meshd.core.state import compose
 from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows import merge, tracked
-from meshd.features.flows.ends import End, Ends, container_end
+from meshd.features.flows.ends import End, Ends, describe_container_end
 from meshd.features.flows.shapes import FlowTotal, HostFlowRow, Party
 from meshd.features.flows.tracked import LOOK_BACK, NO_CONNECTIONS, ConnectionGroup, Counts
 from meshd.features.policy.audit import denied, history
 from meshd.features.policy.audit.denied import DeniedFlow
-from meshd.features.policy.audit.recorder import Recorder
+from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.model.peers import PeerRole
-from meshd.features.policy.model.selectors import Ports, protocol_name
+from meshd.features.policy.model.selectors import ProtocolPortRange, protocol_name
 from meshd.features.policy.nftables.tracking import OPEN_RATE
 from meshd.model import HOST_NETNS, Address, EndpointId, NetworkId, text_ip
 from meshd.system.agent.query import Query
@@ -67,28 +67,28 @@ class HostFlowReport(msgspec.Struct, frozen=True):
 QUERY = Query("flows", FlowQuery, HostFlowReport)
 
 
-async def answer(
-    ctx: PolicyContext, recorder: Recorder, limiter: trio.CapacityLimiter, question: FlowQuery
+async def answer_flow_query(
+    ctx: PolicyContext, recorder: DeniedFlowRecorder, limiter: trio.CapacityLimiter, question: FlowQuery
 ) -> HostFlowReport:
     """Report this host's flows. Raises KernelError."""
     cluster = ctx.cluster
     denials = await denied.recent_denied_flows(ctx, recorder, LOOK_BACK.denied)
     devices = {
-        tracked.device_key(each.host_if): id_
+        tracked.encode_bridge_port_name(each.host_if): id_
         for id_, each in cluster.attachments.items()
         if each.host_if.startswith(names.VETH)
         and each.netns_cookie != HOST_NETNS
         and id_ in cluster.endpoints
         and cluster.endpoints[id_].network in cluster.networks
     }
-    reporter = _Reporter(Ends(cluster, ctx.service_table, expand=question.expand), devices, question)
-    reading = tracked.TrackingSetReader(f"{names.table(cluster.settings.vxlan.port)}_policy")
+    reporter = _FlowReportBuilder(Ends(cluster, ctx.service_table, expand=question.expand), devices, question)
+    reading = tracked.TrackingSetReader(f"{names.nft_table_name(cluster.settings.vxlan.port)}_policy")
     return await trio.to_thread.run_sync(
         reporter.report, reading, denials, limiter=limiter, abandon_on_cancel=True
     )
 
 
-class _Reporter:
+class _FlowReportBuilder:
     """Builds one report, in a thread."""
 
     def __init__(self, ends: Ends, devices: Mapping[bytes, EndpointId], question: FlowQuery) -> None:
@@ -97,7 +97,7 @@ class _Reporter:
         self._question = question
 
     def report(
-        self, reading: tracked.TrackingSetReader, denials: Iterable[tuple[history.Flow, DeniedFlow]]
+        self, reading: tracked.TrackingSetReader, denials: Iterable[tuple[history.DeniedFlowKey, DeniedFlow]]
     ) -> HostFlowReport:
         ends = self._ends
         question = self._question
@@ -105,14 +105,14 @@ class _Reporter:
         counted = reading.count(self._routed_source_address) if self._devices else {}
         totals = {calls: counts for calls, counts in counted.items() if calls.device in self._devices}
         rows = merge.aggregate_rows(
-            [*self._connections(totals), *self._denied_flow_rows(denials)], expand=question.expand
+            [*self._connection_rows(totals), *self._denied_flow_rows(denials)], expand=question.expand
         )
         matched: set[str] = set()
         for end in ends.all_ends():
             matched |= question.matching_filters(end)
             if matched == question.filters.keys():
                 break
-        warnings = [*self._warnings(reading, totals), *merge.cut(rows)]
+        warnings = [*self._warnings(reading, totals), *merge.truncate_rows(rows)]
         return HostFlowReport(rows, reading.cut or merge.CUT in warnings, warnings, matched)
 
     def _warnings(
@@ -144,7 +144,7 @@ class _Reporter:
             return b""
         return next((ip for ip in endpoint.ips if len(ip) == len(peer)), b"")
 
-    def _connections(self, totals: Mapping[ConnectionGroup, Counts]) -> Iterator[HostFlowRow]:
+    def _connection_rows(self, totals: Mapping[ConnectionGroup, Counts]) -> Iterator[HostFlowRow]:
         """Describe the connections that this host is to count."""
         named: Counter[ConnectionGroup] = Counter()
         others: dict[ConnectionGroup, Counts] = {}
@@ -178,7 +178,7 @@ class _Reporter:
         ends = self._ends
         network = self._ends.endpoints[own].network
         if not calls.outgoing:
-            return ends.caller_at(own, calls.peer), calls.port, ""
+            return ends.identify_caller(own, calls.peer), calls.port, ""
         peer = ends.at(network, calls.peer)
         behind = ends.published_port_target(calls.peer, protocol_name(calls.protocol), calls.port)
         if not behind and calls.backend:
@@ -192,7 +192,7 @@ class _Reporter:
         protocol = protocol_name(calls.protocol)
         caller, callee = (own, peer) if calls.outgoing else (peer, own)
         flow = FlowTotal(
-            own.party.network, caller.party, callee.party, str(Ports(protocol, port, port)), via,
+            own.party.network, caller.party, callee.party, str(ProtocolPortRange(protocol, port, port)), via,
             "unanswered" if counts["unanswered"] else "ok" if protocol == "tcp" else "sent",
             counts["open"], counts["closed"], counts["unanswered"],
         )  # fmt: skip
@@ -205,7 +205,9 @@ class _Reporter:
             flow, reached_as=frozenset(self._ends.reached_as(own.id, protocol, port) if indirect else ())
         )
 
-    def _denied_flow_rows(self, denials: Iterable[tuple[history.Flow, DeniedFlow]]) -> Iterator[HostFlowRow]:
+    def _denied_flow_rows(
+        self, denials: Iterable[tuple[history.DeniedFlowKey, DeniedFlow]]
+    ) -> Iterator[HostFlowRow]:
         ends = self._ends
         for flow, shown in denials:
             if flow.group or flow.network not in ends.networks:
@@ -236,7 +238,7 @@ class _Reporter:
         if end.role is not PeerRole.ENDPOINT:
             return self._ends.of(self._ends.me) if end.role is PeerRole.HOST else _OTHERS
         party = Party("endpoint", end.name, self._ends.network_names[network])
-        return container_end(
+        return describe_container_end(
             party, compose.identity_from_labels(end.labels), (), expand=self._question.expand
         )
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from meshd.errors import BadRequest, NotFound
 from meshd.features.diagnose import stopped
 from meshd.features.flows import merge
-from meshd.features.flows.ends import stopped_end
+from meshd.features.flows.ends import describe_stopped_container
 from meshd.features.flows.report import QUERY, FlowQuery
 from meshd.features.flows.shapes import Flows
 from meshd.features.flows.tracked import LOOK_BACK
@@ -39,11 +39,14 @@ async def _list_flows(cluster: Cluster, call: RequestContext) -> Flows:
             cluster.alive(), "unfiltered flows", "select some with --network, --project or --endpoint"
         )
     question = FlowQuery(filters, expand := call.switch("expand"))
-    ended = [(each, stopped_end(each, expand=expand)) for each in (await stopped.collect(cluster)).containers]
+    ended = [
+        (each, describe_stopped_container(each, expand=expand))
+        for each in (await stopped.list_stopped_containers(cluster)).containers
+    ]
     question = replace(
         question, stopped=[each for each, end in ended if question.matching_filters(end)][:STOPPED_MAX]
     )
-    answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
+    answers, errors = await queries.query_live_hosts(cluster, hosts, QUERY, question)
     reports = [answers[host] for host in sorted(answers)]
     warnings = {
         f"the connections of {cluster.host_name(host)} are missing: {why}" for host, why in errors.items()
@@ -76,7 +79,7 @@ def _filters(cluster: Cluster, call: RequestContext) -> tuple[dict[str, str], se
             raise BadRequest(f"{name}: must have 1 to {QUOTED_MAX_CHARS} characters")
     if "network" in filters:
         with suppress(NotFound):  # it may be another host's bridge network
-            id_ = networks.resolve(cluster, filters["network"]).id
+            id_ = networks.find_by_name_or_id(cluster, filters["network"]).id
             filters["network"] = cluster.networks.display_name(id_) or filters["network"]
             valid.add("network")
     if "endpoint" in filters:

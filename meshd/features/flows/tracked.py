@@ -35,7 +35,7 @@ _Entry = tuple[bytes, bytes, int, int, int]  # bridge port, peer's address, prot
 class ConnectionGroup(NamedTuple):
     """The connections between a local endpoint and one address that have the same server port."""
 
-    device: bytes  # the endpoint's bridge port, as ``device_key`` returns it
+    device: bytes  # the endpoint's bridge port, as ``encode_bridge_port_name`` returns it
     outgoing: bool
     peer: bytes
     protocol: int
@@ -44,7 +44,7 @@ class ConnectionGroup(NamedTuple):
     keeps_source: bool = False  # that backend sees the caller's own address
 
 
-def device_key(name: str) -> bytes:
+def encode_bridge_port_name(name: str) -> bytes:
     """Return the name of a bridge port as the sets hold it."""
     return name.encode().ljust(IFNAME_BYTES, b"\0")
 
@@ -188,7 +188,7 @@ def _pop_routed_connections(
                 device := devices[nat.src, nat.dst], True, nat.dst, nat.protocol, nat.dport
             )
             outcome = outgoing.pop((device, nat.dst, nat.protocol, own_port, nat.dport), None)
-            if nat.is_redirected:
+            if nat.is_dnat_applied:
                 calls = calls._replace(
                     backend=(nat.reply_src, nat.from_port), keeps_source=nat.reply_dst == nat.src
                 )

@@ -91,7 +91,7 @@ def tcp_only_alarms(me: Member, others: Iterable[Member], seen: Mapping[HostId, 
     return alarms
 
 
-class RepeatFilter(Generic[T]):
+class SeenTwiceFilter(Generic[T]):
     """Filters out one-off observations: an observation counts once it has been made twice.
 
     An observation is forgotten if it is not repeated within HEARD_S. One unexpected source address proves
@@ -114,7 +114,7 @@ class NatDetector:
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._astray: RepeatFilter[tuple[HostId, bytes, bytes]] = RepeatFilter()
+        self._astray: SeenTwiceFilter[tuple[HostId, bytes, bytes]] = SeenTwiceFilter()
 
     def check(self, others: Collection[Member], heard: Mapping[HostId, Address], now: float) -> Alarm | None:
         """Return an alarm about hosts behind NAT. ``heard`` maps each host to its latest source address."""
@@ -146,7 +146,7 @@ class DuplicateAddressDetector:
 
     def __init__(self) -> None:
         self._looked = float("-inf")
-        self._by_turns: RepeatFilter[bytes] = RepeatFilter()
+        self._by_turns: SeenTwiceFilter[bytes] = SeenTwiceFilter()
         self._claims: dict[HostId, tuple[int, bytes]] | None = None
         self._after_me: set[HostId] = set()
 
@@ -170,7 +170,7 @@ class DuplicateAddressDetector:
         return SHARED(
             f"several hosts have the same address: {text_first(sorted(found), PEERS_NAMED_MAX)}; "
             "traffic to that address may reach any of them",
-            f"give each host its own address; if a host is permanently off: {shell.forget()}",
+            f"give each host its own address; if a host is permanently off: {shell.forget_host_command()}",
         )
 
     def _peers_using_own_address(
@@ -214,7 +214,7 @@ class AddressChecks:
         wanted = {
             peer.id: Address.unpack(seen_at[peer.id], peer.facts.port)
             for peer in peers
-            if needs_advertise(cluster, peer)
+            if should_advertise_public_ip(cluster, peer)
         }
         self._forwarded = await hosts_accepting_tcp(wanted, CONNECT_S) if wanted else set()
 
@@ -238,17 +238,19 @@ class AddressChecks:
             or (is_public(each.facts.address) and not each.facts.hidden)
         ]
         need_advertise = [
-            each for each in others if not routes.takes_part(each) or each.id in self._forwarded
+            each for each in others if not routes.manages_path_to(each) or each.id in self._forwarded
         ]
         without_path = [
-            each for each in others if not routes.takes_part(each) or routes.reach(each.id).kind == "none"
+            each
+            for each in others
+            if not routes.manages_path_to(each) or routes.reach(each.id).kind == "none"
         ]
         cluster.alarms.update(SHARED, self._shared.check(me, at_this_site, now, settled=settled))
         cluster.alarms.update(TRANSLATED, self._translated.check(need_advertise, heard, now))
         cluster.alarms.update(FAMILIES, mixed_families_alarm(me, without_path))
 
 
-def needs_advertise(cluster: Cluster, peer: Member) -> bool:
+def should_advertise_public_ip(cluster: Cluster, peer: Member) -> bool:
     """Return whether a host behind NAT should advertise its public address.
 
     Only a plain overlay needs that, and only a host that has the public address to itself can do it. It is no

@@ -17,7 +17,7 @@ from meshd.core.state.internet import is_public
 from meshd.core.wire import keys
 from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.errors import ConfigError
-from meshd.features.hosts.duplicate_id import reset_instructions
+from meshd.features.hosts.duplicate_id import identity_reset_commands
 from meshd.features.hosts.joincheck import NAT_REFUSED
 from meshd.model import Address, text_first, text_id
 from meshd.system.agent.cluster import Cluster
@@ -54,14 +54,14 @@ class JoinRefusal(msgspec.Struct, frozen=True):
     hint: str
 
 
-class NewToken(NamedTuple):
+class RejoinToken(NamedTuple):
     """The contents of a join token that was given to a host which already has a keyring."""
 
     key: keys.RingKey
     seeds: list[Address]
 
 
-def update_alarm(cluster: Cluster) -> None:
+def update_admission_alarm(cluster: Cluster) -> None:
     """Raise or clear the alarm that this host is not admitted. Call periodically, and after a refusal."""
     if len(cluster.members) > 1:
         cluster.alarms.clear(NAT_REFUSED)
@@ -105,7 +105,7 @@ def _refusal_alarm(cluster: Cluster) -> Alarm | None:
     return REFUSED(
         f"{says} that this host was {'expelled' if answer == KeyRequestStatus.EXPELLED else 'forgotten'}",
         f"to rejoin as a new host, {REJOIN}",
-        remedy=f"{reset_instructions(cluster.settings)}; {JOIN}",
+        remedy=f"{identity_reset_commands(cluster.settings)}; {JOIN}",
     )
 
 
@@ -178,15 +178,15 @@ def check_stranded_networks(cluster: Cluster) -> None:
     )
 
 
-def read_token(keyring: Path) -> NewToken | None:
+def read_rejoin_token(keyring: Path) -> RejoinToken | None:
     """Read the token that `meshctl join` saved for a rejoin, or return None. Blocks. Raises ConfigError."""
-    seeds = founding.read(keyring).seeds
+    seeds = founding.read_cluster_toml(keyring).seeds
     if not seeds or not os.access(keyring, os.F_OK):
         return None
     key = keys.parse_keyring(files.read_config_text(keyring), str(keyring)).primary
     try:
         parsed = [seed.parse(text, 0) for text in seeds]
-        return NewToken(key, [Address(str(ip_address(host)), port) for host, port in parsed])
+        return RejoinToken(key, [Address(str(ip_address(host)), port) for host, port in parsed])
     except ValueError:
         what = f"{keyring.with_name('cluster.toml')}: seeds: each must be ADDRESS:PORT; nothing was changed"
         raise ConfigError(what, "write the file again: meshctl join TOKEN") from None

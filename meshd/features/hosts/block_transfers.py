@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import pseudo_network_id
 from meshd.core.swim.members import State
 from meshd.features.addresses.split import network_creator, write_root_grant
@@ -73,7 +73,9 @@ def _describe_grant(tables: Tables, grant: Grant) -> Handed:
     block = f"{grant.size} addresses"
     if network is not None and (facts := tables.networks.get(grant.network)) is not None:
         name = facts.name
-        space = Layout.of(msgspec.structs.replace(network, body=facts)).space_at(grant.start)
+        space = AddressLayout.of(msgspec.structs.replace(network, body=facts)).index_space_containing(
+            grant.start
+        )
         if space is not None:
             last = grant.start + grant.size - 1
             block = f"{space.text(grant.start)} to {space.text(last)}" if grant.size > 1 else space.text(last)

@@ -58,7 +58,7 @@ class ChecksumOffloadTester:
     async def run(self, cluster: Cluster) -> None:
         """Test one host and family at a time, for ever."""
         while True:
-            await self.check_next_host(cluster, is_answered)
+            await self.check_next_host(cluster, send_checksum_probe)
             if not self._found:
                 await cluster.activity.wait_for_activity()
             await trio.sleep_until(wakeups.aligned_deadline_after(OFFLOAD_PERIOD_S))
@@ -76,7 +76,7 @@ class ChecksumOffloadTester:
                 del seen[way]
         if ways:
             way = min(ways, key=lambda way: (self._tested_at.get(way, 0.0), way))
-            self._found[way] = await check_path(*ways[way], ask)
+            self._found[way] = await check_path_checksums(*ways[way], ask)
             self._tested_at[way] = cluster.clock.now()
         wrong = self._hosts("wrong", cluster.host_name)
         cluster.alarms.update(ALARM, checksum_alarm(self.devices, wrong) if wrong else None)
@@ -128,7 +128,7 @@ def _host_access_addresses(tables: Tables, network: NetworkId, host: HostId) -> 
     return {}
 
 
-async def check_path(
+async def check_path_checksums(
     source: bytes, target: bytes, ask: Callable[[bytes, bytes, bool], Awaitable[bool]]
 ) -> Outcome:
     """Test whether packets from ``source`` reach ``target`` with correct checksums.
@@ -146,7 +146,7 @@ async def check_path(
     return "wrong" if await ask(source, target, False) else "untested"
 
 
-async def is_answered(source: bytes, target: bytes, offload: bool) -> bool:
+async def send_checksum_probe(source: bytes, target: bytes, offload: bool) -> bool:
     """Send one packet to a host's overlay address, and return whether its kernel accepted it.
 
     With ``offload``, the NIC computes the checksum as usual. Without ``offload``, an IPv4 packet is sent with
@@ -180,7 +180,7 @@ async def is_answered(source: bytes, target: bytes, offload: bool) -> bool:
 def checksum_alarm(devices: Sequence[Device], wrong: Sequence[str]) -> Alarm:
     """Return the alarm about wrong checksums, with the ethtool commands that disable offload."""
     off = [
-        shell.command("ethtool", "-K", each.name)
+        shell.quote_command("ethtool", "-K", each.name)
         + "".join(f" {name} off" for name in CHECKSUMS + TUNNELS if name in each.active)
         for each in devices
         if each.active

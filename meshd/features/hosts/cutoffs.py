@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 
-from meshd.config import PEERS_NAMED_MAX, Settings, is_interface
+from meshd.config import PEERS_NAMED_MAX, Settings, is_interface_name
 from meshd.core.state.internet import is_public
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import Member
@@ -49,7 +49,7 @@ def _relay_change_warnings(cluster: Cluster, wanted: Settings, peers: list[Membe
     names = sorted(
         network.name
         for id_, network in cluster.networks.items()
-        if is_encrypted(network) and len(users & cluster.endpoints.hosts_on(id_)) > 1
+        if is_encrypted(network) and len(users & cluster.endpoints.hosts_on_network(id_)) > 1
     )
     if names and not spare:
         yield (
@@ -63,7 +63,7 @@ def _ip_version_change_warnings(cluster: Cluster, wanted: Settings, peers: list[
     def versions(settings: Settings) -> set[int]:
         bind = settings.gossip.bind
         second = settings.gossip.second_bind
-        main = cluster.bound.host if bind is None or is_interface(bind) else bind
+        main = cluster.bound.host if bind is None or is_interface_name(bind) else bind
         return {ip_address(each).version for each in (main, second) if each}
 
     for lost in versions(cluster.settings) - versions(wanted):
@@ -94,7 +94,7 @@ def _describe_shared_overlays(cluster: Cluster, peers: Iterable[Member], *, only
         network = cluster.networks.get(id_)
         if network is None or network.driver != "overlay" or (only_plain and is_encrypted(network)):
             continue
-        if there := ids & cluster.endpoints.hosts_on(id_):
+        if there := ids & cluster.endpoints.hosts_on_network(id_):
             names.append(network.name)
             hosts |= there
     return (

@@ -33,7 +33,7 @@ TRIES = 4
 TRY_S = 0.4
 
 
-def former_address(record: Item | None, here: Address) -> Address | None:
+def stored_own_address(record: Item | None, here: Address) -> Address | None:
     """Return the address in this host's stored membership record.
 
     Returns None if that is still the current address (``here``), if there is no record, or if the host has
@@ -58,14 +58,14 @@ def handle_duplicate(cluster: Cluster, event: Cloned) -> None:
             "one disk is a copy of the other; the original resumes allocating addresses a minute after the "
             "copy stops",
             "on the host that is the copy",
-            remedy=reset_instructions(cluster.settings),
+            remedy=identity_reset_commands(cluster.settings),
         )
     )
 
 
-def reset_instructions(settings: Settings) -> str:
+def identity_reset_commands(settings: Settings) -> str:
     """Return the commands that give this host a new identity, even while it has containers."""
-    remove = shell.command("rm", "-r", settings.host.state_dir, Path(settings.host.run_dir) / "state")
+    remove = shell.quote_command("rm", "-r", settings.host.state_dir, Path(settings.host.run_dir) / "state")
     return f"systemctl stop meshd; {remove}; systemctl start meshd"
 
 
@@ -82,7 +82,7 @@ async def stop_as_duplicate(state_dir: str, where: str) -> None:
     )
 
 
-async def duplicate_answers(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
+async def probe_for_duplicate(udp: socket.socket, me: HostId, ring: Keyring, there: Address) -> bool:
     """Return whether a daemon with this host's identity answers at ``there``.
 
     The answer must match a fresh challenge, so a replayed datagram does not count. ``udp`` is the gossip

@@ -8,7 +8,7 @@ import msgspec
 from meshd import config, toml
 from meshd.config import Settings
 from meshd.errors import ConfigError
-from meshd.features.hosts.reload import LIVE, in_thread
+from meshd.features.hosts.reload import LIVE, read_in_thread
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
 
@@ -34,7 +34,7 @@ async def settings(cluster: Cluster) -> list[Setting]:
     """Return every setting, in the order of configs/meshd.toml. Raises ConfigError for an invalid file."""
     path = str(cluster.source)
     try:
-        wanted, said = await in_thread(_read_config_file, cluster.source)
+        wanted, said = await read_in_thread(_read_config_file, cluster.source)
     except ConfigError as error:
         raise ConfigError(f"{error.what}; meshd keeps its current settings", error.hint) from None
     running = msgspec.to_builtins(cluster.settings)

@@ -17,11 +17,11 @@ from meshd.core.swim.members import Member
 from meshd.core.wire import rolls
 from meshd.core.wire.codec import decode_item, encode_item
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.hostkeys import expulsion_text, verify_signature
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, verify_signature
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.hosts import ringkeys
 from meshd.features.hosts.block_transfers import Handed
-from meshd.features.hosts.forget import commit_removal, transferred
+from meshd.features.hosts.forget import commit_removal, list_transferred_blocks
 from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.model import ID_BYTES, Admission, HostId, Kind, Roll, text_id
 from meshd.system.agent.cluster import Cluster
@@ -89,7 +89,7 @@ def draft_expulsion(cluster: Cluster, host: str, without: Sequence[str] = ()) ->
             "create one: meshctl key operator",
         )
     number = records.expulsion_number(cluster.node, member.id)
-    text = expulsion_text(cluster.cluster_id, member.id, number)
+    text = expulsion_text_to_sign(cluster.cluster_id, member.id, number)
     packed = roll_text = b""
     if (roll := records.build_roll(cluster.node, member.id, cluster.entropy(ID_BYTES), others)) is not None:
         item = rolls.roll_item(roll, cluster.me)
@@ -138,13 +138,17 @@ async def expel(
     node = cluster.node
     signature = bytes.fromhex(request.signature)
     if not verify_signature(
-        cluster.operator, signature, expulsion_text(cluster.cluster_id, member.id, request.number)
+        cluster.operator, signature, expulsion_text_to_sign(cluster.cluster_id, member.id, request.number)
     ):
         raise BadRequest("this is not the operator's signature for this host; nothing was changed")
-    roll = _signed_roll(cluster, member.id, request) if request.roll or request.roll_signature else None
+    roll = (
+        _decode_signed_host_list(cluster, member.id, request)
+        if request.roll or request.roll_signature
+        else None
+    )
     earlier = node.authority.expelled.get(member.id)
     if earlier is not None and (roll is None or _is_roll_redundant(cluster.node, earlier.roll, roll)):
-        return member, transferred(cluster, member.id)
+        return member, list_transferred_blocks(cluster, member.id)
     if earlier is None:
         ringkeys.check_up_to_date(cluster.node)
     if not request.leave_out:
@@ -172,7 +176,7 @@ def _is_roll_redundant(node: Node, earlier: bytes, roll: Roll) -> bool:
     )
 
 
-def _signed_roll(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
+def _decode_signed_host_list(cluster: Cluster, host: HostId, request: ExpelRequest) -> Roll:
     """Decode the request's roll (the list of hosts that stay) and add its signature. Raises BadRequest."""
     try:
         roll, signature = decode_item(bytes.fromhex(request.roll)).body, bytes.fromhex(request.roll_signature)

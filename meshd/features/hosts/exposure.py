@@ -31,4 +31,4 @@ def exposure_alarm(files: Iterable[Path]) -> Alarm | None:
     if not found:
         return None
     summary = f"other users can open {', '.join(found.values())}, and so act as a member of the cluster"
-    return EXPOSED(summary, remedy=shell.command("chmod", "600", *found))
+    return EXPOSED(summary, remedy=shell.quote_command("chmod", "600", *found))

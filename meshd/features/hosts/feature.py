@@ -28,18 +28,24 @@ from meshd.features.hosts.expiry import FailedHostExpiry
 from meshd.features.hosts.exposure import EXPOSED, exposure_alarm, secret_files
 from meshd.features.hosts.mtuwatch import NARROWEST, MtuWatch, smallest_path_mtu
 from meshd.features.hosts.narrowpaths import PathMtuAdjuster
-from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.ownaddress import OwnAddressWatch
-from meshd.features.hosts.peers import ALONE, NAMESAKES, NoPeersWatch, check_tcp, duplicate_names_alarm
+from meshd.features.hosts.peers import (
+    ALONE,
+    NAMESAKES,
+    NoPeersWatch,
+    duplicate_names_alarm,
+    update_tcp_failure_alarm,
+)
 from meshd.features.hosts.reload import Reloaded, reload
 from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.hosts.seeds import Seeds
-from meshd.features.monitor.prober import Prober
+from meshd.features.monitor.prober import DataPathProber
 from meshd.model import Forgotten, HostFacts, Kind
 from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job, RecordUpdate
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.hooks import Hooks, PeriodicJob, RecordUpdate
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
@@ -54,7 +60,7 @@ BATCH_S_PER_MEMBER = 0.0002
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_api_routes() -> Sequence[Route]:
     from meshd.features.hosts.routes import ROUTES
 
     return ROUTES
@@ -63,14 +69,14 @@ async def _routes() -> Sequence[Route]:
 class HostsFeature(Feature):
     """Manages this host's membership of the cluster."""
 
-    routes = (DeferredHandlers(RESOURCES, _routes),)
+    routes = (DeferredHandlers(RESOURCES, _load_api_routes),)
 
     def __init__(
         self,
         cluster: Cluster,
         seeds: Seeds,
         endpoint_ctx: EndpointContext,
-        prober: Prober,
+        prober: DataPathProber,
         served: ServiceIndex,
     ) -> None:
         self.cluster = cluster
@@ -79,7 +85,7 @@ class HostsFeature(Feature):
         self.prober = prober
         self.mtu_watch = MtuWatch()
         self.offload = ChecksumOffloadTester()
-        self.own_record = OwnRecord(cluster)
+        self.own_record = OwnRecordPublisher(cluster)
         self.own_address = OwnAddressWatch(cluster, self.seeds, self.offload, self.own_record, cluster.bound)
         self.ring_file = KeyringFile(cluster.settings.host.state_dir, cluster.node.sealer.keyring)
         self.expiry = FailedHostExpiry(cluster)
@@ -110,11 +116,11 @@ class HostsFeature(Feature):
             if update.sender is not None and update.key.id == cluster.me:
                 cluster.tasks.background(own_record.republish_if_stale)
             if not cluster.operator and isinstance(update.body, HostFacts) and update.body.operator:
-                cluster.tasks.background(operators.learn_operator, cluster, self.own_record)
+                cluster.tasks.background(operators.adopt_peers_operator_key, cluster, self.own_record)
 
         def recheck_admission(_: object) -> None:
             if cluster.alarms.is_active(admission_checks.REFUSED):
-                admission_checks.update_alarm(cluster)
+                admission_checks.update_admission_alarm(cluster)
 
         def batch_s() -> float:
             return len(cluster.members) * BATCH_S_PER_MEMBER
@@ -136,7 +142,9 @@ class HostsFeature(Feature):
                 cluster.events.publish("key-rotated", key=f"{event.ring.primary.id:04x}")
 
         def check_versions() -> None:
-            cluster.alarms.update(minimum_version.OLD_VERSION, minimum_version.alarm(cluster))
+            cluster.alarms.update(
+                minimum_version.OLD_VERSION, minimum_version.outdated_members_alarm(cluster)
+            )
 
         def check_addresses() -> None:
             settled = cluster.node.in_sync(cluster.clock.now())
@@ -149,69 +157,76 @@ class HostsFeature(Feature):
                     partial(self.mtu_watch.check, cluster), batch_s
                 ),
                 node.KeyringChanged: ring_changed,
-                node.JoinRequested: cluster.tasks.in_background(partial(invitations.admit, cluster)),
-                node.RingKeyRefused: lambda _: admission_checks.update_alarm(cluster),
+                node.JoinRequested: cluster.tasks.as_background_handler(
+                    partial(invitations.answer_admission_request, cluster)
+                ),
+                node.RingKeyRefused: lambda _: admission_checks.update_admission_alarm(cluster),
                 swim.Cloned: partial(duplicate_id.handle_duplicate, cluster),
                 swim.MemberAlive: member_changed,
                 swim.MemberFailed: member_changed,
-                DevicesChanged: lambda _: own_address.changed(),
+                ForeignDevicesChanged: lambda _: own_address.changed(),
             },
-            allows_first_sync=[partial(joincheck.may_join, cluster)],
+            allows_first_sync=[partial(joincheck.allows_first_sync, cluster)],
             tasks=[own_address.run, partial(self.offload.run, cluster)],
             jobs=[
-                Job(partial(health.check_disk, cluster), polls=lambda: cluster.disk.trouble),
-                Job(own_record.check_clone),
-                Job(check_versions),
-                Job(cluster.check_bridge_netfilter, polls=lambda: True),
-                Job(lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))),
-                Job(
+                PeriodicJob(partial(health.update_disk_alarm, cluster), polls=lambda: cluster.disk.trouble),
+                PeriodicJob(own_record.expire_duplicate_id_alarm),
+                PeriodicJob(check_versions),
+                PeriodicJob(cluster.check_bridge_netfilter, polls=lambda: True),
+                PeriodicJob(
+                    lambda: cluster.alarms.update(EXPOSED, exposure_alarm(secret_files(cluster.settings)))
+                ),
+                PeriodicJob(
                     lambda: cluster.alarms.update(NAMESAKES, duplicate_names_alarm(cluster.members.values()))
                 ),
-                Job(
+                PeriodicJob(
                     lambda: cluster.alarms.update(ALONE, no_peers.check(cluster)),
                     polls=lambda: expiry.failed_since,
                 ),
-                Job(
+                PeriodicJob(
                     lambda: cluster.alarms.update(
                         health.SHUT, health.blocked_forwarding_alarm(cluster.reconciler.blocked())
                     ),
                     polls=lambda: cluster.reconciler.blocked(),
                 ),
-                Job(partial(admission_checks.update_alarm, cluster)),
-                Job(partial(operators.update_alarm, cluster)),
-                Job(partial(address_checks.test_public_addresses, cluster)),
-                Job(check_addresses),
-                Job(partial(check_tcp, cluster, set()), polls=lambda: cluster.peers.streams.failures),
-                Job(
+                PeriodicJob(partial(admission_checks.update_admission_alarm, cluster)),
+                PeriodicJob(partial(operators.update_key_mismatch_alarm, cluster)),
+                PeriodicJob(partial(address_checks.test_public_addresses, cluster)),
+                PeriodicJob(check_addresses),
+                PeriodicJob(
+                    partial(update_tcp_failure_alarm, cluster, set()),
+                    polls=lambda: cluster.peers.streams.failures,
+                ),
+                PeriodicJob(
                     lambda: cluster.alarms.update(
                         reinstalled.REPLACED, reinstalled.replaced_hosts_alarm(cluster)
                     )
                 ),
-                Job(own_record.republish_if_stale),
-                Job(partial(self.ring_file.save, cluster)),
-                Job(
+                PeriodicJob(own_record.republish_if_stale),
+                PeriodicJob(partial(self.ring_file.save, cluster)),
+                PeriodicJob(
                     partial(ringkeys.rotate_if_exposed, cluster, self.ring_file),
                     polls=lambda: cluster.node.authority.expelled,
                 ),
-                Job(partial(operators.drop_former_keys, cluster, self.own_record)),
-                Job(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
-                Job(partial(succession.take_over_inherited_blocks, cluster), needs_sync=True),
-                Job(partial(succession.return_inherited_blocks, cluster), needs_sync=True),
-                Job(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
-                Job(
+                PeriodicJob(partial(operators.drop_former_keys, cluster, self.own_record)),
+                PeriodicJob(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
+                PeriodicJob(partial(succession.take_over_inherited_blocks, cluster), needs_sync=True),
+                PeriodicJob(partial(succession.return_inherited_blocks, cluster), needs_sync=True),
+                PeriodicJob(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
+                PeriodicJob(
                     partial(
                         succession.appoint_successors, cluster, self.endpoint_ctx.address_ctx.grant_requests
                     ),
                     needs_sync=True,
                 ),
-                Job(expiry.check, polls=lambda: expiry.failed_since),
-                Job(partial(self.mtu_watch.check, cluster)),
+                PeriodicJob(expiry.check, polls=lambda: expiry.failed_since),
+                PeriodicJob(partial(self.mtu_watch.check, cluster)),
             ],
             queries=[
-                invitations.LIST.answered_by(partial(invitations.list_local_tokens, cluster)),
-                invitations.REVOKE.answered_by(partial(invitations.revoke_local_token, cluster)),
-                paths.QUERY.answered_by(partial(paths.own_measurements, cluster, self.prober)),
-                NARROWEST.answered_by(partial(smallest_path_mtu, cluster)),
+                invitations.LIST.make_handler(partial(invitations.list_local_tokens, cluster)),
+                invitations.REVOKE.make_handler(partial(invitations.revoke_local_token, cluster)),
+                paths.QUERY.make_handler(partial(paths.own_measurements, cluster, self.prober)),
+                NARROWEST.make_handler(partial(smallest_path_mtu, cluster)),
             ],
         )
         yield Hooks(
@@ -220,9 +235,9 @@ class HostsFeature(Feature):
                 Kind.SERVICE: self.narrow_paths.service_changed,
             },
             on_event={
-                node.PathMtuChanged: self.narrow_paths.path_changed,
+                node.PathMtuChanged: self.narrow_paths.on_path_mtu_changed,
                 node.TopologyChanged: self.narrow_paths.topology_changed,
-                DevicesChanged: self.narrow_paths.device_changed,
+                ForeignDevicesChanged: self.narrow_paths.device_changed,
             },
             tasks=[self.narrow_paths.run, self.narrow_paths.listen],
             on_leave=[self.narrow_paths.withdraw],

@@ -42,7 +42,7 @@ async def forget(cluster: Cluster, request: ForgetRequest) -> tuple[Member, list
         # failed. Mark it as left again.
         if member.state == "failed" and request.fenced:
             await cluster.writer.commit([member.item(Rank.LEFT)])
-        return member, transferred(cluster, member.id)
+        return member, list_transferred_blocks(cluster, member.id)
     if member.state in ("alive", "suspect"):
         hint = "to remove a running host, run on it: meshctl leave"
         raise Conflict(f"host {name} is {member.state}; nothing was changed", hint)
@@ -72,10 +72,10 @@ async def commit_removal(cluster: Cluster, member: Member, records: Sequence[Ite
         if takeover.inheritance_grants(book, networks, host, member.id, forgotten)
     ]
     await cluster.writer.commit(records)
-    return [handed for giver in (member.id, *earlier) for handed in transferred(cluster, giver)]
+    return [handed for giver in (member.id, *earlier) for handed in list_transferred_blocks(cluster, giver)]
 
 
-def transferred(tables: Tables, giver: HostId) -> list[Handed]:
+def list_transferred_blocks(tables: Tables, giver: HostId) -> list[Handed]:
     """List the new owners of the address blocks of ``giver``, a forgotten host.
 
     Covers the blocks that no host has taken over yet, and those that this host has taken over.
@@ -88,7 +88,7 @@ def transferred(tables: Tables, giver: HostId) -> list[Handed]:
     return describe_grants(tables, map(grant_body, pending)) + _blocks_inherited_from(tables, giver)
 
 
-def awaited_members(cluster: Cluster) -> list[str]:
+def members_blocking_takeover(cluster: Cluster) -> list[str]:
     """Name the failed members that must return before any host may take over a forgotten host's addresses."""
     networks = grant_network_ids(cluster)
     pending = any(cluster.grants.owned(network, host) for host in cluster.forgotten for network in networks)
@@ -119,6 +119,10 @@ def find_member(tables: Tables, host: str) -> Member:
     if len(candidates) > 1:
         ids = ", ".join(f"{text_id(member.id)} ({member.state})" for member in candidates)
         failed = [text_id(member.id) for member in candidates if member.state == State.FAILED]
-        hint = f"specify the host by id: {shell.forget(failed[0])}" if failed else "specify the host by id"
+        hint = (
+            f"specify the host by id: {shell.forget_host_command(failed[0])}"
+            if failed
+            else "specify the host by id"
+        )
         raise Conflict(f"{host} matches {len(candidates)} hosts: {ids}; nothing was changed", hint)
     return candidates[0]

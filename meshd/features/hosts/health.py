@@ -9,7 +9,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import desired
 from meshd.core.plan.changes.kinds import Named
-from meshd.core.plan.host.forwarding import advice
+from meshd.core.plan.host.forwarding import forwarding_alarms
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.swim.members import State
 from meshd.errors import KernelError
@@ -28,13 +28,13 @@ STATUS_S = 5.0  # interval for updating the status line that `systemctl status` 
 QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
 
 
-def problems(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
+def collect_alarms(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     """Return the active alarms, plus problems that are not stored as alarms but computed on each call."""
     found = [*cluster.alarms.active(), *map(MISMATCH, mtu_watch.lines())]
     found += encryption.health(cluster)
     if cluster.forwarding is not None:
         here = [cluster.networks[id_] for id_ in cluster.networks_in_use() if id_ in cluster.networks]
-        found += advice(
+        found += forwarding_alarms(
             cluster.forwarding, *(desired.networks_with_egress(here, version) for version in (4, 6))
         )
     if trouble := cluster.gossip.recent_send_error():
@@ -73,10 +73,10 @@ def _send_error_alarm(cluster: Cluster, trouble: str) -> Alarm:
 
 def health(cluster: Cluster, mtu_watch: MtuWatch) -> list[str]:
     """Return the problems that need an operator's attention, one line each."""
-    return [alarm.text for alarm in problems(cluster, mtu_watch)]
+    return [alarm.text for alarm in collect_alarms(cluster, mtu_watch)]
 
 
-def status_line(cluster: Cluster, mtu_watch: MtuWatch) -> str:
+def systemd_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> str:
     """Return the one line that `systemctl status` shows."""
     states = [member.state for member in cluster.members.values()]
     counts = {state: states.count(state) for state in State if state != State.LEFT}
@@ -96,7 +96,7 @@ async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
     """Send the status line to systemd whenever it changes, until cancelled."""
     sent = ""
     while True:
-        line = status_line(cluster, mtu_watch)
+        line = systemd_status_line(cluster, mtu_watch)
         if line != sent and notify(line):
             sent = line
         await trio.sleep_until(wakeups.aligned_deadline_after(STATUS_S))
@@ -105,7 +105,7 @@ async def update_status_line(cluster: Cluster, mtu_watch: MtuWatch) -> None:
                 await cluster.activity.wait_for_activity()
 
 
-def check_disk(cluster: Cluster) -> None:
+def update_disk_alarm(cluster: Cluster) -> None:
     """Raise or clear the disk alarm. While the disk is failing, make the writer retry."""
     if trouble := cluster.disk.trouble:
         summary = f"the state cannot be written to {cluster.settings.host.state_dir}: {trouble}"

@@ -14,7 +14,7 @@ import structlog
 import trio
 
 from meshd.core.node import JoinRequested, Node
-from meshd.core.node.gate import RingKeyOutdated, next_token_record, token_id, token_record_body
+from meshd.core.node.gate import RingKeyOutdated, next_token_record, token_display_id, token_record_body
 from meshd.core.swim.members import State
 from meshd.core.wire.key_exchange import KeyRequestStatus
 from meshd.core.wire.keys import SECRET_BYTES, RingKey
@@ -111,7 +111,7 @@ async def bind_old_tokens(cluster: Cluster) -> None:
             await cluster.writer.commit(bound)
 
 
-async def admit(cluster: Cluster, event: JoinRequested) -> None:
+async def answer_admission_request(cluster: Cluster, event: JoinRequested) -> None:
     """Answer a host that presents a token, after recording its admission. Raises Unavailable (disk)."""
     gate = cluster.node.gate
     async with _one_at_a_time:
@@ -123,7 +123,8 @@ async def admit(cluster: Cluster, event: JoinRequested) -> None:
             refusal = gate.applicant_refusal(applicant, cluster.clock.wall_ms())
             log.info(
                 "a host presented a join token", id=text_id(applicant.host), at=str(event.source),
-                token=token_id(applicant.token), refused="" if refusal is None else refusal.name.lower(),
+                token=token_display_id(applicant.token),
+                refused="" if refusal is None else refusal.name.lower(),
             )  # fmt: skip
             cluster.node.admit(applicant, event.source, cluster.clock.now(), cluster.clock.wall_ms())
             cluster.gossip.pump()
@@ -131,12 +132,12 @@ async def admit(cluster: Cluster, event: JoinRequested) -> None:
 
 async def list_tokens(cluster: Cluster) -> Tokens:
     """List the shared token, and the tokens of every host that answers."""
-    found, unanswered = await _ask_all(cluster, LIST, None)
+    found, unanswered = await _query_hosts_for_tokens(cluster, LIST, None)
     shared = ListedToken(_shared_token_id(cluster.node), "shared", STATES[None], "", None, None, [])
     return Tokens([shared, *sorted(found, key=lambda each: (each.created or 0, each.id))], unanswered)
 
 
-async def revoke(cluster: Cluster, id_: str) -> ListedToken:
+async def revoke_token(cluster: Cluster, id_: str) -> ListedToken:
     """Revoke a token, whichever host created it. Raises NotFound, Conflict, Unavailable."""
     if id_ == _shared_token_id(cluster.node):
         raise Conflict(
@@ -146,7 +147,7 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
         )
     if found := await revoke_local_token(cluster, id_):
         return found[0]
-    found, unanswered = await _ask_all(cluster, REVOKE, id_)
+    found, unanswered = await _query_hosts_for_tokens(cluster, REVOKE, id_)
     if found:
         return found[0]
     if unanswered:
@@ -159,15 +160,15 @@ async def revoke(cluster: Cluster, id_: str) -> ListedToken:
 
 
 def _shared_token_id(node: Node) -> str:
-    return token_id(node.gate.shared_token(node.ring.key))
+    return token_display_id(node.gate.shared_token_record(node.ring.key))
 
 
-async def _ask_all(
+async def _query_hosts_for_tokens(
     cluster: Cluster, query: Query[Request, list[ListedToken]], request: Request
 ) -> tuple[list[ListedToken], list[str]]:
     """Query all live hosts. Return the tokens in their answers, and the members that did not answer."""
     failed = {host for host, each in cluster.members.items() if each.state == State.FAILED} - cluster.gone()
-    answers, errors = await queries.ask_all(cluster, cluster.alive(), query, request)
+    answers, errors = await queries.query_hosts(cluster, cluster.alive(), query, request)
     found = [token for tokens in answers.values() for token in tokens]
     return found, sorted(map(cluster.host_name, [*failed, *errors]))
 
@@ -175,7 +176,7 @@ async def _ask_all(
 def _describe_token(cluster: Cluster, item: Item) -> ListedToken:
     body = token_record_body(item)
     return ListedToken(
-        id=token_id(item),
+        id=token_display_id(item),
         kind="once" if body.once else "expiring",
         state=STATES[cluster.node.gate.why_token_invalid(body, cluster.clock.wall_ms())],
         host=cluster.host_name(cluster.me),
@@ -189,7 +190,7 @@ async def revoke_local_token(cluster: Cluster, id_: str) -> list[ListedToken]:
     """Revoke a token and return it, if this host has issued it. Raises Unavailable (disk)."""
     async with _one_at_a_time:
         now_ms = cluster.clock.wall_ms()
-        meant = [item for item in cluster.store.live(Kind.INVITATION) if token_id(item) == id_]
+        meant = [item for item in cluster.store.live(Kind.INVITATION) if token_display_id(item) == id_]
         # Also make the token expire now, because after a downgrade, meshd would ignore the ``revoked`` field.
         revoked = [next_token_record(item, now_ms, revoked=True, expires_ms=now_ms) for item in meant]
         if revoked:

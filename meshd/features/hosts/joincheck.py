@@ -17,7 +17,7 @@ from meshd.core.state import capabilities
 from meshd.core.swim.members import Member, State, is_valid_claim
 from meshd.model import Address, HostId, Kind, MemberFacts, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.streams import FAILURES, Streams
+from meshd.system.agent.streams import FAILURES, PeerStreamManager
 
 NAT_REFUSED = AlarmKind("nat-refused", check="peers", fatal=True)
 
@@ -25,21 +25,21 @@ RETRY_S = 10.0  # the pause before a host that could not join asks the same memb
 WITNESSES = 3  # the most further members that are asked at which address they see this host
 
 
-async def may_join(cluster: Cluster, peer: HostId, address: Address) -> bool:
+async def allows_first_sync(cluster: Cluster, peer: HostId, address: Address) -> bool:
     """Return whether this host may exchange its first records with ``peer``.
 
     With [gossip] advertise it always may: the operator vouches for that address, and `status` reports a wrong
     one.
     """
-    if _is_newcomer(cluster) and not await _check_nat_before_join(cluster, peer, address):
+    if _needs_nat_check(cluster) and not await _check_nat_before_join(cluster, peer, address):
         await trio.sleep(RETRY_S)
         return False
     cluster.alarms.clear(NAT_REFUSED)
     return True
 
 
-def _is_newcomer(cluster: Cluster) -> bool:
-    alone = len(cluster.members) == 1 and not cluster.node.is_established()
+def _needs_nat_check(cluster: Cluster) -> bool:
+    alone = len(cluster.members) == 1 and not cluster.node.has_joined_cluster()
     return alone and cluster.settings.gossip.advertise is None
 
 
@@ -60,7 +60,7 @@ async def _check_nat_before_join(cluster: Cluster, peer: HostId, address: Addres
     # The peer may be behind the same router, or be reached through another address than the members use.
     if facts.hidden or Address.unpack(facts.address, facts.port) != address:
         peer, seen = await _query_observed_address(streams, members) or (peer, seen)
-    if seen == own or not _is_newcomer(cluster):
+    if seen == own or not _needs_nat_check(cluster):
         return True
     if old := [member for member in members if CAPABILITY not in member.facts.features]:
         cluster.alarms.report(_upgrade_needed_alarm(own, seen, old))
@@ -70,7 +70,7 @@ async def _check_nat_before_join(cluster: Cluster, peer: HostId, address: Addres
     return True
 
 
-async def _fetch_peer_members(streams: Streams, peer: HostId, address: Address) -> list[Member]:
+async def _fetch_peer_members(streams: PeerStreamManager, peer: HostId, address: Address) -> list[Member]:
     """Return the members that ``peer`` knows, except those that have left or were forgotten."""
     items = await streams.read_records(peer, address, (Kind.MEMBER, Kind.FORGOTTEN))
     forgotten = {item.id for item in items if item.kind == Kind.FORGOTTEN and not item.dead}
@@ -82,7 +82,9 @@ async def _fetch_peer_members(streams: Streams, peer: HostId, address: Address) 
     return [member for member in members if member.state is not State.LEFT]
 
 
-async def _query_observed_address(streams: Streams, members: Sequence[Member]) -> tuple[HostId, bytes] | None:
+async def _query_observed_address(
+    streams: PeerStreamManager, members: Sequence[Member]
+) -> tuple[HostId, bytes] | None:
     """Return a member that is not behind NAT, and the packed address at which it sees this host."""
     for member in [m for m in members if m.state is State.ALIVE and not m.facts.hidden][:WITNESSES]:
         with suppress(*FAILURES):
@@ -93,7 +95,7 @@ async def _query_observed_address(streams: Streams, members: Sequence[Member]) -
 
 
 def _upgrade_needed_alarm(own: bytes, seen: bytes, old: Sequence[Member]) -> Alarm:
-    names = text_first(old, PEERS_NAMED_MAX, capabilities.member_text)
+    names = text_first(old, PEERS_NAMED_MAX, capabilities.describe_member)
     hint = "upgrade meshd there, and this host joins by itself"
     if any(member.state is State.FAILED for member in old):
         hint += "; on a member, `meshctl forget HOST` removes a host that will not return"

@@ -12,7 +12,7 @@ import trio
 
 from meshd.config import LEAVE_ASK_S
 from meshd.core.node.dismissal import FORGOTTEN
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.successors import (
     line_of_succession,
     successor_of_leaving,
@@ -20,9 +20,9 @@ from meshd.core.state.addresses.successors import (
 )
 from meshd.errors import Unavailable
 from meshd.features.endpoints.adopt import stop_adoption
-from meshd.features.endpoints.adoption import Adoption
+from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach_all
+from meshd.features.endpoints.detach import detach_in_batches
 from meshd.features.hosts.block_transfers import (
     Handed,
     describe_grants,
@@ -32,7 +32,7 @@ from meshd.features.hosts.block_transfers import (
 )
 from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.features.networks.networks import grant_recipients
+from meshd.features.networks.networks import eligible_block_owners
 from meshd.model import Forgotten, HostId, Item
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.locks import Locks
@@ -68,7 +68,7 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         try:
             await _wait_for_attaches(cluster.locks)
             stop_adoption(cluster, endpoint_ctx.adoption)
-            await detach_all(endpoint_ctx, [*cluster.attachments])
+            await detach_in_batches(endpoint_ctx, [*cluster.attachments])
             farewell = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
         except BaseException:
             cluster.alarms.resume_allocation()
@@ -107,7 +107,7 @@ def _announce_and_stop(cluster: Cluster) -> None:
     cluster.left.set()
 
 
-async def stop_after_removal(cluster: Cluster, adoption: Adoption, forgotten: Forgotten) -> None:
+async def stop_after_removal(cluster: Cluster, adoption: AdoptionState, forgotten: Forgotten) -> None:
     """Stop this daemon after learning that an operator has forgotten this host.
 
     The daemon first waits until it is in sync with its peers, because only then may the reconciler delete
@@ -129,7 +129,7 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
     Waits up to LEAVE_CONFIRM_S for the new owners and their own successors to confirm that they have stored
     the grants. Raises Unavailable on a disk error, in which case nothing was transferred.
     """
-    alive = [host for host in grant_recipients(cluster) if host != cluster.me]
+    alive = [host for host in eligible_block_owners(cluster) if host != cluster.me]
     if alive and (await peer_waits.members_to_confirm_state(cluster) or cluster.alarms.state_in_doubt):
         log.warning("addresses stay with this host until it is forgotten, because its state may be outdated")
         alive = []
@@ -137,7 +137,7 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
     def successor(key: bytes) -> HostId | None:
         return successor_of_leaving(cluster.grants, key, cluster.me, alive, alive)
 
-    earlier_grants = _earlier_transfers(cluster)
+    earlier_grants = _interrupted_leave_grants(cluster)
     await write_root_grants(cluster, {cluster.me})
     grants = transfer_grants(cluster.grants, grant_network_ids(cluster), cluster.me, successor)
     if grants:
@@ -150,7 +150,7 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
     return Farewell(describe_grants(cluster, map(grant_body, grants)), sorted(map(cluster.host_name, silent)))
 
 
-def _earlier_transfers(tables: Tables) -> list[Item]:
+def _interrupted_leave_grants(tables: Tables) -> list[Item]:
     """Return the grants by which an earlier, interrupted `leave` gave away this host's address blocks.
 
     Peers may not have received these grants yet. They are recognised as this host's grants in networks where
@@ -163,7 +163,7 @@ def _earlier_transfers(tables: Tables) -> list[Item]:
         for _, block in tables.grants.blocks(network)
     ]
     grants = [tables.grants.grant(key) for key in dict.fromkeys(grant_ids)]
-    return [grant_item(grant) for grant in grants if grant is not None and grant.donor == tables.me]
+    return [grant_to_record(grant) for grant in grants if grant is not None and grant.donor == tables.me]
 
 
 def removal_message(forgotten: Forgotten) -> str:

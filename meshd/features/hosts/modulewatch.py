@@ -6,7 +6,7 @@ from meshd.system.kernel.firewall.nftoptions import loaded_modules
 CHECK_S = 10.0
 
 
-class ModuleWatch:
+class KernelModuleWatch:
     """Requests a comparison with the kernel, because a slow host's periodic ones are many minutes apart."""
 
     def __init__(self, reconciler: Reconciler) -> None:
@@ -18,4 +18,4 @@ class ModuleWatch:
         before = self._modules
         self._modules = loaded_modules()
         if self._modules - before:
-            self._reconciler.compare_soon()
+            self._reconciler.request_full_comparison()

@@ -26,7 +26,7 @@ MEASURED_TRIES = 140
 MEASURED_EVERY_S = 0.05
 
 
-async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> int:
+async def measure_path_mtu(cluster: Cluster, host: HostId, *, restart: bool = True) -> int:
     """Measure the path MTU to a host. Return 0 if the host does not answer.
 
     Without ``restart``, a measurement that is already running is awaited instead.
@@ -44,7 +44,7 @@ async def measure(cluster: Cluster, host: HostId, *, restart: bool = True) -> in
 async def smallest_path_mtu(cluster: Cluster, asker: HostId) -> int:
     """Measure the path to the host that asks, and return this host's smallest path MTU, or 0 if unknown."""
     # A trace may be waiting for this path. After a restart, it would time out and report too low an MTU.
-    back = await measure(cluster, asker, restart=False)
+    back = await measure_path_mtu(cluster, asker, restart=False)
     return min(filter(None, (back, *(path.mtu for path in cluster.node.paths.values()))), default=0)
 
 
@@ -102,7 +102,7 @@ class MtuWatch:
             cluster.tasks.background(self._query_peer_mtus, cluster, narrow[:MTU_HOSTS_NAMED])
 
     async def _query_peer_mtus(self, cluster: Cluster, hosts: list[HostId]) -> None:
-        told, _ = await queries.ask_all(cluster, hosts, NARROWEST, cluster.me)
+        told, _ = await queries.query_hosts(cluster, hosts, NARROWEST, cluster.me)
         self._elsewhere = min(filter(None, told.values()), default=0)
         self.check(cluster)
 

@@ -26,14 +26,14 @@ from meshd.core.plan.narrowroutes import PathMtuRoutes
 from meshd.core.plan.objects import Finding, Route
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.encrypted import is_encrypted, max_tunnel_packet_size, required_underlay_mtu
-from meshd.core.state.pathcheck import PathMtuLimit, direct_path_limit, relayed_limit
+from meshd.core.state.pathcheck import PathMtuLimit, direct_path_limit, relayed_path_mtu_limit
 from meshd.errors import KernelError
-from meshd.features.hosts.pathlimits import PathLimits
+from meshd.features.hosts.pathlimits import PathMtuEnforcer
 from meshd.model import HostId, NetworkId, Service
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.hooks import RecordUpdate
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.kernel.firewall import nflog
 
 log = structlog.get_logger("meshd.mtu")
@@ -50,7 +50,7 @@ class PathMtuAdjuster:
 
     def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
-        self._limits = PathLimits(cluster, served)
+        self._limits = PathMtuEnforcer(cluster, served)
         self.ruleset = self._limits.ruleset
         self.routes = PathMtuRoutes(cluster.settings.vxlan.port)
         self._wake = trio.Event()
@@ -69,7 +69,7 @@ class PathMtuAdjuster:
         self._hears_errors = False
         self._ended = False
 
-    def path_changed(self, event: PathMtuChanged) -> None:
+    def on_path_mtu_changed(self, event: PathMtuChanged) -> None:
         """Start a round now if a path has become narrower than this host's interface, or was narrow."""
         cluster = self._cluster
         path = cluster.node.paths.get(event.peer)
@@ -81,7 +81,7 @@ class PathMtuAdjuster:
         """Start a round now, because a peer may have moved to a relay or to another address."""
         self._wake.set()
 
-    def device_changed(self, _: DevicesChanged) -> None:
+    def device_changed(self, _: ForeignDevicesChanged) -> None:
         """Start a round now if there are routes, which may have to follow the host's own."""
         if self._mtus:
             self.routes.tunnels.recheck()
@@ -215,20 +215,22 @@ class PathMtuAdjuster:
             for host, mtu in self._mtus.items()
             for id_, size in needs.items()
             if mtu < size
-        } | self._relayed_limits(needs)
+        } | self._relayed_path_limits(needs)
         # WireGuard fragments only the packets that fit its device, whose MTU follows this host's interface.
         if any(limit.encrypted and needs[id_] > mine.underlay_mtu for (_, id_), limit in limits.items()):
             limits |= {key: each._replace(fragments=False) for key, each in limits.items() if each.encrypted}
         self._limits.replace(limits)
         await self._write_routes_and_filters(mine.vtep, mine.tunnel_port)
 
-    def _relayed_limits(self, networks: Iterable[NetworkId]) -> dict[tuple[HostId, NetworkId], PathMtuLimit]:
+    def _relayed_path_limits(
+        self, networks: Iterable[NetworkId]
+    ) -> dict[tuple[HostId, NetworkId], PathMtuLimit]:
         """Return the limits of the paths through relays. Without them, each full packet would be split."""
         cluster = self._cluster
         found = {}
         for peer, relay in cluster.node.routes.topology.via.items():
             ends = [cluster.hosts[host] for host in (cluster.me, relay, peer) if host in cluster.hosts]
-            limit = relayed_limit(ends, self._mtus.get(relay, 0))
+            limit = relayed_path_mtu_limit(ends, self._mtus.get(relay, 0))
             for id_ in networks:
                 if is_encrypted(cluster.networks[id_]) and limit.room < cluster.networks[id_].mtu:
                     found[peer, id_] = limit
@@ -249,7 +251,7 @@ class PathMtuAdjuster:
             if (network := self._cluster.networks.get(id_)) is not None and network.driver == "overlay"
         }
 
-    def _vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
+    def _usable_peer_vteps(self, hosts: Iterable[HostId], own: bytes) -> dict[HostId, bytes]:
         """Return the addresses of those ``hosts`` to which this host can have a tunnel."""
         return {host: ip for host, ip in self._underlay_addresses(hosts).items() if len(ip) == len(own)}
 
@@ -262,7 +264,7 @@ class PathMtuAdjuster:
             return
         self._turns = self._turns or deque(cluster.node.paths)
         turn = [self._turns.popleft() for _ in range(min(PEERS_PER_ROUND, len(self._turns)))]
-        vteps = self._vteps({*turn, *before, *reported} & cluster.node.paths.keys(), own)
+        vteps = self._usable_peer_vteps({*turn, *before, *reported} & cluster.node.paths.keys(), own)
         read = cluster.kernel.tunnel_routes.learned
         found = await cluster.reconciler.in_kernel_thread(read, own, [*vteps.values()]) if vteps else {}
         self._learned = {host: found[ip] for host, ip in vteps.items() if found.get(ip, needed) < needed}
@@ -273,7 +275,7 @@ class PathMtuAdjuster:
 
     async def _write_routes_and_filters(self, own: bytes, wireguard_port: int) -> None:
         """Put the routes, and write the tc filters. Raises KernelError."""
-        mtus = {vtep: self._mtus[host] for host, vtep in self._vteps(self._mtus, own).items()}
+        mtus = {vtep: self._mtus[host] for host, vtep in self._usable_peer_vteps(self._mtus, own).items()}
         if not mtus and not self._programmed:
             return
         cluster = self._cluster
@@ -301,7 +303,7 @@ class PathMtuAdjuster:
         self.routes.set_route_mtus(routes)
         await cluster.reconciler.settled()  # a network that has just come into use needs its devices first
         if refresh:
-            await in_kernel_thread(kernel.tunnel_routes.refresh_sockets)
+            await in_kernel_thread(kernel.tunnel_routes.invalidate_socket_routes)
         self._filtered = self._filtered & filtered
         await in_kernel_thread(kernel.second_pass, filtered, known)
         self._programmed = bool(mtus)

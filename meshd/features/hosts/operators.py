@@ -14,7 +14,7 @@ from meshd.core.node import expulsion
 from meshd.core.wire.hostkeys import verify_signature
 from meshd.errors import BadRequest, Conflict
 from meshd.features.hosts.expel import Draft, Signature
-from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.model import Forgotten, Item, text_first, text_id
 from meshd.system.agent.cluster import Cluster
 
@@ -55,7 +55,7 @@ class Operator(msgspec.Struct, frozen=True):
     former: list[str] = []  # earlier keys whose expulsions this host still accepts
 
 
-def operator(cluster: Cluster) -> Operator:
+def trusted_operator_key(cluster: Cluster) -> Operator:
     """Show which operator's key this host trusts."""
     key = cluster.operator.hex()
     expelled = []
@@ -69,7 +69,9 @@ def operator(cluster: Cluster) -> Operator:
     return Operator(key, expelled, rolls, [each.hex() for each in cluster.former_operators])
 
 
-async def trust_new_key(cluster: Cluster, own_record: OwnRecord, request: OperatorRequest) -> Operator:
+async def trust_new_key(
+    cluster: Cluster, own_record: OwnRecordPublisher, request: OperatorRequest
+) -> Operator:
     """Trust an operator's key from now on.
 
     Raises Conflict if another key is trusted and ``replace`` is not set, BadRequest for an invalid signature,
@@ -84,11 +86,13 @@ async def trust_new_key(cluster: Cluster, own_record: OwnRecord, request: Operat
     again = [*_records_with_new_signatures(cluster, key, request.signatures)]
     await store_trusted_key(cluster, own_record, key, *map(bytes.fromhex, request.former))
     await cluster.writer.commit(again)
-    update_alarm(cluster)
-    return operator(cluster)
+    update_key_mismatch_alarm(cluster)
+    return trusted_operator_key(cluster)
 
 
-async def store_trusted_key(cluster: Cluster, own_record: OwnRecord, key: bytes, *also_former: bytes) -> None:
+async def store_trusted_key(
+    cluster: Cluster, own_record: OwnRecordPublisher, key: bytes, *also_former: bytes
+) -> None:
     """Trust ``key``, and keep the old key for verifying past expulsions. Raises Unavailable (disk)."""
     former = [*cluster.former_operators, *also_former, cluster.operator]
     await own_record.trust(key, expulsion.former_keys_to_keep(cluster.node, cluster.cluster_id, former, key))
@@ -107,7 +111,7 @@ def _records_with_new_signatures(cluster: Cluster, key: bytes, signatures: dict[
         yield expulsion.with_new_signature(item, bytes.fromhex(signature), cluster.clock.wall_ms())
 
 
-async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
+async def adopt_peers_operator_key(cluster: Cluster, own_record: OwnRecordPublisher) -> None:
     """Adopt the operator key that the other hosts trust, if this host has none yet.
 
     Call when a host's record arrives. Raises Unavailable (disk).
@@ -115,10 +119,10 @@ async def learn_operator(cluster: Cluster, own_record: OwnRecord) -> None:
     heard = {facts.operator for facts in cluster.hosts.values() if facts.operator}
     if not cluster.operator and len(heard) == 1:
         await store_trusted_key(cluster, own_record, heard.pop())
-    update_alarm(cluster)
+    update_key_mismatch_alarm(cluster)
 
 
-async def drop_former_keys(cluster: Cluster, own_record: OwnRecord) -> None:
+async def drop_former_keys(cluster: Cluster, own_record: OwnRecordPublisher) -> None:
     """Drop former operator keys that are no longer needed. Call periodically. Raises Unavailable (disk)."""
     former = cluster.former_operators
     since = own_record.operator_since
@@ -129,7 +133,7 @@ async def drop_former_keys(cluster: Cluster, own_record: OwnRecord) -> None:
         await own_record.trust(cluster.operator, needed)
 
 
-def update_alarm(cluster: Cluster) -> None:
+def update_key_mismatch_alarm(cluster: Cluster) -> None:
     """Raise or clear the alarm that live hosts trust different operator keys."""
     others: dict[bytes, list[str]] = {}
     for host in cluster.alive():

@@ -17,7 +17,7 @@ CLONE_SILENT_S = 10.0
 OPERATOR_SPREADS_S = 5.0  # time for the other hosts to learn that this host trusts a new operator key
 
 
-class OwnRecord:
+class OwnRecordPublisher:
     """Writes the HOST record of this host."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -83,7 +83,7 @@ class OwnRecord:
         if changes:
             self._cluster.events.publish("host-drained" if draining else "host-undrained")
 
-    def check_clone(self) -> None:
+    def expire_duplicate_id_alarm(self) -> None:
         """Clear the duplicate-identity alarm once the other daemon has fallen silent. Call periodically."""
         cluster = self._cluster
         if cluster.alarms.is_active(CLONED) and self._clone_silent_s > CLONE_QUIET_S:

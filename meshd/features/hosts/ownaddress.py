@@ -19,12 +19,12 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, UNDERLAY_CHECK_S, Settings
 from meshd.core.plan.host.ownaddress import AddressCriteria, peer_on_other_subnet
 from meshd.core.state.internet import HOST_ADDRESSES_MAX, is_public
-from meshd.core.state.networks.pools import summarise_routes, ula48
+from meshd.core.state.networks.pools import cluster_ula_prefix, summarise_routes
 from meshd.core.state.store import Store
 from meshd.core.swim.members import State
 from meshd.errors import ConfigError, KernelError, MeshdError, Unavailable
 from meshd.features.hosts.checksums import ChecksumOffloadTester
-from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.seeds import Seeds
 from meshd.model import Address, HostFacts, HostId, Kind, MemberFacts, Rank, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -64,7 +64,7 @@ def address_criteria(
     families = {4 if len(seed) == 4 else 6 for seed in greeted}
     if greeted and not (members and len(before) in map(len, greeted)):
         before = b""
-    facts = own_facts(store, me)
+    facts = stored_own_host_facts(store, me)
     return AddressCriteria(
         bind=bind_to,
         family=families.pop() if len(families) == 1 else 0,
@@ -80,7 +80,7 @@ def advertised_address(settings: Settings, here: Address) -> Address:
     return Address(settings.gossip.advertise or here.host, here.port)
 
 
-def own_facts(store: Store, me: HostId) -> HostFacts | None:
+def stored_own_host_facts(store: Store, me: HostId) -> HostFacts | None:
     """Return this host's own record, if there is one."""
     item = store.get(Kind.HOST, me)
     return item.body if item is not None and isinstance(item.body, HostFacts) else None
@@ -111,7 +111,7 @@ def find_initial_underlay(
 def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
     """Build this host's record from its settings and its underlay."""
     pools = cluster.settings.pools
-    drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), ula48(cluster.secret)]
+    drawn_from = [*map(ip_network, (*pools.v4, *pools.v6)), cluster_ula_prefix(cluster.secret)]
     vtep = advertised_address(cluster.settings, Address(underlay.address, 0)).packed
     held = sorted(underlay.held, key=lambda each: (not each.outward, not each.lasting, each.ip))
     public = dict.fromkeys(each.ip for each in held if each.ip != vtep and is_public(each.ip))
@@ -149,7 +149,7 @@ class OwnAddressWatch:
         cluster: Cluster,
         seeds: Seeds,
         offload: ChecksumOffloadTester,
-        own_record: OwnRecord,
+        own_record: OwnRecordPublisher,
         bound: Address,
     ) -> None:
         self._offload = offload
@@ -188,11 +188,11 @@ class OwnAddressWatch:
         cluster = self._cluster
         in_kernel_thread = cluster.reconciler.in_kernel_thread
         try:
-            underlay = await in_kernel_thread(cluster.kernel.underlay, self._criteria(), cluster.mark)
+            underlay = await in_kernel_thread(cluster.kernel.underlay, self._address_criteria(), cluster.mark)
             self._lost_at = None
             if underlay.address != self._bound.host:
-                self._rebind(Address(underlay.address, self._bound.port))
-            self._announce(advertised_address(cluster.settings, self._bound))
+                self._rebind_gossip_sockets(Address(underlay.address, self._bound.port))
+            self._announce_address(advertised_address(cluster.settings, self._bound))
             # Build this host's record in the kernel thread, because it may have to summarise thousands of
             # routes.
             facts = await in_kernel_thread(host_facts, cluster, underlay)
@@ -216,7 +216,7 @@ class OwnAddressWatch:
             cluster.alarms.clear(ALARM)
         else:
             summary = f"peers cannot reach this host: {underlay.device} is down or has no carrier"
-            set_up = shell.command("ip", "link", "set", underlay.device, "up")
+            set_up = shell.quote_command("ip", "link", "set", underlay.device, "up")
             cluster.alarms.report(ALARM(summary, "check the cable, or run", remedy=set_up))
 
     def _second_subnet_alarm(self, underlay: Underlay) -> Alarm | None:
@@ -245,7 +245,7 @@ class OwnAddressWatch:
             remedy="systemctl restart meshd",
         )
 
-    def _criteria(self) -> AddressCriteria:
+    def _address_criteria(self) -> AddressCriteria:
         """Return the current criteria for choosing the underlay address.
 
         The address family is fixed until a restart, because a VXLAN device supports only one. Otherwise,
@@ -264,7 +264,7 @@ class OwnAddressWatch:
             waited=lost_for >= CARD_WAIT_S,
         )
 
-    def _rebind(self, address: Address) -> None:
+    def _rebind_gossip_sockets(self, address: Address) -> None:
         """Move the gossip sockets to another address. On ConfigError, the old sockets stay in use."""
         udp, tcp = bind_gossip_sockets(address)
         cluster = self._cluster
@@ -275,7 +275,7 @@ class OwnAddressWatch:
         self._bound = address
         cluster.set_own_vtep(address.packed)
 
-    def _announce(self, address: Address) -> None:
+    def _announce_address(self, address: Address) -> None:
         """Announce this host's address to the peers, if it has changed."""
         if address == self._told:
             return

@@ -26,13 +26,13 @@ Target = tuple[str, bytes]  # a VXLAN device, and a MAC behind it
 QUOTED_BYTES = 72  # enough for the longest IPv4 header, or for the IPv6 header, and the ports
 
 
-class PathLimits:
+class PathMtuEnforcer:
     """Keeps the clamping rules' set elements, and sends the ICMP errors that the kernel does not."""
 
     def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
         self._served = served
-        self.ruleset = clamp.ruleset(cluster.settings.vxlan.port)
+        self.ruleset = clamp.create_clamp_ruleset(cluster.settings.vxlan.port)
         self.limits: Limits = {}
         self._targets: dict[Target, tuple[HostId, NetworkId]] = {}
         self._clamped: dict[EndpointId, Target] = {}  # the endpoints that have nftables set elements
@@ -122,7 +122,7 @@ class PathLimits:
         """Tell the senders of these packets the path's MTU. If that fails, their next packet retries."""
         cluster = self._cluster
         with suppress(KernelError, OSError):
-            devices = interfaces.names()
+            devices = interfaces.names_by_ifindex()
             for each in oversized:
                 behind = self._targets.get((devices.get(each.out_ifindex, ""), each.link_header[:6]))
                 if behind and (network := cluster.networks.get(behind[1])) and cluster.me in cluster.hosts:
@@ -130,7 +130,9 @@ class PathLimits:
                     over_ipv4 = len(cluster.hosts[cluster.me].vtep) == 4
                     here = "127.0.0.1" if over_ipv4 and not limit.encrypted else "::1"
                     error = icmp_too_big_frame(each.link_header, each.packet, limit.room)
-                    frames.send_frame(here, Address(here, cluster.settings.vxlan.port), network.vni, error)
+                    frames.send_vxlan_frame(
+                        here, Address(here, cluster.settings.vxlan.port), network.vni, error
+                    )
 
 
 def icmp_too_big_frame(link_header: bytes, packet: bytes, mtu: int) -> bytes:

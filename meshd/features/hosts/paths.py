@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from meshd.features.hosts import queries
-from meshd.features.monitor.prober import Prober, transport
+from meshd.features.monitor.prober import DataPathProber, transport_name
 from meshd.model import HostId, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -65,7 +65,7 @@ class Paths(msgspec.Struct, frozen=True):
 QUERY = Query("paths", NoneType, dict[str, PathMeasurement])
 
 
-async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[str, PathMeasurement]:
+async def own_measurements(cluster: Cluster, prober: DataPathProber, _: None) -> dict[str, PathMeasurement]:
     """Return this host's measurements of the path to each live peer, in answer to a query."""
     found = {}
     outages = prober.outages()
@@ -75,7 +75,7 @@ async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[st
             path = cluster.node.paths.get(host)
             rtt_ms = None if member.rtt_s is None else round(member.rtt_s * 1000, 3)
             sizes = (0, 0) if path is None else (path.mtu, path.tried)
-            broken = tuple(transport(each.encrypted) for each in outages if each.target == host)
+            broken = tuple(transport_name(each.encrypted) for each in outages if each.target == host)
             relay = cluster.node.routes.reach(host).relay.hex()
             found[text_id(host)] = PathMeasurement(rtt_ms, *sizes, member.degraded, broken, relay)
     return found
@@ -84,7 +84,7 @@ async def own_measurements(cluster: Cluster, prober: Prober, _: None) -> dict[st
 async def collect_paths(cluster: Cluster, hosts: Sequence[HostId]) -> Paths:
     """Collect the measurements of the paths between every two of ``hosts``. Raises BadRequest."""
     queries.check_survey_size(hosts, "path measurements", "to test one path: meshctl ping HOST")
-    told, _ = await queries.ask_all(cluster, hosts, QUERY, None)
+    told, _ = await queries.query_hosts(cluster, hosts, QUERY, None)
     ids = [*map(text_id, hosts)]
     rows = []
     flaws = []

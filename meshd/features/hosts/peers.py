@@ -44,7 +44,7 @@ def duplicate_names_alarm(members: Iterable[Member]) -> Alarm | None:
     )
 
 
-def check_tcp(cluster: Cluster, retried: set[HostId]) -> None:
+def update_tcp_failure_alarm(cluster: Cluster, retried: set[HostId]) -> None:
     """Raise or clear the alarm about live peers that accept no TCP connection. Call periodically.
 
     Only peers whose latest connection failed are tried again, so a healthy cluster sends nothing for this.
@@ -120,7 +120,11 @@ class NoPeersWatch:
         if now - self._since < SOLITUDE_TOLD_S:
             return None
         names = text_first(sorted(cluster.host_name(member.id) for member in others), PEERS_NAMED_MAX)
-        forget = shell.forget(others[0].facts.name) if len(others) == 1 else shell.forget()
+        forget = (
+            shell.forget_host_command(others[0].facts.name)
+            if len(others) == 1
+            else shell.forget_host_command()
+        )
         moved = (
             "if a server has a new address, run `meshctl token` there (with --address if it is behind NAT), "
             "then run here: meshctl join TOKEN"

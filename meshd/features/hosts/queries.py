@@ -19,7 +19,7 @@ from meshd.errors import BadRequest, MeshdError, Unavailable
 from meshd.messages import QUERY_MAX_BYTES, Reply
 from meshd.model import HostId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.peers import Peers
+from meshd.system.agent.peers import PeerTransports
 from meshd.system.agent.query import Answer, Query, Request
 from meshd.system.agent.streams import FAILURES
 from meshd.system.process.ondemand import DeferredHandlers
@@ -57,7 +57,7 @@ def check_survey_size(hosts: Sized, what: str, hint: str) -> None:
         )
 
 
-async def answer(peers: Peers, name: str, body: bytes) -> list[Reply]:
+async def answer(peers: PeerTransports, name: str, body: bytes) -> list[Reply]:
     """Answer another host's query."""
     if name not in peers.handlers:
         return [
@@ -115,28 +115,28 @@ async def ask(cluster: Cluster, host: HostId, query: Query[Request, Answer], req
         raise Unavailable(f"host {called} sent a reply that this host cannot decode: {error}") from None
 
 
-async def ask_all(
+async def query_hosts(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
 ) -> QueryResults[HostId, Answer]:
     """Send the same query to all ``hosts``."""
     return await run_queries_concurrently(hosts, lambda host: ask(cluster, host, query, request))
 
 
-async def ask_live(
+async def query_live_hosts(
     cluster: Cluster, hosts: Iterable[HostId], query: Query[Request, Answer], request: Request
 ) -> QueryResults[HostId, Answer]:
-    """Like ``ask_all``, but give hosts that are known to be down an error instead of waiting for them.
+    """Like ``query_hosts``, but give hosts that are known to be down an error instead of waiting for them.
 
     The query must change nothing, because a host may be asked twice.
     """
     wanted = set(hosts)
     alive = set(cluster.alive())
-    answers, errors = await ask_all(cluster, wanted & alive, query, request)
+    answers, errors = await query_hosts(cluster, wanted & alive, query, request)
     if (answers and len(answers) + len(errors) > QUERIES_AT_ONCE) or cluster.node.slowdown > 1:
         # After a change, all hosts are busy at once. Those that were asked last had longer to finish than
         # those that were asked first, so give the first ones that time too. If the change has overloaded the
         # cluster, the timeouts are also longer now.
-        later, errors = await ask_all(cluster, errors, query, request)
+        later, errors = await query_hosts(cluster, errors, query, request)
         answers |= later
     down = {host: f"host {cluster.host_name(host)} is down" for host in wanted - alive}
     return QueryResults(answers, errors | down)

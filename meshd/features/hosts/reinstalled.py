@@ -31,7 +31,7 @@ log = structlog.get_logger()
 ENDPOINT_PREFIXES = (names.VETH, names.PEER, names.CONTAINER_DEVICE)
 
 
-def replaced(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
+def find_replaced_hosts(members: Iterable[Member]) -> Iterator[tuple[Member, Member]]:
     """Yield each failed host whose address a live host now has, paired with that live host."""
     known = [*members]
     here: dict[Address, list[Member]] = {}  # behind NAT, several live hosts may have one address
@@ -62,7 +62,7 @@ async def forget_former_identities(cluster: Cluster) -> None:
         return
     found = [
         before
-        for before, now in replaced(cluster.members.values())
+        for before, now in find_replaced_hosts(cluster.members.values())
         if now.id == cluster.me and same_machine(cluster, before, now)
     ]
     if not found or await _has_stale_endpoint_device(cluster):
@@ -90,7 +90,7 @@ def replaced_hosts_alarm(cluster: Cluster) -> Alarm | None:
         return None
     lately = cluster.clock.now() - HEARD_S
     found = {}
-    for before, now in replaced(cluster.members.values()):
+    for before, now in find_replaced_hosts(cluster.members.values()):
         silent = before.last_seen is None or before.last_seen < lately
         elsewhere = cluster.at_different_sites(before.id, now.id)
         if silent and not elsewhere and not same_machine(cluster, before, now):
@@ -104,5 +104,5 @@ def replaced_hosts_alarm(cluster: Cluster) -> Alarm | None:
     return REPLACED(
         text_first(sorted(found), PEERS_NAMED_MAX, found.__getitem__),
         "if no copy of its disk runs elsewhere",
-        remedy="; ".join(map(shell.forget, sorted(found)[:PEERS_NAMED_MAX])),
+        remedy="; ".join(map(shell.forget_host_command, sorted(found)[:PEERS_NAMED_MAX])),
     )

@@ -92,21 +92,21 @@ def with_changes(running: Settings, changes: list[Changed]) -> Settings:
     return msgspec.convert(built, Settings)
 
 
-async def in_thread(read: Callable[[Path], T], source: Path) -> T:
+async def read_in_thread(read: Callable[[Path], T], source: Path) -> T:
     """Call ``read`` on ``source`` in a thread, because parsing can take seconds and a disk may hang."""
     return await trio.to_thread.run_sync(read, source, abandon_on_cancel=True, limiter=_one_reader)
 
 
-async def preview(cluster: Cluster) -> Reloaded:
+async def preview_reload(cluster: Cluster) -> Reloaded:
     """Return what a reload would do, and change nothing. Raises ConfigError."""
-    wanted, _, named = await in_thread(_read_config_files, cluster.source)
+    wanted, _, named = await read_in_thread(_read_config_files, cluster.source)
     return _compare_settings(cluster, wanted, named)
 
 
 def _compare_settings(cluster: Cluster, wanted: Settings, named: keys.Keyring | None) -> Reloaded:
     from meshd.features.hosts import cutoffs  # imported late because most daemons never reload
 
-    notes = [] if named is None else _keyring_notes(cluster, wanted.gossip.keyring, named)
+    notes = [] if named is None else _keyring_mismatch_notes(cluster, wanted.gossip.keyring, named)
     found = [*changed_settings(cluster.settings, wanted)]
     changed = [each for each in found if each.key in LIVE]
     restart = [each for each in found if each.key not in LIVE]
@@ -121,9 +121,9 @@ async def reload(
     Raises ConfigError, with nothing changed.
     """
     source = cluster.source
-    wanted, resolved, named = await in_thread(_read_config_files, source)
-    token = await in_thread(admission_checks.read_token, Path(wanted.gossip.keyring))
-    told = await in_thread(founding.read, Path(wanted.gossip.keyring))
+    wanted, resolved, named = await read_in_thread(_read_config_files, source)
+    token = await read_in_thread(admission_checks.read_rejoin_token, Path(wanted.gossip.keyring))
+    told = await read_in_thread(founding.read_cluster_toml, Path(wanted.gossip.keyring))
     result = _compare_settings(cluster, wanted, named)
     changed = result.changed
     restart = result.restart
@@ -132,11 +132,11 @@ async def reload(
     settings = with_changes(cluster.settings, changed)
     logging.configure(settings.log)
     seeds.use(resolved | parse_all(told.extra_names))
-    seeds.extra = told.extra_addresses()
+    seeds.extra = told.extra_seed_addresses()
     cluster.node.use_seeds(seeds.to_contact(cluster))
     if token is not None:
         cluster.node.key_exchange.rejoin_with_token(*token, cluster.clock.now())
-        admission_checks.update_alarm(cluster)
+        admission_checks.update_admission_alarm(cluster)
     cluster.node.measure_paths(cluster.clock.now())  # the operator may have changed the underlay's MTU too
     cluster.gossip.pump()
     cluster.use(settings)
@@ -169,7 +169,7 @@ def _read_keyring(path: Path) -> keys.Keyring | None:
     return keys.parse_keyring(files.read_config_text(path), str(path))
 
 
-def _keyring_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
+def _keyring_mismatch_notes(cluster: Cluster, path: str, named: keys.Keyring) -> list[str]:
     """Return a note for the operator if the keyring file at ``path`` differs from the keyring in use."""
     live = cluster.node.sealer.keyring
     if named == live:

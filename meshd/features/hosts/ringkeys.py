@@ -15,7 +15,7 @@ from meshd.errors import Conflict, StateError, Unavailable
 from meshd.model import HostId, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
-from meshd.system.storage.bootcopy import BootCopy
+from meshd.system.storage.bootcopy import RunDirStateCopy
 
 log = structlog.get_logger()
 
@@ -56,7 +56,7 @@ class KeyringFile:
             ring = cluster.node.sealer.keyring
             if ring == self._saved:
                 return
-            copy = BootCopy(Path(cluster.settings.host.run_dir), cluster.me)
+            copy = RunDirStateCopy(Path(cluster.settings.host.run_dir), cluster.me)
             try:
                 await trio.to_thread.run_sync(self._write, copy, format_keyring(ring))
             except StateError as error:
@@ -64,7 +64,7 @@ class KeyringFile:
                 raise Unavailable(f"the ring key cannot be saved: {what}", error.hint) from None
             self._saved = ring
 
-    def _write(self, copy: BootCopy, text: str) -> None:
+    def _write(self, copy: RunDirStateCopy, text: str) -> None:
         copy.save_keyring(text)  # write the copy in run_dir first, because the write to state_dir may fail
         files.write(self._path, text)
 

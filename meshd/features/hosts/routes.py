@@ -16,9 +16,9 @@ from meshd.features.hosts import (
     views,
 )
 from meshd.features.hosts.expiry import FailedHostExpiry
-from meshd.features.hosts.own_record import OwnRecord
+from meshd.features.hosts.own_record import OwnRecordPublisher
 from meshd.features.hosts.ownaddress import OwnAddressWatch
-from meshd.features.hosts.reload import Reloaded, preview, reload
+from meshd.features.hosts.reload import Reloaded, preview_reload, reload
 from meshd.features.hosts.ringkeys import KeyringFile
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.hosts.views import DrainShape, ExpelledShape, ForgottenShape, MemberShape, TokenShape
@@ -50,7 +50,7 @@ async def _list_settings(cluster: Cluster, call: RequestContext) -> list[effecti
 
 async def _preview_reload(cluster: Cluster, call: RequestContext) -> Reloaded:
     """Show what a reload would change, and which networks it may cut off."""
-    return await preview(cluster)
+    return await preview_reload(cluster)
 
 
 async def _reload(
@@ -69,7 +69,7 @@ async def _reload(
 
 
 async def _drain(
-    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: EmptyShape = NOTHING
+    cluster: Cluster, own_record: OwnRecordPublisher, call: RequestContext, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Stop accepting new endpoints on this host, and move its LAN addresses to other hosts."""
     await own_record.drain(True)
@@ -78,7 +78,7 @@ async def _drain(
 
 
 async def _undrain(
-    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: EmptyShape = NOTHING
+    cluster: Cluster, own_record: OwnRecordPublisher, call: RequestContext, body: EmptyShape = NOTHING
 ) -> DrainShape:
     """Accept new endpoints on this host again."""
     await own_record.drain(False)
@@ -96,13 +96,15 @@ async def _leave(
 
 async def _list_members(cluster: Cluster, call: RequestContext) -> list[MemberShape]:
     """List the cluster's hosts as this host sees them."""
-    return views.members(cluster, gone=call.switch("all", default=True))
+    return views.list_members(cluster, gone=call.switch("all", default=True))
 
 
 async def _forget_host(cluster: Cluster, call: RequestContext, body: forget.ForgetRequest) -> ForgottenShape:
     """Remove a host that is permanently off, and hand its address blocks to other hosts."""
     member, blocks = await forget.forget(cluster, body)
-    return ForgottenShape(text_id(member.id), member.facts.name, blocks, forget.awaited_members(cluster))
+    return ForgottenShape(
+        text_id(member.id), member.facts.name, blocks, forget.members_blocking_takeover(cluster)
+    )
 
 
 async def _draft_expulsion(cluster: Cluster, call: RequestContext) -> expel.Draft:
@@ -119,17 +121,17 @@ async def _expel_host(
     staying = expel.staying(cluster, member.id)
     left_out = sorted(map(cluster.host_name, (before & cluster.gone()) - {member.id}))
     earlier = [each.name for each in staying if not each.upgraded]
-    waiting = forget.awaited_members(cluster)
+    waiting = forget.members_blocking_takeover(cluster)
     return ExpelledShape(text_id(member.id), member.facts.name, blocks, waiting, staying, earlier, left_out)
 
 
 async def _get_operator(cluster: Cluster, call: RequestContext) -> operators.Operator:
     """Get the operator's public key that this host trusts, and the signed expulsions."""
-    return operators.operator(cluster)
+    return operators.trusted_operator_key(cluster)
 
 
 async def _trust_operator(
-    cluster: Cluster, own_record: OwnRecord, call: RequestContext, body: operators.OperatorRequest
+    cluster: Cluster, own_record: OwnRecordPublisher, call: RequestContext, body: operators.OperatorRequest
 ) -> operators.Operator:
     """Set the operator's public key that this host trusts."""
     return await operators.trust_new_key(cluster, own_record, body)
@@ -169,7 +171,7 @@ async def _list_tokens(cluster: Cluster, call: RequestContext) -> invitations.To
 
 async def _revoke_token(cluster: Cluster, call: RequestContext) -> invitations.ListedToken:
     """Revoke a join token."""
-    return await invitations.revoke(cluster, call.path_value)
+    return await invitations.revoke_token(cluster, call.path_value)
 
 
 ROUTES = (

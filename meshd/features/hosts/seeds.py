@@ -87,7 +87,7 @@ class Seeds:
     def addresses(self) -> list[Address]:
         """The seeds' resolved addresses, limited to this host's IP family once that is chosen."""
         found = dict.fromkeys(address for each in self._found.values() for address in each)
-        return [address for address in found if self.family in (0, _family(address))]
+        return [address for address in found if self.family in (0, _ip_version(address))]
 
     def to_contact(self, cluster: Cluster) -> list[Address]:
         """Return the addresses at which this host looks for its cluster: ``extra``, then the seeds'."""
@@ -99,7 +99,9 @@ class Seeds:
         # A cluster's first and only host would take any seed to mean that it has not joined yet.
         if len(cluster.members) == 1 and all(found == (own,) for found in self._found.values()):
             return []
-        return [each for each in self.extra if each not in configured and self.family in (0, _family(each))]
+        return [
+            each for each in self.extra if each not in configured and self.family in (0, _ip_version(each))
+        ]
 
     def leading_to(self, addresses: Collection[Address]) -> list[Seed]:
         """Return the seeds, including ``extra``, that have one of these addresses."""
@@ -120,7 +122,7 @@ class Seeds:
         room = trio.Semaphore(AT_ONCE)
 
         async def look_up(seed: Seed) -> None:
-            await self._look_up(seed, deadline, at_most_s)
+            await self._resolve_seed(seed, deadline, at_most_s)
             room.release()
 
         async with trio.open_nursery() as nursery:
@@ -128,7 +130,7 @@ class Seeds:
                 await room.acquire()
                 nursery.start_soon(look_up, seed)
 
-    async def _look_up(self, seed: Seed, deadline: float, at_most_s: float) -> None:
+    async def _resolve_seed(self, seed: Seed, deadline: float, at_most_s: float) -> None:
         try:
             with trio.fail_at(deadline):
                 hosts = await self._ask(seed.host)
@@ -149,7 +151,7 @@ class Seeds:
             for seed, found in sorted(self._found.items())
             if found
             and self.family
-            and all(_family(address) != self.family for address in found)
+            and all(_ip_version(address) != self.family for address in found)
             # A token lists addresses of both IP versions if the cluster has both.
             and not (seed.family and self.addresses)
         ]
@@ -189,7 +191,9 @@ class Seeds:
     async def run(self, cluster: Cluster, tell: Callable[[Sequence[Address]], None]) -> None:
         """Keep resolving the seeds' DNS names, and pass the addresses to ``tell`` after each round."""
         with contextlib.suppress(ConfigError):  # the file was valid a moment ago, when the daemon started
-            self.extra = founding.read(Path(cluster.settings.gossip.keyring)).extra_addresses()
+            self.extra = founding.read_cluster_toml(
+                Path(cluster.settings.gossip.keyring)
+            ).extra_seed_addresses()
         while True:
             self._wake = trio.Event()
             await self.resolve()
@@ -218,5 +222,5 @@ class Seeds:
         return len(reached) < len(others) and any(not found or unused & {*found} for found in named)
 
 
-def _family(address: Address) -> int:
+def _ip_version(address: Address) -> int:
     return 6 if ":" in address.host else 4

@@ -11,14 +11,14 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import BLOCK_ASK_TIMEOUT_S
 from meshd.core.node import takeover
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.successors import (
     appointment_grant,
 )
 from meshd.features.hosts.block_transfers import grant_body, grant_network_ids, write_root_grants
 from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
-from meshd.features.networks.networks import grant_recipients
+from meshd.features.networks.networks import eligible_block_owners
 from meshd.model import HostId, Item, Kind, text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -36,26 +36,26 @@ async def take_over_inherited_blocks(cluster: Cluster) -> None:
     Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
     alarm = None
-    if cluster.forgotten and not cluster.alarms.allocation_stopped:
+    if cluster.forgotten and not cluster.alarms.allocation_stop_reason:
         await write_root_grants(cluster, cluster.forgotten)
         pending_records = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
         if pending_records(grant_network_ids(cluster)):
             if await peer_waits.members_blocking_takeover(cluster):
-                alarm = _takeover_alarm(peer_waits.failed_member_names(cluster))
-            elif not cluster.alarms.allocation_stopped:
+                alarm = _takeover_waiting_alarm(peer_waits.failed_member_names(cluster))
+            elif not cluster.alarms.allocation_stop_reason:
                 # Compute the grants again, because syncing with the other members may have brought new ones.
                 await cluster.writer.commit(pending_records(grant_network_ids(cluster)))
     cluster.alarms.update(TAKEOVER_WAITS, alarm)
 
 
-def _takeover_alarm(hosts: Sequence[str]) -> Alarm | None:
+def _takeover_waiting_alarm(hosts: Sequence[str]) -> Alarm | None:
     if not hosts:
         return None
     return TAKEOVER_WAITS(
         "the addresses that this host inherits from a forgotten host stay unused until it has heard from "
         f"{text_first(hosts, peer_waits.HOSTS_NAMED)}",
         f"start {hosts[0]}; if it is permanently off",
-        remedy=shell.forget(hosts[0]),
+        remedy=shell.forget_host_command(hosts[0]),
     )
 
 
@@ -65,7 +65,7 @@ async def return_inherited_blocks(cluster: Cluster) -> None:
     A `forget` is undone when the host on which it was run is expelled. Call periodically. Raises Unavailable
     (disk).
     """
-    if cluster.alarms.allocation_stopped or not cluster.grants.provisional:
+    if cluster.alarms.allocation_stop_reason or not cluster.grants.provisional:
         return
     grants, marks = takeover.undo_invalid_takeovers(cluster.node, cluster.grants, grant_network_ids(cluster))
     for grant in grants:
@@ -84,11 +84,11 @@ async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) ->
     because membership changes. Raises Unavailable (disk).
     """
     book = cluster.grants
-    hosts = {*grant_recipients(cluster)}
+    hosts = {*eligible_block_owners(cluster)}
     gone = cluster.gone()
 
     def next_appointment(network: bytes) -> Item | None:
-        if cluster.alarms.allocation_stopped:
+        if cluster.alarms.allocation_stop_reason:
             return None
         return appointment_grant(book, network, cluster.me, hosts, gone)
 
@@ -97,7 +97,7 @@ async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) ->
             grant_ids = book.uncontested_grants(network)
             if any(cluster.store.get(Kind.GRANT, key) is None for key in grant_ids):
                 break  # a grant that is still being written must not leave this host; try at the next call
-            if silent := await _unconfirming_hosts(
+            if silent := await _find_unconfirmed_hosts(
                 cluster, grant_requests, grant_body(item).successors, grant_ids
             ):
                 hosts -= silent
@@ -110,13 +110,13 @@ async def appoint_successors(cluster: Cluster, grant_requests: GrantRequests) ->
             break
 
 
-async def _unconfirming_hosts(
+async def _find_unconfirmed_hosts(
     tables: Tables, grant_requests: GrantRequests, hosts: Iterable[HostId], grants: Sequence[bytes]
 ) -> set[HostId]:
     """Ask ``hosts`` to confirm that they have stored ``grants``. Return those that do not confirm in time."""
     for offset in range(0, len(grants), GRANTS_ASKED):
         batch = map(tables.grants.grant, grants[offset : offset + GRANTS_ASKED])
-        records = [grant_item(grant) for grant in batch if grant is not None]
+        records = [grant_to_record(grant) for grant in batch if grant is not None]
         silent = await grant_requests.held_by(dict.fromkeys(hosts, records), BLOCK_ASK_TIMEOUT_S)
         if silent:
             return {*silent}

@@ -6,7 +6,7 @@ import msgspec
 
 from meshd.core.node import Node
 from meshd.core.swim.members import PARTICIPATES, Member
-from meshd.core.wire.keys import RingKey, cluster_secret, format_key
+from meshd.core.wire.keys import RingKey, derive_digest_key, format_key
 from meshd.features.hosts.block_transfers import Handed
 from meshd.features.hosts.expel import Staying
 from meshd.features.hosts.seeds import Seeds
@@ -146,7 +146,7 @@ def _relayed_host_names(tables: Tables, relay: HostId) -> list[str]:
     return sorted(tables.host_name(each.id) for each in users if each.state in PARTICIPATES)
 
 
-def members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
+def list_members(cluster: Cluster, *, gone: bool = True) -> list[MemberShape]:
     """List the members, sorted by name and id.
 
     Hosts that were forgotten, or left a while ago, are included only if ``gone`` is true.
@@ -182,7 +182,7 @@ def shared_join_token(cluster: Cluster) -> TokenShape:
     # Use the newest ring key. During a rotation this host may still send with the previous key, but that key
     # no longer admits new hosts.
     key = cluster.node.ring.key
-    secret = "" if cluster_secret(key) == cluster.secret else cluster.secret.hex()
+    secret = "" if derive_digest_key(key) == cluster.secret else cluster.secret.hex()
     v6 = list(cluster.settings.pools.v6)
     former = [each.hex() for each in cluster.former_operators]
     return TokenShape(addresses, format_key(key), v6, cluster.operator.hex(), secret, former)

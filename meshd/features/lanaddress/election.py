@@ -68,7 +68,7 @@ def candidate_rank(claim: LanClaim) -> tuple[bool, bool, int, bool]:
     return not claim.leaving, not claim.cut_off, claim.services, not claim.drained
 
 
-def candidates(claims: Mapping[HostId, LanClaim]) -> list[HostId]:
+def ranked_candidates(claims: Mapping[HostId, LanClaim]) -> list[HostId]:
     """Return the hosts that could take the address, the best first."""
     able = (host for host, claim in claims.items() if claim.mac and not claim.leaving)
     return sorted(
@@ -128,7 +128,7 @@ class Election:
         outranked = any((term, host) > (self._term, self._me) for host, term in rivals.items())
         if situation.silenced or outranked or not own.mac or now >= self._unwanted_at + LINGER_S:
             self._resign()
-            self._forget_probes()
+            self._reset_probe_state()
             # Two hosts that have silenced each other must not try again at the same moment.
             self.deadline = self._probe_at = now + self._rng.random() * WATCH_S
             return Action.RELEASE
@@ -148,7 +148,9 @@ class Election:
     def _choose_next_holder(self, now: float, situation: ElectionInputs) -> bytes:
         own = situation.own
         peers = situation.peers
-        better = [host for host in candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)]
+        better = [
+            host for host in ranked_candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)
+        ]
         if not better or not situation.wanted:
             self._outmatched_at = math.inf
             return b""
@@ -164,27 +166,27 @@ class Election:
         self._rivals = {}
         self._outmatched_at = self._unwanted_at = math.inf
 
-    def _forget_probes(self) -> None:
+    def _reset_probe_state(self) -> None:
         self._probed_at = None
         self._misses = 0
         self._answer = b""
 
     def _step_as_standby(self, now: float, situation: ElectionInputs) -> Action:
         peers = situation.peers
-        line = candidates({**peers, self._me: situation.own}) if situation.wanted else []
+        line = ranked_candidates({**peers, self._me: situation.own}) if situation.wanted else []
         holders = (host for host in peers if peers[host].term)
         holder = max(holders, key=lambda host: (peers[host].term, host), default=None)
         if holder != self._watched:
-            self._forget_probes()
+            self._reset_probe_state()
             self._watched, self._probe_at = holder, now if holder is None else now + WATCH_S
         if holder is not None and peers[holder].heir == self._me and self._me in line:
             return self._take(now, situation)
         line = [host for host in line if host != holder]
         probing = line[:CANDIDATES_MAX] if holder is None else [] if situation.own.routed else line[:1]
         if self._me not in probing:
-            self._forget_probes()
+            self._reset_probe_state()
             return Action.NONE
-        self._count_answer(now, situation.answer)
+        self._record_probe_result(now, situation.answer)
         if self._isolated and not situation.isolated:
             self._misses = 0  # the LAN never got those probes
         self._isolated = situation.isolated
@@ -197,7 +199,7 @@ class Election:
         self.deadline = self._probe_at if self._probed_at is None else self._probed_at + PROBE_S
         return Action.NONE
 
-    def _count_answer(self, now: float, answer: bytes) -> None:
+    def _record_probe_result(self, now: float, answer: bytes) -> None:
         """Evaluate the last probe. Silence is counted in probes, so a stall of this daemon does not count."""
         if self._probed_at is None or now < self._probed_at + PROBE_S:
             return
@@ -211,7 +213,7 @@ class Election:
         self._probed_at = None
 
     def _take(self, now: float, situation: ElectionInputs) -> Action:
-        self._forget_probes()
+        self._reset_probe_state()
         self._term = situation.next_term
         self._watched = None
         self._rivals = {host: claim.term for host, claim in situation.peers.items() if claim.term}

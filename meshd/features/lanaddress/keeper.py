@@ -12,9 +12,15 @@ from meshd.config import UNDERLAY_CHECK_S
 from meshd.core.plan.objects import Finding
 from meshd.core.swim.members import State
 from meshd.errors import KernelError, MeshdError
-from meshd.features.lanaddress.election import Action, Election, ElectionInputs, candidate_rank, candidates
-from meshd.features.lanaddress.lan import Lan
-from meshd.features.lanaddress.translated import is_translated
+from meshd.features.lanaddress.election import (
+    Action,
+    Election,
+    ElectionInputs,
+    candidate_rank,
+    ranked_candidates,
+)
+from meshd.features.lanaddress.lan import LanAddressDriver
+from meshd.features.lanaddress.translated import is_translated_locally
 from meshd.features.lanaddress.wanted import ServicesByLanAddress
 from meshd.features.lanaddress.witness import RECENT_S
 from meshd.features.services.balancing.dataplane import DataPlane
@@ -36,7 +42,7 @@ class LanAddressManager:
     """Holds, hands over and releases this host's LAN addresses."""
 
     def __init__(
-        self, cluster: Cluster, lan: Lan, wanted: ServicesByLanAddress, data_plane: DataPlane
+        self, cluster: Cluster, lan: LanAddressDriver, wanted: ServicesByLanAddress, data_plane: DataPlane
     ) -> None:
         self._cluster = cluster
         self._lan = lan
@@ -60,7 +66,7 @@ class LanAddressManager:
         return bool(self._wanted or self._elections)
 
     @property
-    def _leaving(self) -> bool:
+    def _is_host_leaving(self) -> bool:
         return self._cluster.clock.now() < self._leaving_until
 
     def changed(self, _: object = None) -> None:
@@ -78,7 +84,7 @@ class LanAddressManager:
         cluster = self._cluster
         claims = lanholders.all_claims(cluster)
         indirect = cluster.node.routes.topology.indirect
-        found = {ip for ip in self._wanted if is_translated(cluster, indirect, claims.get(ip, {}))}
+        found = {ip for ip in self._wanted if is_translated_locally(cluster, indirect, claims.get(ip, {}))}
         self._data_plane.translate(found)
 
     async def run(self) -> None:
@@ -131,12 +137,14 @@ class LanAddressManager:
         """Return the hosts to which this host would hand an address."""
         peers = self._peer_claims(lanholders.all_claims(self._cluster).get(ip, {}))
         own = self._own_claim(ip)
-        return [host for host in candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)]
+        return [
+            host for host in ranked_candidates(peers) if candidate_rank(peers[host]) > candidate_rank(own)
+        ]
 
     def _handover_failure_reason(self, ip: bytes) -> str:
         if heirs := self._handover_candidates(ip):
             why = f"{self._cluster.host_name(heirs[0])} did not take it within {HAND_OVER_S:g} s"
-        elif self._leaving:
+        elif self._is_host_leaving:
             why = "no other running host is on its LAN"
         else:
             why = "no other running host on its LAN is undrained and reaches the backends"
@@ -164,7 +172,7 @@ class LanAddressManager:
         silenced = await lan.silenced()
         for ip, election in self._elections.items():
             try:
-                await self._elect(ip, election, claims.get(ip, {}), silenced=ip in silenced)
+                await self._run_election_step(ip, election, claims.get(ip, {}), silenced=ip in silenced)
             except KernelError as error:
                 log.warning("LAN address failed", address=text_ip(ip), error=error.what, seldom=True)
                 self._troubles[ip] = cluster.clock.now() + EXCUSED_S, error.what[:200]
@@ -179,7 +187,7 @@ class LanAddressManager:
             if not any(claim.term for claim in self._peer_claims(claims.get(ip, {})).values())
         }
         doubtful = (ip for ip in wanted if self._has_unanswered_probes(ip, claims.get(ip, {})))
-        witnesses_at = await lan.check_witnesses(
+        witnesses_at = await lan.probe_witnesses(
             {ip: self._witness_claims(claims.get(ip, {})) for ip in doubtful}
         )
         await self._publish_claims()
@@ -203,7 +211,7 @@ class LanAddressManager:
                     found.append(claim)
         return found
 
-    async def _elect(
+    async def _run_election_step(
         self, ip: bytes, election: Election, claims: Mapping[HostId, LanClaim], *, silenced: bool
     ) -> None:
         cluster = self._cluster
@@ -220,13 +228,13 @@ class LanAddressManager:
             silenced=silenced,
             answer=await lan.answer(ip) if election.is_probing else b"",
             next_term=max([cluster.clock.wall_ms(), *(claim.term + 1 for claim in claims.values())]),
-            isolated=lan.is_isolated(ip, self._witness_claims(claims)),
+            isolated=lan.is_cut_off_from_lan(ip, self._witness_claims(claims)),
         )
         match election.step(now, situation):
             case Action.PROBE | Action.ANNOUNCE:
                 await lan.solicit(ip)
             case Action.TAKE:
-                await lan.take(ip, self._wanted.udp_ports(ip))
+                await lan.take(ip, self._wanted.published_udp_ports(ip))
                 log.info("LAN address taken", address=text_ip(ip), interface=lan.survey.nics[ip].name)
             case Action.RELEASE:
                 await lan.release(ip)
@@ -251,7 +259,7 @@ class LanAddressManager:
             services,
             local,
             cluster.draining,
-            self._leaving,
+            self._is_host_leaving,
             nic.routed,
             cut_off=self._lan.is_gateway_silent(nic),
             source=nic.source,
@@ -284,8 +292,8 @@ class LanAddressManager:
         for ip, election in sorted(self._elections.items()):
             own = election.claim(self._own_claim(ip))
             theirs = known.get(ip, {})
-            rivals = (host for host in far if host in theirs and _on_subnet(theirs[host]))
-            claims.append(replace(own, elsewhere=next(rivals, b"")) if _on_subnet(own) else own)
+            rivals = (host for host in far if host in theirs and _is_claimant_on_link(theirs[host]))
+            claims.append(replace(own, elsewhere=next(rivals, b"")) if _is_claimant_on_link(own) else own)
         body = LanClaims(tuple(claim for claim in claims if claim != LanClaim(claim.ip)))
         before = cluster.store.get(Kind.LAN_CLAIMS, cluster.me)
         if body != (before.body if before else LanClaims(())):
@@ -296,5 +304,5 @@ class LanAddressManager:
             )
 
 
-def _on_subnet(claim: LanClaim) -> bool:
+def _is_claimant_on_link(claim: LanClaim) -> bool:
     return bool(claim.mac) and not claim.routed

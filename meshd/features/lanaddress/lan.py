@@ -10,7 +10,7 @@ from meshd.core.swim.members import State
 from meshd.errors import KernelError
 from meshd.features.lanaddress import rules
 from meshd.features.lanaddress.election import PROBE_S, SILENT_PROBES
-from meshd.features.lanaddress.witness import HOSTS_MAX, WitnessCheck, expects_answer
+from meshd.features.lanaddress.witness import HOSTS_MAX, WitnessProbeState, expects_answer
 from meshd.features.services.lancheck import LanAddressReport
 from meshd.features.services.model import lanspec
 from meshd.model import HostId, LanClaim, text_id, text_ip, text_mac
@@ -18,23 +18,25 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
 
 
-class Lan:
+class LanAddressDriver:
     """Carries out the elections' actions. Methods raise KernelError."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._reconciler = cluster.reconciler
-        self.ruleset = rules.ruleset()
-        self._checks: dict[tuple[bytes, int], WitnessCheck] = {}  # by the witness's address and the ifindex
+        self.ruleset = rules.create_ruleset()
+        self._checks: dict[
+            tuple[bytes, int], WitnessProbeState
+        ] = {}  # by the witness's address and the ifindex
         self.survey = Survey({}, {}, {})
         """The result of the last ``look``, with this object's later changes."""
 
     async def look(self, ips: Iterable[bytes]) -> None:
         """Find out which of ``ips`` this host holds or could hold."""
         self.survey = await self._read_kernel_state({*ips, *self.survey.held})
-        self._put_rules(self.survey.held)
+        self._put_held_address_elements(self.survey.held)
 
-    async def check_witnesses(self, doubtful: Mapping[bytes, Sequence[LanClaim]]) -> float:
+    async def probe_witnesses(self, doubtful: Mapping[bytes, Sequence[LanClaim]]) -> float:
         """Probe the witnesses on the LANs of the ``doubtful`` addresses. Return when to call this again.
 
         ``doubtful`` has the claims of the other hosts on each of those LANs.
@@ -48,12 +50,12 @@ class Lan:
             for each in _witness_addresses(nics[ip], doubtful[ip])
         }
         kept = asked | {(nic.gateway, nic.ifindex) for nic in nics.values()}
-        self._checks = {each: self._checks.get(each) or WitnessCheck() for each in kept}
+        self._checks = {each: self._checks.get(each) or WitnessProbeState() for each in kept}
         for witness, check in self._checks.items():
             now = self._cluster.clock.now()
             if check.is_probing:
                 check.count(now, answered=bool(await in_kernel(kernel.answer, *witness)))
-            if check.is_due(now, in_doubt=witness in asked):
+            if check.is_probe_due(now, in_doubt=witness in asked):
                 await in_kernel(kernel.solicit, *witness)
         return min((check.deadline for check in self._checks.values()), default=math.inf)
 
@@ -62,7 +64,7 @@ class Lan:
         check = self._checks.get((nic.gateway, nic.ifindex))
         return check is not None and check.is_silent
 
-    def is_isolated(self, ip: bytes, others: Sequence[LanClaim]) -> bool:
+    def is_cut_off_from_lan(self, ip: bytes, others: Sequence[LanClaim]) -> bool:
         """Return whether no witness on an address's LAN answers, although one should."""
         nic = self.survey.nics.get(ip)
         if nic is None or not self.is_gateway_silent(nic) or not expects_answer(others):
@@ -74,7 +76,7 @@ class Lan:
     async def silenced(self) -> set[bytes]:
         """Return the held addresses that the kernel has heard another machine use."""
         heard = set()
-        for name in {rules.silence(self.ruleset, ip).set for ip in self.survey.held}:
+        for name in {rules.address_conflict_element(self.ruleset, ip).set for ip in self.survey.held}:
             heard |= {element.key for element in await self._reconciler.learned(self.ruleset, name)}
         return heard
 
@@ -97,16 +99,16 @@ class Lan:
         kernel = self._cluster.kernel
         ifindex = self.survey.nics[ip].ifindex
         try:
-            self._put_rules([*self.survey.held, ip])
+            self._put_held_address_elements([*self.survey.held, ip])
             await reconciler.settled()
             if self.ruleset.error is not None:
                 raise self.ruleset.error
             await reconciler.in_kernel_thread(kernel.lan_addresses.add, ip, ifindex)
         except KernelError:
-            self._put_rules(self.survey.held)
+            self._put_held_address_elements(self.survey.held)
             raise
         self.survey.held[ip] = ifindex
-        await reconciler.unlearn(self.ruleset, [rules.silence(self.ruleset, ip)])
+        await reconciler.unlearn(self.ruleset, [rules.address_conflict_element(self.ruleset, ip)])
         await self.solicit(ip)
 
         def bypasses_service(flow: ConntrackEntry, _: Set[bytes]) -> bool:
@@ -120,7 +122,7 @@ class Lan:
         held = self.survey.held
         await self._reconciler.in_kernel_thread(self._cluster.kernel.lan_addresses.delete, ip, held[ip])
         del held[ip]
-        self._put_rules(held)
+        self._put_held_address_elements(held)
 
     def elsewhere(self) -> list[HostId]:
         """Return the live hosts from which NAT separates this one."""
@@ -167,7 +169,7 @@ class Lan:
         survey = self._cluster.kernel.lan_addresses.survey
         return await self._reconciler.in_kernel_thread(survey, ips, self._cluster.mark)
 
-    def _put_rules(self, held: Iterable[bytes]) -> None:
+    def _put_held_address_elements(self, held: Iterable[bytes]) -> None:
         nics = self.survey.nics
         wanted = (rules.held_address_elements(self.ruleset, ip, nics[ip]) for ip in held if ip in nics)
         self.ruleset.put(None, {element: data for each in wanted for element, data in each.items()})

@@ -4,16 +4,16 @@ from collections.abc import Iterator
 
 from meshd.core.swim import events as swim
 from meshd.features.lanaddress.keeper import LanAddressManager
-from meshd.features.lanaddress.lan import Lan
-from meshd.features.lanaddress.reporter import Reporter
+from meshd.features.lanaddress.lan import LanAddressDriver
+from meshd.features.lanaddress.reporter import LanAddressReporter
 from meshd.features.lanaddress.wanted import ServicesByLanAddress
 from meshd.features.services import lancheck
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.hooks import Hooks, PeriodicJob
+from meshd.system.agent.reports import ForeignDevicesChanged
 
 
 class LanAddressPart:
@@ -21,17 +21,19 @@ class LanAddressPart:
 
     def __init__(self, cluster: Cluster, service_table: ServiceTable, data_plane: DataPlane) -> None:
         wanted = ServicesByLanAddress(cluster.me, service_table, data_plane.balancer.publishing)
-        self.lan = Lan(cluster)
+        self.lan = LanAddressDriver(cluster)
         self.keeper = LanAddressManager(cluster, self.lan, wanted, data_plane)
-        data_plane.balancer.rules.defer(self.keeper.translate)  # so that a restart leaves no gap
-        self.reporter = Reporter(cluster, service_table, wanted)
+        data_plane.balancer.rules.defer_until_next_write(
+            self.keeper.translate
+        )  # so that a restart leaves no gap
+        self.reporter = LanAddressReporter(cluster, service_table, wanted)
         self.handlers = [
-            lancheck.QUERY.answered_by(self.lan.examine),
-            lancheck.TRANSLATES.answered_by(wanted.translates_port),
+            lancheck.QUERY.make_handler(self.lan.examine),
+            lancheck.TRANSLATES.make_handler(wanted.translates_port),
         ]
         wanted.listeners.append(self.keeper.changed)
         if cluster.tasks.running:  # claims may have arrived while this code was loading
-            self.reporter.claims_changed()
+            self.reporter.report_claim_changes()
 
     def hooks(self) -> Iterator[Hooks]:
         """Run the elections whenever a claim, a member or an interface changes, and report their results."""
@@ -43,7 +45,7 @@ class LanAddressPart:
                 swim.MemberSuspect: keeper.changed,
                 swim.MemberAlive: keeper.changed,
                 swim.MemberRestarting: keeper.changed,
-                DevicesChanged: keeper.devices_changed,
+                ForeignDevicesChanged: keeper.devices_changed,
             },
             tasks=[keeper.run],
             hand_over=[keeper.hand_over],
@@ -53,6 +55,6 @@ class LanAddressPart:
         )
         yield Hooks(
             index={Kind.LAN_CLAIMS: reporter.index},
-            on_record={Kind.LAN_CLAIMS: reporter.claims_changed},
-            jobs=[Job(reporter.review, polls=lambda: reporter.troubled_at)],
+            on_record={Kind.LAN_CLAIMS: reporter.report_claim_changes},
+            jobs=[PeriodicJob(reporter.review, polls=lambda: reporter.troubled_at)],
         )

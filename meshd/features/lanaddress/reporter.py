@@ -12,7 +12,7 @@ TROUBLE = AlarmKind("lan-address", check="services")
 TOLERATED_S = 10.0  # longer than a move or a restart of the holder's daemon
 
 
-class Reporter:
+class LanAddressReporter:
     """Follows all hosts' claims, so that every host reports the same."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, wanted: ServicesByLanAddress) -> None:
@@ -29,7 +29,7 @@ class Reporter:
                 held = claim.term, change.key.id
                 self._holders[claim.ip] = max(held, self._holders.get(claim.ip, held))
 
-    def claims_changed(self, _: object = None) -> None:
+    def report_claim_changes(self, _: object = None) -> None:
         """Publish an event for each address that a host has taken, and note any trouble."""
         cluster = self._cluster
         self.review()

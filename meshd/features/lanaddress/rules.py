@@ -9,7 +9,7 @@ and announcing it. That needs no daemon, so a host whose daemon is down cannot c
 announcement must come from the address's own LAN. The silence expires, in case the successor disappears too.
 """
 
-from meshd.core.plan.elements import Element, Elements, SetSpec, set_name_for_ip
+from meshd.core.plan.elements import Elements, SetElementKey, SetSpec, set_name_for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.lanaddress.election import ANNOUNCE_S
 from meshd.system.kernel.host.lanaddresses import Nic
@@ -66,7 +66,7 @@ _IP6 = """\
 """
 
 
-def ruleset() -> Ruleset:
+def create_ruleset() -> Ruleset:
     """Create the tables ``arp meshd_lan`` and ``ip6 meshd_lan``."""
     sets = {
         "sources": SetSpec("arp", ("ipv4_addr",), ("ipv4_addr",))  # held address -> the host's own address
@@ -87,6 +87,6 @@ def held_address_elements(rules: Ruleset, ip: bytes, nic: Nic) -> Elements:
     return found | {rules.key("sources", ip): nic.source} if len(ip) == 4 else found
 
 
-def silence(rules: Ruleset, ip: bytes) -> Element:
+def address_conflict_element(rules: Ruleset, ip: bytes) -> SetElementKey:
     """Return the set element that the kernel adds when it hears another machine use an address."""
     return rules.key(set_name_for_ip("silenced", ip), ip)

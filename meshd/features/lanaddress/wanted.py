@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Set
 
 from meshd.core.plan import portranges
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.features.services import lancheck
 from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.model import lanspec
@@ -45,7 +45,7 @@ class ServicesByLanAddress(Mapping[bytes, Set[ServiceId]]):
         for id_ in self.get(ip, ()):
             if any(each.has_address(ip) for each in self._publishing.forwarded(id_)):
                 ready = (each for each in self._table.backends(id_) if each.state == "ready")
-                hosts = {each.endpoint.host for each in ready if each.address(version_of(ip))}
+                hosts = {each.endpoint.host for each in ready if each.address(ip_version_of(ip))}
                 count = count + bool(hosts)
                 local = local or self._me in hosts
         return count, local
@@ -58,10 +58,12 @@ class ServicesByLanAddress(Mapping[bytes, Set[ServiceId]]):
             each.protocol == protocol and port in each.ports and each.has_address(ip) for each in ranges
         )
 
-    def udp_ports(self, ip: bytes) -> set[int]:
+    def published_udp_ports(self, ip: bytes) -> set[int]:
         """Return the UDP ports that the address's services publish on it."""
         ranges = (
-            each for id_ in self.get(ip, ()) for each in portranges.parse_known(self._table[id_].published)
+            each
+            for id_ in self.get(ip, ())
+            for each in portranges.parse_skipping_unknown(self._table[id_].published)
         )
         return {
             port for each in ranges if each.protocol == "udp" and each.has_address(ip) for port in each.ports

@@ -25,12 +25,12 @@ def expects_answer(others: Sequence[LanClaim]) -> bool:
     return any(not (claim.term and claim.cut_off) for claim in others)
 
 
-class WitnessCheck:
+class WitnessProbeState:
     """The probes of one witness."""
 
     def __init__(self) -> None:
         self.deadline = math.inf
-        """When to call ``count`` and ``is_due`` again."""
+        """When to call ``count`` and ``is_probe_due`` again."""
         self.is_probing = False
         self._misses = 0
         self._is_new = True
@@ -46,7 +46,7 @@ class WitnessCheck:
             self.is_probing, self._misses = False, 0 if answered else self._misses + 1
             self.deadline = now + (VERIFY_S if answered else WATCH_S if self.is_silent else 0)
 
-    def is_due(self, now: float, *, in_doubt: bool) -> bool:
+    def is_probe_due(self, now: float, *, in_doubt: bool) -> bool:
         """Return whether to send a probe now. A silent witness is probed until it answers."""
         if self.is_probing:
             return False

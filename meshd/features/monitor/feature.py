@@ -8,11 +8,11 @@ from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature, Metric
 from meshd.features.monitor.local import LocalChecks
-from meshd.features.monitor.prober import QUERY, Prober, transport
+from meshd.features.monitor.prober import QUERY, DataPathProber, transport_name
 from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Kind
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.tables import Tables
 
 
@@ -21,7 +21,7 @@ class MonitorFeature(Feature):
 
     def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self.cluster = cluster
-        self.prober = Prober(cluster, served)
+        self.prober = DataPathProber(cluster, served)
         self.local_checks = LocalChecks(cluster)
 
     metrics: ClassVar[Sequence[Metric["MonitorFeature"]]] = (
@@ -46,17 +46,20 @@ class MonitorFeature(Feature):
         prober = self.prober
         path_records = (Kind.ENDPOINT, Kind.NETWORK, Kind.SERVICE, Kind.MEMBER, Kind.HOST)
         yield Hooks(
-            jobs=[Job(self.local_checks.run, polls=lambda: cluster.attachments)],
+            jobs=[PeriodicJob(self.local_checks.run, polls=lambda: cluster.attachments)],
             on_record=dict.fromkeys(path_records, prober.changed),
-            on_event={LinkCut: prober.link_changed, TopologyChanged: prober.topology_changed},
-            on_message={PathAsk: cluster.tasks.in_background(prober.answer), PathAnswer: prober.answered},
+            on_event={LinkCut: prober.on_peer_link_changed, TopologyChanged: prober.topology_changed},
+            on_message={
+                PathAsk: cluster.tasks.as_background_handler(prober.answer),
+                PathAnswer: prober.answered,
+            },
             tasks=[prober.run],
             rulesets=[prober.ruleset],
-            queries=[QUERY.answered_by(prober.answer_query)],
+            queries=[QUERY.make_handler(prober.answer_arrival_query)],
         )
 
 
-def _broken_path_metrics(tables: Tables, prober: Prober) -> dict[tuple[str, str, str], float]:
+def _broken_path_metrics(tables: Tables, prober: DataPathProber) -> dict[tuple[str, str, str], float]:
     name = tables.host_name
     outages = prober.outages()
-    return {(name(each.source), name(each.target), transport(each.encrypted)): 1 for each in outages}
+    return {(name(each.source), name(each.target), transport_name(each.encrypted)): 1 for each in outages}

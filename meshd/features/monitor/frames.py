@@ -27,7 +27,7 @@ CHAINS = f"""\
 	}}"""
 
 
-def ruleset() -> Ruleset:
+def probe_arrival_ruleset() -> Ruleset:
     """Return the nftables rules that add each received probe's source MAC to the nftables set ``arrived``."""
     sets = {
         # This nftables set holds the probes' destination MAC while this host expects probes, and is empty
@@ -44,17 +44,17 @@ def with_checksum(data: bytes, offset: int, pseudo_header: bytes = b"") -> bytes
     return data[:offset] + checksum.to_bytes(2) + data[offset + 2 :]
 
 
-def source_mac(nonce: bytes) -> bytes:
+def mac_from_nonce(nonce: bytes) -> bytes:
     """Return the locally administered MAC that carries a probe's nonce."""
     return b"\x02" + nonce
 
 
 def send(source: str, target: Address, vni: int, nonce: bytes) -> None:
     """Send one probe. Raises OSError if this host's routes or firewall refuse it."""
-    send_frame(source, target, vni, DESTINATION + source_mac(nonce) + ETHER_TYPE)
+    send_vxlan_frame(source, target, vni, DESTINATION + mac_from_nonce(nonce) + ETHER_TYPE)
 
 
-def send_frame(source: str, target: Address, vni: int, frame: bytes) -> None:
+def send_vxlan_frame(source: str, target: Address, vni: int, frame: bytes) -> None:
     """Send an Ethernet frame in a VXLAN packet. Raises OSError if this host's routes or firewall refuse it.
 
     Each frame has a new socket, so that no earlier frame's conntrack entry lets it past a new firewall rule.

@@ -33,7 +33,7 @@ SYSCTLS = "/proc/sys/net"
 NETWORKD_STATE = Path("/run/systemd/netif")
 
 
-def conntrack_limit(count: int, most: int) -> str:
+def conntrack_full_remedy(count: int, most: int) -> str:
     """Return the sysctl setting that enlarges a full conntrack table, or "" if the table is not full."""
     full = most and count >= FULL * most
     return f"net.netfilter.nf_conntrack_max={max(4 * most, 262144)}" if full else ""
@@ -54,17 +54,19 @@ class LocalChecks:
     async def run(self, *, thorough: bool = False) -> None:
         """Check the sysctls and the next few endpoints (all, if ``thorough``). Raises KernelError."""
         cluster = self._cluster
-        count, most = (_sysctl(f"netfilter/nf_conntrack_{name}") for name in ("count", "max"))
-        if setting := conntrack_limit(count, most):
+        count, most = (_read_net_sysctl(f"netfilter/nf_conntrack_{name}") for name in ("count", "max"))
+        if setting := conntrack_full_remedy(count, most):
             summary = "the conntrack table is full, so new connections are dropped"
-            cluster.alarms.report(CONNTRACK_FULL(summary, remedy=shell.command("sysctl", "-w", setting)))
+            cluster.alarms.report(
+                CONNTRACK_FULL(summary, remedy=shell.quote_command("sysctl", "-w", setting))
+            )
         else:
             cluster.alarms.clear(CONNTRACK_FULL)
         cluster.alarms.update(NETWORKD, self._networkd_alarm())
         if not cluster.attachments and not self._faults and not thorough:
             return
         known = cluster.forwarding
-        now = bool(_sysctl("ipv4/ip_forward")), bool(_sysctl("ipv6/conf/all/forwarding"))
+        now = bool(_read_net_sysctl("ipv4/ip_forward")), bool(_read_net_sysctl("ipv6/conf/all/forwarding"))
         if thorough or (known is not None and (known.v4, known.v6) != now):
             cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)
         await self._check_endpoints(thorough=thorough)
@@ -93,15 +95,15 @@ class LocalChecks:
         cluster = self._cluster
         suspects = self._suspects
         self._suspects = []
-        batch = [*cluster.attachments] if thorough else [*suspects, *self._next_batch()]
+        batch = [*cluster.attachments] if thorough else [*suspects, *self._next_endpoints_to_inspect()]
         batch += [id_ for id_ in self._faults if id_ not in cluster.attachments]
         if not batch:
             return
-        faults = await self._inspect(batch)
+        faults = await self._find_endpoint_faults(batch)
         if any(id_ in self._faults and not faults[id_] for id_ in batch):
             # An endpoint has recovered. One repair often fixes many endpoints, so recheck all faulty ones now
             # instead of batch by batch.
-            faults |= await self._inspect([id_ for id_ in self._faults if id_ not in faults])
+            faults |= await self._find_endpoint_faults([id_ for id_ in self._faults if id_ not in faults])
         for id_, fault in faults.items():
             # An interface is also down while a container runtime sets it up. So a fault is reported only when
             # it is seen twice, or in a thorough check.
@@ -115,7 +117,7 @@ class LocalChecks:
         alarm = BROKEN_ENDPOINT(text_first(lasting, PEERS_NAMED_MAX), hint) if lasting else None
         cluster.alarms.update(BROKEN_ENDPOINT, alarm)
 
-    def _next_batch(self) -> list[EndpointId]:
+    def _next_endpoints_to_inspect(self) -> list[EndpointId]:
         """Return the endpoints to inspect now: some that are known to be faulty, and the next few in turn.
 
         Returns an empty list if the previous batch was less than BATCH_EVERY_S ago.
@@ -131,7 +133,7 @@ class LocalChecks:
         self._due = due[size:]
         return [*dict.fromkeys([*itertools.islice(self._faults, BATCH), *due[:size]])]
 
-    async def _inspect(self, ids: Sequence[EndpointId]) -> dict[EndpointId, str]:
+    async def _find_endpoint_faults(self, ids: Sequence[EndpointId]) -> dict[EndpointId, str]:
         """Return each endpoint's fault, or "" if it has none. Other kernel work can run between batches."""
         cluster = self._cluster
         faults = dict.fromkeys(ids, "")
@@ -172,7 +174,7 @@ def _is_managed_by_networkd(device: str) -> bool:
     return False
 
 
-def _sysctl(name: str) -> int:
+def _read_net_sysctl(name: str) -> int:
     """Read a network sysctl. Return 0 if the kernel lacks it."""
     try:
         descriptor = os.open(f"{SYSCTLS}/{name}", os.O_RDONLY)  # a text file object costs more than the read

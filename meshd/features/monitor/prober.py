@@ -25,7 +25,7 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
 from meshd.errors import KernelError
 from meshd.features.monitor import frames
-from meshd.features.monitor.schedule import Path, Schedule
+from meshd.features.monitor.schedule import Path, PathProbeSchedule
 from meshd.messages import PathAnswer, PathAsk
 from meshd.model import Address, HostId, NetworkId, text_first, text_ip
 from meshd.system.agent import wakeups
@@ -45,7 +45,7 @@ BROKEN_PATH = AlarmKind("broken-path", check="data plane", fatal=True)
 CUT_LINK = AlarmKind("cut-link", check="data plane")
 
 
-class Outage(NamedTuple):
+class PathOutage(NamedTuple):
     """A broken direction of the data path between two hosts: no probe from ``source`` reaches ``target``."""
 
     source: HostId
@@ -54,13 +54,13 @@ class Outage(NamedTuple):
     refusal: str = ""  # the error message if this host's kernel refuses to send the probes, or ""
 
 
-class Prober:
+class DataPathProber:
     """Probes the VXLAN and WireGuard paths to other hosts, and keeps the list of broken paths."""
 
     def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._served = served
         self._cluster = cluster
-        self._schedule = Schedule(cluster.me)
+        self._schedule = PathProbeSchedule(cluster.me)
         self._networks: dict[Path, list[NetworkId]] = {}  # the networks that use each path
         self._stale = True  # whether the paths that are in use must be recomputed
         # A counter that makes successive tests of a path use different networks.
@@ -69,13 +69,13 @@ class Prober:
         self._looking_up: set[tuple[HostId, PathAsk]] = set()  # the questions that await the kernel thread
         # The channel on which each running test awaits its answer, keyed by the peer and the test's nonce.
         self._answers: dict[tuple[HostId, bytes], trio.MemorySendChannel[bool]] = {}
-        self._outgoing: dict[Path, Outage] = {}
-        self._incoming: dict[Path, Outage] = {}
+        self._outgoing: dict[Path, PathOutage] = {}
+        self._incoming: dict[Path, PathOutage] = {}
         self._cut: set[HostId] = set()  # the peers that answer other hosts, but not this one
         self._broken: frozenset[Path] = frozenset()
         self.listeners: list[Callable[[], None]] = []
         """Called when the result of ``broken`` has changed."""
-        self.ruleset = frames.ruleset()
+        self.ruleset = frames.probe_arrival_ruleset()
         self.results = Counter(arrived=0, lost=0, unanswered=0)
 
     def changed(self, _: object = None) -> None:
@@ -85,13 +85,13 @@ class Prober:
     def topology_changed(self, _: object) -> None:
         """Note that a path now leads through NAT or a relay, or no longer does. Plain VXLAN cannot."""
         self._stale = True
-        self._schedule.retest(self._outgoing)
+        self._schedule.schedule_immediate_test(self._outgoing)
         self._report_path_changes()
 
-    def outages(self) -> list[Outage]:
+    def outages(self) -> list[PathOutage]:
         """Return the broken paths from and to this host."""
         me = self._cluster.me
-        cut = {path: Outage(me, *path) for path in self._broken if path.host in self._cut}
+        cut = {path: PathOutage(me, *path) for path in self._broken if path.host in self._cut}
         outgoing = {path: each for path, each in cut.items() if path in self._networks} | self._outgoing
         return [*outgoing.values(), *self._incoming.values()]
 
@@ -99,13 +99,13 @@ class Prober:
         """Return the paths that cannot carry a connection, because at least one direction is broken."""
         return self._broken
 
-    def link_changed(self, event: LinkCut) -> None:
+    def on_peer_link_changed(self, event: LinkCut) -> None:
         """Note that the link to a peer was cut or restored."""
         if event.cut:
             self._cut.add(event.id)
         else:
             self._cut.discard(event.id)
-            self._schedule.retest([path for path in self._outgoing if path.host == event.id])
+            self._schedule.schedule_immediate_test([path for path in self._outgoing if path.host == event.id])
         self._report_path_changes()
 
     async def run(self) -> None:
@@ -143,7 +143,7 @@ class Prober:
         for id_ in sorted(cluster.networks_in_use()):
             network = cluster.networks.get(id_)
             if network is not None and network.driver == "overlay":
-                hosts = cluster.endpoints.hosts_on(id_)
+                hosts = cluster.endpoints.hosts_on_network(id_)
                 # Every host forwards a published service's clients to the hosts that have endpoints.
                 is_called_by_all = self._served.networks.get(id_) and cluster.me in hosts
                 for host in able if is_called_by_all else able & hosts:
@@ -171,7 +171,7 @@ class Prober:
             for attempt in range(2 * ATTEMPTS):
                 if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
                     return
-                refusal = self._send(path, network, nonce, RETRY_FRAMES if attempt else 1)
+                refusal = self._send_probes(path, network, nonce, RETRY_FRAMES if attempt else 1)
                 with trio.move_on_after(ATTEMPT_S * cluster.node.slowdown):
                     await self._query_probe_arrival(
                         path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1)
@@ -188,7 +188,7 @@ class Prober:
             self._testing.discard(path)
         self.results["lost" if lost == ATTEMPTS else "unanswered"] += 1
         if lost == ATTEMPTS and path in self._networks:
-            self._outgoing[path] = Outage(cluster.me, path.host, path.encrypted, refusal)
+            self._outgoing[path] = PathOutage(cluster.me, path.host, path.encrypted, refusal)
             self._report_path_changes()
 
     async def _query_probe_arrival(self, peer: HostId, ask: PathAsk) -> None:
@@ -204,7 +204,7 @@ class Prober:
             if (arrived := msgspec.json.decode(reply.body, type=QUERY.answer)) is not None:
                 self.answered(peer, PathAnswer(ask.nonce, arrived))
 
-    def _send(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
+    def _send_probes(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
         """Send ``count`` probes along a path. Return the error message if the kernel refuses, or else ""."""
         cluster = self._cluster
         source, target = (
@@ -223,7 +223,7 @@ class Prober:
         self.results["arrived"] += 1
         if self._outgoing.pop(path, None) is not None:
             # One path has recovered. The other broken paths probably had the same cause, so retest them.
-            self._schedule.retest(self._outgoing)
+            self._schedule.schedule_immediate_test(self._outgoing)
             self._report_path_changes()
 
     def answered(self, peer: HostId, answer: PathAnswer) -> None:
@@ -238,17 +238,17 @@ class Prober:
             return  # a busy kernel thread must not get more work because the peer repeats its question
         self._looking_up.add((peer, ask))
         try:
-            arrived = await self._has_arrived(peer, ask)
+            arrived = await self._check_probe_arrival(peer, ask)
         finally:
             self._looking_up.remove((peer, ask))
         if arrived is not None:
             self._cluster.peers.send(peer, [PathAnswer(ask.nonce, arrived)])
 
-    async def answer_query(self, request: tuple[HostId, PathAsk]) -> bool | None:
+    async def answer_arrival_query(self, request: tuple[HostId, PathAsk]) -> bool | None:
         """Answer the same question over TCP."""
-        return await self._has_arrived(*request)
+        return await self._check_probe_arrival(*request)
 
-    async def _has_arrived(self, peer: HostId, ask: PathAsk) -> bool | None:
+    async def _check_probe_arrival(self, peer: HostId, ask: PathAsk) -> bool | None:
         """Look up and record whether a peer's probe has arrived. Return None if this host cannot tell."""
         cluster = self._cluster
         if not cluster.ready:
@@ -260,7 +260,7 @@ class Prober:
             return None
         if not was_listening or self.ruleset.error is not None:
             return None
-        probe = self.ruleset.key("arrived", frames.source_mac(ask.nonce))
+        probe = self.ruleset.key("arrived", frames.mac_from_nonce(ask.nonce))
         asked_at = trio.current_time()
         try:
             arrived = probe in await cluster.reconciler.learned(self.ruleset, "arrived")
@@ -274,12 +274,12 @@ class Prober:
         path = Path(peer, is_encrypted(network))
         if arrived and self._incoming.pop(path, None) is not None:
             # The path from the peer has recovered, so this host's broken outgoing paths may have too.
-            self._schedule.retest(self._outgoing)
+            self._schedule.schedule_immediate_test(self._outgoing)
             self._report_path_changes()
         elif not arrived and ask.last and path in self._networks and path not in self._incoming:
-            self._incoming[path] = Outage(peer, cluster.me, path.encrypted)
+            self._incoming[path] = PathOutage(peer, cluster.me, path.encrypted)
             # The path from the peer is broken, so the path to the peer probably is too.
-            self._schedule.retest([path])
+            self._schedule.schedule_immediate_test([path])
             self._report_path_changes()
         return arrived
 
@@ -317,7 +317,7 @@ class Prober:
         cluster = self._cluster
         for way, outages in (("to", self._outgoing), ("from", self._incoming)):
             for encrypted in (False, True):
-                subject = f"{way} {transport(encrypted)}"
+                subject = f"{way} {transport_name(encrypted)}"
                 found = {path.host: each for path, each in outages.items() if path.encrypted == encrypted}
                 if not found:
                     cluster.alarms.clear(BROKEN_PATH, subject)
@@ -342,6 +342,6 @@ class Prober:
         return f"VXLAN, UDP port {settings.vxlan.port}"
 
 
-def transport(encrypted: bool) -> str:
+def transport_name(encrypted: bool) -> str:
     """Name a path's transport, for metrics and the API."""
     return "wireguard" if encrypted else "vxlan"

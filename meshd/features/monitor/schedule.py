@@ -21,7 +21,7 @@ class Path(NamedTuple):
     encrypted: bool  # whether the path uses WireGuard rather than plain VXLAN
 
 
-class Schedule:
+class PathProbeSchedule:
     """The paths to test, in the order in which they are due."""
 
     def __init__(self, me: HostId) -> None:
@@ -42,7 +42,7 @@ class Schedule:
         new = sorted(paths - self._known.keys(), key=lambda path: (path.host < self._me, path))
         self._new = dict.fromkeys(new)
 
-    def retest(self, paths: Collection[Path]) -> None:
+    def schedule_immediate_test(self, paths: Collection[Path]) -> None:
         """Schedule these paths for an immediate test, like new paths."""
         for path in self._known.keys() & set(paths):
             del self._known[path]

@@ -10,7 +10,7 @@ import structlog
 
 from meshd.config import Settings
 from meshd.core.plan import recovered
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks import encrypted
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.matching import differences
@@ -45,7 +45,7 @@ async def adopt_networks(
     if len(plain) == 1 and cluster.networks.named(networks.DEFAULT_BRIDGE) is None:
         new[plain[0]] = msgspec.structs.replace(new[plain[0]], name=networks.DEFAULT_BRIDGE)
     for id_, network in new.items():
-        await cluster.writer.commit(networks.first_records(cluster, id_, network))
+        await cluster.writer.commit(networks.record_and_initial_grants(cluster, id_, network))
         log.warning(
             "network adopted from the kernel's state: no record of it was found",
             network=network.name,
@@ -78,7 +78,7 @@ async def _add_kernel_subnets(
             await update.add(
                 cluster,
                 grant_requests,
-                networks.by_id(cluster, id_),
+                networks.get_live_network(cluster, id_),
                 prefixes,
                 tuple(s.gateway for s in subnets),
                 alone=True,
@@ -90,33 +90,33 @@ async def _add_kernel_subnets(
 async def restore_name(cluster: Cluster, request: NetworkRequest) -> Item | None:
     """Give the requested name to a network whose record was rebuilt from the kernel, and return the network.
 
-    Returns None if ``find_nameless`` finds no such network. Raises BadRequest, Conflict listing the
+    Returns None if ``find_unnamed_network`` finds no such network. Raises BadRequest, Conflict listing the
     differences from the request, or Unavailable on a disk error.
     """
     async with cluster.locks.network_create_lock:
-        if (item := find_nameless(cluster, request)) is None:
+        if (item := find_unnamed_network(cluster, request)) is None:
             return None
         await cluster.writer.commit(
-            [update.next_record(cluster, item, **lost_fields(cluster, item, request))]
+            [update.build_updated_record(cluster, item, **lost_fields_from_request(cluster, item, request))]
         )
-        return networks.by_id(cluster, item.id)
+        return networks.get_live_network(cluster, item.id)
 
 
-def find_nameless(tables: Tables, request: NetworkRequest) -> Item | None:
+def find_unnamed_network(tables: Tables, request: NetworkRequest) -> Item | None:
     """Return the rebuilt network that still lacks its name and has one of the request's subnets."""
     for id_ in networks.nameless_networks(tables):
         cidrs = {subnet.cidr for subnet in tables.networks[id_].subnets}
         if not cidrs.isdisjoint(map(str, parse_subnets(request.subnets))):
-            return networks.by_id(tables, id_)
+            return networks.get_live_network(tables, id_)
     return None
 
 
-def lost_fields(cluster: Cluster, item: Item, request: NetworkRequest) -> dict[str, Any]:
+def lost_fields_from_request(cluster: Cluster, item: Item, request: NetworkRequest) -> dict[str, Any]:
     """Return the name and the other fields that a rebuilt network's record lacks, as the request has them.
 
     Raises BadRequest, or Conflict if the request contradicts the record.
     """
-    there = networks.facts(item)
+    there = networks.settings_from_record(item)
     others = NetworkResourceIndex(each for each in cluster.claims.items() if each[0] != item.id)
     planned = plan_network(
         request, item.id, creator=cluster.me, created_ms=0, networks=others, hosts=cluster.hosts,
@@ -131,9 +131,10 @@ def lost_fields(cluster: Cluster, item: Item, request: NetworkRequest) -> dict[s
     differing = differences(named, request)
     if differing:
         what = (
-            f"network {recovered.name(item.id)} already has that subnet, with different settings: "
+            f"network {recovered.placeholder_name(item.id)} already has that subnet, "
+            "with different settings: "
             f"{'; '.join(differing)}"
         )
         raise Conflict(f"{what}; nothing was changed", "request the same settings, or choose another subnet")
-    Layout.build(item.id, named)
+    AddressLayout.build(item.id, named)
     return told

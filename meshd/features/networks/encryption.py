@@ -13,7 +13,7 @@ from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.kernel.wireguard.tunnel import GET_WIREGUARD
 
 
-async def check(cluster: Cluster, network: Network) -> None:
+async def require_wireguard_support(cluster: Cluster, network: Network) -> None:
     """Refuse an encrypted network on a host without WireGuard. Raises Unavailable, KernelError."""
     if is_encrypted(network) and not await cluster.reconciler.in_kernel_thread(
         cluster.wireguard.kind, names.tunnel(cluster.me)
@@ -31,7 +31,7 @@ def plain_overlay_warnings(cluster: Cluster, id_: NetworkId, network: Network) -
     if not apart or network.driver != "overlay" or is_encrypted(network):
         return ()
     at_home = bool(members_called_through_nat(cluster))
-    apart = apart - cluster.gone() if at_home else apart & cluster.endpoints.hosts_on(id_)
+    apart = apart - cluster.gone() if at_home else apart & cluster.endpoints.hosts_on_network(id_)
     if not apart:
         return ()
     why = "this host is behind NAT, and only" if at_home else "only"
@@ -51,7 +51,7 @@ def tunnel_error(reconciler: Reconciler, network: Network) -> KernelError | None
     return reconciler.tunnels.trouble if is_encrypted(network) else None
 
 
-def in_use(cluster: Cluster) -> bool:
+def uses_encrypted_network(cluster: Cluster) -> bool:
     """Return whether this host has an endpoint or a published service on an encrypted network."""
     here = map(cluster.networks.get, cluster.networks_in_use())
     return any(network is not None and is_encrypted(network) for network in here)
@@ -64,7 +64,7 @@ def leak_protection_alarms(cluster: Cluster) -> list[Alarm]:
     if fault := reconciler.tunnels.barrier_fault:
         faults["routing"] = fault, "if a routing rule causes this, delete it; to list the rules", "ip -6 rule"
     for op, error in reconciler.failures().items():
-        if isinstance(op, SetFirewall) and in_use(cluster):
+        if isinstance(op, SetFirewall) and uses_encrypted_network(cluster):
             hint = "if another program owns a table named meshd, stop it; to see the owners"
             faults["firewall"] = error.what, hint, "nft list ruleset"
     effect = "traffic may leave this host unencrypted" if len(faults) > 1 else "the other barrier still holds"
@@ -73,7 +73,7 @@ def leak_protection_alarms(cluster: Cluster) -> list[Alarm]:
         BARRIER_LOST(lost.format(barrier, effect, fault), hint, remedy=command)
         for barrier, (fault, hint, command) in faults.items()
     ]
-    if reconciler.trouble is not None and in_use(cluster):
+    if reconciler.trouble is not None and uses_encrypted_network(cluster):
         why = reconciler.trouble.what
         alarms.append(BARRIER_LOST(f"the barriers of encrypted networks cannot be checked: {why}"))
     return alarms
@@ -82,7 +82,11 @@ def leak_protection_alarms(cluster: Cluster) -> list[Alarm]:
 def health(cluster: Cluster) -> list[Alarm]:
     """Return the problems that `status` shows about encrypted networks."""
     error = cluster.reconciler.tunnels.trouble
-    if error is not None and cluster.node.routes.topology.needs_tunnel and not in_use(cluster):
+    if (
+        error is not None
+        and cluster.node.routes.topology.needs_tunnel
+        and not uses_encrypted_network(cluster)
+    ):
         what = f"this host needs WireGuard, because some hosts are behind NAT or a relay: {error.what}"
         return [TUNNEL_DOWN(what, error.hint)]
     return [*leak_protection_alarms(cluster), *_outage_alarms(cluster)]

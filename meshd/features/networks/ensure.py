@@ -62,7 +62,7 @@ async def ensure_network(
         ):
             there = first
             new = False
-    differing = [] if new else differences(networks.facts(there), request)
+    differing = [] if new else differences(networks.settings_from_record(there), request)
     if differing:
         what = (
             f"network {request.name} already exists with different settings: {'; '.join(differing)}; "
@@ -91,8 +91,8 @@ def creation_lock(
 
 def _may_have_duplicates(cluster: Cluster, there: Item) -> bool:
     """Return whether another host may have created a network with the same name at the same time."""
-    young = abs(cluster.clock.wall_ms() - networks.facts(there).created_ms) < YOUNG_MS
-    return young and not networks.is_local(there) and len(cluster.alive()) > 1
+    young = abs(cluster.clock.wall_ms() - networks.settings_from_record(there).created_ms) < YOUNG_MS
+    return young and not networks.is_host_local(there) and len(cluster.alive()) > 1
 
 
 async def _merge_into_earlier(cluster: Cluster, made: Item, first: Item) -> bool:
@@ -110,11 +110,11 @@ async def _merge_into_earlier(cluster: Cluster, made: Item, first: Item) -> bool
 def _find_by_name(tables: Tables, name: str) -> Item | None:
     """Return the network with this name, unless it is built in or being removed."""
     id_ = None if name in BUILTIN_NAMES else tables.networks.named(name)
-    item = None if id_ is None else networks.by_id(tables, id_)
-    return None if item is None or networks.facts(item).removing else item
+    item = None if id_ is None else networks.get_live_network(tables, id_)
+    return None if item is None or networks.settings_from_record(item).removing else item
 
 
-async def ensure_bridge(cluster: Cluster) -> None:
+async def try_ensure_default_bridge(cluster: Cluster) -> None:
     """Create the default bridge network if it is missing.
 
     If the address pool has no free subnet (for example, because the host has routes to all of it), this only

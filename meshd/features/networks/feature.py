@@ -8,7 +8,7 @@ from meshd.core.state.store import Change
 from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import EditableRecordKind, Feature
 from meshd.features.networks.conflicts import ConflictWatch
-from meshd.features.networks.ensure import ensure_bridge
+from meshd.features.networks.ensure import try_ensure_default_bridge
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.overlaps import OverlapWatch
 from meshd.features.networks.removal import finish_removals, keep_if_in_use
@@ -18,7 +18,7 @@ from meshd.model import Kind, Network
 from meshd.system.agent import clusterlock
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.process.ondemand import on_demand
 
 
@@ -57,14 +57,14 @@ class NetworksFeature(Feature):
                 cluster.tasks.background(keep_if_in_use, cluster, change.before)
 
         yield Hooks(
-            queries=[clusterlock.QUERY.answered_by(self.cluster_lock.answer)],
+            queries=[clusterlock.QUERY.make_handler(self.cluster_lock.answer)],
             on_message={BlockAnswer: grant_requests.answered, Held: grant_requests.held},
             on_record={Kind.NETWORK: network_changed, Kind.LOCAL_NETWORK: network_changed},
             jobs=[
-                Job(ConflictWatch(cluster).check),
-                Job(OverlapWatch(cluster).check),
-                Job(partial(finish_removals, cluster)),
-                Job(cluster.free_removed_networks),
-                Job(partial(ensure_bridge, cluster)),
+                PeriodicJob(ConflictWatch(cluster).check),
+                PeriodicJob(OverlapWatch(cluster).check),
+                PeriodicJob(partial(finish_removals, cluster)),
+                PeriodicJob(cluster.free_removed_networks),
+                PeriodicJob(partial(try_ensure_default_bridge, cluster)),
             ],
         )

@@ -60,7 +60,7 @@ class GrantRequests:
         Returns the grants, after committing them. Raises Unavailable with the owner's name and its reason.
         """
         name = self._cluster.host_name(owner)
-        minimum_version.require(self._cluster, f"get addresses from {name}")
+        minimum_version.require_minimum_version(self._cluster, f"get addresses from {name}")
         exact = exact_start is not None
         start = near if exact_start is None else exact_start
         return await self._request_grants(

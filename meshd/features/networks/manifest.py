@@ -17,8 +17,8 @@ from meshd.core.state.networks.request import BUILTIN_NAMES, NetworkRequest, che
 from meshd.core.state.networks.subnets import choose_gateways, parse_prefix, parse_subnets
 from meshd.errors import Conflict
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
-from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks import adopted, networks, removal
 from meshd.features.networks.ensure import create_under_lock
 from meshd.features.networks.grant_requests import GrantRequests
@@ -70,7 +70,7 @@ class NetworkSection(Section):
         self._wanted: dict[str, NetworkRequest] = {}
         self.targets: dict[str, NetworkTarget] = {}  # all networks by name; ``compare`` adds the new ones
 
-    def read(self, top: Table) -> None:
+    def read(self, top: TomlTable) -> None:
         for name, table in top.named("network"):
             table.check_keys(*KEYS, *self._run.keys_under("network"))
             self._wanted[name] = _parse_network_table(name, table)
@@ -88,7 +88,7 @@ class NetworkSection(Section):
         targets = self.targets
         for name, request in self._wanted.items():
             with source.at("network", name):
-                self._find_adopted(request)
+                self._match_adopted_network(request)
         for name, target in targets.items():
             target.remove = target.prune and name not in self._wanted and name not in BUILTIN_NAMES
         leaving = {target.id for target in targets.values() if target.remove}
@@ -102,21 +102,27 @@ class NetworkSection(Section):
                     target = targets.pop(name)
                     target.updates = _needed_updates(target.network, request, prune=target.prune)
                 else:
-                    id_ = networks.fresh_id(cluster)
-                    claims[id_] = network = await networks.plan_settings(cluster, request, id_, claims)
+                    id_ = networks.generate_network_id(cluster)
+                    claims[id_] = network = await networks.settings_from_request(
+                        cluster, request, id_, claims
+                    )
                     target = NetworkTarget(id_, network, new=True)
             targets[name] = target  # networks are changed in the order in which they were planned
             with source.at("network", name, "subnets"):
                 _reserve_added_subnets(cluster, target, claims)
             self._report(name, target)
 
-    def _find_adopted(self, request: NetworkRequest) -> None:
+    def _match_adopted_network(self, request: NetworkRequest) -> None:
         """If a network that has lost its name has the request's subnets, list it under the request's name."""
-        item = None if request.name in self.targets else adopted.find_nameless(self._cluster, request)
-        if item and (former := networks.facts(item).name) in self.targets.keys() - self._wanted.keys():
+        item = None if request.name in self.targets else adopted.find_unnamed_network(self._cluster, request)
+        if (
+            item
+            and (former := networks.settings_from_record(item).name)
+            in self.targets.keys() - self._wanted.keys()
+        ):
             target = self.targets[request.name] = self.targets.pop(former)
-            fields = adopted.lost_fields(self._cluster, item, request)
-            target.network = msgspec.structs.replace(networks.facts(item), **fields)
+            fields = adopted.lost_fields_from_request(self._cluster, item, request)
+            target.network = msgspec.structs.replace(networks.settings_from_record(item), **fields)
             target.restore = True
 
     def _report(self, name: str, target: NetworkTarget) -> None:
@@ -124,7 +130,9 @@ class NetworkSection(Section):
             detail = " ".join((target.network.driver, *self._wanted[name].subnets))
             self._run.report("add", "network", name, detail, group=name)
         if target.restore:
-            self._run.report("change", "network", name, f"name (was {recovered.name(target.id)})", group=name)
+            self._run.report(
+                "change", "network", name, f"name (was {recovered.placeholder_name(target.id)})", group=name
+            )
         for update in target.updates:
             words = [f"add subnet {subnet}" for subnet in update.add_subnets]
             words += (f"label {key}={value}" for key, value in update.labels.items())
@@ -135,11 +143,11 @@ class NetworkSection(Section):
         for name, target in self.targets.items():
             if target.remove:
                 with source.at():
-                    _check_unused(self._cluster, target)
+                    _check_no_endpoints(self._cluster, target)
                 self._run.report("remove", "network", name, group=name)  # listed after its contents
 
     def steps(self) -> Steps:
-        return {Stage.REMOVE: self._remove, Stage.WRITE: self._write}
+        return {ApplyStage.REMOVE: self._remove, ApplyStage.WRITE: self._write}
 
     async def _remove(self) -> None:
         for target in self.targets.values():
@@ -172,7 +180,7 @@ class NetworkSection(Section):
             )
 
 
-def _parse_network_table(name: str, table: Table) -> NetworkRequest:
+def _parse_network_table(name: str, table: TomlTable) -> NetworkRequest:
     return NetworkRequest(
         name=name,
         driver=table.text("driver", "bridge" if name == "bridge" else "overlay"),
@@ -260,17 +268,17 @@ def _reserve_added_subnets(tables: Tables, target: NetworkTarget, claims: Networ
     for each in target.updates:
         if prefixes := parse_subnets(each.add_subnets, "subnet"):
             if claims[id_].driver != "bridge":
-                reachable_subnet_adder(tables, networks.by_id(tables, id_))
+                reachable_subnet_adder(tables, networks.get_live_network(tables, id_))
             check_added_subnets(claims[id_], prefixes, claims, tables.hosts, tables.me)
             opened = plan_addition(id_, claims[id_], prefixes, each.gateways)
             claims[id_] = msgspec.structs.replace(claims[id_], subnets=claims[id_].subnets + opened)
 
 
-def _check_unused(tables: Tables, target: NetworkTarget) -> None:
+def _check_no_endpoints(tables: Tables, target: NetworkTarget) -> None:
     """Raise Conflict if a network that --prune would remove has endpoints."""
     if target.id not in tables.networks:
         return  # another command has removed it since the snapshot, so the removal step will plan again
-    item = networks.by_id(tables, target.id)
+    item = networks.get_live_network(tables, target.id)
     blocking = removal.blocking_endpoints(tables, item, tables.endpoints.on(target.id))
     if users := sorted(tables.endpoints[id_].name for id_ in blocking if id_ not in target.departing):
         raise Conflict(

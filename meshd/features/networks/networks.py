@@ -6,10 +6,10 @@ from meshd.core.plan import desired, recovered
 from meshd.core.plan.host.parents import unsupported_device_error
 from meshd.core.plan.names import NAME_HEX
 from meshd.core.state import lookup
-from meshd.core.state.addresses.allocation import BlockView, blocks_view
+from meshd.core.state.addresses.allocation import BlockSummary, summarize_blocks
 from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout, network_cache
+from meshd.core.state.addresses.layout import AddressLayout, cache_per_network
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.encrypted import OPTION
 from meshd.core.state.networks.lan import LAN_DRIVERS, NAME_MAX_BYTES
@@ -18,7 +18,7 @@ from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.networks import encryption, overlaps, vxlans
 from meshd.model import ID_BYTES, HostId, Item, Kind, Network, NetworkId, Version, text_first, text_id
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
@@ -67,7 +67,7 @@ def with_granted_subnets(tables: Tables, item: Item) -> Item:
     return item if body is None or body == item.body else msgspec.structs.replace(item, body=body)
 
 
-def resolve(tables: Tables, name_or_id: str) -> Item:
+def find_by_name_or_id(tables: Tables, name_or_id: str) -> Item:
     """Find a network by displayed name or id.
 
     Raises NotFound, Conflict, or BadRequest for ``none`` and ``host``.
@@ -78,30 +78,36 @@ def resolve(tables: Tables, name_or_id: str) -> Item:
     if named is None and ID.fullmatch(name_or_id):  # no network's name can look like an id
         named = bytes.fromhex(name_or_id)
     if named is not None and named in tables.networks:
-        return by_id(tables, named)
+        return get_live_network(tables, named)
     try:
-        return by_id(tables, lookup.resolve(name_or_id, tables.networks))
+        return get_live_network(tables, lookup.resolve_network(name_or_id, tables.networks))
     except NotFound as error:
-        item = _find_unreadable(tables, name_or_id)
+        item = _find_newer_format_network(tables, name_or_id)
         if item is None and (adopted := [tables.networks[id_] for id_ in nameless_networks(tables)]):
             told = text_first(adopted, NAMELESS_MAX, lambda one: f"{one.name} ({one.subnets[0].cidr})")
             raise NotFound(error.what, f"it may be {told}, whose name was lost: {NAME_AGAIN}") from None
         if item is None:
             raise
-        why = why_unusable(item.id, facts(item))
-        raise Conflict(f"network {facts(item).name} cannot be used here: {why}", LATER) from None
+        why = why_unusable(item.id, settings_from_record(item))
+        raise Conflict(
+            f"network {settings_from_record(item).name} cannot be used here: {why}", LATER
+        ) from None
 
 
 def nameless_networks(tables: Tables) -> list[NetworkId]:
     """List the networks that were adopted from the kernel and still lack their names (adopted.py)."""
-    return sorted(id_ for id_, network in tables.networks.items() if network.name == recovered.name(id_))
+    return sorted(
+        id_ for id_, network in tables.networks.items() if network.name == recovered.placeholder_name(id_)
+    )
 
 
-def _find_unreadable(tables: Tables, name_or_id: str) -> Item | None:
+def _find_newer_format_network(tables: Tables, name_or_id: str) -> Item | None:
     """Find a live network whose record only a newer version of meshd understands."""
     ids = tables.claims.keys() - tables.networks.keys()
     items = (item for kind in KINDS for id_ in ids if (item := tables.store.get(kind, id_)) is not None)
-    return next((item for item in items if name_or_id in (facts(item).name, text_id(item.id))), None)
+    return next(
+        (item for item in items if name_or_id in (settings_from_record(item).name, text_id(item.id))), None
+    )
 
 
 def endpoint_network_id(tables: Tables, name_or_id: str) -> NetworkId:
@@ -113,15 +119,15 @@ def endpoint_network_id(tables: Tables, name_or_id: str) -> NetworkId:
     if name_or_id in UNMANAGED:
         return NO_NETWORK
     try:
-        return resolve(tables, name_or_id).id
+        return find_by_name_or_id(tables, name_or_id).id
     except Conflict:
-        item = _find_unreadable(tables, name_or_id)
+        item = _find_newer_format_network(tables, name_or_id)
         if item is None:
             raise
         return item.id
 
 
-def by_id(tables: Tables, network_id: NetworkId) -> Item:
+def get_live_network(tables: Tables, network_id: NetworkId) -> Item:
     """Return a live network. Raises NotFound."""
     for kind in KINDS:
         item = tables.store.get(kind, network_id)
@@ -130,7 +136,7 @@ def by_id(tables: Tables, network_id: NetworkId) -> Item:
     raise NotFound("the network has been removed", "list the networks with: meshctl network ls")
 
 
-def facts(item: Item) -> Network:
+def settings_from_record(item: Item) -> Network:
     """Return the settings in a live network's record."""
     if not isinstance(item.body, Network):
         raise TypeError("not a live network item")
@@ -139,7 +145,7 @@ def facts(item: Item) -> Network:
 
 def mtu(cluster: Cluster, network: Item) -> int:
     """Return the MTU of a network's links, in bytes."""
-    return desired.network_mtu(cluster.view(), facts(network))
+    return desired.network_mtu(cluster.view(), settings_from_record(network))
 
 
 def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
@@ -155,26 +161,26 @@ def check_takes_endpoints(cluster: Cluster, facts: Network) -> None:
         raise Unavailable("this host is draining and takes no new endpoints", "meshctl undrain")
 
 
-def check_allocation_enabled(alarms: Alarms, refusal: str = "no address can be allocated") -> None:
+def check_allocation_enabled(alarms: ActiveAlarms, refusal: str = "no address can be allocated") -> None:
     """Raise Unavailable, beginning with ``refusal``, if this host has stopped allocating addresses."""
-    if alarms.allocation_stopped:
-        raise Unavailable(f"{refusal}: {alarms.allocation_stopped}", "see meshctl status for details")
+    if alarms.allocation_stop_reason:
+        raise Unavailable(f"{refusal}: {alarms.allocation_stop_reason}", "see meshctl status for details")
 
 
-def is_local(item: Item) -> bool:
+def is_host_local(item: Item) -> bool:
     """Whether the network exists on this host only."""
     return item.kind == Kind.LOCAL_NETWORK
 
 
-def grant_book_for(tables: Tables, item: Item, layout: Layout) -> GrantBook:
+def grant_book_for(tables: Tables, item: Item, layout: AddressLayout) -> GrantBook:
     """Return the grants that say who owns a network's addresses.
 
     On a host-local network, this host owns every address.
     """
-    return _local_grant_book(item.id, layout.end, tables.me) if is_local(item) else tables.grants
+    return _local_grant_book(item.id, layout.end, tables.me) if is_host_local(item) else tables.grants
 
 
-@network_cache
+@cache_per_network
 def _local_grant_book(network: NetworkId, end: int, me: HostId) -> GrantBook:
     """Return grants that give this host all of a network's addresses. Do not modify the cached result."""
     book = GrantBook()
@@ -182,11 +188,11 @@ def _local_grant_book(network: NetworkId, end: int, me: HostId) -> GrantBook:
     return book
 
 
-def blocks(tables: Tables, item: Item) -> list[BlockView]:
+def list_address_blocks(tables: Tables, item: Item) -> list[BlockSummary]:
     """List a network's address blocks with their owners and free addresses."""
-    layout = Layout.of(item)
+    layout = AddressLayout.of(item)
     book = grant_book_for(tables, item, layout)
-    return [view for space in layout.spaces for view in blocks_view(space, book, tables.usage)]
+    return [view for space in layout.spaces for view in summarize_blocks(space, book, tables.usage)]
 
 
 async def create_network(
@@ -197,16 +203,16 @@ async def create_network(
     Raises BadRequest, Conflict or Unavailable, with nothing changed.
     """
     async with cluster.locks.network_create_lock:
-        network_id = network_id or fresh_id(cluster)
-        network = await plan_settings(cluster, request, network_id, cluster.claims, builtin=builtin)
-        item, *grants = first_records(cluster, network_id, network)
+        network_id = network_id or generate_network_id(cluster)
+        network = await settings_from_request(cluster, request, network_id, cluster.claims, builtin=builtin)
+        item, *grants = record_and_initial_grants(cluster, network_id, network)
         await cluster.writer.commit([item, *grants])
-    if is_local(item) and not builtin:  # built-in networks are created before the reconciler runs
+    if is_host_local(item) and not builtin:  # built-in networks are created before the reconciler runs
         await cluster.reconciler.settled()
     return item
 
 
-async def plan_settings(
+async def settings_from_request(
     cluster: Cluster,
     request: NetworkRequest,
     network_id: NetworkId,
@@ -241,17 +247,17 @@ async def plan_settings(
         hosts=hosts, pools=cluster.settings.pools, secret=cluster.secret, builtin=builtin,
         vnis=vnis,
     )  # fmt: skip
-    await encryption.check(cluster, network)
+    await encryption.require_wireguard_support(cluster, network)
     return network
 
 
-def first_records(tables: Tables, network_id: NetworkId, network: Network) -> list[Item]:
+def record_and_initial_grants(tables: Tables, network_id: NetworkId, network: Network) -> list[Item]:
     """Return the record of a new network, followed by the initial grants of its address space."""
     item = Item(KIND_OF_DRIVER[network.driver], network_id, Version(0, 0, tables.me), network)
-    if is_local(item):
+    if is_host_local(item):
         return [item]
-    layout = Layout.of(item)
-    hosts = grant_recipients(tables)
+    layout = AddressLayout.of(item)
+    hosts = eligible_block_owners(tables)
     root = create_root_grant(network_id, layout.end, tables.me, hosts)
     return [
         item,
@@ -260,7 +266,7 @@ def first_records(tables: Tables, network_id: NetworkId, network: Network) -> li
     ]
 
 
-def grant_recipients(tables: Tables) -> list[HostId]:
+def eligible_block_owners(tables: Tables) -> list[HostId]:
     """Return the live hosts that may be given address blocks, or be named to inherit a forgotten host's.
 
     Suspect hosts are left out because they may just have died, and blocks granted to them would be unusable
@@ -272,7 +278,7 @@ def grant_recipients(tables: Tables) -> list[HostId]:
     return sure if len(sure) > 1 else alive
 
 
-def fresh_id(cluster: Cluster) -> NetworkId:
+def generate_network_id(cluster: Cluster) -> NetworkId:
     """Generate a network id with an unused prefix, since device names are derived from the prefix."""
     while True:
         network_id = cluster.entropy(ID_BYTES)
@@ -284,6 +290,6 @@ def fresh_id(cluster: Cluster) -> NetworkId:
 async def ensure_default_bridge(cluster: Cluster) -> Item:
     """Return this host's ``bridge`` network, created if needed. Raises Unavailable if no subnet is free."""
     for item in cluster.store.live(Kind.LOCAL_NETWORK):
-        if facts(item).name == DEFAULT_BRIDGE:
+        if settings_from_record(item).name == DEFAULT_BRIDGE:
             return item
     return await create_network(cluster, NetworkRequest(DEFAULT_BRIDGE, "bridge"), builtin=True)

@@ -17,7 +17,7 @@ from meshd.config import docker_host_options
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.state.addresses.layout import Prefix
 from meshd.core.state.networks import routed
-from meshd.core.state.networks.pools import summarise_routes, ula48
+from meshd.core.state.networks.pools import cluster_ula_prefix, summarise_routes
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.model import HostFacts, HostId, Network
 from meshd.system.agent.cluster import Cluster
@@ -28,14 +28,16 @@ ROUTES_MAX = 1024  # the most routes of this host to check a new subnet against;
 _DOCKER_BRIDGE = re.compile(r"br-([0-9a-f]{12})")  # the digits start the id of Docker's network
 
 
-class Overlap(NamedTuple):
+class RouteOverlap(NamedTuple):
     """A route that overlaps a network's subnet."""
 
     route: HostRoute
     alarm: Alarm
 
 
-def find(routes: Iterable[HostRoute], networks: Sequence[Network], docker_socket: str) -> Iterator[Overlap]:
+def find_overlapping_routes(
+    routes: Iterable[HostRoute], networks: Sequence[Network], docker_socket: str
+) -> Iterator[RouteOverlap]:
     """Yield the routes that conflict with the networks' subnets.
 
     A wider route is harmless, because the network's own route wins, unless Docker masquerades its prefix. A
@@ -44,22 +46,26 @@ def find(routes: Iterable[HostRoute], networks: Sequence[Network], docker_socket
     subnets = [(network, ip_network(subnet.cidr)) for network in networks for subnet in network.subnets]
     for route in routes:
         for network, subnet in subnets:
-            if not route.prefix.overlaps(subnet) or (route.via and routed.families(network.options)):
+            if not route.prefix.overlaps(subnet) or (
+                route.via and routed.routed_address_lengths(network.options)
+            ):
                 continue
             if route.prefix.prefixlen >= subnet.prefixlen or _DOCKER_BRIDGE.fullmatch(route.device):
-                yield Overlap(route, _alarm(route, network.name, subnet, docker_socket))
+                yield RouteOverlap(route, _overlap_alarm(route, network.name, subnet, docker_socket))
 
 
-def _alarm(route: HostRoute, network: str, subnet: Prefix, docker_socket: str) -> Alarm:
+def _overlap_alarm(route: HostRoute, network: str, subnet: Prefix, docker_socket: str) -> Alarm:
     words = (route.prefix, *(("via", route.via) if route.via else ()), "dev", route.device)
     what = f"the route {' '.join(map(str, words))} overlaps the subnet {subnet} of network {network}"
     if not route.connected:
-        return OVERLAP(what, "delete the route", remedy=shell.command("ip", "route", "del", *words))
+        return OVERLAP(what, "delete the route", remedy=shell.quote_command("ip", "route", "del", *words))
     if docker := _DOCKER_BRIDGE.fullmatch(route.device):
         return OVERLAP(
             f"{what}: {route.device} is the bridge of a Docker network",
             "move its containers to another subnet, then remove that Docker network",
-            remedy=shell.command("docker", *docker_host_options(docker_socket), "network", "rm", docker[1]),
+            remedy=shell.quote_command(
+                "docker", *docker_host_options(docker_socket), "network", "rm", docker[1]
+            ),
         )
     return OVERLAP(what, f"give {route.device} a subnet outside {subnet}")
 
@@ -69,12 +75,12 @@ def locally_used_networks(cluster: Cluster) -> list[Network]:
     return [cluster.networks[id_] for id_ in sorted(cluster.networks_in_use()) if id_ in cluster.networks]
 
 
-async def read(cluster: Cluster, networks: Sequence[Network]) -> list[Overlap]:
+async def read_overlapping_routes(cluster: Cluster, networks: Sequence[Network]) -> list[RouteOverlap]:
     """Read this host's routes, and return those that conflict with the networks. Raises KernelError."""
     bridged = [network for network in networks if network.driver in BRIDGED_DRIVERS]
     socket = cluster.settings.docker.socket
     return await cluster.reconciler.in_kernel_thread(
-        lambda: [*find(cluster.kernel.routes(cluster.mark), bridged, socket)]
+        lambda: [*find_overlapping_routes(cluster.kernel.routes(cluster.mark), bridged, socket)]
     )
 
 
@@ -96,7 +102,7 @@ class OverlapWatch:
         used = locally_used_networks(cluster)
         if mine is None or ((mine.routes, used) == self._checked and not cluster.alarms.is_active(OVERLAP)):
             return
-        found = await read(cluster, used) if used else []
+        found = await read_overlapping_routes(cluster, used) if used else []
         self._checked = (mine.routes, used)
         cluster.alarms.update(OVERLAP, found[0].alarm if found else None)
 
@@ -109,7 +115,7 @@ async def with_live_routes(cluster: Cluster, subnets: Iterable[str]) -> Mapping[
     """
     pools = cluster.settings.pools
     parsed = filter(None, (parse_used_prefix(text, "") for text in (*subnets, *pools.v4, *pools.v6)))
-    preferred = [*(each.prefix for each in parsed), ula48(cluster.secret)]
+    preferred = [*(each.prefix for each in parsed), cluster_ula_prefix(cluster.secret)]
 
     def summary() -> tuple[str, ...]:
         prefixes = dict.fromkeys(str(route.prefix) for route in cluster.kernel.routes(cluster.mark))

@@ -44,7 +44,7 @@ async def check_state_current(cluster: Cluster) -> None:
         raise Unavailable(
             f"{cluster.host_name(cluster.me)} has not reached {text_first(missing, 1)} since it rebooted, so "
             f"its state may be outdated; start {missing[0]}, or if it is permanently off: "
-            + shell.forget(missing[0])
+            + shell.forget_host_command(missing[0])
         )
 
 
@@ -68,7 +68,7 @@ def pending_takeover_error(cluster: Cluster, what: str) -> Unavailable:
     if hosts := failed_member_names(cluster):
         return Unavailable(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
-            f"start {hosts[0]}; if it is permanently off: {shell.forget(hosts[0])}",
+            f"start {hosts[0]}; if it is permanently off: {shell.forget_host_command(hosts[0])}",
         )
     return Unavailable(
         f"{what}; its addresses have not been taken over yet",

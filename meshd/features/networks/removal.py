@@ -41,23 +41,25 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
     if name_or_id in BUILTIN_NAMES:
         raise BadRequest(f"network {name_or_id} cannot be removed: it always exists")
     async with cluster.locks.network_create_lock:
-        item = networks.resolve(cluster, name_or_id)
-        name = networks.facts(item).name
-        if networks.is_local(item) and name in BUILTIN_NAMES:
+        item = networks.find_by_name_or_id(cluster, name_or_id)
+        name = networks.settings_from_record(item).name
+        if networks.is_host_local(item) and name in BUILTIN_NAMES:
             raise BadRequest(f"network {name} cannot be removed: it always exists")
         users = blocking_endpoints(cluster, item, cluster.endpoints.on(item.id))
         if users:
             by_host = Counter(cluster.endpoints[id_].host for id_ in users)
             total = len(users)
-            told = ", ".join(_describe_users(cluster, by_host))
+            told = ", ".join(_describe_hosts_using(cluster, by_host))
             raise InUse(
                 f"network {name} has {total} endpoint{'s' if total > 1 else ''}, on {told}",
                 f"detach them first; {shell.meshctl('endpoint', 'ls', '--network', name)} lists them",
                 users,
             )
-        tombstone = _tombstone(item) if networks.is_local(item) else _removal_tombstone(cluster, item)
+        tombstone = (
+            _build_tombstone(item) if networks.is_host_local(item) else _removal_tombstone(cluster, item)
+        )
         if into:
-            networks.by_id(cluster, into)  # raises if the twin was removed meanwhile
+            networks.get_live_network(cluster, into)  # raises if the twin was removed meanwhile
             # The body differs from that of a concurrent removal, so the version must differ too.
             version = Version(0, tombstone.version.counter + 1, cluster.me)
             body = Removed(name, into=into, seen=getattr(tombstone.body, "seen", ()))
@@ -69,13 +71,13 @@ async def remove_network(cluster: Cluster, name_or_id: str, *, into: NetworkId =
 
 def blocking_endpoints(tables: Tables, network: Item, endpoints: Iterable[EndpointId]) -> list[EndpointId]:
     """Return those of a network's endpoints that keep it from being removed."""
-    if not is_kubernetes(networks.facts(network)):
+    if not is_kubernetes(networks.settings_from_record(network)):
         return list(endpoints)
     host_device = names.host(network.id)
     return [id_ for id_ in endpoints if tables.endpoints[id_].ifname != host_device]
 
 
-def _describe_users(tables: Tables, using: Counter[HostId]) -> list[str]:
+def _describe_hosts_using(tables: Tables, using: Counter[HostId]) -> list[str]:
     """Describe the hosts that use a network, those with the most endpoints first."""
     most = sorted((-count, tables.host_name(host)) for host, count in using.items())
     told = [f"{name} ({-count})" for count, name in most[:HOSTS_NAMED]]
@@ -87,15 +89,15 @@ def _removal_tombstone(tables: Tables, item: Item) -> Item:
     stored = (each for kind in edits.CONTENTS for each in tables.store.all(kind))
     contents = [each for each in stored if getattr(each.body, "network", None) == item.id]
     tombstone = msgspec.structs.replace(
-        _tombstone(item), version=edits.network_removal_version(item, tables.me)
+        _build_tombstone(item), version=edits.network_removal_version(item, tables.me)
     )
     return edits.tombstone_with_ancestry([item, *contents], tombstone)
 
 
-def _tombstone(item: Item) -> Item:
+def _build_tombstone(item: Item) -> Item:
     """Build a live network's tombstone, which is the same on every host and outranks concurrent updates."""
     version = edits.network_removal_version(item, item.version.writer)
-    return Item(item.kind, item.id, version, Removed(networks.facts(item).name), dead=True)
+    return Item(item.kind, item.id, version, Removed(networks.settings_from_record(item).name), dead=True)
 
 
 async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
@@ -119,7 +121,7 @@ async def keep_if_in_use(cluster: Cluster, before: Item) -> bool:
     kept = msgspec.structs.replace(before.body, subnets=subnets, removing=before.body.removing or not merged)
     if not kept.removing:  # differ from the record of an earlier version, which sets the mark regardless
         version = version._replace(counter=version.counter + 1)
-    await _continue_removal(cluster, msgspec.structs.replace(before, version=version, body=kept))
+    await _commit_removal_record(cluster, msgspec.structs.replace(before, version=version, body=kept))
     return True
 
 
@@ -128,10 +130,10 @@ async def on_endpoint_gone(cluster: Cluster, network: NetworkId) -> None:
     for item in (cluster.store.get(kind, network) for kind in networks.KINDS):
         removing = item is not None and isinstance(item.body, Network) and item.body.removing
         if item is not None and removing and not cluster.endpoints.count_by_host(network):
-            await _continue_removal(cluster, _tombstone(item))
+            await _commit_removal_record(cluster, _build_tombstone(item))
 
 
-async def _continue_removal(cluster: Cluster, item: Item) -> None:
+async def _commit_removal_record(cluster: Cluster, item: Item) -> None:
     """Commit a record that continues another host's removal of a network: a restored network or a tombstone.
 
     It is signed on behalf of the removing host, so that it is withdrawn together with the removal if that

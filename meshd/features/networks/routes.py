@@ -22,19 +22,21 @@ async def _create_network(
 
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
     item, new = await ensure_network(cluster, cluster_lock, body)
-    return CreateResult(views.network(cluster, item), new)
+    return CreateResult(views.network_detail(cluster, item), new)
 
 
 async def _get_network(cluster: Cluster, call: RequestContext) -> NetworkDetail:
     """Get a network by name or id."""
-    return views.named_network(cluster, call.path_value)
+    return views.network_detail_by_name(cluster, call.path_value)
 
 
 async def _update_network(
     cluster: Cluster, grant_requests: GrantRequests, call: RequestContext, body: update.NetworkUpdate
 ) -> NetworkDetail:
     """Add subnets to a network, or change its labels."""
-    return views.network(cluster, await update.update_network(cluster, grant_requests, call.path_value, body))
+    return views.network_detail(
+        cluster, await update.update_network(cluster, grant_requests, call.path_value, body)
+    )
 
 
 ROUTES = (

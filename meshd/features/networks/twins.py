@@ -30,7 +30,7 @@ class TwinPair(NamedTuple):
 def twin_pairs(tables: Tables) -> Iterator[TwinPair]:
     """Yield each network that has lost its name to another."""
     for name in sorted(tables.networks.shared_names):
-        keeper, *others = tables.networks.all_named(name)
+        keeper, *others = tables.networks.networks_with_name(name)
         yield from (TwinPair(twin, keeper) for twin in others)
 
 
@@ -49,7 +49,7 @@ def address_owners(tables: Tables, network: NetworkId) -> set[HostId]:
     return (given | {tables.networks[network].creator}) & (tables.members.keys() - tables.gone())
 
 
-def lost_protection(twin: Network, keeper: Network) -> str:
+def protection_only_in_twin(twin: Network, keeper: Network) -> str:
     """Return the protective setting that only the twin has: "internal", "encrypted" or ""."""
     if twin.internal and not keeper.internal:
         return "internal"
@@ -66,8 +66,8 @@ async def wait_for_isolations(tables: Tables, name: str) -> None:
     while name in tables.networks.shared_names and (twin := _stricter_twin(tables, name)):
         if trio.current_time() >= deadline:
             shown = tables.networks.display_name(twin)
-            keeper = tables.networks.all_named(name)[0]
-            setting = lost_protection(tables.networks[twin], tables.networks[keeper])
+            keeper = tables.networks.networks_with_name(name)[0]
+            setting = protection_only_in_twin(tables.networks[twin], tables.networks[keeper])
             lack = f"is not {setting}, unlike" if setting else "lacks isolations of"
             raise Conflict(
                 f"network {name} {lack} {shown}, which was created with the same name; nothing was attached",
@@ -78,7 +78,7 @@ async def wait_for_isolations(tables: Tables, name: str) -> None:
 
 
 def _stricter_twin(tables: Tables, name: str) -> NetworkId | None:
-    keeper, *others = tables.networks.all_named(name)
+    keeper, *others = tables.networks.networks_with_name(name)
     closed: dict[NetworkId, set[tuple[str, bool]]] = {id_: set() for id_ in (keeper, *others)}
     for kind in (Kind.ISOLATION, Kind.LOCAL_ISOLATION):
         for item in tables.store.live(kind):
@@ -86,7 +86,7 @@ def _stricter_twin(tables: Tables, name: str) -> NetworkId | None:
                 closed[item.body.network].add((item.body.selector, item.body.egress))
     empty = (id_ for id_ in others if not tables.networks[id_].removing and not tables.has_containers(id_))
     for twin in empty:
-        stricter = closed[twin] - closed[keeper] or lost_protection(
+        stricter = closed[twin] - closed[keeper] or protection_only_in_twin(
             tables.networks[twin], tables.networks[keeper]
         )
         if stricter and (

@@ -11,10 +11,10 @@ import msgspec
 from meshd import shell
 from meshd.core.state import edits
 from meshd.core.state.addresses.blocks import distribute_initial_blocks
-from meshd.core.state.addresses.grants import GrantId, grant_item
-from meshd.core.state.addresses.layout import Layout, Prefix
+from meshd.core.state.addresses.grants import GrantId, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout, Prefix
 from meshd.core.state.addresses.successors import successor_of_forgotten
-from meshd.core.state.networks.added_subnets import plan_addition, space_size, with_added_subnets
+from meshd.core.state.networks.added_subnets import added_index_count, plan_addition, with_added_subnets
 from meshd.core.state.networks.request import check_added_subnets, check_labels
 from meshd.core.state.networks.subnets import choose_gateways, parse_subnets
 from meshd.errors import BadRequest, Conflict, Unavailable
@@ -50,8 +50,8 @@ async def update_network(
         raise BadRequest("a gateway was given without a subnet", hint)
     if name_or_id in networks.UNMANAGED:
         raise BadRequest(f"network {name_or_id} cannot be changed: it has neither addresses nor labels")
-    item = networks.resolve(cluster, name_or_id)
-    network = networks.facts(item)
+    item = networks.find_by_name_or_id(cluster, name_or_id)
+    network = networks.settings_from_record(item)
     if network.removing:
         raise Conflict(f"network {network.name} is being removed", "choose another network")
     labels = _updated_labels(network, wanted)
@@ -61,11 +61,13 @@ async def update_network(
         await add(cluster, grant_requests, item, prefixes, wanted.gateways)
     if labels != network.labels or (cluster.may_miss_edits and (wanted.labels or wanted.remove_labels)):
         async with cluster.locks.network_create_lock:
-            labels = _updated_labels(networks.facts(_current_network_record(cluster, item)), wanted)
-            await cluster.writer.commit([next_record(cluster, item, labels=labels)])
-    if adds_subnets and networks.is_local(item):
+            labels = _updated_labels(
+                networks.settings_from_record(_current_network_record(cluster, item)), wanted
+            )
+            await cluster.writer.commit([build_updated_record(cluster, item, labels=labels)])
+    if adds_subnets and networks.is_host_local(item):
         await cluster.reconciler.settled()
-    return networks.by_id(cluster, item.id)
+    return networks.get_live_network(cluster, item.id)
 
 
 def _has_subnets(network: Network, prefixes: list[Prefix], gateways: tuple[str, ...]) -> bool:
@@ -94,18 +96,20 @@ def _updated_labels(network: Network, wanted: NetworkUpdate) -> dict[str, str]:
     return labels
 
 
-def next_record(cluster: Cluster, item: Item, **fields: object) -> Item:
+def build_updated_record(cluster: Cluster, item: Item, **fields: object) -> Item:
     """Build the network's next record, with ``fields`` replaced."""
     now = _current_network_record(cluster, item)
     version = edits.edit_version(now, cluster.me, cluster.clock.wall_ms())
-    body = msgspec.structs.replace(networks.facts(now), **fields)
-    return edits.with_ancestry(now, Item(now.kind, now.id, version, body))
+    body = msgspec.structs.replace(networks.settings_from_record(now), **fields)
+    return edits.with_version_history(now, Item(now.kind, now.id, version, body))
 
 
 def _current_network_record(tables: Tables, item: Item) -> Item:
     now = tables.store.get(item.kind, item.id)
-    if now is None or now.dead or networks.facts(now).removing:
-        raise Conflict(f"network {networks.facts(item).name} was removed meanwhile; nothing was changed")
+    if now is None or now.dead or networks.settings_from_record(now).removing:
+        raise Conflict(
+            f"network {networks.settings_from_record(item).name} was removed meanwhile; nothing was changed"
+        )
     return now
 
 
@@ -123,11 +127,11 @@ async def add(
     An invalid request is rejected without asking that host. ``alone`` means that no other host knows the
     network, so subnets are added even if this host's state may be outdated.
     """
-    if networks.is_local(item):
+    if networks.is_host_local(item):
         async with cluster.locks.network_create_lock:
             now = _current_network_record(cluster, item)
             opens = _plan_subnets(cluster, now, prefixes, gateways)
-            body = networks.facts(now)
+            body = networks.settings_from_record(now)
             version = now.version._replace(counter=now.version.counter + 1)
             wider = msgspec.structs.replace(body, subnets=body.subnets + opens)
             await cluster.writer.commit([Item(now.kind, now.id, version, wider)])
@@ -146,11 +150,11 @@ def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
     Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
     """
     last = tables.grants.latest_subnet_grant(item.id)
-    network = networks.facts(item).name
+    network = networks.settings_from_record(item).name
     if last is None:
         what = f"this host does not know yet which host created network {network}"
         raise Unavailable(what, "retry once this host has synced with the other hosts")
-    opener = _subnet_adder(tables, last)
+    opener = _host_that_adds_subnets(tables, last)
     if opener is None:
         name = tables.host_name(last[1].owner)
         what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
@@ -161,12 +165,12 @@ def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
         raise Unavailable(
             f"host {name}, which adds subnets to network {network}, is not alive; nothing was changed",
             f"bring {name} back: only that host can add subnets, so that no address is ever allocated "
-            f"twice; if it is permanently off: {shell.forget(name)}",
+            f"twice; if it is permanently off: {shell.forget_host_command(name)}",
         )
     return opener
 
 
-def _subnet_adder(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
+def _host_that_adds_subnets(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
     """Return the host that may add subnets to a network: its creator, or else the creator's successor."""
     key, grant = last
     if grant.owner not in tables.forgotten:
@@ -177,7 +181,7 @@ def _subnet_adder(tables: Tables, last: tuple[GrantId, Grant]) -> HostId | None:
 def _plan_subnets(
     tables: Tables, item: Item, prefixes: list[Prefix], gateways: tuple[str, ...]
 ) -> tuple[Subnet, ...]:
-    network = networks.facts(item)
+    network = networks.settings_from_record(item)
     check_added_subnets(network, prefixes, tables.claims, tables.hosts, tables.me)
     return plan_addition(item.id, network, prefixes, gateways)
 
@@ -212,20 +216,24 @@ async def _add_subnets_as_creator(
         item = networks.with_granted_subnets(cluster, _current_network_record(cluster, item))
         opens = _plan_subnets(cluster, item, prefixes, gateways)
         last = cluster.grants.latest_subnet_grant(item.id)
-        if last is None or _subnet_adder(cluster, last) != cluster.me:
+        if last is None or _host_that_adds_subnets(cluster, last) != cluster.me:
             raise Conflict("only the host that created a network, or its successor, can add subnets to it")
         creator = last[1].owner
         me = cluster.me
-        size = space_size(opens)
+        size = added_index_count(opens)
         start = opens[0].start
         root = Grant(item.id, start, size, creator, creator, last[0], opens=opens)
-        wider = Layout.build(item.id, with_added_subnets(networks.facts(item), [root]))
-        space = wider.space_at(start)
+        wider = AddressLayout.build(item.id, with_added_subnets(networks.settings_from_record(item), [root]))
+        space = wider.index_space_containing(start)
         if space is None:
             raise ValueError("the subnet has no address space")
-        made = grant_item(root)
-        taken_over = [grant_item(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
-        shares = distribute_initial_blocks([made, *taken_over][-1], space, networks.grant_recipients(cluster))
+        made = grant_to_record(root)
+        taken_over = (
+            [grant_to_record(Grant(item.id, start, size, me, creator, made.id))] if creator != me else []
+        )
+        shares = distribute_initial_blocks(
+            [made, *taken_over][-1], space, networks.eligible_block_owners(cluster)
+        )
         await cluster.writer.commit(
             [cluster.node.authority.countersign(made) if asked else made, *taken_over, *shares]
         )
@@ -245,5 +253,5 @@ async def add_subnets_for_peer(cluster: Cluster, ask: SubnetAsk) -> Item:
     for grant in cluster.grants.opened(ask.network):
         same = [subnet.cidr for subnet in grant.opens] == [str(prefix) for prefix in prefixes]
         if same and {*ask.gateways} <= {subnet.gateway for subnet in grant.opens}:
-            return grant_item(grant)
+            return grant_to_record(grant)
     return await _add_subnets_as_creator(cluster, item, prefixes, ask.gateways, asked=True)

@@ -65,20 +65,20 @@ def all_networks(cluster: Cluster) -> list[NetworkShape]:
     return fixed + sorted(found, key=lambda shape: shape.name)
 
 
-def named_network(cluster: Cluster, name_or_id: str) -> NetworkDetail:
+def network_detail_by_name(cluster: Cluster, name_or_id: str) -> NetworkDetail:
     """Describe a network in detail, given its name or id. Raises NotFound, Conflict."""
     if name_or_id in networks.UNMANAGED:
         return NetworkDetail(**asdict(_unmanaged_network_summary(name_or_id)))
-    return network(cluster, networks.resolve(cluster, name_or_id))
+    return network_detail(cluster, networks.find_by_name_or_id(cluster, name_or_id))
 
 
-def network(cluster: Cluster, item: Item) -> NetworkDetail:
+def network_detail(cluster: Cluster, item: Item) -> NetworkDetail:
     """Describe a network in detail."""
-    body = networks.facts(item)
+    body = networks.settings_from_record(item)
     gone = cluster.gone()
     blocks = [
         BlockShape(found.block, None if found.owner is None else cluster.host_name(found.owner), found.free)
-        for found in networks.blocks(cluster, item)
+        for found in networks.list_address_blocks(cluster, item)
     ]
     return NetworkDetail(
         **asdict(_network_summary(cluster, item)),
@@ -100,12 +100,12 @@ def _unmanaged_network_summary(name: str) -> NetworkShape:
 
 
 def _network_summary(cluster: Cluster, item: Item) -> NetworkShape:
-    body = networks.facts(item)
+    body = networks.settings_from_record(item)
     return NetworkShape(
         cluster.networks.display_name(item.id) or body.name,
         text_id(item.id),
         body.driver,
-        "host" if networks.is_local(item) else "global",
+        "host" if networks.is_host_local(item) else "global",
         body.vni,
         [subnet.cidr for subnet in body.subnets],
         [subnet.gateway for subnet in body.subnets],

@@ -26,7 +26,7 @@ async def _vxlans_on_our_port(cluster: Cluster, *, encrypted: bool) -> list[Fore
     port = cluster.settings.vxlan.port
     family = 6 if encrypted or (me is not None and len(me.vtep) > 4) else 4
     found = await cluster.reconciler.in_kernel_thread(cluster.kernel.foreign_vxlans, cluster.mark)
-    return [one for one in found if one.has_port(port, family)]
+    return [one for one in found if one.uses_udp_port(port, family)]
 
 
 async def explain_vxlan_error(

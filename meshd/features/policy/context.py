@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from meshd.features.dns.server import Resolver
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.audit.otherpolicy import AdditionalPolicy
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.balancing.publishing import PublishedPorts
 from meshd.features.services.model.table import ServiceTable
 from meshd.system.agent.cluster import Cluster
@@ -15,8 +15,8 @@ class PolicyContext:
     """Passed to the functions that judge or report flows (explain/, audit/)."""
 
     cluster: Cluster
-    policies: Policies
+    policies: PoliciesByNetwork
     service_table: ServiceTable
     resolver: Resolver
-    other: OtherPolicy
+    other: AdditionalPolicy
     publishing: PublishedPorts

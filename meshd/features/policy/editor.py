@@ -13,7 +13,7 @@ from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests, rulehistory, spelling
 from meshd.features.policy.model.order import Step
-from meshd.features.policy.model.records import Entry, Policies
+from meshd.features.policy.model.records import Entry, PoliciesByNetwork
 from meshd.model import Isolation, Item, NetworkId
 from meshd.system.agent.cluster import Cluster
 
@@ -31,7 +31,7 @@ class EditResult(NamedTuple):
 class Editor:
     """Changes the policy on behalf of this host's operator. There is one per daemon."""
 
-    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+    def __init__(self, cluster: Cluster, policies: PoliciesByNetwork) -> None:
         self._cluster = cluster
         self._policies = policies
         self.lock = trio.Lock()
@@ -42,22 +42,26 @@ class Editor:
     ) -> EditResult:
         """Isolate endpoints, or switch the mode. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
-            item = networks.resolve(self._cluster, network)
-            facts = networks.facts(item)
+            item = networks.find_by_name_or_id(self._cluster, network)
+            facts = networks.settings_from_record(item)
             policy = self._policies.of(item.id)
             wanted = requests.build_isolations(
                 item.id, select, policy.services, ingress=ingress, egress=egress, audit=audit, reject=reject
             )
-            new = tuple(each for each in wanted if not self._is_live(each, local=networks.is_local(item)))
+            new = tuple(
+                each
+                for each in wanted
+                if not self._is_already_stored(each, local=networks.is_host_local(item))
+            )
             replaced = tuple(
                 other
                 for other in map(requests.with_audit_toggled, wanted)
-                if records.id_of(other) in policy.isolations
+                if records.record_id_of(other) in policy.isolations
             )
-            ids = policy.isolations.keys() | map(records.id_of, new)
-            requests.check_counts(facts.name, 0, len(ids) - len(replaced))
+            ids = policy.isolations.keys() | map(records.record_id_of, new)
+            requests.check_policy_limits(facts.name, 0, len(ids) - len(replaced))
             if new:
-                await enforceable.check_isolation(self._cluster, item.id, facts)
+                await enforceable.check_isolation_enforceable(self._cluster, item.id, facts)
             added = tuple(wanted) if self._cluster.may_miss_edits else new
             warnings = await self._take(item, Step(add=added), Step(remove=replaced))
         return EditResult(wanted, bool(new or replaced), warnings)
@@ -72,20 +76,20 @@ class Editor:
     ) -> EditResult:
         """Add a rule. Raises BadRequest, NotFound, Conflict, Unavailable."""
         async with self.lock:
-            item = networks.resolve(self._cluster, network)
-            facts = networks.facts(item)
+            item = networks.find_by_name_or_id(self._cluster, network)
+            facts = networks.settings_from_record(item)
             policy = self._policies.of(item.id)
             asked = requests.build_rule(item.id, source, destination, ports, exceptions)
             rule = spelling.resolve_requested_rule(asked, policy.rules, policy.services)
-            if records.id_of(rule) in policy.rules:
+            if records.record_id_of(rule) in policy.rules:
                 if self._cluster.may_miss_edits:
                     await self._cluster.writer.commit(
-                        self.records_of(Step(add=(rule,)), local=networks.is_local(item))
+                        self.build_step_records(Step(add=(rule,)), local=networks.is_host_local(item))
                     )
-                return EditResult([rule], False, spelling.keyword_warning(asked, rule))
+                return EditResult([rule], False, spelling.keyword_as_name_warning(asked, rule))
             requests.check_enforceable(facts)
-            enforceable.check_versions(self._cluster, facts)
-            requests.check_counts(facts.name, len(policy.rules) + 1, 0)
+            enforceable.check_member_versions(self._cluster, facts)
+            requests.check_policy_limits(facts.name, len(policy.rules) + 1, 0)
             return EditResult([rule], True, await self._take(item, Step(add=(rule,))))
 
     async def remove(self, id_prefix: str) -> EditResult:
@@ -102,7 +106,7 @@ class Editor:
                 raise Conflict(
                     f"{len(found)} ids begin with {id_prefix}", "meshctl policy ls -o json has whole ids"
                 )
-            item = networks.by_id(self._cluster, found[0].network)
+            item = networks.get_live_network(self._cluster, found[0].network)
             return EditResult(found, True, await self._take(item, Step(remove=tuple(found))))
 
     def entries(self, network: NetworkId | None = None) -> Iterator[tuple[bytes, Entry]]:
@@ -112,7 +116,7 @@ class Editor:
                 yield from policy.isolations.items()
                 yield from policy.rules.items()
 
-    def records_of(self, step: Step, *, local: bool, now_ms: int | None = None) -> list[Item]:
+    def build_step_records(self, step: Step, *, local: bool, now_ms: int | None = None) -> list[Item]:
         """Build the records for the rules and isolations that ``step`` adds, and tombstones for removals.
 
         Pass the same ``now_ms`` for all steps of a command. Otherwise, if two hosts replace an isolation in
@@ -121,30 +125,38 @@ class Editor:
         me = self._cluster.me
         now_ms = now_ms or self._cluster.clock.wall_ms()
         items = [
-            records.entry_record(each, self._stored_record(each, local=local), me, local=local, now_ms=now_ms)
+            records.build_policy_record(
+                each, self._stored_record(each, local=local), me, local=local, now_ms=now_ms
+            )
             for each in step.add
         ]
-        ending = {records.id_of(each): each for each in step.remove}
+        ending = {records.record_id_of(each): each for each in step.remove}
         staying: list[Item] = []
         if isolation := next((each for each in step.remove if isinstance(each, Isolation)), None):
             others = self._policies.of(isolation.network).isolations.items()
             stored = (self._stored_record(each, local=local) for id_, each in others if id_ not in ending)
             staying = [item for item in stored if item is not None]
         stored = (self._stored_record(each, local=local) for each in ending.values())
-        items += [records.tombstone(item, me, staying, now_ms=now_ms) for item in stored if item is not None]
+        items += [
+            records.build_tombstone(item, me, staying, now_ms=now_ms) for item in stored if item is not None
+        ]
         return [record for item in items for record in rulehistory.history_and_edit_records(item)]
 
     async def _take(self, network: Item, *steps: Step) -> list[str]:
         rollout = Rollout(self._cluster)
         now_ms = self._cluster.clock.wall_ms()
         for step in steps:
-            await rollout.commit(self.records_of(step, local=networks.is_local(network), now_ms=now_ms))
+            await rollout.commit(
+                self.build_step_records(step, local=networks.is_host_local(network), now_ms=now_ms)
+            )
         return rollout.warnings()
 
     def _stored_record(self, entry: Entry, *, local: bool) -> Item | None:
-        item = self._cluster.store.get(records.kind_of(entry, local=local), records.id_of(entry))
-        return None if item is None else rulehistory.with_history(self._cluster, item)
+        item = self._cluster.store.get(
+            records.record_kind_of(entry, local=local), records.record_id_of(entry)
+        )
+        return None if item is None else rulehistory.with_version_history(self._cluster, item)
 
-    def _is_live(self, entry: Entry, *, local: bool) -> bool:
+    def _is_already_stored(self, entry: Entry, *, local: bool) -> bool:
         item = self._stored_record(entry, local=local)
         return item is not None and not item.dead and records.has_same_options(entry, item.body)

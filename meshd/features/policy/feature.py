@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.internet import host_addresses
+from meshd.core.state.internet import public_host_addresses
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.core.state.store import Change
@@ -15,29 +15,29 @@ from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
-from meshd.features.endpoints.adoption import Adoption
-from meshd.features.policy.audit.otherpolicy import OtherPolicy
-from meshd.features.policy.audit.recorder import Recorder
+from meshd.features.endpoints.adoption import AdoptionState
+from meshd.features.policy.audit.otherpolicy import AdditionalPolicy
+from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.domains import replies
-from meshd.features.policy.domains.replies import DomainRules
+from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import barrier, enforceable, propagation
 from meshd.features.policy.enforce.connections import Connections
 from meshd.features.policy.enforce.enforcer import Enforcer
-from meshd.features.policy.enforce.ledger import Ledger
+from meshd.features.policy.enforce.ledger import EnforcedChangeLedger
 from meshd.features.policy.enforce.tracker import ConnectionTracker
 from meshd.features.policy.model import records, requests
-from meshd.features.policy.model.records import Policies
-from meshd.features.policy.model.servicepeers import owner_labels, policy_service
-from meshd.features.policy.nftables.kubeproxy import KubeProxy
-from meshd.features.policy.twins import Merger
+from meshd.features.policy.model.records import PoliciesByNetwork
+from meshd.features.policy.model.servicepeers import compose_owner_labels, policy_service
+from meshd.features.policy.nftables.kubeproxy import KubeProxyRuleset
+from meshd.features.policy.twins import TwinNetworkMerger
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model.spec import settings_of
 from meshd.model import Endpoint, Grant, Isolation, Kind, Rule, Service, text_id
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.query import Handler
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
@@ -58,7 +58,7 @@ _ENTRY = EditableRecordKind(
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_api_routes() -> Sequence[Route]:
     from meshd.features.policy.routes import ROUTES
 
     return ROUTES
@@ -67,7 +67,7 @@ async def _routes() -> Sequence[Route]:
 class PolicyFeature(Feature):
     """Stores isolations and rules, and enforces them for this host's endpoints."""
 
-    routes = (DeferredHandlers(("/v1/policy",), _routes),)
+    routes = (DeferredHandlers(("/v1/policy",), _load_api_routes),)
     editable: ClassVar = {Kind.RULE: _ENTRY, Kind.ISOLATION: _ENTRY}
 
     def __init__(
@@ -76,24 +76,24 @@ class PolicyFeature(Feature):
         cluster_lock: ClusterLock,
         resolver: Resolver,
         static_names: StaticNames,
-        adoption: Adoption,
+        adoption: AdoptionState,
         service_ctx: ServiceContext,
-        other: OtherPolicy,
+        other: AdditionalPolicy,
     ) -> None:
         self.cluster = cluster
         self.adoption = adoption
         self.data_plane = service_ctx.data_plane
-        self.policies = policies = Policies()
+        self.policies = policies = PoliciesByNetwork()
         services = service_ctx.service_table
         publishing = self.data_plane.balancer.publishing
         self.policy_ctx = PolicyContext(cluster, policies, services, resolver, other, publishing)
         self.editor = Editor(cluster, policies)
         self.enforcer = Enforcer(cluster, policies)
-        self.domain_rules = DomainRules(cluster, resolver, static_names, policies)
-        self.recorder = Recorder(self.policy_ctx, self.enforcer, self.domain_rules)
-        self.kube_proxy = KubeProxy(cluster.me, policies, cluster.networks, cluster.endpoints)
-        self.merger = Merger(cluster, service_ctx, cluster_lock, policies, self.editor)
-        self.ledger = Ledger(cluster.store, cluster.networks, self.enforcer.tables.lost)
+        self.domain_rules = DomainRuleEnforcer(cluster, resolver, static_names, policies)
+        self.recorder = DeniedFlowRecorder(self.policy_ctx, self.enforcer, self.domain_rules)
+        self.kube_proxy = KubeProxyRuleset(cluster.me, policies, cluster.networks, cluster.endpoints)
+        self.merger = TwinNetworkMerger(cluster, service_ctx, cluster_lock, policies, self.editor)
+        self.ledger = EnforcedChangeLedger(cluster.store, cluster.networks, self.enforcer.tables.lost)
         self.enforcer.tables.lan_ports = publishing.lan_ports
         publishing.on_lan_change = self.enforcer.tables.lan_ports_changed
         resolver.listeners.append(self.enforcer.tables.set_resolvers)
@@ -102,9 +102,9 @@ class PolicyFeature(Feature):
     @on_demand
     async def judge(self, flow: Flow) -> PolicyVerdict | None:
         """Give `meshctl trace` the policy's verdict on a flow."""
-        from meshd.features.policy.explain.judging import judge_flow
+        from meshd.features.policy.explain.judging import judge_traced_flow
 
-        return await judge_flow(self.policy_ctx, flow)
+        return await judge_traced_flow(self.policy_ctx, flow)
 
     @on_demand
     async def judge_call(self, call: "ServiceCall", source: str) -> PolicyVerdict:
@@ -118,7 +118,7 @@ class PolicyFeature(Feature):
         Metric(
             "policy_denied_packets",
             "Packets of this host's isolated endpoints that no rule allowed: dropped, or only audited.",
-            lambda policy: _denied_packets(policy.enforcer),
+            lambda policy: _denied_packet_counts(policy.enforcer),
             ("direction", "verdict"),
             counter=True,
         ),
@@ -139,7 +139,7 @@ class PolicyFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the records, and keep the policy's nftables tables current."""
-        yield self._record_hooks()
+        yield self._record_change_hooks()
         yield self._enforcement_hooks()
         yield Hooks(
             rulesets=[self.ledger],
@@ -157,7 +157,7 @@ class PolicyFeature(Feature):
         # Earlier versions leave this table behind when they stop. It has no elements here, so it is deleted.
         yield Hooks(rulesets=[Ruleset("handover", {}, {"bridge": ""})])
 
-    def _record_hooks(self) -> Hooks:
+    def _record_change_hooks(self) -> Hooks:
         """Follow the records, merge those of twins, and answer other hosts."""
         cluster = self.cluster
         policies = self.policies
@@ -173,7 +173,9 @@ class PolicyFeature(Feature):
                 policies.put_service(
                     now.network,
                     now.name,
-                    policy_service(now.name, settings_of(now), now.ips)._replace(owner=owner_labels(now)),
+                    policy_service(now.name, settings_of(now), now.ips)._replace(
+                        owner=compose_owner_labels(now)
+                    ),
                 )
             elif isinstance(gone := change.former, Service):
                 policies.put_service(gone.network, gone.name, None)
@@ -198,15 +200,15 @@ class PolicyFeature(Feature):
             },
             tasks=[recorder.run, merger.run],
             jobs=[
-                Job(partial(enforceable.update_alarms, cluster, policies)),
-                Job(partial(barrier.update_alarm, cluster)),
-                Job(recorder.read, polls=lambda: recorder.in_use),
+                PeriodicJob(partial(enforceable.update_evasion_alarms, cluster, policies)),
+                PeriodicJob(partial(barrier.update_alarm, cluster)),
+                PeriodicJob(recorder.read, polls=lambda: recorder.in_use),
             ],
             queries=[
-                propagation.QUERY.answered_by(
+                propagation.QUERY.make_handler(
                     partial(propagation.confirm_policy_change, cluster, programmed)
                 ),
-                enforceable.QUERY.answered_by(partial(enforceable.answer, cluster)),
+                enforceable.QUERY.make_handler(partial(enforceable.local_forwarding_endpoints, cluster)),
                 DeferredHandlers(("kube-proxy-forwarding", "policy-denied"), self._diagnosis_handlers),
             ],
         )
@@ -217,8 +219,8 @@ class PolicyFeature(Feature):
         from meshd.features.policy.explain import kubeservices
 
         return [
-            kubeservices.QUERY.answered_by(partial(kubeservices.answer, self.cluster.kernel)),
-            denied.QUERY.answered_by(partial(denied.answer, self.policy_ctx, self.recorder)),
+            kubeservices.QUERY.make_handler(partial(kubeservices.read_kube_proxy_rules, self.cluster.kernel)),
+            denied.QUERY.make_handler(partial(denied.answer, self.policy_ctx, self.recorder)),
         ]
 
     def _enforcement_hooks(self) -> Hooks:
@@ -226,9 +228,9 @@ class PolicyFeature(Feature):
         cluster = self.cluster
         enforcer = self.enforcer
         tables = enforcer.tables
-        table = f"{names.table(cluster.settings.vxlan.port)}_{tables.name}"
+        table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
-        tracker = ConnectionTracker(cluster.reconciler, tables, copy, partial(_pod_ports, cluster))
+        tracker = ConnectionTracker(cluster.reconciler, tables, copy, partial(_pod_veth_names, cluster))
         tables.restore = copy.starting
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
@@ -243,7 +245,7 @@ class PolicyFeature(Feature):
                 now = change.body
                 if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
                     port = names.veth(change.key.id) if former.host == cluster.me else ""
-                    tracker.endpoint_ended({*former.ips}, port)
+                    tracker.end_endpoint_flows({*former.ips}, port)
 
         def attachment_changed(change: Change) -> None:
             tables.endpoint_changed(change.key.id, None)
@@ -270,7 +272,7 @@ class PolicyFeature(Feature):
                 Kind.GRANT: grant_changed,
             },
             tasks=[enforcer.start, tracker.run],
-            jobs=[Job(enforcer.maintain, polls=lambda: self.policies.networks)],
+            jobs=[PeriodicJob(enforcer.run_periodic_maintenance, polls=lambda: self.policies.networks)],
         )
 
     def _domain_and_internet_hooks(self) -> Hooks:
@@ -278,8 +280,8 @@ class PolicyFeature(Feature):
         cluster = self.cluster
         rules = self.domain_rules
         tables = self.enforcer.tables
-        tables.lookups, rules.on_change = rules.lookups, tables.lookups_changed
-        tables.host_addresses = lambda: host_addresses(cluster.hosts.values())
+        tables.lookups, rules.on_change = rules.lookups, tables.resolved_names_changed
+        tables.host_addresses = lambda: public_host_addresses(cluster.hosts.values())
 
         def endpoint_changed(change: Change) -> None:
             if isinstance(endpoint := change.body or change.former, Endpoint) and endpoint.host == cluster.me:
@@ -292,14 +294,14 @@ class PolicyFeature(Feature):
                 **dict.fromkeys((Kind.HOST, Kind.FORGOTTEN), lambda _: tables.hosts_changed()),
             },
             jobs=[
-                Job(rules.expire, polls=lambda: rules.lookups),
-                Job(rules.prune, needs_sync=True, every_s=replies.PRUNE_S),
+                PeriodicJob(rules.expire, polls=lambda: rules.lookups),
+                PeriodicJob(rules.prune, needs_sync=True, every_s=replies.PRUNE_S),
             ],
-            queries=[replies.QUERY.answered_by(rules.answer)],
+            queries=[replies.QUERY.make_handler(rules.answer)],
         )
 
 
-def _pod_ports(tables: Tables) -> set[str]:
+def _pod_veth_names(tables: Tables) -> set[str]:
     networks = (id_ for id_, network in tables.networks.items() if is_kubernetes(network))
     return {names.veth(id_) for network in networks for id_ in tables.endpoints.at(network, tables.me)}
 
@@ -319,12 +321,12 @@ def _publish(cluster: Cluster, change: Change) -> None:
         cluster.events.publish("policy-removed", network=network, id=id_, entry=what, text=text)
 
 
-def _denied_packets(enforcer: Enforcer) -> dict[tuple[str, str], int]:
+def _denied_packet_counts(enforcer: Enforcer) -> dict[tuple[str, str], int]:
     totals = enforcer.denied_packet_totals().items()
     return {(direction, "audit" if audit else "dropped"): packets for (direction, audit), packets in totals}
 
 
-def _count_rules_and_isolations(tables: Tables, policies: Policies) -> dict[str, int]:
+def _count_rules_and_isolations(tables: Tables, policies: PoliciesByNetwork) -> dict[str, int]:
     live = [policy for id_, policy in policies.networks.items() if id_ in tables.networks]
     return {
         "isolation": sum(len(policy.isolations) for policy in live),

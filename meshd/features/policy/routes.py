@@ -88,7 +88,7 @@ class PolicyRemoval(msgspec.Struct, frozen=True):
 
 
 def _to_policy_entry(policy_ctx: PolicyContext, entry: Entry) -> PolicyEntry:
-    id_ = records.id_of(entry).hex()
+    id_ = records.record_id_of(entry).hex()
     network = policy_ctx.cluster.networks.display_name(entry.network) or entry.network.hex()
     if isinstance(entry, Rule):
         source, to, exceptions = spelling.rule_arguments(
@@ -122,7 +122,7 @@ def _creation_response(policy_ctx: PolicyContext, edited: EditResult) -> CreateR
 
 def _requested_network_id(tables: Tables, call: RequestContext) -> bytes | None:
     name = call.request.query.get("network")
-    return None if name is None else networks.resolve(tables, name).id
+    return None if name is None else networks.find_by_name_or_id(tables, name).id
 
 
 async def _list_policy(policy_ctx: PolicyContext, editor: Editor, call: RequestContext) -> list[PolicyEntry]:
@@ -178,7 +178,7 @@ async def _test_policy(policy_ctx: PolicyContext, call: RequestContext) -> summa
 
 async def _list_denied(policy_ctx: PolicyContext, call: RequestContext) -> denied.Denials:
     """List the flows that no rule allowed, from all hosts, with the rules that would allow them."""
-    return await denied.collect(policy_ctx, _requested_network_id(policy_ctx.cluster, call))
+    return await denied.collect_denied_flows(policy_ctx, _requested_network_id(policy_ctx.cluster, call))
 
 
 ROUTES = (

@@ -29,7 +29,7 @@ from meshd.features.policy.editor import Editor
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.enforce.propagation import Rollout
 from meshd.features.policy.model import records, requests
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.rules import expand
 from meshd.features.policy.model.selectors import SelectorKind
 from meshd.features.services import manage
@@ -55,16 +55,20 @@ SYNCS_AT_ONCE = 8
 TWINS = AlarmKind("twin-networks", check="networks", conflict=True)
 
 
-def warnings(tables: Tables, service_table: ServiceTable, policies: Policies) -> list[str]:
+def duplicate_name_warnings(
+    tables: Tables, service_table: ServiceTable, policies: PoliciesByNetwork
+) -> list[str]:
     """Describe the networks that have lost their name, for `apply` and `export`, which do not cover them."""
     return [
         f"{tables.networks.display_name(pair.twin)} is left out: "
-        + _alarm(tables, pair, why_unmergeable(tables, service_table, policies, pair)).text
+        + _unmerged_twin_alarm(tables, pair, why_unmergeable(tables, service_table, policies, pair)).text
         for pair in twins.twin_pairs(tables)
     ]
 
 
-def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Policies, pair: TwinPair) -> str:
+def why_unmergeable(
+    tables: Tables, service_table: ServiceTable, policies: PoliciesByNetwork, pair: TwinPair
+) -> str:
     """Return why a twin cannot be merged into its keeper, or "" if it can."""
     twin, keeper = (tables.networks[id_] for id_ in pair)
     if any(tables.store.get(Kind.LOCAL_NETWORK, id_) for id_ in pair):
@@ -73,7 +77,7 @@ def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Polic
         return "it is being removed, but still has endpoints"
     if tables.has_containers(pair.twin):
         return "both have endpoints"
-    if setting := twins.lost_protection(twin, keeper):
+    if setting := twins.protection_only_in_twin(twin, keeper):
         return f"it is {setting}, and {keeper.name} is not"
     if _may_have_stopped_containers(tables, pair):
         return "it has other subnets, which stopped containers may still need"
@@ -84,12 +88,12 @@ def why_unmergeable(tables: Tables, service_table: ServiceTable, policies: Polic
         for service in _operator_services(service_table.on(pair.twin).values()):
             settings = spec.settings_of(service)
             other = service_table.named(pair.keeper, service.name)
-            spec.check_network(keeper, settings)
+            spec.check_network_supports(keeper, settings)
             if other is not None and spec.settings_of(other) != settings:
                 return f"both have a service {service.name}, with different settings"
     except MeshdError as error:
         return error.cause
-    if prefix := next(_foreign_prefixes(policy.rules.values(), twin, keeper), None):
+    if prefix := next(_cidrs_in_only_one_network(policy.rules.values(), twin, keeper), None):
         return f"a rule names {prefix}, which is in a subnet that only one of them has"
     if tables.has_containers(pair.keeper) and _has_old_policy(tables, pair):
         return f"it has policy that may be from an earlier version of meshd, which {keeper.name} lacks"
@@ -103,7 +107,7 @@ def _operator_services(services: Iterable[Service]) -> list[Service]:
     return [service for service in services if service.manual or not service.label]
 
 
-def _foreign_prefixes(rules: Iterable[Rule], one: Network, other: Network) -> Iterator[str]:
+def _cidrs_in_only_one_network(rules: Iterable[Rule], one: Network, other: Network) -> Iterator[str]:
     """Yield the CIDRs in rules that select endpoints on one of two networks, but not on the other."""
     differing = {subnet.cidr for subnet in one.subnets} ^ {subnet.cidr for subnet in other.subnets}
     subnets = [*map(ipaddress.ip_network, differing)]
@@ -123,10 +127,10 @@ def _has_old_policy(tables: Tables, pair: TwinPair) -> bool:
     """
     stored = (*tables.store.live(Kind.RULE), *tables.store.live(Kind.ISOLATION))
     own = [item for item in stored if getattr(item.body, "network", None) == pair.twin]
-    has_new_isolation = any(map(edits.has_ancestry, own))
+    has_new_isolation = any(map(edits.has_version_history, own))
     for item in own:
         body = item.body
-        is_new = has_new_isolation if isinstance(body, Rule) else edits.has_ancestry(item)
+        is_new = has_new_isolation if isinstance(body, Rule) else edits.has_version_history(item)
         if isinstance(body, records.Entry) and not is_new:
             id_ = records.id_on_network(body, pair.keeper)
             if (there := tables.store.get(item.kind, id_)) is None or there.dead:
@@ -143,7 +147,7 @@ def _may_have_stopped_containers(tables: Tables, pair: TwinPair) -> bool:
     return bool(twin - keeper and tables.usage.of(pair.twin).released)
 
 
-def _alarm(tables: Tables, pair: TwinPair, why: str) -> Alarm:
+def _unmerged_twin_alarm(tables: Tables, pair: TwinPair, why: str) -> Alarm:
     name = tables.networks[pair.keeper].name
     shown = tables.networks.display_name(pair.twin)
     summary = f"two networks are called {name}, and {shown} is not merged into {name}"
@@ -165,7 +169,7 @@ class _MergeFailure(NamedTuple):
     due: int = 0  # the twin's age, in rounds, at the next attempt
 
 
-class Merger:
+class TwinNetworkMerger:
     """Merges and reports twins. There is one per daemon."""
 
     def __init__(
@@ -173,7 +177,7 @@ class Merger:
         cluster: Cluster,
         service_ctx: ServiceContext,
         cluster_lock: ClusterLock,
-        policies: Policies,
+        policies: PoliciesByNetwork,
         editor: Editor,
     ) -> None:
         self._cluster_lock = cluster_lock
@@ -213,8 +217,8 @@ class Merger:
         cluster = self._cluster
         self._late = self._late and bool(_merged_twins(cluster))
         self._pause -= 1
-        if self._pause <= 0 and self._cluster_lock.arbiter() == cluster.me:
-            if cluster.alarms.allocation_stopped or not await self._run_merge_round():
+        if self._pause <= 0 and self._cluster_lock.arbiter_host_id() == cluster.me:
+            if cluster.alarms.allocation_stop_reason or not await self._run_merge_round():
                 self._pause = RETRY_ROUNDS
         elif self._pause <= 0:
             self._late = self._late and any(_twins_with_uncopied_records(cluster))
@@ -259,7 +263,7 @@ class Merger:
             raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
         twin, keeper = (cluster.networks[id_] for id_ in pair)
         if _copied_policy_records(cluster, pair, Kind.ISOLATION):
-            await enforceable.check_isolation(cluster, pair.keeper, keeper)
+            await enforceable.check_isolation_enforceable(cluster, pair.keeper, keeper)
         if not possible():
             return
         if labels := {key: value for key, value in twin.labels.items() if key not in keeper.labels}:
@@ -297,7 +301,7 @@ class Merger:
             )
             await rollout.commit(_copied_policy_records(cluster, pair, Kind.ISOLATION))
             for service in services:
-                await rollout.confirm([await manage.copy(self._service_ctx, service, pair.keeper)])
+                await rollout.confirm([await manage.copy_to_network(self._service_ctx, service, pair.keeper)])
             await rollout.commit(_copied_policy_records(cluster, pair, Kind.RULE))
 
     def _why_unmergeable(self, pair: TwinPair) -> str:
@@ -322,7 +326,7 @@ class Merger:
             why = self._why_unmergeable(pair)
             if why or self._rounds[pair.twin] > PATIENT_ROUNDS:
                 failure = self._failures.get(pair.twin, _MergeFailure())
-                cluster.alarms.report(_alarm(cluster, pair, why or failure.why))
+                cluster.alarms.report(_unmerged_twin_alarm(cluster, pair, why or failure.why))
 
 
 async def _sync_with_hosts(cluster: Cluster, hosts: set[HostId]) -> set[HostId]:
@@ -354,8 +358,8 @@ def _copied_policy_records(cluster: Cluster, pair: TwinPair, kind: Kind) -> list
         if not isinstance(body, records.Entry) or body.network != pair.twin:
             continue
         body = msgspec.structs.replace(body, network=pair.keeper, proof=b"")
-        copy = msgspec.structs.replace(item, id=records.id_of(body), body=body)
-        if cluster.store.is_newer(copy):
+        copy = msgspec.structs.replace(item, id=records.record_id_of(body), body=body)
+        if cluster.store.would_accept(copy):
             # Sign on behalf of the writer, so that the copy is withdrawn if that host was expelled.
             copies.append(cluster.node.authority.countersign(copy))
     return copies
@@ -388,7 +392,7 @@ def _twins_with_uncopied_records(cluster: Cluster) -> Iterator[TwinPair]:
             yield pair
 
 
-def _lost_settings(twin: Network, keeper: Network) -> list[str]:
+def _differing_settings(twin: Network, keeper: Network) -> list[str]:
     """List the settings in which a merged twin differed from its keeper, except automatic ones."""
     fields = ("driver", "internal", "host_access", "broadcast", "ip_range", "exclude")
     found = [field.replace("_", "-") for field in fields if getattr(twin, field) != getattr(keeper, field)]
@@ -404,7 +408,7 @@ def _announce_merge(cluster: Cluster, change: Change) -> None:
     keeper = cluster.networks[heir]
     subnets = ", ".join(subnet.cidr for subnet in twin.subnets)
     text = f"network {twin.name} was created twice, and the empty one ({subnets}) was merged into the other"
-    if lost := _lost_settings(twin, keeper):
+    if lost := _differing_settings(twin, keeper):
         text += f", which differs in: {', '.join(lost)}"
     log.warning(text, id=text_id(change.key.id), into=text_id(heir))
     cluster.events.publish("conflict", network=twin.name, text=text)

@@ -38,7 +38,9 @@ class BlockedPortCheck:
 
     async def _probe_tunnel(self) -> None:
         cluster = self._cluster
-        servers = sorted(filter(self._is_server, cluster.node.routes.topology.keepalive))[:PEERS_NAMED_MAX]
+        servers = sorted(filter(self._is_reached_through_nat, cluster.node.routes.topology.keepalive))[
+            :PEERS_NAMED_MAX
+        ]
         addresses = {
             peer: Address.unpack(tunnel.address(cluster.mark, peer), cluster.members[peer].facts.port)
             for peer in servers
@@ -47,9 +49,11 @@ class BlockedPortCheck:
             silent = addresses.keys() - await hosts_accepting_tcp(addresses, CONNECT_S)
         finally:
             self._testing = False
-        cluster.alarms.update(TUNNEL_BLOCKED, self._alarm([*filter(self._is_server, silent)]))
+        cluster.alarms.update(
+            TUNNEL_BLOCKED, self._tunnel_blocked_alarm([*filter(self._is_reached_through_nat, silent)])
+        )
 
-    def _is_server(self, peer: HostId) -> bool:
+    def _is_reached_through_nat(self, peer: HostId) -> bool:
         """Return whether gossip currently reaches a peer through this host's NAT."""
         cluster = self._cluster
         if peer not in cluster.hosts or peer not in cluster.members:
@@ -57,7 +61,7 @@ class BlockedPortCheck:
         reach = cluster.node.routes.reach(peer)
         return cluster.members[peer].state is State.ALIVE and reach.kind == "nat" and not reach.lost
 
-    def _alarm(self, peers: Collection[HostId]) -> Alarm | None:
+    def _tunnel_blocked_alarm(self, peers: Collection[HostId]) -> Alarm | None:
         if not peers:
             return None
         cluster = self._cluster

@@ -7,12 +7,12 @@ from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature
 from meshd.features.hosts.reload import Reloaded
 from meshd.features.relays.blockedport import BlockedPortCheck
-from meshd.features.relays.firewalls import RelayFirewall
-from meshd.features.relays.reachability import PathWatch
+from meshd.features.relays.firewalls import RelayFirewallCheck
+from meshd.features.relays.reachability import PeerPathAlarms
 from meshd.features.relays.rules import RelayRules
 from meshd.features.relays.upkeep import TunnelMaintainer
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 
 
 class RelaysFeature(Feature):
@@ -28,20 +28,20 @@ class RelaysFeature(Feature):
         """Follow the topology and the setting [wireguard] relay, and report the paths that do not work."""
         cluster = self.cluster
         routes = self.cluster.node.routes
-        path_watch = PathWatch(cluster)
+        path_watch = PeerPathAlarms(cluster)
         yield Hooks(
             on_event={
                 TopologyChanged: self._topology_changed,
                 RouteChanged: path_watch.route_changed,
-                LinkCut: self._upkeep.report_tunnel,
+                LinkCut: self._upkeep.report_tunnel_state,
                 Reloaded: self._reloaded,
             },
             tasks=[self._upkeep.run],
             jobs=[
-                Job(path_watch.check, polls=lambda: routes.topology.needs_tunnel),
-                Job(RelayFirewall(cluster).check, polls=lambda: routes.topology.relays),
-                Job(self._upkeep.report_tunnel, polls=lambda: routes.topology.needs_tunnel),
-                Job(BlockedPortCheck(cluster).check),
+                PeriodicJob(path_watch.check, polls=lambda: routes.topology.needs_tunnel),
+                PeriodicJob(RelayFirewallCheck(cluster).check, polls=lambda: routes.topology.relays),
+                PeriodicJob(self._upkeep.report_tunnel_state, polls=lambda: routes.topology.needs_tunnel),
+                PeriodicJob(BlockedPortCheck(cluster).check),
             ],
             rulesets=[self._rules],
         )

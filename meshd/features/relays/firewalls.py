@@ -6,7 +6,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import names
 from meshd.core.plan.host import remedies
 from meshd.core.plan.host.traffic import RequiredTraffic
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import checker, foreign, legacy
 
@@ -16,7 +16,7 @@ BLOCKED = AlarmKind("relay-blocked", check="other firewalls", fatal=True)
 _ALLOW = remedies.SuggestedAcceptRule(in_device=f"{names.TUNNEL}*", out_device=f"{names.TUNNEL}*")
 
 
-class RelayFirewall:
+class RelayFirewallCheck:
     """Checks the other programs' forward chains while some host asks this one to relay."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -53,17 +53,17 @@ async def relay_firewall_alarm(cluster: Cluster) -> Alarm | None:
 
 
 def blocking_firewalls(
-    firewalls: foreign.Firewalls, device: str, ports: Sequence[int]
+    firewalls: foreign.ForeignTablesSnapshot, device: str, ports: Sequence[int]
 ) -> Iterator[tuple[str, str]]:
     """Yield the name of each firewall that drops relayed packets, and the command that opens it. Blocks."""
     required = [
         RequiredTraffic("forward", 6, "udp", port, in_devices=[device], out_devices=[device])
         for port in ports
     ]
-    for blocker in checker.find(firewalls, required):
+    for blocker in checker.find_blocking_chains(firewalls, required):
         remedy = blocker.remedy(_ALLOW)
         firewall = f"the nftables {remedy.firewall}" if remedy.program == "nft" else remedy.program
         yield firewall, remedy.command
     if legacy.drops_ipv6_within(device):
-        chain = Chain("ip6tables-legacy", legacy.TABLE, "FORWARD")
+        chain = ForeignChain("ip6tables-legacy", legacy.TABLE, "FORWARD")
         yield chain.family, remedies.insert_legacy_rule(chain, _ALLOW)

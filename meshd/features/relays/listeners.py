@@ -14,7 +14,7 @@ from meshd.system.agent.cluster import Cluster
 NOT_LISTENING = AlarmKind("not-listening", check="address")
 
 
-class Listeners:
+class ExtraGossipListeners:
     """Keeps a UDP socket and a TCP listener on each wanted address."""
 
     def __init__(self, cluster: Cluster) -> None:

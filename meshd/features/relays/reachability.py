@@ -27,7 +27,7 @@ PLAIN_OVERLAY = AlarmKind("plain-overlay", check="paths", fatal=True)
 NO_PATH_S = 30.0  # finding another path may take this long, so a shorter outage raises no alarm
 
 
-class PathWatch:
+class PeerPathAlarms:
     """Raises and clears the alarms about peers behind NAT and relayed peers."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -77,7 +77,7 @@ class PathWatch:
             else cluster.networks_in_use()
         )
         for id_ in sorted(used):
-            if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on(id_)):
+            if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on_network(id_)):
                 yield alarm
 
 
@@ -162,7 +162,7 @@ def _unadvertised_source(cluster: Cluster) -> str:
     To the peers, that looks like NAT.
     """
     real = cluster.gossip.bound
-    seen = {cluster.node.routes.seen_by(host) for host in cluster.alive() if host != cluster.me}
+    seen = {cluster.node.routes.own_address_seen_by(host) for host in cluster.alive() if host != cluster.me}
     return real.host if seen == {real.packed} else ""
 
 

@@ -13,7 +13,7 @@ a former relay. A packet that arrives through another relay therefore gets the a
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.elements import Elements, SetSpec
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.model import HostId
 
 _PREFIX = "ffff:ffff:ffff:ffff:ffff::"  # the mask of tunnel.PREFIX_BITS
@@ -60,7 +60,7 @@ class RelayRules(Ruleset):
     def __init__(self) -> None:
         super().__init__("relay", _SETS, {"ip6": _CHAINS})
 
-    def follow(self, me: HostId, topology: Topology, vxlan_port: int, wireguard_port: int) -> None:
+    def follow(self, me: HostId, topology: NatTopology, vxlan_port: int, wireguard_port: int) -> None:
         """Set the elements for the relays that are in use."""
         wanted: Elements = {self.key("relays", tunnel.relay_prefix(relay)): b"" for relay in topology.relays}
         if wanted:
@@ -69,8 +69,8 @@ class RelayRules(Ruleset):
             wanted[self.key("own", tunnel.relay_prefix(me))] = b""
         for peer, chosen in topology.via.items():
             for other in topology.relays - {me, chosen} if chosen in topology.relays else ():
-                source = tunnel.relayed(other, peer)
-                wanted[self.key("chosen_source", source)] = tunnel.relayed(chosen, peer)
-                wanted[self.key("chosen_destination", source)] = tunnel.relayed(chosen, me)
+                source = tunnel.address_via_relay(other, peer)
+                wanted[self.key("chosen_source", source)] = tunnel.address_via_relay(chosen, peer)
+                wanted[self.key("chosen_destination", source)] = tunnel.address_via_relay(chosen, me)
                 wanted[self.key("wireguard", wireguard_port)] = b""
         self.put(None, wanted)

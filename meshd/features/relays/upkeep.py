@@ -6,7 +6,7 @@ import trio
 
 from meshd.core.node.routes import CHECK_S
 from meshd.core.plan import tunnel
-from meshd.features.relays.listeners import Listeners
+from meshd.features.relays.listeners import ExtraGossipListeners
 from meshd.model import Address, text_ip
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
@@ -22,7 +22,7 @@ class TunnelMaintainer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._listeners = Listeners(cluster)
+        self._listeners = ExtraGossipListeners(cluster)
         self._wake = trio.Event()
         self._reported_up = False
 
@@ -33,14 +33,14 @@ class TunnelMaintainer:
     async def run(self) -> None:
         """Run rounds until cancelled."""
         cluster = self._cluster
-        settling = [*SETTLING_S] if cluster.node.routes.topology.uses_tunnel else []
+        settling = [*SETTLING_S] if cluster.node.routes.topology.gossip_uses_tunnel else []
         async with trio.open_nursery() as nursery:
             while True:
                 self._wake = trio.Event()
                 await cluster.reconciler.settled()
                 if settling:
                     await cluster.reconciler.check_tunnel()
-                self.report_tunnel()
+                self.report_tunnel_state()
                 listening = self._listeners.follow(self._addresses(), nursery)
                 await trio.lowlevel.checkpoint()  # lets new sockets start
                 self._send_keepalives()
@@ -59,7 +59,7 @@ class TunnelMaintainer:
                     await self._wake.wait()
                     settling = [*SETTLING_S]
 
-    def report_tunnel(self, _: object = None) -> None:
+    def report_tunnel_state(self, _: object = None) -> None:
         """Tell the gossip core whether the tunnel works."""
         cluster = self._cluster
         up = self._tunnel_up()
@@ -67,7 +67,7 @@ class TunnelMaintainer:
             self._reported_up = up
             cluster.node.set_tunnel(up, cluster.clock.now())
             cluster.gossip.pump()
-            if cluster.node.routes.topology.uses_tunnel:
+            if cluster.node.routes.topology.gossip_uses_tunnel:
                 self.changed()
 
     def _tunnel_up(self) -> bool:
@@ -80,9 +80,9 @@ class TunnelMaintainer:
         topology = cluster.node.routes.topology
         second = cluster.settings.gossip.second_bind
         own = [second] if second is not None else []
-        if topology.uses_tunnel and self._tunnel_up():
+        if topology.gossip_uses_tunnel and self._tunnel_up():
             own.append(text_ip(tunnel.address(cluster.mark, cluster.me)))
-            own += [text_ip(tunnel.relayed(relay, cluster.me)) for relay in topology.relays]
+            own += [text_ip(tunnel.address_via_relay(relay, cluster.me)) for relay in topology.relays]
         return {Address(host, cluster.bound.port) for host in own}
 
     def _send_keepalives(self) -> None:

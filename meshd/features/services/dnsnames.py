@@ -32,7 +32,7 @@ class DnsNames:
 
         A range counts as its first port, because a record for each of its ports would not fit into a reply.
         """
-        ranges = portranges.parse_known(self._table[service_id(network, name)].ports)
+        ranges = portranges.parse_skipping_unknown(self._table[service_id(network, name)].ports)
         return [(each.port, each.target, each.protocol) for each in ranges]
 
     def is_foreign(self, network: NetworkId, name: str, project: str) -> bool:

@@ -12,7 +12,7 @@ import msgspec
 from meshd.core.state.readiness import Health
 from meshd.errors import NotFound, Unavailable
 from meshd.features.endpoints import amend
-from meshd.features.endpoints.propagation import Propagation
+from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.hosts import queries
 from meshd.features.services.balancing.dataplane import DataPlane
 from meshd.features.services.model.table import ServiceTable
@@ -62,23 +62,28 @@ CONNECTIONS = Query("connections", _DrainQuery, int, timeout_s=3.0)
 
 
 async def set_draining(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, id_: EndpointId, *, draining: bool
+    cluster: Cluster,
+    propagation: PropagationAckTracker,
+    data_plane: DataPlane,
+    id_: EndpointId,
+    *,
+    draining: bool,
 ) -> Drained:
     """Drain or undrain an endpoint of any host. Raises NotFound, Conflict, Unavailable."""
-    endpoint = _endpoint(cluster, id_)
+    endpoint = _require_endpoint(cluster, id_)
     if endpoint.host == cluster.me:
-        return await answer_drain(cluster, propagation, data_plane, _DrainQuery(id_, draining))
+        return await set_local_draining(cluster, propagation, data_plane, _DrainQuery(id_, draining))
     return await queries.ask(cluster, endpoint.host, DRAIN, _DrainQuery(id_, draining))
 
 
-async def answer_drain(
-    cluster: Cluster, propagation: Propagation, data_plane: DataPlane, asked: _DrainQuery
+async def set_local_draining(
+    cluster: Cluster, propagation: PropagationAckTracker, data_plane: DataPlane, asked: _DrainQuery
 ) -> Drained:
     """Drain or undrain a local endpoint."""
     id_ = asked.endpoint
     draining = asked.draining
-    await amend.update(cluster, id_, partial(_with_draining_flag, draining))
-    name = _endpoint(cluster, id_).name
+    await amend.update_endpoint_record(cluster, id_, partial(_with_draining_flag, draining))
+    name = _require_endpoint(cluster, id_).name
     await data_plane.settled()
     patience_s = CONFIRMED_WITHIN_S * cluster.node.patience
     silent = await propagation.wait(id_, patience_s) if id_ in cluster.endpoints else []
@@ -97,15 +102,15 @@ def _with_draining_flag(draining: bool, endpoint: Endpoint) -> Endpoint:
     return msgspec.structs.replace(endpoint, draining=draining, health="" if survived else endpoint.health)
 
 
-async def connections(cluster: Cluster, service_table: ServiceTable, id_: EndpointId) -> Connections:
+async def count_connections(cluster: Cluster, service_table: ServiceTable, id_: EndpointId) -> Connections:
     """Count an endpoint's connections, by asking each host that may forward some. Raises NotFound."""
-    endpoint = _endpoint(cluster, id_)
+    endpoint = _require_endpoint(cluster, id_)
     hosts = cluster.members.keys() - cluster.gone()
     # Ask only the hosts on the endpoint's network, unless a cluster-wide service there has a published port.
     # Such a service accepts connections on every host, and they outlast a change of its selector.
     published = any(each.published for each in service_table.on(endpoint.network).values())
     if not published or cluster.store.get(Kind.ENDPOINT, id_) is None:
-        hosts &= cluster.endpoints.hosts_on(endpoint.network)
+        hosts &= cluster.endpoints.hosts_on_network(endpoint.network)
     now = cluster.clock.now()
     alive = {
         host for host in hosts.intersection(cluster.alive()) if not cluster.members[host].restarting(now)
@@ -113,16 +118,16 @@ async def connections(cluster: Cluster, service_table: ServiceTable, id_: Endpoi
     # A host without a daemon keeps its connections, and still opens new ones to a draining endpoint.
     running, _ = await queries.run_queries_concurrently(hosts - alive, cluster.peers.is_running)
     off = {host for host in running if not running[host]}
-    counts, _ = await queries.ask_all(cluster, alive, CONNECTIONS, _DrainQuery(id_, endpoint.draining))
+    counts, _ = await queries.query_hosts(cluster, alive, CONNECTIONS, _DrainQuery(id_, endpoint.draining))
     unanswered, unreachable = (
         sorted(map(cluster.host_name, each)) for each in (hosts - off - {*counts}, off)
     )
     return Connections(sum(counts.values()), unanswered, unreachable)
 
 
-async def answer_connections(cluster: Cluster, data_plane: DataPlane, asked: _DrainQuery) -> int:
+async def count_local_connections(cluster: Cluster, data_plane: DataPlane, asked: _DrainQuery) -> int:
     """Count the open connections that this host's DNAT has directed to an endpoint."""
-    endpoint = _endpoint(cluster, asked.endpoint)
+    endpoint = _require_endpoint(cluster, asked.endpoint)
     if asked.draining and not endpoint.draining:
         raise Unavailable(f"it does not know yet that {endpoint.name} is draining")
     # Let the drain reach the kernel first. Otherwise a new connection could start after a count of zero.
@@ -143,7 +148,7 @@ def _count_open_connections(ips: frozenset[bytes], draining: bool) -> int:
         return count
 
 
-def _endpoint(tables: Tables, id_: EndpointId) -> Endpoint:
+def _require_endpoint(tables: Tables, id_: EndpointId) -> Endpoint:
     if id_ not in tables.endpoints:
         raise NotFound(f"no such endpoint: {text_id(id_)}", "meshctl endpoint ls")
     return tables.endpoints[id_]

@@ -12,12 +12,12 @@ from meshd.features.addresses.context import AddressContext
 from meshd.features.apply.section import ManifestRunState, Section
 from meshd.features.base import EditableRecordKind, Feature, Metric
 from meshd.features.dns.server import Resolver
-from meshd.features.endpoints.propagation import Propagation
-from meshd.features.monitor.prober import Prober
+from meshd.features.endpoints.propagation import PropagationAckTracker
+from meshd.features.monitor.prober import DataPathProber
 from meshd.features.services import backend_routes, drain, manage
 from meshd.features.services.balancing import pins
 from meshd.features.services.balancing.dataplane import DataPlane
-from meshd.features.services.compose.declarations import Declarations
+from meshd.features.services.compose.declarations import ServiceDeclarationIndex
 from meshd.features.services.compose.declared import DeclaredServices
 from meshd.features.services.compose.projects import ProjectNameConflicts
 from meshd.features.services.compose.volumes import SplitVolumeWatch
@@ -27,17 +27,17 @@ from meshd.features.services.health import required
 from meshd.features.services.health.absence import AbsentHostTracker
 from meshd.features.services.health.checker import Checker
 from meshd.features.services.health.linkwatch import LinkWatch
-from meshd.features.services.health.liveness import Liveness
+from meshd.features.services.health.liveness import BackendLivenessProber
 from meshd.features.services.health.monitor import Monitor
 from meshd.features.services.model import records, spec
 from meshd.features.services.model.table import ServiceTable, service_id
 from meshd.features.services.ports import hostports
-from meshd.features.services.ports.watch import PortWatch
+from meshd.features.services.ports.watch import PortFirewallWatch
 from meshd.model import Endpoint, Kind, Service
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.hooks import Hooks, Job
-from meshd.system.agent.reports import ExtrasRepaired, PortsChanged
+from meshd.system.agent.hooks import Hooks, PeriodicJob
+from meshd.system.agent.reports import AuxiliaryObjectsRepaired, VethStateChanged
 from meshd.system.agent.tables import Tables
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
@@ -47,7 +47,7 @@ DECLARED_AGAIN_S = 5.0  # interval for restoring declared services, and for retr
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.features.services.routes import ROUTES
 
     return ROUTES
@@ -62,7 +62,7 @@ class ServicesFeature(Feature):
                 "/v1/services",
                 "/v1/service-labels",
             ),
-            _routes,
+            _load_routes,
         ),
         *backend_routes.ROUTES,
     )
@@ -80,8 +80,8 @@ class ServicesFeature(Feature):
         address_ctx: AddressContext,
         cluster_lock: ClusterLock,
         resolver: Resolver,
-        propagation: Propagation,
-        prober: Prober,
+        propagation: PropagationAckTracker,
+        prober: DataPathProber,
     ) -> None:
         self.cluster = cluster
         self.tables: Tables = cluster
@@ -91,13 +91,13 @@ class ServicesFeature(Feature):
         self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
-        self.checker = Checker(cluster, partial(required.checks_of, table))
+        self.checker = Checker(cluster, partial(required.checks_for_endpoint, table))
         self.monitor = Monitor(cluster, table)
         self.projects = ProjectNameConflicts(cluster, table)
         self.volumes = SplitVolumeWatch(cluster)
-        self.declarations = Declarations(table)
+        self.declarations = ServiceDeclarationIndex(table)
         self.declared = DeclaredServices(self.ctx, self.declarations)
-        self.liveness = Liveness(cluster, self.served, table)
+        self.liveness = BackendLivenessProber(cluster, self.served, table)
         self.absence = AbsentHostTracker(cluster, table, resolver.directory)
         self.link_watch = LinkWatch(cluster)
 
@@ -131,7 +131,10 @@ class ServicesFeature(Feature):
         yield self._balancing_hooks()
         yield self._backend_hooks()
         yield Hooks(
-            on_event={PortsChanged: self.link_watch.changed, swim.MemberRestarting: self.absence.restarting},
+            on_event={
+                VethStateChanged: self.link_watch.changed,
+                swim.MemberRestarting: self.absence.restarting,
+            },
             tasks=[self.liveness.run, self.link_watch.run],
             rulesets=[self.liveness.ruleset],
         )
@@ -141,7 +144,7 @@ class ServicesFeature(Feature):
         cluster = self.cluster
         table = self.service_table
         plane = self.data_plane
-        exchange = pins.PinExchange(cluster, table, plane.balancer.rules)
+        exchange = pins.AffinityPinExchange(cluster, table, plane.balancer.rules)
 
         def index_service(change: Change) -> None:
             service = change.body if isinstance(change.body, Service) else None
@@ -181,12 +184,12 @@ class ServicesFeature(Feature):
                 Kind.LOCAL_NETWORK: index_network,
             },
             on_record={Kind.SERVICE: release_address},
-            on_event={ExtrasRepaired: plane.repaired},
+            on_event={AuxiliaryObjectsRepaired: plane.repaired},
             tasks=[plane.follow, plane.run_cleanup, exchange.run],
             on_leave=[plane.withdraw],
             jobs=[
-                Job(plane.recheck, every_s=RECHECK_S, polls=lambda: table),
-                Job(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
+                PeriodicJob(plane.recheck, every_s=RECHECK_S, polls=lambda: table),
+                PeriodicJob(partial(manage.clean_up_local, self.ctx), every_s=RECHECK_S),
             ],
             rulesets=plane.balancer.rulesets,
             routing=plane.balancer.route_sets,
@@ -195,8 +198,8 @@ class ServicesFeature(Feature):
             ],
             networks_in_use=[self.served.published],
             queries=[
-                hostports.QUERY.answered_by(partial(hostports.local_ports_in_use, cluster)),
-                pins.QUERY.answered_by(exchange.receive),
+                hostports.QUERY.make_handler(partial(hostports.local_ports_in_use, cluster)),
+                pins.QUERY.make_handler(exchange.receive),
             ],
         )
 
@@ -209,7 +212,7 @@ class ServicesFeature(Feature):
         declarations = self.declarations
         declared = self.declared
         projects = self.projects
-        ports = PortWatch(cluster, table)
+        ports = PortFirewallWatch(cluster, table)
 
         def index_endpoint(change: Change) -> None:
             declarations.index(change)
@@ -226,10 +229,10 @@ class ServicesFeature(Feature):
             monitor.service_changed(change)
             for service in (change.body, change.former):
                 if isinstance(service, Service) and service.check:
-                    checker.review_network(service.network)
+                    checker.network_services_changed(service.network)
 
         def network_changed(change: Change) -> None:
-            checker.review_network(change.key.id)
+            checker.network_services_changed(change.key.id)
 
         return Hooks(
             index={Kind.ENDPOINT: index_endpoint, Kind.LOCAL_ENDPOINT: index_endpoint},
@@ -242,19 +245,21 @@ class ServicesFeature(Feature):
             },
             tasks=[checker.run, monitor.run],
             jobs=[
-                Job(declared.apply, every_s=DECLARED_AGAIN_S),
-                Job(projects.review),
-                Job(self.volumes.review),
-                Job(ports.check, polls=lambda: ports.in_use),
+                PeriodicJob(declared.apply, every_s=DECLARED_AGAIN_S),
+                PeriodicJob(projects.review),
+                PeriodicJob(self.volumes.review),
+                PeriodicJob(ports.check, polls=lambda: ports.in_use),
             ],
             routing=[ports.host_access.routes],
             rulesets=ports.rulesets,
             queries=[
-                drain.DRAIN.answered_by(
-                    partial(drain.answer_drain, cluster, self.propagation, self.data_plane)
+                drain.DRAIN.make_handler(
+                    partial(drain.set_local_draining, cluster, self.propagation, self.data_plane)
                 ),
-                drain.CONNECTIONS.answered_by(partial(drain.answer_connections, cluster, self.data_plane)),
-                required.QUERY.answered_by(
+                drain.CONNECTIONS.make_handler(
+                    partial(drain.count_local_connections, cluster, self.data_plane)
+                ),
+                required.QUERY.make_handler(
                     partial(required.local_failure_reason, self.service_table, self.checker)
                 ),
             ],

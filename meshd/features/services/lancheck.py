@@ -38,7 +38,7 @@ def lan_addresses_in_use(services: Iterable[Service]) -> set[str]:
     return {text for service in services for text in service.lan_addresses}
 
 
-def check_count(addresses: Collection[str]) -> None:
+def check_address_limit(addresses: Collection[str]) -> None:
     """Raise AddressConflict if a cluster cannot have this many LAN addresses."""
     if len(addresses) > lanspec.PER_CLUSTER_MAX:
         raise AddressConflict(
@@ -47,7 +47,9 @@ def check_count(addresses: Collection[str]) -> None:
         )
 
 
-async def check(cluster: Cluster, services: Iterable[Service], wanted: Collection[str]) -> list[str]:
+async def check_new_lan_addresses(
+    cluster: Cluster, services: Iterable[Service], wanted: Collection[str]
+) -> list[str]:
     """Check those of the ``wanted`` addresses that no service has, and return warnings.
 
     Raises BadRequest or AddressConflict.
@@ -55,8 +57,10 @@ async def check(cluster: Cluster, services: Iterable[Service], wanted: Collectio
     known = lan_addresses_in_use(services) if wanted else set()
     if not (added := [text for text in wanted if text not in known]):
         return []
-    check_count({*known, *added})
-    answers, errors = await queries.ask_live(cluster, cluster.members.keys() - cluster.gone(), QUERY, added)
+    check_address_limit({*known, *added})
+    answers, errors = await queries.query_live_hosts(
+        cluster, cluster.members.keys() - cluster.gone(), QUERY, added
+    )
     warnings: list[str] = []
     for text in added:
         found = {host: answer[text] for host, answer in sorted(answers.items()) if text in answer}

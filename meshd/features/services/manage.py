@@ -8,8 +8,8 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.core.plan import portranges
-from meshd.core.plan.portranges import PortRange
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.plan.portranges import PortRangeMapping
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.request import ID
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, NotFound
@@ -64,15 +64,15 @@ async def create(
     settings = spec.parse_settings(request, interim=phase is not ChangeReason.COMMAND)
     table = ctx.service_table
     async with cluster.locks.services:
-        network = networks.resolve(cluster, request.network)
-        facts = networks.facts(network)
+        network = networks.find_by_name_or_id(cluster, request.network)
+        facts = networks.settings_from_record(network)
         id_ = service_id(network.id, name)
-        spec.check_network(facts, settings)
+        spec.check_network_supports(facts, settings)
         if id_ not in table:
             _check_can_create(ctx.service_table, network)
-            check_versions(cluster, network, name, settings, None)
+            check_member_versions(cluster, network, name, settings, None)
             warnings = await _check_ports_addresses_free(ctx, network, settings, (), phase)
-            if await _write_new(ctx, network, name, settings, source):
+            if await _allocate_and_write(ctx, network, name, settings, source):
                 return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
         if spec.settings_of(table[id_]) != settings:
             raise Conflict(
@@ -82,17 +82,17 @@ async def create(
     return ServiceWriteResult(id_, False, [])
 
 
-async def copy(ctx: ServiceContext, service: Service, network: NetworkId) -> Item:
+async def copy_to_network(ctx: ServiceContext, service: Service, network: NetworkId) -> Item:
     """Copy a service to another network, unless that has one of the same name. Return its record.
 
     The published ports are not checked, because the original has them. Raises as ``create``.
     """
     cluster = ctx.cluster
     async with cluster.locks.services:
-        item = networks.by_id(cluster, network)
+        item = networks.get_live_network(cluster, network)
         settings = spec.settings_of(service)
-        spec.check_network(networks.facts(item), settings)
-        await _write_new(ctx, item, service.name, settings, records.source_of(service))
+        spec.check_network_supports(networks.settings_from_record(item), settings)
+        await _allocate_and_write(ctx, item, service.name, settings, records.settings_source_of(service))
         return _live_service_record(cluster, service_id(network, service.name))
 
 
@@ -120,7 +120,7 @@ async def update(
     return ServiceWriteResult(id_, True, warnings + await ctx.data_plane.settled())
 
 
-async def apply_label(
+async def update_from_label(
     ctx: ServiceContext, service: Service, settings: Settings, source: SettingsSource
 ) -> None:
     """Give a service a label's settings, unless its record is no longer ``service``. Raises as ``update``."""
@@ -141,10 +141,10 @@ async def _write_update(
     """Check a service's new settings, write them, and return warnings."""
     cluster = ctx.cluster
     service = records.body_of(item)
-    network = networks.by_id(cluster, service.network)
-    spec.check_network(networks.facts(network), settings)
-    check_versions(cluster, network, service.name, settings, spec.settings_of(service))
-    had = portranges.parse_known(service.published)
+    network = networks.get_live_network(cluster, service.network)
+    spec.check_network_supports(networks.settings_from_record(network), settings)
+    check_member_versions(cluster, network, service.name, settings, spec.settings_of(service))
+    had = portranges.parse_skipping_unknown(service.published)
     warnings = await _check_ports_addresses_free(ctx, network, settings, had, phase)
     if _live_service_record(cluster, item.id) != item:
         raise Conflict(f"another host has just changed service {service.name}", "try again")
@@ -163,7 +163,10 @@ async def remove(ctx: ServiceContext, name: str) -> None:
             await cluster.writer.commit([], forget=[item.key])
         else:
             await cluster.writer.commit(
-                [records.service_tombstone(item, cluster.me), records.release(records.body_of(item))]
+                [
+                    records.service_tombstone(item, cluster.me),
+                    records.address_release_grant(records.body_of(item)),
+                ]
             )
     await ctx.data_plane.settled()
 
@@ -172,7 +175,7 @@ def find(tables: Tables, service_table: ServiceTable, text: str) -> ServiceId:
     """Find a service by NAME, NETWORK/NAME or id. Raises NotFound, or Conflict if the name is ambiguous."""
     network, slash, name = text.rpartition("/")
     try:
-        among = [networks.resolve(tables, network).id] if slash else list(tables.networks)
+        among = [networks.find_by_name_or_id(tables, network).id] if slash else list(tables.networks)
     except BadRequest:  # the networks "host" and "none" have no services
         among = []
     found = (
@@ -198,17 +201,17 @@ def track_address_use(cluster: Cluster, change: Change) -> None:
     after = change.body
     if isinstance(before, Service) and not (isinstance(after, Service) and after.index == before.index):
         cluster.usage.unreserve(change.key.id)
-        cluster.usage.start_cooldown(before.network, before.index, cluster.clock.now())
+        cluster.usage.start_reuse_cooldown(before.network, before.index, cluster.clock.now())
     if isinstance(after, Service):
         cluster.usage.reserve(after.network, after.index, change.key.id)
     elif change.item is not None and isinstance(removed := change.item.body, Service):
         # After a restart, only the tombstone shows that the address has been used.
-        cluster.usage.start_cooldown(removed.network, removed.index, cluster.clock.now())
+        cluster.usage.start_reuse_cooldown(removed.network, removed.index, cluster.clock.now())
 
 
 async def release_address(cluster: Cluster, service: Service) -> None:
     """Release the address of a removed or replaced service, unless another host has done so."""
-    grant = records.release(service)
+    grant = records.address_release_grant(service)
     if cluster.store.get(grant.kind, grant.id) is None:
         await cluster.writer.commit([grant])
 
@@ -227,10 +230,10 @@ async def clean_up_local(ctx: ServiceContext) -> None:
             if service.network not in cluster.claims:
                 await cluster.writer.commit([], forget=[item.key])
             elif any(id_ in cluster.endpoints for id_ in holders):
-                network = networks.by_id(cluster, service.network)
+                network = networks.get_live_network(cluster, service.network)
                 settings = spec.settings_of(service)
-                source = records.source_of(service)
-                await _write_new(ctx, network, service.name, settings, source, replace=True)
+                source = records.settings_source_of(service)
+                await _allocate_and_write(ctx, network, service.name, settings, source, replace=True)
 
 
 def _live_service_record(tables: Tables, id_: ServiceId) -> Item:
@@ -241,29 +244,33 @@ def _live_service_record(tables: Tables, id_: ServiceId) -> Item:
 
 
 def _check_can_create(service_table: ServiceTable, network: Item) -> None:
-    facts = networks.facts(network)
+    facts = networks.settings_from_record(network)
     if facts.removing:
         raise Conflict(f"network {facts.name} is being removed", "choose another network")
     if len(service_table) >= spec.SERVICES_MAX:
         raise Conflict(f"there are {spec.SERVICES_MAX} services, which is the limit", "remove unused ones")
 
 
-def check_versions(
+def check_member_versions(
     tables: Tables, network: Item, name: str, settings: Settings, before: Settings | None
 ) -> None:
     """Raise OldVersion if a service is new (``before`` is None) or changes while a member is too old."""
-    if settings != before and not networks.is_local(network):
+    if settings != before and not networks.is_host_local(network):
         verb = "create" if before is None else "update"
-        minimum_version.require(tables, f"{verb} service {name}")
+        minimum_version.require_minimum_version(tables, f"{verb} service {name}")
 
 
 async def _check_ports_addresses_free(
-    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange], phase: ChangeReason
+    ctx: ServiceContext,
+    network: Item,
+    settings: Settings,
+    had: Collection[PortRangeMapping],
+    phase: ChangeReason,
 ) -> list[str]:
     """Check that a service's new host ports and LAN addresses are free, and return warnings."""
     if phase is ChangeReason.TAKING_OVER:
         return []
-    warnings = await check_published(ctx, network, settings, had)
+    warnings = await check_host_ports_free(ctx, network, settings, had)
     if phase is ChangeReason.COMMAND and settings.lan_addresses:
         warnings += await _check_lan_addresses(ctx, settings)
     return warnings
@@ -273,31 +280,35 @@ async def _check_ports_addresses_free(
 async def _check_lan_addresses(ctx: ServiceContext, settings: Settings) -> list[str]:
     from meshd.features.services import lancheck
 
-    return await lancheck.check(ctx.cluster, ctx.service_table.values(), settings.lan_addresses)
+    return await lancheck.check_new_lan_addresses(
+        ctx.cluster, ctx.service_table.values(), settings.lan_addresses
+    )
 
 
-async def check_published(
-    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRange]
+async def check_host_ports_free(
+    ctx: ServiceContext, network: Item, settings: Settings, had: Collection[PortRangeMapping]
 ) -> list[str]:
     """Check that the host ports in ``settings`` are free, and return warnings. Raises Conflict.
 
     The ports in ``had`` are published now, and are either kept or given up.
     """
     cluster = ctx.cluster
-    if not (added := added_ports(ctx, settings, had)):
+    if not (added := newly_published_ports(ctx, settings, had)):
         return []
-    await encryption.check(cluster, networks.facts(network))
-    hosts = {cluster.me} if networks.is_local(network) else cluster.members.keys() - cluster.gone()
-    families = spec.families_of(networks.facts(network))
-    return await hostports.check(cluster, hosts, added, families, settings.lan_addresses)
+    await encryption.require_wireguard_support(cluster, networks.settings_from_record(network))
+    hosts = {cluster.me} if networks.is_host_local(network) else cluster.members.keys() - cluster.gone()
+    families = spec.published_ip_versions(networks.settings_from_record(network))
+    return await hostports.check_ports_free(cluster, hosts, added, families, settings.lan_addresses)
 
 
-def added_ports(ctx: ServiceContext, settings: Settings, had: Collection[PortRange]) -> list[PortRange]:
+def newly_published_ports(
+    ctx: ServiceContext, settings: Settings, had: Collection[PortRangeMapping]
+) -> list[PortRangeMapping]:
     """Return the published ports that ``had`` lacks. Raises Conflict if another service has one."""
-    wanted = (each for each in portranges.parse_known(settings.published) if each not in had)
+    wanted = (each for each in portranges.parse_skipping_unknown(settings.published) if each not in had)
     added = [each for each in wanted if not any(old.covers(each) for old in had)]
     for other in ctx.service_table.values() if added else ():
-        for theirs, own in itertools.product(portranges.parse_known(other.published), added):
+        for theirs, own in itertools.product(portranges.parse_skipping_unknown(other.published), added):
             if (shared := own.shared(theirs)) and theirs not in had:
                 name = f"{ctx.cluster.networks[other.network].name}/{other.name}"
                 how = "" if own.is_plain_single_port and theirs.is_plain_single_port else f" ({theirs})"
@@ -309,7 +320,7 @@ def added_ports(ctx: ServiceContext, settings: Settings, had: Collection[PortRan
     return added
 
 
-async def _write_new(
+async def _allocate_and_write(
     ctx: ServiceContext,
     network: Item,
     name: str,
@@ -323,16 +334,18 @@ async def _write_new(
     Returns False, with nothing written, if another host's record of the service has arrived meanwhile.
     """
     cluster = ctx.cluster
-    layout = Layout.of(network)
-    local = networks.is_local(network)
+    layout = AddressLayout.of(network)
+    local = networks.is_host_local(network)
     id_ = service_id(network.id, name)
     to = obtain.AddressRecipient(ctx.address_ctx, network, layout, cluster.entropy(ID_BYTES))
     if not local:
         # Reserving the address writes a grant, which needs up-to-date records.
         await peer_waits.check_state_current(cluster)
     try:
-        index = await obtain.reserve(to, _highest_free_index(cluster, layout, network) if local else None)
-        networks.by_id(cluster, network.id)
+        index = await obtain.reserve_index(
+            to, _highest_free_index(cluster, layout, network) if local else None
+        )
+        networks.get_live_network(cluster, network.id)
         if id_ in ctx.service_table and not replace:
             return False
         grants = (
@@ -345,7 +358,7 @@ async def _write_new(
             cluster.clock.wall_ms(), **settings._asdict(), **source._asdict(),
         )  # fmt: skip
         before = cluster.store.get(Kind.LOCAL_SERVICE if local else Kind.SERVICE, id_)
-        item = records.created(service, before, int.from_bytes(cluster.entropy(8), "big"))
+        item = records.build_first_record(service, before, int.from_bytes(cluster.entropy(8), "big"))
         await cluster.writer.commit([*grants, item])
     finally:
         cluster.usage.unreserve(to.endpoint)
@@ -360,7 +373,7 @@ def _lost_create_race(tables: Tables, item: Item) -> bool:
     return records.service_releasing_address(item, tables.store.get(item.kind, item.id)) is not None
 
 
-def _highest_free_index(cluster: Cluster, layout: Layout, network: Item) -> int | None:
+def _highest_free_index(cluster: Cluster, layout: AddressLayout, network: Item) -> int | None:
     """Return the index of a bridge network's highest free address, for a new service.
 
     After a downgrade, an earlier version of meshd considers the service's address free. But that version

@@ -5,16 +5,16 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from meshd.core.plan import portranges
-from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.publish import PortIndex
 from meshd.core.state.networks.request import KIND_OF_DRIVER
 from meshd.errors import BadRequest, Conflict
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import ManifestRunState, Section, Stage, Steps
-from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.apply.section import ApplyStage, ManifestRunState, Section, Steps
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks.manifest import NetworkSection, NetworkTarget
 from meshd.features.services import lancheck, manage
-from meshd.features.services.compose.declarations import Declarations
+from meshd.features.services.compose.declarations import ServiceDeclarationIndex
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.manage import ChangeReason
 from meshd.features.services.model import labelspec, lanspec, spec
@@ -29,7 +29,7 @@ Services = Mapping[str, Settings]  # by name
 
 
 @dataclass
-class ServiceChange:
+class NetworkServiceChanges:
     """One network's services."""
 
     target: NetworkTarget
@@ -44,14 +44,16 @@ class ServiceSection(Section):
     parent = "network"
     keys = ("service",)
 
-    def __init__(self, run: ManifestRunState, ctx: ServiceContext, declarations: Declarations) -> None:
+    def __init__(
+        self, run: ManifestRunState, ctx: ServiceContext, declarations: ServiceDeclarationIndex
+    ) -> None:
         self._run = run
         self._ctx = ctx
         self._declarations = declarations
         self._networks = run.section(NetworkSection)
-        self.changes: dict[str, ServiceChange] = {}  # for every network, by its name
+        self.changes: dict[str, NetworkServiceChanges] = {}  # for every network, by its name
 
-    def read(self, top: Table) -> None:
+    def read(self, top: TomlTable) -> None:
         self.wanted = {name: _parse_services(table) for name, table in top.named("network")}
 
     def load(self) -> None:
@@ -70,10 +72,10 @@ class ServiceSection(Section):
                     after[each.name] = now[each.name]
             for name, settings in self.wanted.get(network, {}).items():
                 with source.at("network", network, "service", name):
-                    spec.check_network(target.network, settings)
+                    spec.check_network_supports(target.network, settings)
                 same = name in now and _with_sorted_ports(now[name]) == _with_sorted_ports(settings)
                 after[name] = now[name] if same else settings
-            self.changes[network] = ServiceChange(target, now, after)
+            self.changes[network] = NetworkServiceChanges(target, now, after)
             for name in sorted(now.keys() | after.keys()):
                 old = now.get(name)
                 new = after.get(name)
@@ -81,18 +83,18 @@ class ServiceSection(Section):
                 if new is None:
                     self._run.report("remove", "service", path, group=network)
                 elif old != new:
-                    detail = _settings_text(old, new)
+                    detail = _describe_settings_change(old, new)
                     self._run.report("change" if old else "add", "service", path, detail, group=network)
         self._check_distinct_ports(source)
 
     def _check_distinct_ports(self, source: SourceFile) -> None:
         """Raise BadRequest if two services would publish the same port."""
-        owners: PortIndex[tuple[tuple[str, str], PortRange]] = PortIndex()
+        owners: PortIndex[tuple[tuple[str, str], PortRangeMapping]] = PortIndex()
         for own, ports in (
             ((network, name), ports)
             for network, change in self.changes.items()
             for name, settings in change.after.items()
-            for ports in portranges.parse_known(settings.published)
+            for ports in portranges.parse_skipping_unknown(settings.published)
         ):
             for (other, theirs), _ in owners.clashing(ports.on_all_addresses()):
                 network, service = own if own[1] in self.wanted.get(own[0], ()) else other
@@ -109,20 +111,22 @@ class ServiceSection(Section):
         table = self._ctx.service_table
         now = [each for change in self.changes.values() for each in change.now.values()]
         after = [each for change in self.changes.values() for each in change.after.values()]
-        published = {ports for each in now for ports in portranges.parse_known(each.published)}
+        published = {ports for each in now for ports in portranges.parse_skipping_unknown(each.published)}
         with source.at():
             if len(after) > spec.SERVICES_MAX:
                 raise Conflict(f"there would be more than {spec.SERVICES_MAX} services, which is the limit")
-            lancheck.check_count({text for each in after for text in each.lan_addresses})
+            lancheck.check_address_limit({text for each in after for text in each.lan_addresses})
         for network, services in self.wanted.items():
             change = self.changes[network]
             target = change.target
             item = Item(KIND_OF_DRIVER[target.network.driver], target.id, Version(0, 0, b""), target.network)
             for name, settings in services.items():
                 with source.at("network", network, "service", name):
-                    manage.check_versions(cluster, item, name, change.after[name], change.now.get(name))
-                    await manage.check_published(self._ctx, item, settings, published)
-                    await lancheck.check(cluster, table.values(), settings.lan_addresses)
+                    manage.check_member_versions(
+                        cluster, item, name, change.after[name], change.now.get(name)
+                    )
+                    await manage.check_host_ports_free(self._ctx, item, settings, published)
+                    await lancheck.check_new_lan_addresses(cluster, table.values(), settings.lan_addresses)
 
     def steps(self) -> Steps:
         """Between the first step and the last, only the ports that stay are published. LAN addresses stay."""
@@ -146,9 +150,9 @@ class ServiceSection(Section):
             await step(_with_common_ports)
 
         return {
-            Stage.UNPUBLISH: unpublish,
-            Stage.WRITE: lambda: step(lambda early, after: _with_common_ports(after, early)),
-            Stage.PUBLISH: lambda: step(lambda _, after: after),
+            ApplyStage.UNPUBLISH: unpublish,
+            ApplyStage.WRITE: lambda: step(lambda early, after: _with_common_ports(after, early)),
+            ApplyStage.PUBLISH: lambda: step(lambda _, after: after),
         }
 
     async def _write(
@@ -182,7 +186,7 @@ class ServiceSection(Section):
                     output.assign(place, {key: values[key] for key in KEYS})
 
 
-def _parse_services(network: Table) -> Services:
+def _parse_services(network: TomlTable) -> Services:
     found = {}
     for key, table in network.named("service"):
         table.check_keys(*KEYS, required=("ports",))
@@ -209,7 +213,7 @@ def _settings_by_manifest_key(settings: Settings) -> dict[str, object]:
     return {SETTING_KEYS.get(field, field): value for field, value in settings._asdict().items()}
 
 
-def _settings_text(before: Settings | None, after: Settings) -> str:
+def _describe_settings_change(before: Settings | None, after: Settings) -> str:
     def text(value: object) -> str:
         if not value:
             return "none"
@@ -234,13 +238,17 @@ def _with_common_ports(services: Services, others: Services) -> Services:
     """Copy ``services``, keeping only the ports and addresses that ``others`` publishes for them too."""
     found = {}
     for name, settings in services.items():
-        theirs = portranges.parse_known(others[name].published if name in others else ())
-        both = (own.common(other) for own in portranges.parse_known(settings.published) for other in theirs)
+        theirs = portranges.parse_skipping_unknown(others[name].published if name in others else ())
+        both = (
+            own.common(other)
+            for own in portranges.parse_skipping_unknown(settings.published)
+            for other in theirs
+        )
         found[name] = settings._replace(published=tuple(map(str, filter(None, both)))[:PORTS_MAX])
     return found
 
 
-def _with_moved_lan_addresses(change: ServiceChange, in_use: Set[str]) -> Services:
+def _with_moved_lan_addresses(change: NetworkServiceChanges, in_use: Set[str]) -> Services:
     """Return a network's present services, with those of the LAN addresses ``in_use`` that they take over.
 
     Closing a port first and opening it last takes seconds. So a service that takes over an address publishes
@@ -257,7 +265,7 @@ def _with_moved_lan_addresses(change: ServiceChange, in_use: Set[str]) -> Servic
         before = found.get(name) or after._replace(published=(), lan_addresses=())
         taken = tuple({*after.lan_addresses}.intersection(in_use).difference(before.lan_addresses))
         if taken and (before.ports, before.selector) == (after.ports, after.selector):
-            ranges = portranges.parse_known(after.published)
+            ranges = portranges.parse_skipping_unknown(after.published)
             ports = (
                 str(each) for each in ranges if any(map(each.has_address, lanspec.packed_addresses(taken)))
             )

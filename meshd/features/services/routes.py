@@ -9,7 +9,7 @@ from meshd.core.plan import portranges
 from meshd.errors import NotFound
 from meshd.features.networks import networks
 from meshd.features.services import manage
-from meshd.features.services.compose.declarations import Declarations
+from meshd.features.services.compose.declarations import ServiceDeclarationIndex
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import labelspec, lanholders, lanspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
@@ -82,7 +82,7 @@ class ServiceLabel(msgspec.Struct, frozen=True):
     label: str
 
 
-def show(
+def describe_service(
     tables: Tables, service_table: ServiceTable, id_: ServiceId, warnings: Sequence[str] = ()
 ) -> ServiceShape:
     """Describe a service. Raises NotFound."""
@@ -139,7 +139,7 @@ async def _list_services(
     found = []
     for number, id_ in enumerate(ids, 1):
         if id_ in service_table:
-            found.append(show(tables, service_table, id_))
+            found.append(describe_service(tables, service_table, id_))
         if number % SHOWN_AT_ONCE == 0:
             await trio.lowlevel.checkpoint()
     return sorted(found, key=lambda service: (service.network, service.name))
@@ -153,22 +153,24 @@ async def _create_service(
     If it already exists with these settings, the status is 200. If it exists with others, it is 409."""
     async with cluster_lock.held(f"service {body.name.lower()}"):
         outcome = await manage.create(ctx, body)
-    return CreateResult(show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed)
+    return CreateResult(
+        describe_service(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings), outcome.changed
+    )
 
 
 async def _get_service(tables: Tables, service_table: ServiceTable, call: RequestContext) -> ServiceShape:
     """Get a service by NAME, NETWORK/NAME or id."""
-    return show(tables, service_table, manage.find(tables, service_table, call.path_value))
+    return describe_service(tables, service_table, manage.find(tables, service_table, call.path_value))
 
 
 async def _update_service(ctx: ServiceContext, call: RequestContext, body: ServiceUpdate) -> ServiceShape:
     """Change a service's settings."""
     outcome = await manage.update(ctx, call.path_value, body)
-    return show(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
+    return describe_service(ctx.cluster, ctx.service_table, outcome.id, outcome.warnings)
 
 
 async def _remove_service(
-    ctx: ServiceContext, declarations: Declarations, call: RequestContext
+    ctx: ServiceContext, declarations: ServiceDeclarationIndex, call: RequestContext
 ) -> ServiceRemoved:
     """Remove a service. If running containers declare it in a label, their hosts create it again."""
     declarers = declarations.declaring_endpoints(manage.find(ctx.cluster, ctx.service_table, call.path_value))
@@ -187,12 +189,12 @@ async def _check_label(ctx: ServiceContext, call: RequestContext) -> ServiceLabe
     given = call.request.query
     declared = labelspec.parse(given.get("label", ""), call.path_value)
     own = (one for one in ctx.service_table.values() if one.owner.startswith(f"{given.get('project', '')}/"))
-    had = [port for each in own for port in portranges.parse_known(each.published)]
-    if added := manage.added_ports(ctx, declared.settings, had):
+    had = [port for each in own for port in portranges.parse_skipping_unknown(each.published)]
+    if added := manage.newly_published_ports(ctx, declared.settings, had):
         skipped = given.get("skip", "").split(",")
         hosts = [each for each in cluster.alive() if cluster.host_name(each) not in skipped]
-        await hostports.check(cluster, hosts, added, [4], declared.settings.lan_addresses)
-    return ServiceLabel(labelspec.text(declared.name, declared.settings))
+        await hostports.check_ports_free(cluster, hosts, added, [4], declared.settings.lan_addresses)
+    return ServiceLabel(labelspec.format_label(declared.name, declared.settings))
 
 
 ROUTES = (

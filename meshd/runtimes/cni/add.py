@@ -19,7 +19,7 @@ from meshd.features.endpoints.attach import attach, delete_leftover_interface
 from meshd.features.endpoints.detach import detach
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.request import AttachedEndpoint, Netns, check
-from meshd.features.endpoints.views import EndpointView
+from meshd.features.endpoints.views import EndpointDescriber
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Network
 from meshd.runtimes.cni import chain, pod, ports, records, routes
@@ -36,7 +36,7 @@ from meshd.runtimes.cni.owners import (
 )
 from meshd.runtimes.cni.records import CniCall
 from meshd.runtimes.cni.requester import identify_container
-from meshd.runtimes.cni.result import ContainerNetworkConfig, Interface, previous_result, result
+from meshd.runtimes.cni.result import ContainerNetworkConfig, Interface, encode_add_result, previous_result
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.devices import inside
 
@@ -53,7 +53,7 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
     previous_result(config)
     if add_request.netavark is not None:
         add_request = await _with_saved_labels(cluster.settings, owner, add_request)
-    container = inside.parse_state(call.link, call.addresses, call.routes)
+    container = inside.parse_container_state(call.link, call.addresses, call.routes)
     await inherited.refresh_from_parent(cluster, [*cluster.attachments.by_runtime_owner(str(owner))])
     existing_id = find_endpoint(cluster, owner)
     if existing_id is not None and not await _is_in_namespace(cluster, existing_id, container, call.cookie):
@@ -69,13 +69,13 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             return records.recheck_response()
         message = f"CNI_IFNAME: the container has an interface {owner.ifname} already"
         raise CniRefusal(CniErrorCode.CONFLICT, message, "choose another name")
-    network = networks.facts(networks.resolve(cluster, add_request.request.network))
-    _check_network(network, add_request)
+    network = networks.settings_from_record(networks.find_by_name_or_id(cluster, add_request.request.network))
+    _check_network_supports(network, add_request)
     checked = await check(add_request.request)
     warnings = [*add_request.warnings]
     requested_ports = checked.published
     siblings = sibling_endpoints(cluster, owner, call.cookie)
-    if requested_ports and (unsupported := publish.unsupported_error(network)) is not None:
+    if requested_ports and (unsupported := publish.unsupported_network_error(network)) is not None:
         # Warn instead of failing. podman asks each of a container's networks to publish the ports, so another
         # network may publish them.
         warnings.append(f"ports are not published on this network: {unsupported.what}")
@@ -90,18 +90,20 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         ),
     )
     try:
-        async with pod.admitted(ctx.enforcer, network, checked, args) as admitted:
+        async with pod.enforce_pod_policy(ctx.enforcer, network, checked, args) as admitted:
             attached = await reclaim_and_retry(ctx.endpoint_ctx, lambda: attach(ctx.endpoint_ctx, admitted))
     except publish.PortsInUse as taken:
         if call.looks:
             return records.ask_socket_owner(taken.inodes)
         raise
-    if pods.is_primary(attached.endpoint) and not is_kubernetes(network):
+    if pods.is_primary_interface(attached.endpoint) and not is_kubernetes(network):
         warnings.append(f"network {network.name} was created without --kubernetes: Services can fail on it")
     for warning in warnings:
         _log.warning(warning, container=owner.container)
     try:
-        former_ways = EndpointView(cluster, ctx.resolver).attached(attached).plumb.ways if siblings else []
+        former_ways = (
+            EndpointDescriber(cluster, ctx.resolver).attached(attached).plumb.ways if siblings else []
+        )
         await ports.take_over_ports(cluster, attached.id, siblings, requested_ports)
         if add_request.netavark is None:
             await chain.exempt_for_bandwidth(cluster, config.name, attached.attachment.host_if)
@@ -109,7 +111,7 @@ async def handle_add(ctx: CniContext, call: CniCall, config: Config) -> bytes:
             cluster, ctx.resolver, call, attached, container, add_request, former_ways
         )
         return records.success_response(
-            result(config, network_config), steps, created=attached.created, warnings=warnings
+            encode_add_result(config, network_config), steps, created=attached.created, warnings=warnings
         )
     except BaseException:
         if attached.created:
@@ -137,7 +139,7 @@ async def _with_saved_labels(
     )
 
 
-def _check_network(network: Network, add_request: AddRequest) -> None:
+def _check_network_supports(network: Network, add_request: AddRequest) -> None:
     """Raise CniRefusal if the network cannot provide a requested ingress limit or IPv6 address."""
     if add_request.bandwidth.ingressrate and network.driver in LAN_DRIVERS:
         raise CniRefusal(
@@ -164,7 +166,7 @@ async def _is_in_namespace(
     return bool(await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.peer_if]))
 
 
-def _default_metric(attached: AttachedEndpoint, add_request: AddRequest) -> tuple[int | None, bool]:
+def _default_route_metric(attached: AttachedEndpoint, add_request: AddRequest) -> tuple[int | None, bool]:
     """Return the metric of an endpoint's default routes, and whether the container should prefer them."""
     podman = add_request.netavark
     ifname = attached.attachment.ifname
@@ -173,8 +175,8 @@ def _default_metric(attached: AttachedEndpoint, add_request: AddRequest) -> tupl
         return max(podman.metric, 1), False
     # If this network cannot publish the requested ports, make its default route secondary. Replies must leave
     # through the network that publishes them.
-    ports_elsewhere = add_request.request.published and publish.unsupported_error(
-        networks.facts(attached.network)
+    ports_elsewhere = add_request.request.published and publish.unsupported_network_error(
+        networks.settings_from_record(attached.network)
     )
     if ifname != routes.PRIMARY or ports_elsewhere:
         return routes.secondary_metric(ifname), False
@@ -197,11 +199,11 @@ def _configuration_steps(
     ``former`` holds the routing tables and rules that the container needed before this endpoint took over any
     published ports from the container's other endpoints.
     """
-    plumb = EndpointView(cluster, resolver).attached(attached).plumb
+    plumb = EndpointDescriber(cluster, resolver).attached(attached).plumb
     host_if = attached.attachment.host_if
     addresses = [ipaddress.ip_interface(text) for text in plumb.addresses]
-    metric, is_preferred = _default_metric(attached, add_request)
-    main_routes = routes.with_metric(
+    metric, is_preferred = _default_route_metric(attached, add_request)
+    main_routes = routes.assign_default_metrics(
         [inside.parse_route(each.dst, each.via) for each in plumb.routes], metric, container
     )
     static_routes = []
@@ -222,7 +224,9 @@ def _configuration_steps(
     packed = [(address.ip.packed, address.network.prefixlen) for address in configured]
     created_inside = attached.created and call.pid and host_if != plumb.link
     moved = bool(container.ifindex or created_inside)
-    steps = inside.plumb(plumb.link, plumb.ifname, plumb.mtu, packed, all_routes, moved=moved)
+    steps = inside.move_and_configure_steps(
+        plumb.link, plumb.ifname, plumb.mtu, packed, all_routes, moved=moved
+    )
     steps += routes.delete_stale_rules(former, plumb.ways)
     # Always set up source routing if this interface does not have the preferred default route. Even if it is
     # the only interface now, another with a better default route may be added later.

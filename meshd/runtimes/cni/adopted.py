@@ -10,7 +10,7 @@ import msgspec
 from meshd.core.plan.recovered import is_recovered
 from meshd.errors import MeshdError
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.records import next_version
+from meshd.features.endpoints.records import next_record_version
 from meshd.features.networks import networks
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.cni.config import Config
@@ -35,7 +35,7 @@ def unclaimed_endpoints(cluster: Cluster, config: Config) -> list[EndpointId]:
     if not adopted:
         return []
     try:
-        meant = {networks.resolve(cluster, config.network).id}
+        meant = {networks.find_by_name_or_id(cluster, config.network).id}
     except MeshdError:
         meant = {*networks.nameless_networks(cluster)}
     return [id_ for id_ in adopted if endpoints[id_].network in meant]
@@ -64,7 +64,7 @@ async def claim_adopted_endpoint(
     An adopted endpoint's record was rebuilt from the kernel, so it lacks the runtime's container id. ``path``
     is the path of the container's network namespace. Raises Unavailable (disk).
     """
-    seen = inside.parse_state(call.link, call.addresses, call.routes)
+    seen = inside.parse_container_state(call.link, call.addresses, call.routes)
     ips = {ip for ip, _ in seen.addresses}
     for id_ in unclaimed_endpoints(cluster, config):
         endpoint = cluster.endpoints[id_]
@@ -73,5 +73,5 @@ async def claim_adopted_endpoint(
             claimed = msgspec.structs.replace(
                 cluster.attachments[id_], owner=owner, netns_cookie=call.cookie, netns_path=path
             )
-            await cluster.writer.commit([next_version(cluster, item, claimed)])
+            await cluster.writer.commit([next_record_version(cluster, item, claimed)])
             return

@@ -15,13 +15,13 @@ CONF_DIRS = ("/etc/cni/net.d", "/opt/cni/config")  # the defaults of most runtim
 CHAIN_S = 3.0  # how long the following plugins may take
 
 
-class _Plugin(msgspec.Struct, frozen=True):
+class _PluginConfig(msgspec.Struct, frozen=True):
     type: str = ""
 
 
 class _PluginConfigList(msgspec.Struct, frozen=True):
     name: str = ""
-    plugins: tuple[_Plugin, ...] = ()
+    plugins: tuple[_PluginConfig, ...] = ()
 
 
 async def exempt_for_bandwidth(cluster: Cluster, configuration: str, port: str) -> None:
@@ -55,6 +55,6 @@ def may_use_bandwidth(configuration: str) -> bool:
                 found = msgspec.json.decode(text, type=_PluginConfigList)
             except (ValueError, RecursionError):  # the runtime ignores such a file too
                 continue
-            if found.name == configuration and _Plugin("bandwidth") in found.plugins:
+            if found.name == configuration and _PluginConfig("bandwidth") in found.plugins:
                 return True
     return False

@@ -5,8 +5,8 @@ import ipaddress
 from meshd.core.state.networks.lan import shares_parents_mac
 from meshd.errors import MeshdError
 from meshd.features.dns.server import Resolver
-from meshd.features.endpoints.kernel_errors import failures_of
-from meshd.features.endpoints.views import EndpointView
+from meshd.features.endpoints.kernel_errors import failed_ops_of_endpoint
+from meshd.features.endpoints.views import EndpointDescriber
 from meshd.features.networks import networks
 from meshd.model import Attachment, EndpointId, text_id, text_ip, text_mac
 from meshd.runtimes.cni import records
@@ -45,8 +45,8 @@ async def handle_check(ctx: CniContext, call: CniCall, config: Config) -> bytes:
         exists = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [attachment.host_if])
         if not exists:
             mismatches.append(f"the host-side interface {attachment.host_if} is gone")
-    network = networks.resolve(cluster, text_id(cluster.endpoints[id_].network))
-    mismatches += [error.what for _, error in failures_of(cluster.reconciler, network, attachment)]
+    network = networks.find_by_name_or_id(cluster, text_id(cluster.endpoints[id_].network))
+    mismatches += [error.what for _, error in failed_ops_of_endpoint(cluster.reconciler, network, attachment)]
     if mismatches:
         raise CniRefusal(CniErrorCode.DIFFERENT, "; ".join(mismatches), "reattach the container")
     return records.success_response()
@@ -57,8 +57,8 @@ def _endpoint_mismatches(
 ) -> list[str]:
     """List the differences between an endpoint's record, its namespace and the result of ADD."""
     endpoint = cluster.endpoints[id_]
-    view = EndpointView(cluster, resolver).show(id_, endpoint)
-    container = inside.parse_state(call.link, call.addresses, call.routes)
+    view = EndpointDescriber(cluster, resolver).show(id_, endpoint)
+    container = inside.parse_container_state(call.link, call.addresses, call.routes)
     ifname = call.environment["CNI_IFNAME"]
     mac, ips, defaults = parse_result(previous_result(config), call.environment.get("CNI_NETNS", ""), ifname)
     network = cluster.networks.get(endpoint.network)
@@ -102,12 +102,12 @@ async def handle_status(ctx: CniContext, _call: CniCall, config: Config) -> byte
     if not cluster.ready:
         raise CniRefusal(CniErrorCode.UNAVAILABLE, "meshd is starting", "try again in a second")
     try:
-        network = networks.resolve(cluster, config.network)
+        network = networks.find_by_name_or_id(cluster, config.network)
     except MeshdError as error:
         raise CniRefusal(CniErrorCode.UNAVAILABLE, error.what, error.hint) from None
     if cluster.reconciler.failures():
         await cluster.reconciler.settled()
-    for _, failure in failures_of(cluster.reconciler, network, ANY_ENDPOINT):
+    for _, failure in failed_ops_of_endpoint(cluster.reconciler, network, ANY_ENDPOINT):
         message = f"the kernel refused a change: {failure.what}"
         raise CniRefusal(CniErrorCode.LIMITED, message, "meshctl diff lists what is missing")
     return records.success_response()

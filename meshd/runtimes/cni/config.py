@@ -18,7 +18,7 @@ from meshd.errors import MeshdError
 from meshd.features.endpoints.request import IFNAMES_TAKEN, AttachRequest, Netns
 from meshd.runtimes.cni import mesos, names, unknown_options
 from meshd.runtimes.cni.labels import ARG_PREFIX, labels_of
-from meshd.system.http.body import convert, json_nesting_depth
+from meshd.system.http.body import convert_to_type, json_nesting_depth
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 """The supported CNI versions. A configuration without cniVersion is treated as 0.1.0."""
@@ -127,7 +127,7 @@ class StaticRoute(msgspec.Struct, frozen=True):
     metric: Metric | None = None
 
 
-class Netavark(msgspec.Struct, frozen=True):
+class NetavarkSettings(msgspec.Struct, frozen=True):
     """The podman settings that CNI has no keys for. `meshctl netavark` adds them to the configuration."""
 
     metric: Metric | None = None  # the metric of the default routes
@@ -142,7 +142,7 @@ class AddRequest(msgspec.Struct, frozen=True):
     dns: Dns
     bandwidth: Bandwidth
     # podman's extra settings; None unless the request comes through netavark.
-    netavark: Netavark | None = None
+    netavark: NetavarkSettings | None = None
     is_podman_4: bool = False
     needs_ipv6: bool = False
     warnings: tuple[str, ...] = ()  # a warning for each part of the request that has no effect
@@ -171,7 +171,7 @@ def read_config(text: bytes, command: str) -> Config:
         raise CniRefusal(CniErrorCode.DECODING, "the network configuration is not a JSON object")
     version = VERSIONS[0] if raw.get("cniVersion", "") == "" else raw["cniVersion"]
     if version not in VERSIONS:
-        what = f"cniVersion: {quoted(version)} is not one of {', '.join(VERSIONS)}"
+        what = f"cniVersion: {quote_for_error(version)} is not one of {', '.join(VERSIONS)}"
         raise CniRefusal(CniErrorCode.INCOMPATIBLE, what)
     if VERSIONS.index(version) < VERSIONS.index(SINCE.get(command, VERSIONS[0])):
         what = f"cniVersion: {version} has no {command}"
@@ -179,11 +179,13 @@ def read_config(text: bytes, command: str) -> Config:
     name = raw.get("name")
     if not isinstance(name, str) or not CONTAINER_ID.fullmatch(name) or len(name) > NAME_MAX_CHARS:
         raise CniRefusal(
-            CniErrorCode.INVALID, f"name: {quoted(name)} is not the name of a network configuration"
+            CniErrorCode.INVALID, f"name: {quote_for_error(name)} is not the name of a network configuration"
         )
     network = raw.get("network", name)
     if not isinstance(network, str) or not network:
-        raise CniRefusal(CniErrorCode.INVALID, f"network: {quoted(network)} is not a valid network name")
+        raise CniRefusal(
+            CniErrorCode.INVALID, f"network: {quote_for_error(network)} is not a valid network name"
+        )
     if command != "DEL":  # DEL must work even if the configuration has become invalid
         _check_supported(raw)
     return Config(version, name, network, raw)
@@ -192,7 +194,7 @@ def read_config(text: bytes, command: str) -> Config:
 def _check_supported(raw: Mapping[str, Any]) -> None:
     """Refuse misspelt keys, and settings that meshd would silently ignore."""
     for key in _unknown_keys(raw):
-        what = f"{key[:SHOWN_CHARS]}: {quoted(raw[key])}: meshd has no such key"
+        what = f"{key[:SHOWN_CHARS]}: {quote_for_error(raw[key])}: meshd has no such key"
         if key.lower() in unknown_options.NETWORK_SETTINGS:
             hint = "network settings belong to meshctl network create; the keys here are "
             raise CniRefusal(
@@ -204,12 +206,12 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
         if key not in unknown_options.CAPABILITIES and (
             meant := unknown_options.misspelling_of(key, unknown_options.CAPABILITIES)
         ):
-            what = f"capabilities: meshd has no capability {quoted(key)}"
+            what = f"capabilities: meshd has no capability {quote_for_error(key)}"
             raise CniRefusal(CniErrorCode.UNSUPPORTED, what, f"did you mean {meant}?")
     if raw.get("ipam"):
-        what = f"ipam: {quoted(raw['ipam'])}: the meshd network allocates the addresses"
+        what = f"ipam: {quote_for_error(raw['ipam'])}: the meshd network allocates the addresses"
         raise CniRefusal(CniErrorCode.UNSUPPORTED, what, "remove the ipam key")
-    if switches.parse(str(raw.get("ipMasq"))) is False:
+    if switches.parse_on_off(str(raw.get("ipMasq"))) is False:
         what = "ipMasq: false: masquerading is set when the network is created"
         raise CniRefusal(
             CniErrorCode.UNSUPPORTED, what, "remove the key, or use a network created with --internal"
@@ -217,10 +219,10 @@ def _check_supported(raw: Mapping[str, Any]) -> None:
 
 
 def _unknown_keys(raw: Mapping[str, Any]) -> list[str]:
-    return [key for key in raw if key not in KEYS and not unknown_options.is_extension(key)]
+    return [key for key in raw if key not in KEYS and not unknown_options.is_extension_key(key)]
 
 
-def quoted(value: object) -> str:
+def quote_for_error(value: object) -> str:
     """Format an input value for an error message, truncating it if it is long."""
     text = repr(value) if isinstance(value, str) else msgspec.json.encode(value).decode()
     return text if len(text) <= SHOWN_CHARS else text[:SHOWN_CHARS] + "..."
@@ -231,7 +233,7 @@ def container(environment: Mapping[str, str]) -> str:
     found = environment.get("CNI_CONTAINERID", "")
     if not CONTAINER_ID.fullmatch(found) or len(found) > NAME_MAX_CHARS:
         raise CniRefusal(
-            CniErrorCode.ENVIRONMENT, f"CNI_CONTAINERID: {quoted(found)} is not a valid container id"
+            CniErrorCode.ENVIRONMENT, f"CNI_CONTAINERID: {quote_for_error(found)} is not a valid container id"
         )
     return found
 
@@ -240,7 +242,7 @@ def ifname(environment: Mapping[str, str]) -> str:
     """Return CNI_IFNAME. Raises CniRefusal."""
     found = environment.get("CNI_IFNAME", "")
     if not IFNAME.fullmatch(found) or found in IFNAMES_TAKEN:
-        what = f"CNI_IFNAME: {quoted(found)} cannot be an endpoint's interface"
+        what = f"CNI_IFNAME: {quote_for_error(found)} cannot be an endpoint's interface"
         raise CniRefusal(CniErrorCode.ENVIRONMENT, what, "use a name such as eth0")
     return found
 
@@ -255,11 +257,11 @@ def parse_cni_args(environment: Mapping[str, str]) -> dict[str, str]:
         key, equals, value = pair.partition("=")
         if not equals or not key:
             raise CniRefusal(
-                CniErrorCode.ENVIRONMENT, f"CNI_ARGS: {quoted(pair)} is not of the form KEY=VALUE"
+                CniErrorCode.ENVIRONMENT, f"CNI_ARGS: {quote_for_error(pair)} is not of the form KEY=VALUE"
             )
         key = key.strip()
         found[key.upper() if key.upper() in ("IP", "MAC") else key] = value.strip()
-    lenient = switches.parse(found.get("IgnoreUnknown", ""))
+    lenient = switches.parse_on_off(found.get("IgnoreUnknown", ""))
     for key in found:
         if not lenient and key.upper() not in ARGS and not key.startswith(RUNTIME_ARGS):
             known = "known keys are IP, MAC, K8S_..., NOMAD_..., MESHD_LABEL_..."
@@ -279,14 +281,14 @@ def parse_add(
     runtime = _require_json_object(config.raw.get("runtimeConfig"), "runtimeConfig")
     conventions = _require_json_object(config.raw.get("args"), "args")
     said = _require_json_object(conventions.get("cni"), "args.cni")
-    task = mesos.read(conventions)
+    task = mesos.parse_network_info(conventions)
     ips = (
         _runtime_or_args_value(runtime, said, "ips", Texts)
         or task.ips
         or filter(None, args.get("IP", "").split(","))
     )
-    name, aliases = names.names_of(args, container)
-    aliases += _aliases(runtime.get("aliases"), config) + _cloud_foundry_aliases(config)
+    name, aliases = names.derive_name_and_aliases(args, container)
+    aliases += _parse_aliases(runtime.get("aliases"), config) + _cloud_foundry_aliases(config)
     aliases += tuple(filter(None, map(str.strip, task.label(mesos.ALIASES_LABEL).split(","))))
     ports = [
         *_parse_port_mappings(runtime.get("portMappings"), "runtimeConfig.portMappings"),
@@ -294,14 +296,16 @@ def parse_add(
     ]
     labels, dropped = labels_of(args, said.get("labels"), task)
     settings = config.raw.get(NETAVARK)
-    podman = None if settings is None else convert(settings, Netavark, NETAVARK)
+    podman = None if settings is None else convert_to_type(settings, NetavarkSettings, NETAVARK)
     request = {
         "network": config.network,
         "netns": netns,
         "ifname": ifname,
         "name": names.to_valid_name(task.label(mesos.NAME_LABEL)) if task.label(mesos.NAME_LABEL) else name,
-        "aliases": tuple(dict.fromkeys(filter(names.is_name, aliases))),
-        "ips": tuple(dict.fromkeys(map(_address, ips))),  # `podman network reload` repeats addresses
+        "aliases": tuple(dict.fromkeys(filter(names.is_valid_endpoint_name, aliases))),
+        "ips": tuple(
+            dict.fromkeys(map(_parse_ip_without_prefix, ips))
+        ),  # `podman network reload` repeats addresses
         "mac": _runtime_or_args_value(runtime, said, "mac", str) or args.get("MAC") or None,
         "published": tuple(dict.fromkeys(ports)),
         # "allow" relaxes the firewall, so read it only from the operator's file, never from arguments that a
@@ -310,25 +314,32 @@ def parse_add(
         "labels": labels | (podman.labels if podman else {}),
     }
     return AddRequest(
-        request=convert(request, AttachRequest, ""),
-        dns=_dns(config.raw.get("dns"), runtime.get("dns")),
-        bandwidth=convert(lower_keys(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"),
+        request=convert_to_type(request, AttachRequest, ""),
+        dns=_effective_dns(config.raw.get("dns"), runtime.get("dns")),
+        bandwidth=convert_to_type(
+            lower_keys(runtime.get("bandwidth") or {}), Bandwidth, "runtimeConfig.bandwidth"
+        ),
         netavark=podman,
         is_podman_4=isinstance(runtime.get("aliases"), dict),  # no other runtime groups aliases by network
         needs_ipv6=task.needs_ipv6,
-        warnings=(*_ignored_settings(config, runtime, aliases), *dropped),
+        warnings=(*_ignored_setting_warnings(config, runtime, aliases), *dropped),
     )
 
 
-def _ignored_settings(config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]) -> Iterator[str]:
+def _ignored_setting_warnings(
+    config: Config, runtime: Mapping[str, Any], aliases: Iterable[str]
+) -> Iterator[str]:
     """Yield a warning for each unsupported setting that meshd ignores instead of failing the ADD."""
     for alias in aliases:
-        if not names.is_name(alias):
-            yield f"alias {quoted(alias)} is ignored: a name has 1 to 63 letters, digits, '_', '.' and '-'"
+        if not names.is_valid_endpoint_name(alias):
+            yield (
+                f"alias {quote_for_error(alias)} is ignored: "
+                "a name has 1 to 63 letters, digits, '_', '.' and '-'"
+            )
     if runtime.get("netOutRules"):
         yield "netOutRules are not enforced: meshd does not restrict the container's outbound traffic"
     if unknown := _unknown_keys(config.raw):
-        yield f"these keys of the network configuration have no effect: {quoted(unknown)}"
+        yield f"these keys of the network configuration have no effect: {quote_for_error(unknown)}"
 
 
 def valid_attachments(config: Config) -> set[tuple[str, str]]:
@@ -340,7 +351,7 @@ def valid_attachments(config: Config) -> set[tuple[str, str]]:
     if VALID not in config.raw:
         raise CniRefusal(CniErrorCode.INVALID, f"{VALID}: missing; nothing was freed")
     said = config.raw[VALID]
-    found = convert([] if said is None else lower_keys(said), tuple[ValidAttachment, ...], VALID)
+    found = convert_to_type([] if said is None else lower_keys(said), tuple[ValidAttachment, ...], VALID)
     return {(one.containerid, one.ifname) for one in found}
 
 
@@ -355,22 +366,22 @@ def _require_json_object(value: object, where: str) -> Mapping[str, Any]:
     if value is None:
         return {}
     if not isinstance(value, dict):
-        raise CniRefusal(CniErrorCode.INVALID, f"{where}: {quoted(value)} is not an object")
+        raise CniRefusal(CniErrorCode.INVALID, f"{where}: {quote_for_error(value)} is not an object")
     return value
 
 
 def _runtime_or_args_value(first: Mapping[str, Any], second: Mapping[str, Any], key: str, form: Any) -> Any:
     for source, where in ((first, "runtimeConfig"), (second, "args.cni")):
         if source.get(key):
-            return convert(source[key], form, f"{where}.{key}")
+            return convert_to_type(source[key], form, f"{where}.{key}")
     return None
 
 
-def _aliases(said: object, config: Config) -> tuple[str, ...]:
+def _parse_aliases(said: object, config: Config) -> tuple[str, ...]:
     """Read the container's aliases. Most runtimes send a list; podman sends one list per network."""
     if isinstance(said, dict):
         said = said.get(config.name, [])
-    return convert(said or [], tuple[str, ...], "runtimeConfig.aliases")
+    return convert_to_type(said or [], tuple[str, ...], "runtimeConfig.aliases")
 
 
 def _cloud_foundry_aliases(config: Config) -> tuple[str, ...]:
@@ -387,20 +398,22 @@ def _parse_port_mappings(said: object, where: str) -> list[str]:
         for key in ("host_port", "container_port", "host_ip"):
             if isinstance(mapping, dict) and key in mapping:
                 mapping[key.replace("_", "")] = mapping.pop(key)
-    return [each.text() for each in convert(mappings, tuple[PortMapping, ...], where) if each.hostport]
+    return [
+        each.text() for each in convert_to_type(mappings, tuple[PortMapping, ...], where) if each.hostport
+    ]
 
 
-def _dns(static: object, runtime: object) -> Dns:
+def _effective_dns(static: object, runtime: object) -> Dns:
     """Return the DNS settings from runtimeConfig, or else from the configuration."""
     if runtime:
-        found = convert(lower_keys(runtime), RuntimeDns, "runtimeConfig.dns")
+        found = convert_to_type(lower_keys(runtime), RuntimeDns, "runtimeConfig.dns")
         return Dns(nameservers=found.servers, search=found.searches, options=found.options)
-    return convert(lower_keys(static or {}), Dns, "dns")
+    return convert_to_type(lower_keys(static or {}), Dns, "dns")
 
 
-def _address(text: str) -> str:
+def _parse_ip_without_prefix(text: str) -> str:
     """Parse an address, and drop any prefix length: the network determines it. Raises CniRefusal."""
     try:
         return str(ipaddress.ip_interface(text.strip()).ip)
     except ValueError:
-        raise CniRefusal(CniErrorCode.INVALID, f"{quoted(text)} is not an address") from None
+        raise CniRefusal(CniErrorCode.INVALID, f"{quote_for_error(text)} is not an address") from None

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from meshd.core.state.labels import CONTAINER_PREFIX, extract_prefixed_options, split_invalid
+from meshd.core.state.labels import CONTAINER_PREFIX, extract_prefixed_options, split_valid_and_errors
 from meshd.runtimes.cni import mesos
-from meshd.system.http.body import convert
+from meshd.system.http.body import convert_to_type
 
 # CNI_ARGS keys with this prefix set labels. Nomad takes them from a job's `cni { args }`.
 ARG_PREFIX = "MESHD_LABEL_"
@@ -22,7 +22,7 @@ def labels_of(
     ``args`` is CNI_ARGS. ``conventional`` is args.cni.labels, which other plugins may read too. Raises
     BadRequest if args.cni.labels is malformed.
     """
-    listed = convert(conventional or (), tuple[mesos.Label, ...], "args.cni.labels")
+    listed = convert_to_type(conventional or (), tuple[mesos.Label, ...], "args.cni.labels")
     chosen = {
         **extract_prefixed_options(args, ARG_PREFIX),
         **extract_prefixed_options({each.key: each.value for each in task.labels.labels}, CONTAINER_PREFIX),
@@ -35,5 +35,5 @@ def labels_of(
     # Recognise Kubernetes by the pod's UID, because podman 4 also sends K8S_POD_NAMESPACE.
     if args.get("K8S_POD_UID") and args.get("K8S_POD_NAMESPACE"):
         found[POD_NAMESPACE] = args["K8S_POD_NAMESPACE"]
-    valid, problems = split_invalid(found)
+    valid, problems = split_valid_and_errors(found)
     return valid, [f"{problem}; the label is ignored" for problem in problems]

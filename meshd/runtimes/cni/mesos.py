@@ -10,7 +10,7 @@ import msgspec
 
 from meshd.core.state.labels import CONTAINER_PREFIX
 from meshd.errors import BadRequest
-from meshd.system.http.body import convert
+from meshd.system.http.body import convert_to_type
 
 KEY = "org.apache.mesos"
 WHERE = f'args["{KEY}"].network_info'
@@ -19,7 +19,7 @@ LABEL_PREFIX = "meshd."  # labels without this prefix are meant for other softwa
 NAME_LABEL, ALIASES_LABEL = "meshd.name", "meshd.aliases"
 
 
-class Address(msgspec.Struct, frozen=True):
+class IpAddressRequest(msgspec.Struct, frozen=True):
     """A Mesos task's request for a specific IP address, or for any address of one IP version."""
 
     protocol: str = "IPv4"
@@ -42,7 +42,7 @@ class Labels(msgspec.Struct, frozen=True):
 class NetworkInfo(msgspec.Struct, frozen=True):
     """A Mesos task's request to join one network. With other runtimes, all fields are empty."""
 
-    ip_addresses: tuple[Address, ...] = ()
+    ip_addresses: tuple[IpAddressRequest, ...] = ()
     port_mappings: tuple[dict[str, Any], ...] = ()
     labels: Labels = Labels()
     groups: tuple[str, ...] = ()
@@ -66,9 +66,9 @@ class _Args(msgspec.Struct, frozen=True):
     network_info: NetworkInfo = NetworkInfo()
 
 
-def read(args: Mapping[str, Any]) -> NetworkInfo:
+def parse_network_info(args: Mapping[str, Any]) -> NetworkInfo:
     """Read the configuration's `args`. Raises BadRequest for a request that meshd cannot honour."""
-    info = convert(args.get(KEY) or {}, _Args, f'args["{KEY}"]').network_info
+    info = convert_to_type(args.get(KEY) or {}, _Args, f'args["{KEY}"]').network_info
     if info.groups:
         raise BadRequest(
             f"{WHERE}.groups: meshd has no network groups", "use a separate network for each group"

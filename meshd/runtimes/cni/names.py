@@ -10,13 +10,13 @@ NAME_MAX_CHARS = 63
 RANDOM_ID = re.compile(r"[0-9a-f]{12}$")  # the end of a generated container id
 
 
-def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple[str, ...]]:
+def derive_name_and_aliases(args: Mapping[str, str], container: str) -> tuple[str | None, tuple[str, ...]]:
     """Return the endpoint's name (None lets meshd choose one) and aliases. `args` is CNI_ARGS."""
     pod = args.get("K8S_POD_NAME", "")
     namespace = args.get("K8S_POD_NAMESPACE", "")
     # Recognise Kubernetes by the pod's UID, because podman 4 also sends a pod name and a namespace.
     if pod and namespace and args.get("K8S_POD_UID"):
-        return pods.full_name(_sanitise(pod), _sanitise(namespace)), ()
+        return pods.pod_endpoint_name(_sanitise(pod), _sanitise(namespace)), ()
     found = [to_valid_name(name) for name in (pod, *_nomad_names(args)) if name]
     if not found and len(container) <= NAME_MAX_CHARS and not RANDOM_ID.search(container):
         # `ctr run` passes the name that the user chose as the container id, after "default-".
@@ -24,7 +24,7 @@ def names_of(args: Mapping[str, str], container: str) -> tuple[str | None, tuple
     return (found[0], tuple(found[1:])) if found else (None, ())
 
 
-def is_name(text: str) -> bool:
+def is_valid_endpoint_name(text: str) -> bool:
     """Return whether an endpoint can have this name or alias."""
     return 0 < len(text) <= NAME_MAX_CHARS and _sanitise(text) == text
 
@@ -51,7 +51,7 @@ def _sanitise(text: str) -> str:
 
 def to_valid_name(text: str) -> str:
     """Return `text` if it is a valid name. Otherwise clean it, shorten it and append its hash."""
-    if is_name(text):
+    if is_valid_endpoint_name(text):
         return text
     digest = hashlib.blake2b(text.encode(), digest_size=4).hexdigest()
     start = _sanitise(text)[: NAME_MAX_CHARS - len(digest) - 1]

@@ -21,7 +21,7 @@ from meshd.runtimes.cni.context import CniContext
 from meshd.runtimes.cni.delete import handle_del, handle_gc
 from meshd.runtimes.cni.owners import RuntimeEndpointKey, owner_of
 from meshd.runtimes.cni.records import CniCall
-from meshd.system.http.exchange import Request, Response, audit
+from meshd.system.http.exchange import Request, Response, write_audit_entry
 
 _log = structlog.get_logger("meshd.cni")
 
@@ -37,7 +37,7 @@ CODES: tuple[tuple[type[MeshdError], CniErrorCode], ...] = (
 )
 
 
-class Cni:
+class CniRequestHandler:
     """Answers the CNI executable. ``run_dir`` holds the DELs that were queued while the daemon was down."""
 
     def __init__(self, ctx: CniContext, run_dir: Path, *, log: Any = None) -> None:
@@ -52,7 +52,7 @@ class Cni:
         """Answer one request. Raises MeshdError if it is not in the executable's format."""
         if (request.method, request.path) != ("POST", "/cni"):
             raise NotFound("no such path: this socket is for the CNI executable", "see /opt/cni/bin/meshd")
-        call = msgspec.structs.replace(records.read(request.body), pid=request.peer.pid)
+        call = msgspec.structs.replace(records.parse_request(request.body), pid=request.peer.pid)
         await self.catch_up()
         started = trio.current_time()
         code, error, body = await self._run_request(call)
@@ -62,7 +62,7 @@ class Cni:
             container = environment.get("CNI_CONTAINERID", "")
             ifname = environment.get("CNI_IFNAME", "")
             subject = f"{container} {ifname}".strip()[:200]
-            audit(self.log, request.peer, f"cni-{command}", subject, started, code or "ok", error)
+            write_audit_entry(self.log, request.peer, f"cni-{command}", subject, started, code or "ok", error)
         return Response(body=body, content_type=BINARY)
 
     async def catch_up(self) -> None:
@@ -73,9 +73,9 @@ class Cni:
         if not self._catching_up.locked() and not records.has_queued_deletes(self.run_dir):
             return
         async with self._catching_up:
-            for path, body in records.queued(self.run_dir):
+            for path, body in records.queued_del_requests(self.run_dir):
                 try:
-                    code, error, _ = await self._run_request(records.read(body))
+                    code, error, _ = await self._run_request(records.parse_request(body))
                 except MeshdError as refusal:
                     code = cni_error_code(refusal)
                     error = refusal.what
@@ -93,10 +93,10 @@ class Cni:
             return 0, "", await self.answer(call)
         except MeshdError as refusal:
             code = cni_error_code(refusal)
-            return code, refusal.what, records.refused(code, refusal.what, refusal.hint)
+            return code, refusal.what, records.encode_error_response(code, refusal.what, refusal.hint)
         except Exception as fault:
             self.log.error("cni request failed", exc_info=fault)
-            body = records.refused(
+            body = records.encode_error_response(
                 CniErrorCode.FAULT, "internal error: this is a bug in meshd", "see meshd's log"
             )
             return int(CniErrorCode.FAULT), repr(fault), body

@@ -52,7 +52,7 @@ def find_endpoint(tables: Tables, owner: RuntimeEndpointKey) -> EndpointId | Non
 def sibling_endpoints(tables: Tables, owner: RuntimeEndpointKey, cookie: int) -> list[EndpointId]:
     """Return the container's other CNI endpoints in the network namespace with this ``cookie``."""
     siblings = []
-    for id_ in tables.attachments.in_namespace(tables.boot_id, cookie):
+    for id_ in tables.attachments.endpoints_in_namespace(tables.boot_id, cookie):
         other_owner = tables.attachments[id_].owner  # cni/NETWORK/CONTAINER/IFNAME
         runtime_and_container = other_owner.split("/")[::2]
         if other_owner != str(owner) and runtime_and_container == ["cni", owner.container]:

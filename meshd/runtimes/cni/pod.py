@@ -10,18 +10,18 @@ from meshd.model import Network
 from meshd.runtimes.cni.config import CniErrorCode, CniRefusal
 from meshd.runtimes.cni.names import to_valid_name
 from meshd.runtimes.kubernetes import labels
-from meshd.runtimes.kubernetes.enforcer import Pod, PodEnforcer
+from meshd.runtimes.kubernetes.enforcer import CniPodIdentity, PodEnforcer
 
 
 @contextlib.asynccontextmanager
-async def admitted(
+async def enforce_pod_policy(
     enforcer: PodEnforcer, network: Network, wanted: CheckedRequest, args: Mapping[str, str]
 ) -> AsyncIterator[CheckedRequest]:
     """Yield the request for an attach, with the pod's UID and labels. ``args`` is CNI_ARGS.
 
     Raises Unavailable if the pod's rules are unknown, and CniRefusal if they cannot be enforced.
     """
-    pod = Pod(*(args.get(f"K8S_POD_{field}", "") for field in ("NAMESPACE", "NAME", "UID")))
+    pod = CniPodIdentity(*(args.get(f"K8S_POD_{field}", "") for field in ("NAMESPACE", "NAME", "UID")))
     if pod.namespace:
         enforcer.resume_if_set_up()
     if not is_kubernetes(network):
@@ -46,7 +46,7 @@ async def admitted(
         yield wanted._replace(pod_uid=to_valid_name(pod.uid))
     else:
         async with enforcer.admit_with_rules(pod) as entry:
-            combined = labels.combine(wanted.labels, entry.labels)
+            combined = labels.merge_pod_labels(wanted.labels, entry.labels)
             yield wanted._replace(
                 pod_uid=to_valid_name(pod.uid), labels=combined.labels, pod_labels=combined.copied
             )

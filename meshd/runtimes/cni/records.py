@@ -63,7 +63,7 @@ def _decode_records(body: bytes) -> Iterator[tuple[bytes, bytes]]:
         at += length
 
 
-def read(body: bytes) -> CniCall:
+def parse_request(body: bytes) -> CniCall:
     """Read a request. Raises BadRequest."""
     found = dict(_decode_records(body))
     if found.get(b"V") != PROTOCOL or any(tag not in _KNOWN for tag in found):
@@ -102,7 +102,7 @@ def success_response(
     return _encode_records([*existed, *map(Step.record, steps), *lines, (b"O", output)])
 
 
-def refused(code: int, what: str, hint: str) -> bytes:
+def encode_error_response(code: int, what: str, hint: str) -> bytes:
     """Build an error response with a CNI error code, a message and a hint."""
     return _encode_records([(b"F", "\0".join((str(code), _single_line(what), _single_line(hint))).encode())])
 
@@ -134,7 +134,7 @@ def has_queued_deletes(run_dir: Path) -> bool:
         return False
 
 
-def queued(run_dir: Path) -> Iterator[tuple[Path, bytes]]:
+def queued_del_requests(run_dir: Path) -> Iterator[tuple[Path, bytes]]:
     """Yield the path and contents of each queued DEL, oldest first. The caller deletes the files."""
     folder = run_dir / QUEUE
     try:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import msgspec
 
 from meshd.features.addresses.former import FormerAddresses
-from meshd.features.endpoints.request import Requester
+from meshd.features.endpoints.request import RequestingContainer
 from meshd.features.networks import networks
 from meshd.model import ContainerRef
 from meshd.runtimes.cni.config import AddRequest
@@ -19,7 +19,7 @@ def identify_container(
     asked: AddRequest,
     args: Mapping[str, str],
     container_id: str,
-) -> Requester:
+) -> RequestingContainer:
     """Identify the container of an ADD. ``args`` is CNI_ARGS. Raises NotFound if the network is unknown.
 
     A Kubernetes pod is known by its UID, because each of its sandboxes has a new container id. Only podman
@@ -34,6 +34,8 @@ def identify_container(
         name=(request.name or "") if is_podman else "",
         automatic=not request.ips,
     )
-    network = networks.resolve(tables, request.network)
+    network = networks.find_by_name_or_id(tables, request.network)
     formers = former_addresses.of(network.id, container, request.ifname)
-    return Requester(msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers)
+    return RequestingContainer(
+        msgspec.structs.replace(container, restartable=is_podman and bool(formers)), formers
+    )

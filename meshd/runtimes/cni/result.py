@@ -11,7 +11,7 @@ import msgspec
 
 from meshd.model import text_ip
 from meshd.runtimes.cni import mesos
-from meshd.runtimes.cni.config import CniErrorCode, CniRefusal, Config, Dns, lower_keys, quoted
+from meshd.runtimes.cni.config import CniErrorCode, CniRefusal, Config, Dns, lower_keys, quote_for_error
 from meshd.system.kernel.devices.inside import Route
 
 PARTS = ("interfaces", "ips", "routes")
@@ -46,19 +46,19 @@ def previous_result(config: Config) -> dict[str, Any]:
     if found is None:
         return {}
     if not isinstance(found, dict):
-        raise CniRefusal(CniErrorCode.INVALID, f"prevResult: {quoted(found)} is not an object")
+        raise CniRefusal(CniErrorCode.INVALID, f"prevResult: {quote_for_error(found)} is not an object")
     for part in PARTS:
         listed = found.get(part)
         if listed is not None and not (
             isinstance(listed, list) and all(isinstance(one, dict) for one in listed)
         ):
             raise CniRefusal(
-                CniErrorCode.INVALID, f"prevResult.{part}: {quoted(listed)} is not a list of objects"
+                CniErrorCode.INVALID, f"prevResult.{part}: {quote_for_error(listed)} is not a list of objects"
             )
     return found
 
 
-def result(config: Config, given: ContainerNetworkConfig) -> bytes:
+def encode_add_result(config: Config, given: ContainerNetworkConfig) -> bytes:
     """Encode an ADD's result: prevResult, with meshd's interfaces, addresses and routes appended."""
     dns = {key: value for key, value in msgspec.to_builtins(given.dns).items() if value}
     if config.version in LEGACY_VERSIONS:
@@ -74,9 +74,9 @@ def result(config: Config, given: ContainerNetworkConfig) -> bytes:
         mtu = one.mtu if detailed and one.mtu else None
         interfaces.append(_without_empty(name=one.name, mac=one.mac, mtu=mtu, sandbox=one.sandbox))
     for address, gateway in given.ips:
-        family = str(_family(address)) if config.version in VERSIONS_WITH_FAMILY else None
+        family = str(_ip_version(address)) if config.version in VERSIONS_WITH_FAMILY else None
         ips.append(_without_empty(interface=ours, address=address, version=family, gateway=gateway))
-    routes += [_route(route, with_priority=detailed) for route in given.routes]
+    routes += [_route_to_json(route, with_priority=detailed) for route in given.routes]
     told = {**before, "cniVersion": config.version, "interfaces": interfaces, "ips": ips, "routes": routes}
     told["dns"] = before.get("dns") or dns
     if mesos.KEY in (config.raw.get("args") or ()):  # Mesos reads only `ip4` and `ip6`, in any CNI version
@@ -88,13 +88,15 @@ def _legacy_ip_fields(given: ContainerNetworkConfig) -> dict[str, Any]:
     """Return the fields `ip4` and `ip6`, which make up a result in CNI versions 0.1.0 and 0.2.0."""
     told: dict[str, Any] = {}
     for address, gateway in given.ips:
-        version = _family(address)
-        routes = [_route(each, with_priority=False) for each in given.routes if each.dst.version == version]
+        version = _ip_version(address)
+        routes = [
+            _route_to_json(each, with_priority=False) for each in given.routes if each.dst.version == version
+        ]
         told[f"ip{version}"] = _without_empty(ip=address, gateway=gateway, routes=routes)
     return told
 
 
-def _route(route: Route, *, with_priority: bool) -> dict[str, Any]:
+def _route_to_json(route: Route, *, with_priority: bool) -> dict[str, Any]:
     gateway = None if route.via is None else text_ip(route.via)
     return _without_empty(dst=str(route.dst), gw=gateway, priority=route.metric if with_priority else None)
 
@@ -104,7 +106,7 @@ def _without_empty(**fields: object) -> dict[str, Any]:
     return {key: value for key, value in fields.items() if value not in (None, "")}
 
 
-def _family(address: str) -> int:
+def _ip_version(address: str) -> int:
     return 6 if ":" in address else 4
 
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from meshd.core.plan.source_routing import SERVERS, Way
-from meshd.system.kernel.devices.inside import KERNEL_METRICS, ContainerState, Route, Step, pack_rule
+from meshd.system.kernel.devices.inside import KERNEL_METRICS, ContainerState, Route, Step, pack_routing_rule
 from meshd.system.kernel.rtnetlink.rules import RTM_DELRULE
 
 PRIMARY = "eth0"
@@ -25,7 +25,7 @@ def delete_stale_rules(before: Sequence[Way], after: Sequence[Way]) -> list[Step
     """Return the steps that delete routing rules for published UDP ports that moved to another interface."""
     kept = {(way.version, rule) for way in after for rule in way.rules}
     return [
-        Step(True, "", pack_rule(RTM_DELRULE, way.version, rule), optional=True)
+        Step(True, "", pack_routing_rule(RTM_DELRULE, way.version, rule), optional=True)
         for way in before
         for rule in way.rules
         if (way.version, rule) not in kept
@@ -56,19 +56,19 @@ def secondary_metric(ifname: str) -> int:
     return SECONDARY_METRIC + interface_rank(ifname)
 
 
-def with_metric(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:
+def assign_default_metrics(routes: Sequence[Route], metric: int | None, seen: ContainerState) -> list[Route]:
     """Give the default routes the metric ``metric``, or the next higher one that no other route uses.
 
     None stands for the kernel's default metric. If the interface already has a default route, that route's
     metric is kept, so a repeated ADD changes nothing.
     """
     return [
-        route if route.dst.prefixlen else route._replace(metric=_free_metric(route, metric, seen))
+        route if route.dst.prefixlen else route._replace(metric=_first_unused_metric(route, metric, seen))
         for route in routes
     ]
 
 
-def _free_metric(route: Route, wanted: int | None, seen: ContainerState) -> int | None:
+def _first_unused_metric(route: Route, wanted: int | None, seen: ContainerState) -> int | None:
     family = socket.AF_INET if route.dst.version == 4 else socket.AF_INET6
     owners = {default.metric: default.ifindex for default in seen.defaults if default.family == family}
     metric = KERNEL_METRICS[family] if wanted is None else wanted

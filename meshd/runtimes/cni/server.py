@@ -20,7 +20,7 @@ from meshd.system.http.server import ApiServer, Server
 from meshd.system.process.ondemand import on_demand
 
 if TYPE_CHECKING:
-    from meshd.runtimes.cni.operations import Cni
+    from meshd.runtimes.cni.operations import CniRequestHandler
 
 CONNECTIONS = 512  # connection limit; after a boot, a runtime starts all its containers at once
 
@@ -28,13 +28,13 @@ CNI_SOCKET_NAME = "cni.sock"
 CNI_SOCKET_MODE = 0o600
 
 
-class DeferredCni:
+class LazyCniHandler:
     """Loads the CNI operations when the first request arrives or is found in the queue."""
 
     def __init__(self, ctx: CniContext, run_dir: Path) -> None:
         self._ctx = ctx
         self._run_dir = run_dir
-        self._cni: Cni | None = None
+        self._cni: CniRequestHandler | None = None
         self._loading = trio.StrictFIFOLock()  # a DEL must not overtake the ADD that began the load
 
     async def handle(self, request: Request) -> Response:
@@ -50,16 +50,16 @@ class DeferredCni:
             await (await self._load()).catch_up()
 
     @on_demand
-    async def _load(self) -> "Cni":
-        from meshd.runtimes.cni.operations import Cni
+    async def _load(self) -> "CniRequestHandler":
+        from meshd.runtimes.cni.operations import CniRequestHandler
 
-        self._cni = self._cni or Cni(self._ctx, self._run_dir)
+        self._cni = self._cni or CniRequestHandler(self._ctx, self._run_dir)
         return self._cni
 
 
-async def open_cni(
+async def open_cni_server(
     ctx: CniContext, run_dir: Path, passed: Sequence[socket.socket] = (), loop: Heartbeat | None = None
-) -> tuple[ApiServer, DeferredCni]:
+) -> tuple[ApiServer, LazyCniHandler]:
     """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
     Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
@@ -72,7 +72,7 @@ async def open_cni(
         standing.close()
         what = f"{run_dir}: cannot be written: {error.strerror}"
         raise Unavailable(what, "make the daemon's user the owner of the directory") from None
-    cni = DeferredCni(ctx, run_dir)
+    cni = LazyCniHandler(ctx, run_dir)
     access = AccessPolicy(os.geteuid(), None)
     limit = config.CNI_BODY_MAX_BYTES
     server = Server(cni.handle, access.may_change, body_max_bytes=limit, connections=CONNECTIONS, loop=loop)

@@ -36,6 +36,6 @@ def misspelling_of(key: str, known: Iterable[str]) -> str | None:
     return by_lower[close[0]] if close else None
 
 
-def is_extension(key: str) -> bool:
+def is_extension_key(key: str) -> bool:
     """Return whether a key is marked as an extension, like "cni.dev/...", "x-note" or "_comment"."""
     return "/" in key or key.startswith(("x-", "_"))

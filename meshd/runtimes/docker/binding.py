@@ -17,14 +17,14 @@ import msgspec
 import trio
 
 from meshd import shell
-from meshd.core.state.addresses.layout import Layout, parse_address
+from meshd.core.state.addresses.layout import AddressLayout, parse_address
 from meshd.core.state.addresses.singles import grant_index_of, index_or_hash, pseudo_network_id
 from meshd.core.state.networks.docker import (
     LABEL,
     SHORT_ID,
     CreateArguments,
     check_driver_and_options,
-    check_matches,
+    check_settings_match,
     read,
     record_id,
 )
@@ -44,7 +44,7 @@ from meshd.system.agent.clusterlock import ClusterLock
 from meshd.system.agent.tables import Tables
 
 
-def owner(docker_network: str, docker_endpoint: str = "") -> str:
+def attachment_owner(docker_network: str, docker_endpoint: str = "") -> str:
     """Return the string that identifies a Docker endpoint in its attachment record (Attachment.owner).
 
     Without ``docker_endpoint``, the result is the prefix that all endpoints of the Docker network share.
@@ -54,16 +54,18 @@ def owner(docker_network: str, docker_endpoint: str = "") -> str:
 
 def endpoint_of(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId | None:
     """Find an endpoint by Docker's ids."""
-    return next(iter(tables.attachments.by_runtime_owner(owner(docker_network, docker_endpoint))), None)
+    return next(
+        iter(tables.attachments.by_runtime_owner(attachment_owner(docker_network, docker_endpoint))), None
+    )
 
 
-def _key(docker_id: str) -> Key:
+def _binding_record_key(docker_id: str) -> Key:
     return Key(Kind.DOCKER_NETWORK, record_id(docker_id))
 
 
 def binding_of(tables: Tables, docker_id: str) -> DockerNetwork | None:
     """Return this host's record of a Docker network, or None."""
-    item = tables.store.get(*_key(docker_id))
+    item = tables.store.get(*_binding_record_key(docker_id))
     return item.body if item is not None and isinstance(item.body, DockerNetwork) else None
 
 
@@ -97,12 +99,12 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
             f"docker network rm {short_id}, then recreate it",
         )
     if binding.request:
-        return _find_matching(tables, binding)
+        return _find_matching_network(tables, binding)
     for item in networks.live(tables):
         if item.id == binding.network:
             return item
     for item in networks.live(tables):
-        if networks.facts(item).name == binding.name and _has_subnets(item, binding.subnets):
+        if networks.settings_from_record(item).name == binding.name and _has_subnets(item, binding.subnets):
             return item
     if twins.merge_target(tables, binding.network) is not None:
         raise NotFound(
@@ -117,7 +119,7 @@ def network_of(tables: Tables, docker_id: str) -> Item | None:
 
 def _has_subnets(item: Item, subnets: Sequence[Subnet]) -> bool:
     """Return whether a network has these subnets, with the same gateways where Docker specifies any."""
-    there = {subnet.cidr: subnet.gateway for subnet in networks.facts(item).subnets}
+    there = {subnet.cidr: subnet.gateway for subnet in networks.settings_from_record(item).subnets}
     return all(subnet.cidr in there and subnet.gateway in ("", there[subnet.cidr]) for subnet in subnets)
 
 
@@ -152,7 +154,7 @@ def _stored_request(binding: DockerNetwork) -> NetworkRequest:
         ) from None
 
 
-async def ensure_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) -> Item | None:
+async def find_or_recreate_by_subnet(cluster: Cluster, cluster_lock: ClusterLock, cidr: str) -> Item | None:
     """Return the network with the subnet ``cidr``, or None. A removed network may be recreated.
 
     It is recreated if it was created for a Docker network that still exists on this host. Raises the errors
@@ -171,22 +173,22 @@ def find_network_by_subnets(tables: Tables, cidrs: Sequence[str]) -> Item | None
     which LAN it means.
     """
     found = _networks_with_subnets(tables, cidrs)
-    if len({parent_of(networks.facts(item)) for item in found}) > 1:
-        names = sorted(networks.facts(item).name for item in found)
+    if len({parent_of(networks.settings_from_record(item)) for item in found}) > 1:
+        names = sorted(networks.settings_from_record(item).name for item in found)
         option = f"network={names[0]}"
         raise Conflict(
             f"networks {' and '.join(names)} have subnet {cidrs[0]}; nothing was created",
             f"choose one with {shell.meshctl('docker', 'create', names[0])}, "
-            f"or pass {shell.command('-o', option, '--ipam-opt', option)} to docker network create",
+            f"or pass {shell.quote_command('-o', option, '--ipam-opt', option)} to docker network create",
         )
     return found[0] if found else None
 
 
-def _find_matching(tables: Tables, binding: DockerNetwork) -> Item | None:
+def _find_matching_network(tables: Tables, binding: DockerNetwork) -> Item | None:
     """Find the meshd network that has a Docker network's subnets and parent interface."""
     parent = msgspec.json.decode(binding.request, type=dict[str, Any]).get("parent")
     found = _networks_with_subnets(tables, [subnet.cidr for subnet in binding.subnets])
-    return next((item for item in found if parent_of(networks.facts(item)) == parent), None)
+    return next((item for item in found if parent_of(networks.settings_from_record(item)) == parent), None)
 
 
 def _networks_with_subnets(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
@@ -197,12 +199,14 @@ def _networks_with_subnets(tables: Tables, cidrs: Sequence[str]) -> list[Item]:
     found = [
         item
         for item in networks.live(tables)
-        if cidrs and {*cidrs} <= {subnet.cidr for subnet in networks.facts(item).subnets}
+        if cidrs and {*cidrs} <= {subnet.cidr for subnet in networks.settings_from_record(item).subnets}
     ]
     return sorted(found, key=lambda item: (not tables.endpoints.count_by_host(item.id)[tables.me], item.id))
 
 
-async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted: CreateArguments) -> Item:
+async def bind_docker_network(
+    endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted: CreateArguments
+) -> Item:
     """Find or create the network for a new Docker network, and store the mapping. Idempotent.
 
     Raises BadRequest, NotFound, Conflict or Unavailable, with nothing changed.
@@ -215,16 +219,16 @@ async def bind(endpoint_ctx: EndpointContext, cluster_lock: ClusterLock, wanted:
             for other in sorted(wanted.options.keys() - {"network"}):
                 what = f"option {other[:80]} does not apply to network {name[:80]}, which already exists"
                 raise BadRequest(what, "omit it; -o network= is the only option needed")
-            item = networks.resolve(cluster, name)
-            check_matches(networks.facts(item), wanted)
+            item = networks.find_by_name_or_id(cluster, name)
+            check_settings_match(networks.settings_from_record(item), wanted)
             await _store_binding(endpoint_ctx, wanted, item, "")
             return item
         asked = read(wanted)
         async with creation_lock(cluster_lock, asked, " ".join(sorted(asked.subnets))):
             there = find_network_by_subnets(cluster, asked.subnets)
             if there is not None:
-                check_matches(networks.facts(there), wanted)
-                check_driver_and_options(networks.facts(there), asked, wanted.options)
+                check_settings_match(networks.settings_from_record(there), wanted)
+                check_driver_and_options(networks.settings_from_record(there), asked, wanted.options)
             item = there or await networks.create_network(cluster, asked)
         try:
             await _store_binding(endpoint_ctx, wanted, item, msgspec.json.encode(asked).decode())
@@ -250,7 +254,9 @@ async def rebuild_binding(cluster: Cluster, docker_id: str, ip: str) -> None:
         if any(address in ipaddress.ip_network(subnet.cidr) for subnet in facts.subnets)
     ]
     if len(found) == 1:
-        await cluster.writer.commit([Item(*_key(docker_id), Version(0, 0, cluster.me), found[0])])
+        await cluster.writer.commit(
+            [Item(*_binding_record_key(docker_id), Version(0, 0, cluster.me), found[0])]
+        )
 
 
 def existing_network(tables: Tables, docker_id: str) -> Item | None:
@@ -265,33 +271,33 @@ async def _store_binding(
     endpoint_ctx: EndpointContext, wanted: CreateArguments, item: Item, request: str
 ) -> None:
     cluster = endpoint_ctx.cluster
-    facts = networks.facts(item)
-    layout = Layout.of(item)
+    facts = networks.settings_from_record(item)
+    layout = AddressLayout.of(item)
     kept = [parse_address(ip).packed for ip in wanted.aux if layout.why_reserved(ip) is None]
     for ip in kept:
-        if not reserved.find(cluster.locks, item.id, (ip,)):
-            await reserved.reserve(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
+        if not reserved.find_reservations(cluster.locks, item.id, (ip,)):
+            await reserved.reserve_address(endpoint_ctx, item, ipaddress.ip_network(ip), ip)
     aux = tuple(sorted({index_or_hash(layout, ip) for ip in kept}))
     subnets = wanted.subnets or facts.subnets
     network = b"" if request else item.id
     binding = DockerNetwork(
         wanted.docker_id, network, facts.name, subnets, request, aux, wanted.ours, tuple(kept)
     )
-    key = _key(wanted.docker_id)
+    key = _binding_record_key(wanted.docker_id)
     before = cluster.store.get(*key)
     counter = before.version.counter + 1 if before is not None else 0
     await cluster.writer.commit([Item(*key, Version(0, counter, cluster.me), binding)])
     for ip in kept:
         reserved.release_address(cluster, endpoint_ctx.adoption, item.id, ip)
-    reserve_aux(cluster, binding)
+    reserve_aux_addresses(cluster, binding)
 
 
-def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
+def reserve_aux_addresses(tables: Tables, binding: DockerNetwork) -> None:
     """Reserve the addresses that Docker keeps for uses other than containers (--aux-address)."""
     item = existing_network(tables, binding.docker_id)
     if item is None:
         return
-    layout = Layout.of(item)
+    layout = AddressLayout.of(item)
     singles = pseudo_network_id(item.id)
     kept = [(item.id, index, index) for index in binding.aux]
     kept += [(singles, grant_index_of(ip), index_or_hash(layout, ip)) for ip in binding.aux_ips]
@@ -303,7 +309,7 @@ def reserve_aux(tables: Tables, binding: DockerNetwork) -> None:
 def reserve_all_aux_addresses(tables: Tables) -> None:
     """Reserve the auxiliary addresses of every Docker network. Call once, at start."""
     for binding in _all_bindings(tables):
-        reserve_aux(tables, binding)
+        reserve_aux_addresses(tables, binding)
 
 
 def _aux_id(docker_id: str, index: int) -> bytes:
@@ -321,12 +327,12 @@ async def unbind(endpoint_ctx: EndpointContext, docker_id: str) -> None:
         binding = binding_of(cluster, docker_id)
         if binding is None:
             return
-        mine = owner(docker_id)
+        mine = attachment_owner(docker_id)
         for id_ in [e for e, attachment in cluster.attachments.items() if attachment.owner.startswith(mine)]:
             await detach(endpoint_ctx, id_, force=True)
         for index in binding.aux:
             cluster.usage.unreserve(_aux_id(docker_id, index))
-        await cluster.writer.commit([], [_key(docker_id)])
+        await cluster.writer.commit([], [_binding_record_key(docker_id)])
         if binding.request:
             await _remove_bound_network(cluster, binding)
 
@@ -337,8 +343,8 @@ async def _remove_bound_network(cluster: Cluster, binding: DockerNetwork) -> Non
     If Docker on another host still has a network that maps to it, the next container there recreates the
     meshd network.
     """
-    item = _find_matching(cluster, binding)
-    if item is None or LABEL not in networks.facts(item).labels:
+    item = _find_matching_network(cluster, binding)
+    if item is None or LABEL not in networks.settings_from_record(item).labels:
         return
     if all(existing_network(cluster, other.docker_id) != item for other in _all_bindings(cluster)):
         # The removal fails while other hosts have endpoints on the meshd network. The last host to delete its

@@ -33,7 +33,7 @@ class LabelEffects(NamedTuple):
     invalid: bool  # whether the service label is among those
 
 
-def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
+def derive_label_effects(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) -> LabelEffects:
     """Derive endpoint labels and services from a container's labels, which exclude those of its image.
 
     ``networks`` maps each of the container's endpoints to its network.
@@ -55,14 +55,14 @@ def interpret(given: Mapping[str, str], networks: Mapping[EndpointId, Network]) 
             elif (name := key.removeprefix(labels.CONTAINER_PREFIX)) != key:
                 labels.check_label(name, value)
                 valid[name] = value
-                prometheus.check_label(name, value)
+                prometheus.check_metrics_label(name, value)
             elif FOR_MESHD.match(key):
                 known = f"meshd reads {labelspec.LABEL} and {labels.CONTAINER_PREFIX}KEY"
                 raise BadRequest(f"{key[:80]!r} is unknown", known)
         except BadRequest as error:
             problems[key] = LabelProblem(f"{format_label(key, value)}: {error.what}", (error.hint, CORRECT))
     origin = {key: given[key] for key in COMPOSE_LABELS if key in given and networks}
-    origin, errors = labels.split_invalid(origin | ({compose.ONE_OFF: "True"} if one_off else {}))
+    origin, errors = labels.split_valid_and_errors(origin | ({compose.ONE_OFF: "True"} if one_off else {}))
     found = [*problems.values(), *map(LabelProblem, errors)]
     return LabelEffects(valid | origin, services, found, labelspec.LABEL in problems)
 
@@ -72,14 +72,14 @@ def format_label(key: str, value: str) -> str:
     return f"label {f'{key}={value}'[:200]!r}"
 
 
-def without_service(facts: ContainerFacts, network: Network) -> ContainerFacts:
+def demote_service_to_alias(facts: ContainerFacts, network: Network) -> ContainerFacts:
     """Reduce the service that a container declares on ``network`` to an alias.
 
     Where a service's ports are published depends on all of the container's networks, which are not known
     while it is starting.
     """
     given = facts.labels or {}
-    declared = [each.name for each in interpret(given, {b"": network}).services.values()]
+    declared = [each.name for each in derive_label_effects(given, {b"": network}).services.values()]
     others = {key: value for key, value in given.items() if key != labelspec.LABEL}
     return msgspec.structs.replace(
         facts, labels=others, aliases=tuple(dict.fromkeys((*declared, *facts.aliases)))

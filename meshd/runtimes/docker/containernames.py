@@ -27,9 +27,9 @@ from meshd.core.plan.source_routing import Way
 from meshd.errors import MeshdError
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.propagation import Propagation
+from meshd.features.endpoints.propagation import PropagationAckTracker
 from meshd.features.networks import networks
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
@@ -55,7 +55,7 @@ UNREAD = "cannot read container names"
 RESTART = "systemctl restart meshd"
 
 
-class ContainerNames:
+class ContainerNameSync:
     """Keeps endpoints' names up to date with Docker's, and keeps the helper unit connected.
 
     ``run`` waits for the event ``wanted``, which is set once this host has a Docker network or endpoint.
@@ -66,9 +66,9 @@ class ContainerNames:
         cluster: Cluster,
         endpoint_ctx: EndpointContext,
         resolver: Resolver,
-        propagation: Propagation,
+        propagation: PropagationAckTracker,
         service_table: ServiceTable,
-        policies: Policies,
+        policies: PoliciesByNetwork,
     ) -> None:
         self._policies = policies
         self._projects = resolver.directory.projects
@@ -80,7 +80,7 @@ class ContainerNames:
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = RequesterIdentifier(cluster, endpoint_ctx, self.proxies, self.wanted.set)
         self._labels = LabelStore(cluster.settings.host.state_dir)
-        self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes)
+        self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes_via_helper)
         self._failure: Exception | None = None  # why the names cannot be read
         self._failing_since = math.inf
 
@@ -154,7 +154,9 @@ class ContainerNames:
         summary = f"{UNREAD}: {settings.socket}: {engine.describe_error(failure)}"
         if not isinstance(failure, PermissionError):
             return ALARM(summary, start_docker, remedy=RESTART)
-        turn_off = shell.command("sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source)
+        turn_off = shell.quote_command(
+            "sed", "-i", r"s/\bnames *= *true/names = false/", self._cluster.source
+        )
         return ALARM(
             summary,
             "add the daemon's user to the socket's group, which amounts to root, and restart meshd; "
@@ -196,7 +198,7 @@ class ContainerNames:
         finally:
             self.proxies.note_helper_unreachable()
 
-    async def _add_routes(self, key: str, ways: list[Way]) -> str:
+    async def _add_routes_via_helper(self, key: str, ways: list[Way]) -> str:
         if self.proxies.link is None:
             return "the unit meshd-docker-names does not answer"
         try:
@@ -222,8 +224,8 @@ class ContainerNames:
         facts = await self._labels.complete(facts)
         if facts.labels is None or not is_pending():
             return
-        on = networks.facts(networks.by_id(cluster, cluster.endpoints[id_].network))
-        if await self.describer.apply([containerlabels.without_service(facts, on)], starting=True):
+        on = networks.settings_from_record(networks.get_live_network(cluster, cluster.endpoints[id_].network))
+        if await self.describer.apply([containerlabels.demote_service_to_alias(facts, on)], starting=True):
             await cluster.reconciler.settled()
             with contextlib.suppress(MeshdError):
                 await self._propagation.wait(id_)

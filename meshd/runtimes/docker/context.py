@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
-from meshd.runtimes.docker.containernames import ContainerNames
+from meshd.runtimes.docker.containernames import ContainerNameSync
 from meshd.runtimes.docker.dnsproxies import DnsProxies
 from meshd.runtimes.docker.requesters import RequesterIdentifier
 from meshd.system.agent.cluster import Cluster
@@ -19,6 +19,6 @@ class DockerContext:
     endpoint_ctx: EndpointContext
     cluster_lock: ClusterLock
     resolver: Resolver
-    container_names: ContainerNames
+    container_names: ContainerNameSync
     dns_proxies: DnsProxies
     requesters: RequesterIdentifier

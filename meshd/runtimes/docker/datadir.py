@@ -26,7 +26,7 @@ CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 TRACE_S = 120  # an older trace is a leftover, such as a mount that dockerd failed to remove
 
 
-class Installation(msgspec.Struct, frozen=True):
+class DockerdInfo(msgspec.Struct, frozen=True):
     """The fields of GET /info that say where dockerd leaves which traces."""
 
     DockerRootDir: str
@@ -43,7 +43,7 @@ class Installation(msgspec.Struct, frozen=True):
         """Whether every start can be seen in the data directory."""
         return self.is_at_least(28) or self.Driver in ("overlay2", "overlayfs")
 
-    def with_verified_paths(self) -> "Installation":
+    def with_verified_paths(self) -> "DockerdInfo":
         """Resolve symbolic links, and raise OSError unless only root can change the containers' files.
 
         The helper gets the path from the daemon, which must not be able to make it read other files.
@@ -103,13 +103,13 @@ class SavedContainerConfig(msgspec.Struct, frozen=True):
 class ContainerFiles:
     """One container's files. If they are missing or unreadable, the container counts as not starting."""
 
-    def __init__(self, installation: Installation, id_: str) -> None:
+    def __init__(self, installation: DockerdInfo, id_: str) -> None:
         self.id = id_
         self._installation = installation
         # Paths are strings, because pathlib is too slow for a survey of a thousand containers.
         self.folder = f"{installation.DockerRootDir}/containers/{id_}"
 
-    def saved_ns(self) -> int:
+    def state_saved_at_ns(self) -> int:
         """Return when dockerd last saved the container's state, or 0 if the container was removed."""
         return self._file_mtime_ns("config.v2.json")
 
@@ -147,7 +147,9 @@ class ContainerFiles:
 
     def may_request_address_next(self) -> bool:
         """Return whether a request may follow if dockerd is opening ``last_file_before_ipam`` now."""
-        return not self.is_running() and (not self._installation.is_at_least(28) or self._has_hostname())
+        return not self.is_running() and (
+            not self._installation.is_at_least(28) or self._has_fresh_hostname_file()
+        )
 
     def is_starting(self) -> bool:
         """Return whether the traces show a start that may be requesting addresses."""
@@ -159,7 +161,9 @@ class ContainerFiles:
         else:
             # `docker restart` keeps the file system mounted, and starts once it has saved the stopped state.
             traced_ns = (
-                max(mounted_ns, self.saved_ns(), hosts_ns) if (mounted_ns := self._mounted_ns()) else 0
+                max(mounted_ns, self.state_saved_at_ns(), hosts_ns)
+                if (mounted_ns := self._rootfs_mounted_at_ns())
+                else 0
             )
         return time.time_ns() - traced_ns < TRACE_S * 10**9
 
@@ -168,10 +172,10 @@ class ContainerFiles:
             return os.stat(f"{self.folder}/{name}").st_mtime_ns
         return 0
 
-    def _has_hostname(self) -> bool:
-        return self._file_mtime_ns("hostname") >= self.saved_ns() > 0
+    def _has_fresh_hostname_file(self) -> bool:
+        return self._file_mtime_ns("hostname") >= self.state_saved_at_ns() > 0
 
-    def _mounted_ns(self) -> int:
+    def _rootfs_mounted_at_ns(self) -> int:
         """Return about when the root file system was mounted, or 0 if it is not mounted."""
         root = self._installation.DockerRootDir
         try:

@@ -50,7 +50,7 @@ class EndpointMetadataWriter:
         If the container is still ``starting``, a missing service label does not mean that it has none.
         """
         cluster = self._cluster
-        found = {id_: called for called in described if (id_ := self._endpoint(called)) is not None}
+        found = {id_: called for called in described if (id_ := self._find_endpoint_id(called)) is not None}
         if (container := next(iter(found.values() or described), None)) is None:
             return []
         if container.existing is not None:
@@ -61,7 +61,7 @@ class EndpointMetadataWriter:
             names.update(dict.fromkeys(found, name) if name else {})
         on = {id_: cluster.endpoints[id_].network for id_ in found}
         networks = {id_: cluster.networks[on[id_]] for id_ in found if on[id_] in cluster.networks}
-        meaning = containerlabels.interpret(container.labels or {}, networks)
+        meaning = containerlabels.derive_label_effects(container.labels or {}, networks)
         problems = [UNVERIFIED] if container.labels is None and found else meaning.problems
         for label in container.inherited.items():
             problems.append(
@@ -76,13 +76,15 @@ class EndpointMetadataWriter:
                 merged, problems = None, [LabelProblem(error.what), *problems]
             service = meaning.services.get(id_)
             declares = labelspec.UNUSABLE if meaning.invalid or starting else ""
-            declares = labelspec.text(service.name, service.settings) if service else declares
+            declares = labelspec.format_label(service.name, service.settings) if service else declares
             if meaning.invalid and declared_name(endpoint):
                 # An earlier version accepted the label, and an upgrade must not take the service down.
                 declares = endpoint.declares or ""
             known = None if container.labels is None else merged
             try:
-                await amend.update(cluster, id_, partial(_with_container_facts, called, known, declares))
+                await amend.update_endpoint_record(
+                    cluster, id_, partial(_with_container_facts, called, known, declares)
+                )
             except MeshdError as error:
                 log.info("could not name the container's endpoint", container=called.name, error=error.what)
         # A problem can end while the container runs, for example when it is connected to another network.
@@ -109,7 +111,7 @@ class EndpointMetadataWriter:
         alarm = BAD_LABEL(total + "; ".join(parts), "; ".join(hints))
         self._cluster.alarms.update(BAD_LABEL, alarm if names else None)
 
-    def _endpoint(self, called: ContainerFacts) -> EndpointId | None:
+    def _find_endpoint_id(self, called: ContainerFacts) -> EndpointId | None:
         """Find an endpoint by Docker's id. If meshd has lost that id with its state, find it by its MAC."""
         endpoints = self._cluster.endpoints
         by_mac = []
@@ -135,7 +137,9 @@ def _with_container_facts(
     name = called.name or endpoint.name
     service = declared_name(endpoint)
     aliases = dict.fromkeys((service, *called.aliases)) if service not in ("", name) else called.aliases
-    data = (path for path, kind in called.mounts.items() if volumes.holds_data(path, bind=kind == "bind"))
+    data = (
+        path for path, kind in called.mounts.items() if volumes.is_data_mount_path(path, bind=kind == "bind")
+    )
     return msgspec.structs.replace(
         endpoint,
         name=name,

@@ -35,11 +35,11 @@ import trio
 
 from meshd.core.plan.source_routing import Way
 from meshd.errors import KernelError
-from meshd.features.dns.snapshot import Snapshot
+from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
 from meshd.runtimes.docker import engine, helperlink, joining, projects, sandboxes, starts
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, Reply, Request
-from meshd.runtimes.docker.intercept import Interception, namespace_inode, open_netlink_in_namespace
+from meshd.runtimes.docker.intercept import DnsInterception, namespace_inode, open_netlink_in_namespace
 from meshd.system.kernel.devices.inside import add_source_routing
 from meshd.system.kernel.firewall import ownedtable
 
@@ -58,11 +58,11 @@ class DnsHelper:
         self._channel = channel
         self._engine = engine_socket
         self._sending = trio.StrictFIFOLock()
-        self._open: dict[str, Interception] = {}
+        self._open: dict[str, DnsInterception] = {}
         self._errors: dict[str, str] = {}  # why a key is not in ``_open``
         # The namespaces that have yet to appear, each with a deadline and an event for the end of the wait.
         self._awaited: dict[str, tuple[float, trio.Event]] = {}
-        self._sandboxes = sandboxes.Sandboxes()
+        self._sandboxes = sandboxes.ContainerNameIndex()
         self._fetched: dict[str, bytes] = {}  # by key: each resolv.conf that only Docker could read
         self._poll = trio.Event()
         self._starts = starts.StartingContainerFinder(engine_socket, lambda: self._is_connected)
@@ -80,7 +80,7 @@ class DnsHelper:
                     self._starts.nursery = serving
                     with contextlib.suppress(ConnectionError):
                         while data := await self._receive():
-                            await serving.start(self._answer, msgspec.json.decode(data, type=Request))
+                            await serving.start(self._handle_request, msgspec.json.decode(data, type=Request))
                     serving.cancel_scope.cancel()
                 await self._serve_standby_dns(self._release_interception)
                 nursery.cancel_scope.cancel()
@@ -97,7 +97,7 @@ class DnsHelper:
         return (await helperlink.receive(self._channel))[0]
 
     async def _serve_standby_dns(self, finished: Callable[[str], None], after_s: float = 0) -> None:
-        async def serve(key: str, interception: Interception) -> None:
+        async def serve(key: str, interception: DnsInterception) -> None:
             if key in snapshot.views:
                 await StandbyDnsServer(
                     key, interception, snapshot, lambda n: self._sandboxes.knows(key, n)
@@ -105,12 +105,12 @@ class DnsHelper:
             finished(key)
 
         await trio.sleep(after_s)
-        snapshot = msgspec.json.decode(self._snapshot, type=Snapshot)
+        snapshot = msgspec.json.decode(self._snapshot, type=NameSnapshot)
         async with trio.open_nursery() as nursery:
             for each in self._open.items():
                 nursery.start_soon(serve, *each)
 
-    async def _answer(self, request: Request, task_status: trio.TaskStatus[None]) -> None:
+    async def _handle_request(self, request: Request, task_status: trio.TaskStatus[None]) -> None:
         # Trio resumes ``run`` only once this task waits, so requests take effect in order.
         task_status.started()
         with contextlib.ExitStack() as stack:
@@ -132,7 +132,7 @@ class DnsHelper:
                 self._release_interception(each)
             return stale
         if verb == "forwarders":
-            return await sandboxes.forwarders(self._engine, request.subject)
+            return await sandboxes.read_upstream_resolvers(self._engine, request.subject)
         if verb == "resolvers":
             return await self._resolvers(key)
         if verb in starts.VERBS:
@@ -147,7 +147,7 @@ class DnsHelper:
                 self._snapshot = "".join(self._parts)
                 self._parts = []
         elif verb == "compose":
-            await self._send_project(request)
+            await self._send_compose_project(request)
         elif verb == "release":
             self._release_interception(key)
         elif verb == "route":
@@ -173,9 +173,9 @@ class DnsHelper:
                 sockets.append(found.client(verb))
         return None
 
-    async def _send_project(self, request: Request) -> None:
+    async def _send_compose_project(self, request: Request) -> None:
         question = msgspec.json.decode(request.subject, type=projects.ProjectQuery)
-        text = msgspec.json.encode(await projects.read(self._engine, question)).decode()
+        text = msgspec.json.encode(await projects.read_project_inventory(self._engine, question)).decode()
         for start in range(0, len(text), helperlink.PART_CHARS):
             await self._send(helperlink.Part(request.id, text[start : start + helperlink.PART_CHARS]))
 
@@ -200,7 +200,7 @@ class DnsHelper:
     def _try_intercept(self, key: str) -> None:
         if namespace_inode(key) is not None:
             try:
-                self._open[key] = Interception(key)
+                self._open[key] = DnsInterception(key)
             except OSError as error:
                 self._errors[key] = f"{key}: {engine.describe_error(error)}"
         elif trio.current_time() < self._awaited[key][0]:
@@ -215,12 +215,12 @@ class DnsHelper:
         if key in self._awaited:
             self._awaited.pop(key)[1].set()
         if key in self._open:
-            self._nursery.start_soon(ownedtable.delete, self._open.pop(key).close)
+            self._nursery.start_soon(ownedtable.close_table_socket, self._open.pop(key).close)
 
     async def _describe(self) -> None:
-        async def tell(some: list[sandboxes.Sandbox]) -> None:
+        async def tell(some: list[sandboxes.ContainerDnsInfo]) -> None:
             if not self._is_connected:
-                self._is_connected, self._sandboxes = True, sandboxes.Sandboxes()
+                self._is_connected, self._sandboxes = True, sandboxes.ContainerNameIndex()
                 await self._send(EngineState())
             for each in some:
                 self._sandboxes.put(each)

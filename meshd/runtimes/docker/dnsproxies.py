@@ -19,17 +19,24 @@ from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.features.dns import message
 from meshd.features.dns.proxy import BEAT_S, Proxy, Socket
 from meshd.features.dns.resolvconf import parse_server_addresses
-from meshd.features.dns.server import Resolver, connections_max
-from meshd.features.dns.shares import FairSlots
+from meshd.features.dns.server import Resolver, max_tcp_clients
+from meshd.features.dns.shares import FairSlotPool
 from meshd.features.dns.standby import DRAIN_S
-from meshd.features.dns.zone import ALL, DOMAIN, TASKS, Client, answer_with_addresses, network_contains_ip
+from meshd.features.dns.zone import (
+    ALL,
+    DOMAIN,
+    TASKS,
+    QuerySender,
+    answer_with_addresses,
+    network_contains_ip,
+)
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, EndpointId, text_ip
 from meshd.runtimes.docker import binding, dnswarning, engine, sandboxes, shortnames
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, HelperLink, Verb
 from meshd.runtimes.docker.ownership import OWNER
-from meshd.runtimes.docker.sandboxes import Sandbox, Sandboxes
-from meshd.runtimes.docker.watchedlookups import WatchedLookups
+from meshd.runtimes.docker.sandboxes import ContainerDnsInfo, ContainerNameIndex
+from meshd.runtimes.docker.watchedlookups import DomainRuleLookups
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import ownedtable
@@ -71,9 +78,9 @@ class _Container:
         self.search: list[str] = []  # from --dns-search
         self.awaits_labels = True
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
-        self.bypass = ""  # see dnswarning.bypass
+        self.bypass = ""  # see dnswarning.bypassing_name_server
         self.error = ""  # why the helper could not intercept its queries
-        self.forwarders: list[str] | None = None  # see sandboxes.forwarders
+        self.forwarders: list[str] | None = None  # see sandboxes.read_upstream_resolvers
         self.forwarders_known = False
         self.waited = False  # whether a query has waited for the current helper to describe the container
 
@@ -90,7 +97,7 @@ class _Container:
         ours = self._cluster_reply(client._replace(internal=False), question, tcp=tcp) if question else None
         if ours is None and not client.internal:
             return None
-        sandbox = await self._sandbox()
+        sandbox = await self._wait_for_sandbox()
         if sandbox is None:  # Docker may have the same name, and the container may have Docker's networks
             if ours and question and (owner.trouble or question.name.endswith(DOMAIN)):
                 return ours.pack(request)
@@ -114,7 +121,11 @@ class _Container:
     def _needs_labels(self, question: message.Question) -> bool:
         """Return whether a question may be for a name in the container's project, or for its own name."""
         client = self._owner.resolver.directory.container(self.endpoints)
-        name = shortnames.short_form(self._owner.cluster, client, question.name) if client else question.name
+        name = (
+            shortnames.strip_network_suffix(self._owner.cluster, client, question.name)
+            if client
+            else question.name
+        )
         return "." not in name or name.partition(".")[0] in (ALL, TASKS) or question.type == message.PTR
 
     async def _wait_for_labels(self) -> None:
@@ -127,12 +138,12 @@ class _Container:
         self.awaits_labels = False
 
     def _cluster_reply(
-        self, client: Client, question: message.Question, *, tcp: bool
+        self, client: QuerySender, question: message.Question, *, tcp: bool
     ) -> message.Reply | None:
         """Return the cluster's reply. Like Docker, say that a container's short name has no MX record."""
         cluster = self._owner.cluster
         directory = self._owner.resolver.directory
-        is_mx = question.type == message.MX and "." not in shortnames.short_form(
+        is_mx = question.type == message.MX and "." not in shortnames.strip_network_suffix(
             cluster, client, question.name
         )
         if is_mx and directory.reply_to(client, question._replace(type=message.A), tcp=tcp):
@@ -140,10 +151,10 @@ class _Container:
         return directory.reply_for_container(self, client, question, tcp=tcp)
 
     def _normalize_docker_answer(
-        self, sandbox: Sandbox, question: message.Question, ours: message.Reply, *, tcp: bool
+        self, sandbox: ContainerDnsInfo, question: message.Question, ours: message.Reply, *, tcp: bool
     ) -> message.Reply | None:
         """Give Docker's answer in the form that remote containers have. None leaves it to Docker."""
-        ips = shortnames.dockers_addresses(
+        ips = shortnames.docker_answer_addresses(
             self._owner.cluster, self._containers_with_name(sandbox, question.name)
         )
         if not ips or question.name in sandbox.links:
@@ -153,31 +164,31 @@ class _Container:
         limit = message.MESSAGE_MAX_BYTES if tcp else question.size
         return message.Reply(question, answer_with_addresses(question.type, ips), limit)
 
-    def _containers_with_name(self, sandbox: Sandbox, name: str) -> list[shortnames.NamedContainer]:
+    def _containers_with_name(self, sandbox: ContainerDnsInfo, name: str) -> list[shortnames.NamedContainer]:
         found = self._owner.sandboxes.holders(sandbox, name)
         return [
             shortnames.NamedContainer(self._owner.endpoints_of(each.key), network) for network, each in found
         ]
 
-    async def _sandbox(self) -> Sandbox | None:
+    async def _wait_for_sandbox(self) -> ContainerDnsInfo | None:
         owner = self._owner
         if not self.waited:
             await owner.until(lambda: self.key in owner.sandboxes.by_key or bool(owner.trouble), DESCRIBED_S)
             self.waited = True
         return owner.sandboxes.by_key.get(self.key)
 
-    def _has_docker_precedence(self, sandbox: Sandbox, client: Client, name: str) -> bool:
+    def _has_docker_precedence(self, sandbox: ContainerDnsInfo, client: QuerySender, name: str) -> bool:
         """Return whether Docker knows a name, and its answer takes precedence over meshd's."""
         owner = self._owner
         holders = self._containers_with_name(sandbox, name)
         return name in sandbox.links or (
             bool(holders)
-            and not shortnames.meshd_answers(
+            and not shortnames.should_meshd_answer(
                 owner.cluster, owner.resolver, owner.service_table, self.endpoints, client, name, holders
             )
         )
 
-    async def _is_internal_only(self, sandbox: Sandbox, client: Client) -> bool:
+    async def _is_internal_only(self, sandbox: ContainerDnsInfo, client: QuerySender) -> bool:
         """Return whether a container whose meshd networks are all internal must get no outside names.
 
         Docker 20.10 would forward its queries from the host. But the container may also have one of Docker's
@@ -185,7 +196,9 @@ class _Container:
         """
         cluster = self._owner.cluster
         owners = [cluster.attachments[id_].owner for id_ in self.endpoints if id_ in cluster.attachments]
-        others = [each for each in sandbox.names if not any(binding.owner(each) in one for one in owners)]
+        others = [
+            each for each in sandbox.names if not any(binding.attachment_owner(each) in one for one in owners)
+        ]
         # Endpoints that were rebuilt from the kernel do not say which of Docker's networks is theirs.
         if sandbox.resolvers or len(others) > sum(not one.startswith(OWNER) for one in owners):
             return False
@@ -200,11 +213,11 @@ class _Container:
         ]
         return not any(network_contains_ip(network, ip) for network in networks for ip in ips)
 
-    def watched(self) -> WatchedLookups:
+    def watched(self) -> DomainRuleLookups:
         """Return the object that resolves the names in domain rules for this container."""
         resolver = self._owner.resolver
         known = self._owner.cluster.endpoints
-        return WatchedLookups(
+        return DomainRuleLookups(
             resolver,
             lambda: resolver.directory.watch_of(self.endpoints),
             self._forwarders_for,
@@ -217,7 +230,7 @@ class _Container:
         client = owner.resolver.directory.container(self.endpoints)
         if client is None or client.internal:
             return None
-        if (sandbox := await self._sandbox()) is None:
+        if (sandbox := await self._wait_for_sandbox()) is None:
             return []
         if self._has_docker_precedence(sandbox, client, name):
             return None
@@ -234,7 +247,7 @@ class _Container:
             return
         with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError, HelperError):
             if link is None or settings.names:
-                self.forwarders = await sandboxes.forwarders(settings.socket, container)
+                self.forwarders = await sandboxes.read_upstream_resolvers(settings.socket, container)
             else:
                 self.forwarders = await link.ask("forwarders", container)
             self.forwarders_known = True
@@ -260,14 +273,14 @@ class DnsProxies:
         self._containers: dict[str, _Container] = {}
         # Docker's id and the sandbox's key for each endpoint's container, as Docker has reported them.
         self._reported: dict[EndpointId, tuple[str, str]] = {}
-        self._connections = FairSlots(connections_max(), trio.CancelScope.cancel)
+        self._connections = FairSlotPool(max_tcp_clients(), trio.CancelScope.cancel)
         self._changed = trio.Event()
         self._progress = trio.Event()
         self._beat_now = trio.Event()
         self.expected = False  # whether a starting container should wait for the helper
         self.backoff: trio.CancelScope | None = None  # the wait for the next helper, unless the last one hung
         self.link: HelperLink | None = None
-        self.sandboxes = Sandboxes()
+        self.sandboxes = ContainerNameIndex()
         self.trouble = ""  # why the helper cannot reach Docker
 
     def changed(self) -> None:
@@ -306,7 +319,7 @@ class DnsProxies:
             while not holds():
                 await self._progress.wait()
 
-    def _notify(self) -> None:
+    def _wake_waiters(self) -> None:
         self._progress.set()
         self._progress = trio.Event()
 
@@ -320,7 +333,7 @@ class DnsProxies:
     def note_helper_unreachable(self) -> None:
         """Note that the helper cannot be reached, so that starting containers do not wait for it."""
         self.expected = False
-        self._notify()
+        self._wake_waiters()
 
     async def run(self) -> None:
         """Follow the containers until cancelled."""
@@ -342,7 +355,7 @@ class DnsProxies:
                     container.id = max(self._reported.get(each, ("", ""))[0] for each in endpoints)
                 self.resolver.directory.outdated.set()
                 self._update_dns_alarm()
-                self._notify()
+                self._wake_waiters()
                 await self._changed.wait()
 
     def _wanted_containers(self) -> dict[str, list[EndpointId]]:
@@ -384,16 +397,16 @@ class DnsProxies:
             container.failures = 0
             container.session.cancel()
         self._update_dns_alarm()
-        self._notify()
+        self._wake_waiters()
 
     def _on_helper_event(self, news: Described | EngineState) -> None:
         if isinstance(news, Described):
             self.sandboxes.put(news.sandbox)
         else:
-            self.sandboxes, self.trouble = Sandboxes(), news.error
+            self.sandboxes, self.trouble = ContainerNameIndex(), news.error
             for container in self._containers.values():
                 container.waited = False
-        self._notify()
+        self._wake_waiters()
 
     async def _send_snapshots(self, link: HelperLink) -> None:
         async with contextlib.aclosing(self.resolver.directory.snapshots(self._containers)) as snapshots:
@@ -446,14 +459,14 @@ class DnsProxies:
         container.starting = container.starting and not container.id  # Docker reports it once it has started
         await link.ask("await" if container.starting else "intercept", container.key)
         container.intercepted = True
-        self._notify()
+        self._wake_waiters()
         sockets = await link.sockets("listeners", container.key)
         proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched())
         container.proxy = proxy
         container.error = ""
         container.starting = False
         container.serving.deadline, container.serving = trio.current_time() + DRAIN_S, trio.CancelScope()
-        self._nursery.start_soon(_serve, container, proxy, sockets, container.serving)
+        self._nursery.start_soon(_run_proxy_and_clean_up, container, proxy, sockets, container.serving)
         try:
             await trio.sleep(RECHECK_S)
             while True:
@@ -469,7 +482,7 @@ class DnsProxies:
     async def _uses_proxy(self, container: _Container, link: HelperLink, proxy: Proxy) -> bool:
         """Return whether the proxy answers, and the container's resolv.conf sends its queries there."""
         with trio.move_on_after(FORWARDERS_S), contextlib.suppress(HelperError):
-            container.bypass = dnswarning.bypass(
+            container.bypass = dnswarning.bypassing_name_server(
                 self.resolver, await link.ask("resolvers", container.key) or ()
             )
         return not container.bypass and await proxy.probe()
@@ -492,7 +505,9 @@ class DnsProxies:
         if client is None or not container.forwarders_known:
             return True
         ips = [ip for id_ in container.endpoints if id_ in endpoints for ip in endpoints[id_].ips]
-        return dnswarning.is_forwarded(self.resolver, container.forwarders, ips, internal=client.internal)
+        return dnswarning.forwarders_reach_meshd(
+            self.resolver, container.forwarders, ips, internal=client.internal
+        )
 
     def _update_dns_alarm(self) -> None:
         endpoints = self.cluster.endpoints
@@ -504,10 +519,12 @@ class DnsProxies:
             if each.failures > 1
             and (names := [endpoints[id_].name for id_ in each.endpoints if id_ in endpoints])
         ]
-        self.cluster.alarms.update(dnswarning.ALARM, dnswarning.alarm(failing))
+        self.cluster.alarms.update(dnswarning.ALARM, dnswarning.dns_failure_alarm(failing))
 
 
-async def _serve(container: _Container, proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope) -> None:
+async def _run_proxy_and_clean_up(
+    container: _Container, proxy: Proxy, sockets: list[Socket], scope: trio.CancelScope
+) -> None:
     udp, tcp, table = sockets
     with udp, tcp, scope:
         try:
@@ -516,4 +533,4 @@ async def _serve(container: _Container, proxy: Proxy, sockets: list[Socket], sco
             log.error("a container's DNS proxy failed", exc_info=errors)
             container.session.deadline = trio.current_time() + RECHECK_S
         finally:
-            await ownedtable.delete(partial(os.close, table.detach()))
+            await ownedtable.close_table_socket(partial(os.close, table.detach()))

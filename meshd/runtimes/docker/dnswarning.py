@@ -29,7 +29,7 @@ class FailingContainer(NamedTuple):
     bypass: str = ""  # the name server in the container's resolv.conf, if meshd does not get its queries
 
 
-def bypass(resolver: Resolver, name_servers: Sequence[str]) -> str:
+def bypassing_name_server(resolver: Resolver, name_servers: Sequence[str]) -> str:
     """Return the first name server of a container's resolv.conf if its queries miss meshd, or else "".
 
     A name server inside the container or on a meshd network may forward to meshd, so it does not count.
@@ -40,12 +40,13 @@ def bypass(resolver: Resolver, name_servers: Sequence[str]) -> str:
     return "" if resolver.directory.is_on_network(first[0]) else first[0]
 
 
-def is_forwarded(
+def forwarders_reach_meshd(
     resolver: Resolver, forwarders: Sequence[str] | None, ips: Sequence[bytes], *, internal: bool
 ) -> bool:
     """Return whether the queries that Docker forwards for a container reach meshd's name server.
 
-    ``forwarders`` comes from ``sandboxes.forwarders``, and ``ips`` are the container's addresses.
+    ``forwarders`` comes from ``sandboxes.read_upstream_resolvers``, and ``ips`` are the container's
+    addresses.
     """
     if forwarders is None:  # Docker uses the host's resolvers, unless its own settings name others
         if not resolver.directory.askers.isdisjoint(map(text_ip, ips)):
@@ -56,7 +57,7 @@ def is_forwarded(
     return any(each in (*NAME_SERVERS, *resolver.redirected) for each in forwarders[:1])
 
 
-def alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
+def dns_failure_alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
     """Return the alarm for these containers, or None if there are none."""
     # The groups need different remedies, so the alarm names one group at a time.
     bypassing = [each for each in failing if each.bypass]
@@ -76,7 +77,7 @@ def alarm(failing: Sequence[FailingContainer]) -> Alarm | None:
         return ALARM(
             f"{symptom}: a query to {DOCKER_RESOLVER} gets no answer from meshd",
             "look for the cause, such as a firewall in the container",
-            remedy=shell.command("meshctl", "trace", first.name, f"{first.name}.{DOMAIN}"),
+            remedy=shell.quote_command("meshctl", "trace", first.name, f"{first.name}.{DOMAIN}"),
         )
     cause = f"failed: {first.error}" if first.error else "is not running"
     return ALARM(

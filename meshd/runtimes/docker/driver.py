@@ -18,7 +18,7 @@ import msgspec
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.plan.source_routing import has_default_route
 from meshd.core.state import labels
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.docker import SHORT_ID, CreateArguments
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.networks.subnets import parse_prefix
@@ -28,9 +28,9 @@ from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import amend, reserved
 from meshd.features.endpoints.attach import attach
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach, detach_nowait, release_vanished
+from meshd.features.endpoints.detach import detach, detach_nowait, detach_vanished_endpoints
 from meshd.features.endpoints.interface import default_routes, on_link_routes
-from meshd.features.endpoints.request import AttachRequest, Requester, check
+from meshd.features.endpoints.request import AttachRequest, RequestingContainer, check
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS, Endpoint, EndpointId, Item, Network, Subnet, text_id, text_ip, text_mac
 from meshd.runtimes.docker import binding as docker
@@ -39,7 +39,7 @@ from meshd.runtimes.docker import splitprojects
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
 from meshd.system.agent.tables import Tables
-from meshd.system.http.body import convert, decode
+from meshd.system.http.body import convert_to_type, decode
 
 ADDRESS_SPACE = "meshd"  # the only IPAM address space, because addresses are unique across the cluster
 ANY_POOLS = ("0.0.0.0/0", "::/0")
@@ -64,7 +64,7 @@ async def activate(ctx: DockerContext, _request: cnm.EmptyBody) -> dict[str, obj
     dockerd makes this call after it has started, so addresses reserved for an earlier dockerd are freed. It
     has yet to start the containers that have a restart policy.
     """
-    reserved.expire(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
+    reserved.expire_reservations(ctx.cluster, ctx.endpoint_ctx.adoption, math.inf)
     await ctx.requesters.hold(booting=True)
     return {"Implements": ["NetworkDriver", "IpamDriver"]}
 
@@ -78,13 +78,13 @@ async def refuse_swarm_call(ctx: DockerContext, _request: cnm.EmptyBody) -> None
 # --- networks -----------------------------------------------------------------------------------------------
 async def create_network(ctx: DockerContext, request: cnm.CreateNetwork) -> None:
     """Map a new Docker network permanently to a meshd network."""
-    await docker.bind(ctx.endpoint_ctx, ctx.cluster_lock, _create_arguments(request))
+    await docker.bind_docker_network(ctx.endpoint_ctx, ctx.cluster_lock, _parse_create_arguments(request))
     await ctx.requesters.hold()
 
 
-def _create_arguments(request: cnm.CreateNetwork) -> CreateArguments:
+def _parse_create_arguments(request: cnm.CreateNetwork) -> CreateArguments:
     options = request.Options or {}
-    generic = convert(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
+    generic = convert_to_type(options.get(cnm.GENERIC) or {}, cnm.Strings, "-o")
     pools = [*(request.IPv4Data or []), *(request.IPv6Data or [])]
     pools = [pool for pool in pools if pool.Pool not in ("", *ANY_POOLS)]
     aux = [address for pool in pools for address in (pool.AuxAddresses or {}).values()]
@@ -112,15 +112,15 @@ async def delete_network(ctx: DockerContext, request: cnm.NetworkIdRequest) -> N
 
 
 # --- endpoints ----------------------------------------------------------------------------------------------
-async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cnm.CreatedEndpoint:
+async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cnm.CreateEndpointResponse:
     """Attach a container that is starting or being connected to the network."""
     cluster = ctx.cluster
-    interface = request.Interface or cnm.Addresses()
+    interface = request.Interface or cnm.InterfaceAddresses()
     await docker.rebuild_binding(
         cluster, request.NetworkID, _without_prefix_length(interface.Address or interface.AddressIPv6)
     )
     network = await docker.ensure_bound_network(cluster, ctx.cluster_lock, request.NetworkID)
-    layout = Layout.of(network)
+    layout = AddressLayout.of(network)
     body: dict[str, object] = {
         "network": cluster.networks.display_name(network.id) or text_id(network.id),
         "netns": {"cookie": UNKNOWN_NETNS},
@@ -133,11 +133,11 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
         # Apply --driver-opt only on the first call: the endpoint may have been renamed since.
         body |= options
     checked = await check(decode(msgspec.json.encode(body), AttachRequest))
-    ips = layout.parse_requested(checked.request.ips)
+    ips = layout.parse_requested_ips(checked.request.ips)
     await _detach_stale_holders(ctx.endpoint_ctx, network, ips, request)
-    owner = docker.owner(request.NetworkID, request.EndpointID)
+    owner = docker.attachment_owner(request.NetworkID, request.EndpointID)
     reservation = await reserved.pop_reservation(ctx.endpoint_ctx, network, ips)
-    requester = Requester(reservation.requester if reservation else None)
+    requester = RequestingContainer(reservation.requester if reservation else None)
     if not ips and not cluster.attachments.by_runtime_owner(owner):  # --ipam-driver null
         requester = await ctx.requesters.identify(network.id)
     checked = checked._replace(owner=owner, reserved=reservation, labels_pending=True, requester=requester)
@@ -151,12 +151,12 @@ async def create_endpoint(ctx: DockerContext, request: cnm.CreateEndpoint) -> cn
         raise _with_ipam_hint(cluster, request, error) from None
     finally:
         if reservation is not None:
-            reserved.free(cluster, ctx.endpoint_ctx.adoption, network.id, reservation.endpoint)
+            reserved.cancel_reservation(cluster, ctx.endpoint_ctx.adoption, network.id, reservation.endpoint)
     cidr_by_length = {len(ip): f"{text_ip(ip)}/{layout.prefix_length_of(ip)}" for ip in attached.endpoint.ips}
     # Return no MAC for an ipvlan: Docker would set it on the device, which the kernel refuses.
-    fixed_mac = networks.facts(network).driver == "ipvlan"
-    return cnm.CreatedEndpoint(
-        cnm.Addresses(
+    fixed_mac = networks.settings_from_record(network).driver == "ipvlan"
+    return cnm.CreateEndpointResponse(
+        cnm.InterfaceAddresses(
             Address="" if interface.Address else cidr_by_length.get(4, ""),
             AddressIPv6="" if interface.AddressIPv6 else cidr_by_length.get(16, ""),
             MacAddress="" if interface.MacAddress or fixed_mac else text_mac(attached.endpoint.mac),
@@ -174,7 +174,7 @@ def _parse_endpoint_options(request: cnm.CreateEndpoint) -> dict[str, object]:
     others = non_docker_options(
         {key: all_options[key] for key in all_options.keys() - labelled}, "driver-opt", ENDPOINT_OPTIONS
     )
-    texts = convert(others | labelled, cnm.Strings, "--driver-opt")
+    texts = convert_to_type(others | labelled, cnm.Strings, "--driver-opt")
     return {
         "name": texts.get("name", request.EndpointID[:SHORT_ID]),
         "aliases": _split_commas(texts.get("alias", "")),
@@ -207,8 +207,8 @@ async def _detach_stale_holders(
     Such endpoints are stale: dockerd was killed, and forgot them without deleting them.
     """
     tables = endpoint_ctx.cluster
-    owner_prefix = docker.owner(request.NetworkID)
-    new_owner = docker.owner(request.NetworkID, request.EndpointID)
+    owner_prefix = docker.attachment_owner(request.NetworkID)
+    new_owner = docker.attachment_owner(request.NetworkID, request.EndpointID)
     holders: list[EndpointId] = []
     for ip in ips:
         holders += endpoints_with_address(tables, network, ip)
@@ -262,7 +262,7 @@ async def _release_returned_devices(endpoint_ctx: EndpointContext, docker_networ
     have the id of an earlier container. Returns whether any endpoint was released.
     """
     cluster = endpoint_ctx.cluster
-    owner_prefix = docker.owner(docker_network)
+    owner_prefix = docker.attachment_owner(docker_network)
     inherited = endpoint_ctx.adoption.inherited
     endpoint_by_device = {}
     for id_, attachment in cluster.attachments.items():
@@ -273,11 +273,11 @@ async def _release_returned_devices(endpoint_ctx: EndpointContext, docker_networ
     if endpoint_by_device:
         devices = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, [*endpoint_by_device])
         returned = [endpoint_by_device[name] for name in devices]
-    await release_vanished(endpoint_ctx, returned)
+    await detach_vanished_endpoints(endpoint_ctx, returned)
     return bool(returned)
 
 
-async def oper_info(ctx: DockerContext, request: cnm.EndpointIdRequest) -> dict[str, object]:
+async def endpoint_oper_info(ctx: DockerContext, request: cnm.EndpointIdRequest) -> dict[str, object]:
     """Return meshd's id for the endpoint, and the name of its network."""
     tables = ctx.cluster
     id_ = docker.endpoint_of(tables, request.NetworkID, request.EndpointID)
@@ -290,23 +290,23 @@ async def oper_info(ctx: DockerContext, request: cnm.EndpointIdRequest) -> dict[
 async def join(ctx: DockerContext, request: cnm.Join) -> cnm.JoinResponse:
     """Return the device that dockerd must move into the container, and the container's routes."""
     cluster = ctx.cluster
-    id_ = live_endpoint(cluster, request.NetworkID, request.EndpointID)
+    id_ = require_endpoint_id(cluster, request.NetworkID, request.EndpointID)
     cluster.locks.left.discard(id_)
     cluster.locks.joined.add(id_)
     await ctx.requesters.confirm(id_, request.NetworkID, request.EndpointID)
     await amend.update_attachment(cluster, id_, netns_path=SANDBOX_PREFIX + request.SandboxKey)
     await ctx.dns_proxies.prepare(request.SandboxKey)
     await ctx.container_names.label_starting_endpoint(id_, request.NetworkID, request.EndpointID)
-    live_endpoint(cluster, request.NetworkID, request.EndpointID)  # it may have been detached meanwhile
+    require_endpoint_id(cluster, request.NetworkID, request.EndpointID)  # it may have been detached meanwhile
     endpoint = cluster.endpoints[id_]
-    network = networks.facts(networks.by_id(cluster, endpoint.network))
+    network = networks.settings_from_record(networks.get_live_network(cluster, endpoint.network))
     gateway = {4: "", 6: ""}
     static = []
     existing_routes = _existing_routes(cluster, id_)
     for route in (*on_link_routes(network, endpoint), *default_routes(network, endpoint)):
         via = route.via
         if not via and route.dst in ANY_POOLS:
-            via = _nominal_gateway(network, endpoint, route.dst)
+            via = _placeholder_gateway(network, endpoint, route.dst)
         if via:
             gateway[ipaddress.ip_address(via).version] = via
         elif route.dst not in existing_routes:
@@ -314,7 +314,7 @@ async def join(ctx: DockerContext, request: cnm.Join) -> cnm.JoinResponse:
     if _needs_name_server_route(cluster, ctx.resolver, id_):
         static.append(cnm.StaticRoute(NAME_SERVER_PREFIX, NextHop=gateway[4]))
     return cnm.JoinResponse(
-        cnm.MovedDevice(cluster.attachments[id_].peer_if, PREFIX),
+        cnm.JoinInterfaceName(cluster.attachments[id_].peer_if, PREFIX),
         Gateway=gateway[4],
         GatewayIPv6=gateway[6],
         StaticRoutes=tuple(static),
@@ -344,7 +344,7 @@ def _needs_name_server_route(tables: Tables, resolver: Resolver, id_: EndpointId
     return suitable == {id_} and bool(resolver.redirected)
 
 
-def _nominal_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
+def _placeholder_gateway(network: Network, endpoint: Endpoint, default: str) -> str:
     """Return a placeholder gateway for ipvlan l3 and l3s, where the kernel never resolves a next hop.
 
     Without a gateway, the default route would have to be a static route, and Docker fails if that is the
@@ -372,7 +372,7 @@ def _existing_routes(tables: Tables, id_: EndpointId) -> set[str]:
     return destinations
 
 
-def live_endpoint(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId:
+def require_endpoint_id(tables: Tables, docker_network: str, docker_endpoint: str) -> EndpointId:
     """Find a live endpoint by Docker's ids. Raises NotFound."""
     id_ = docker.endpoint_of(tables, docker_network, docker_endpoint)
     if id_ is None or id_ not in tables.endpoints:

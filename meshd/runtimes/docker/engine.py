@@ -93,14 +93,14 @@ class ContainerNetworkSettings(msgspec.Struct, frozen=True):
     SandboxKey: str = ""
 
 
-class HostSettings(msgspec.Struct, frozen=True):
+class ContainerHostConfig(msgspec.Struct, frozen=True):
     """The options of `docker run` that concern the host."""
 
     Dns: list[str] | None = None
     DnsSearch: list[str] | None = None
 
 
-class Configuration(msgspec.Struct, frozen=True):
+class ContainerConfig(msgspec.Struct, frozen=True):
     """The configuration of a container or image. A container's labels include those of its image."""
 
     Labels: dict[str, str] | None = None
@@ -124,7 +124,7 @@ class Status(msgspec.Struct, frozen=True):
 class Image(msgspec.Struct, frozen=True):
     """GET /images/ID/json."""
 
-    Config: Configuration | None = None
+    Config: ContainerConfig | None = None
 
 
 class Mount(msgspec.Struct, frozen=True):
@@ -143,9 +143,9 @@ class Container(msgspec.Struct, frozen=True):
     Name: str = ""
     NetworkSettings: ContainerNetworkSettings = ContainerNetworkSettings()
     Image: str = ""
-    Config: Configuration = Configuration()
+    Config: ContainerConfig = ContainerConfig()
     State: Status = Status()
-    HostConfig: HostSettings = HostSettings()
+    HostConfig: ContainerHostConfig = ContainerHostConfig()
     ResolvConfPath: str = ""
     Mounts: list[Mount] | None = None
 
@@ -227,18 +227,18 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
         for listed in await get(path, "/containers/json", list[ContainerSummary]):
             running[listed.Id] = await _inspect(path, listed.Id)
             yield running[listed.Id].endpoints
-        for facts in await _inventory(path):
+        for facts in await _list_labelled_containers(path):
             yield [facts]
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
                 event = msgspec.json.decode(line, type=Event)
-                if event.Action in ("create", "destroy") and not _is_labelled(event.Actor.Attributes):
+                if event.Action in ("create", "destroy") and not _has_relevant_labels(event.Actor.Attributes):
                     continue
                 if event.Action == "destroy":
                     yield [ContainerFacts("", container=event.container, removed=True)]
                 elif event.Action == "die":
                     running.pop(event.container, None)
-                    if _is_labelled(event.Actor.Attributes):
+                    if _has_relevant_labels(event.Actor.Attributes):
                         yield [ContainerFacts("", labels=None, container=event.container)]
                 # If the signal stops the container, mark its endpoints as stopping at once, without the delay
                 # of inspecting it. Until then, services keep sending requests to the container, and those are
@@ -261,7 +261,7 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
                     yield found.endpoints
 
 
-async def _inventory(path: str) -> list[ContainerFacts]:
+async def _list_labelled_containers(path: str) -> list[ContainerFacts]:
     """Return the labels of the stopped containers, and then the ids of all containers with labels.
 
     Returns [] if Docker cannot list them, for example because there are thousands.
@@ -270,10 +270,12 @@ async def _inventory(path: str) -> list[ContainerFacts]:
         listed = await get(path, "/containers/json?all=true", list[ContainerSummary])
     except (EngineResponseError, trio.TooSlowError):
         return []
-    labelled = [each for each in listed if _is_labelled(each.Labels)]
+    labelled = [each for each in listed if _has_relevant_labels(each.Labels)]
     images = {id_: await _image_labels(path, id_) for id_ in {each.ImageID for each in labelled}}
     found = [
-        ContainerFacts("", labels=_own_labels(each.Labels or {}, images[each.ImageID]), container=each.Id)
+        ContainerFacts(
+            "", labels=_labels_not_from_image(each.Labels or {}, images[each.ImageID]), container=each.Id
+        )
         for each in labelled
         if each.State not in RUNNING
     ]
@@ -291,7 +293,7 @@ async def _inspect(path: str, container: str) -> _InspectedContainer:
         return _InspectedContainer([])
     status = found.State.Health.Status if found.State.Health else ""
     checked = status if status in HEALTH else ""
-    labelled = container if _is_labelled(found.Config.Labels) else ""
+    labelled = container if _has_relevant_labels(found.Config.Labels) else ""
     labels = await labels_of(path, found)
     given = (found.Config.Labels or {}) if labels is not None and len(labels) < LABELS_MAX else {}
     inherited = _truncate_labels(
@@ -307,7 +309,8 @@ async def _inspect(path: str, container: str) -> _InspectedContainer:
     mounts = {each.Destination: each.Type for each in kept if each.Type in ("bind", "volume")}
     endpoints = [
         ContainerFacts(
-            each.EndpointID, *names_of(found, each), (container, key) if key else None, labels, health,
+            each.EndpointID, *endpoint_name_and_aliases(found, each), (container, key) if key else None,
+            labels, health,
             each.MacAddress, paused, unhealthy, labelled, mounts=mounts, running=running, inherited=inherited,
         )
         for each in (found.NetworkSettings.Networks or {}).values()
@@ -321,10 +324,14 @@ async def _inspect(path: str, container: str) -> _InspectedContainer:
 async def labels_of(path: str, container: Container) -> dict[str, str] | None:
     """Return a container's own labels for meshd, or None if Docker does not report those of its image."""
     given = container.Config.Labels or {}
-    return _own_labels(given, await _image_labels(path, container.Image)) if _is_labelled(given) else {}
+    return (
+        _labels_not_from_image(given, await _image_labels(path, container.Image))
+        if _has_relevant_labels(given)
+        else {}
+    )
 
 
-def _is_labelled(labels: dict[str, str] | None) -> bool:
+def _has_relevant_labels(labels: dict[str, str] | None) -> bool:
     """Return whether a container's labels, including those from its image, may concern meshd."""
     return any(key in COMPOSE_MARKS or FOR_MESHD.match(key) for key in labels or {})
 
@@ -338,7 +345,7 @@ async def _image_labels(path: str, image_id: str) -> dict[str, str] | None:
     return (image.Config.Labels if image.Config else None) or {}
 
 
-def _own_labels(labels: dict[str, str], inherited: dict[str, str] | None) -> dict[str, str] | None:
+def _labels_not_from_image(labels: dict[str, str], inherited: dict[str, str] | None) -> dict[str, str] | None:
     """Return a container's meshd labels, except those from its image. None if ``inherited`` is unknown.
 
     The image's labels are excluded, because the image's author could use them to join a service or to get
@@ -367,7 +374,9 @@ def _signal_number(text: str) -> int:
     return signal.Signals.__members__.get(f"SIG{name}", signal.SIGTERM)
 
 
-def names_of(container: Container, plugged: NetworkAttachment) -> tuple[str, tuple[str, ...]]:
+def endpoint_name_and_aliases(
+    container: Container, plugged: NetworkAttachment
+) -> tuple[str, tuple[str, ...]]:
     """Return an endpoint's name ("" if --driver-opt named it) and aliases. Invalid names are skipped."""
     name = container.Name.removeprefix("/")
     options = plugged.DriverOpts or {}
@@ -391,10 +400,10 @@ async def connect(path: str) -> trio.SocketStream:
 
 async def get(path: str, what: str, form: type[T]) -> T:
     """Fetch and decode a JSON document. Raises UNANSWERED, trio.TooSlowError."""
-    return msgspec.json.decode(await fetch(path, what), type=form)
+    return msgspec.json.decode(await get_bytes(path, what), type=form)
 
 
-async def fetch(path: str, what: str) -> bytes:
+async def get_bytes(path: str, what: str) -> bytes:
     """Fetch ``what`` from the engine whose socket is at ``path``. Raises UNANSWERED, trio.TooSlowError."""
     with trio.fail_after(ANSWER_S):
         async with await connect(path) as stream:

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import trio
 
-from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, Installation
+from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
 
 FAN_CLOEXEC, FAN_NONBLOCK, FAN_CLASS_CONTENT = 1, 2, 4
 FAN_MARK_ADD, FAN_MARK_REMOVE, FAN_ALLOW = 1, 2, 1
@@ -36,10 +36,10 @@ def _call_libc(function: str, *arguments: object) -> int:
     return result
 
 
-class OpenWatch:
+class FileOpenInterceptor:
     """Watches the containers given to ``add``, and new ones. ``stack`` ends the watch. Raises OSError."""
 
-    def __init__(self, installation: Installation, stack: contextlib.ExitStack) -> None:
+    def __init__(self, installation: DockerdInfo, stack: contextlib.ExitStack) -> None:
         def owned(fd: int) -> int:
             stack.callback(os.close, fd)
             return fd
@@ -114,13 +114,13 @@ class OpenWatch:
                     if self.watched or self._suspended:
                         review()
                     else:
-                        await self._until_watching()
+                        await self._sleep_until_watching()
             finally:
                 for container in [*self.watched]:  # without the thread, this process's own open() would hang
                     self.remove(container)
                 os.eventfd_write(self._stop, 1)
 
-    async def _until_watching(self) -> None:
+    async def _sleep_until_watching(self) -> None:
         """Sleep without the timer, because a hang blocks nobody while no container is watched."""
         added = trio.Event()
         self._wake = partial(trio.lowlevel.current_trio_token().run_sync_soon, added.set)

@@ -11,15 +11,15 @@ from meshd.features.base import Feature
 from meshd.features.diagnose import dockeradvice
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.propagation import Propagation
-from meshd.features.policy.model.records import Policies
+from meshd.features.endpoints.propagation import PropagationAckTracker
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Attachment, EndpointId, Kind
 from meshd.runtimes.docker.networksync import NetworkSync
 from meshd.runtimes.docker.ownership import may_be_dockers
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.clusterlock import ClusterLock
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.agent.query import Handler
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_routes() -> Sequence[Route]:
     from meshd.runtimes.docker.routes import ROUTES
 
     return ROUTES
@@ -46,7 +46,10 @@ async def _compose_routes() -> Sequence[Route]:
 class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
-    routes = (DeferredHandlers(("/v1/docker",), _routes), DeferredHandlers(("/v1/compose",), _compose_routes))
+    routes = (
+        DeferredHandlers(("/v1/docker",), _load_routes),
+        DeferredHandlers(("/v1/compose",), _compose_routes),
+    )
 
     def __init__(
         self,
@@ -54,9 +57,9 @@ class DockerFeature(Feature):
         endpoint_ctx: EndpointContext,
         cluster_lock: ClusterLock,
         resolver: Resolver,
-        propagation: Propagation,
+        propagation: PropagationAckTracker,
         service_table: ServiceTable,
-        policies: Policies,
+        policies: PoliciesByNetwork,
     ) -> None:
         self.cluster = cluster
         self.resolver = resolver
@@ -72,14 +75,14 @@ class DockerFeature(Feature):
     @on_demand
     async def load(self) -> "DockerContext":
         """Return the drivers' context. The first call creates it."""
-        from meshd.runtimes.docker.containernames import ContainerNames
+        from meshd.runtimes.docker.containernames import ContainerNameSync
         from meshd.runtimes.docker.context import DockerContext
 
         if self.ctx is None:
             cluster = self.cluster
             endpoint_ctx = self._endpoint_ctx
             resolver = self.resolver
-            names = ContainerNames(
+            names = ContainerNameSync(
                 cluster, endpoint_ctx, resolver, self._propagation, self._service_table, self._policies
             )
             # dockerd's first requests arrive before the task that starts the helper. They must wait for it.
@@ -111,12 +114,12 @@ class DockerFeature(Feature):
             on_record=on_record,
             tasks=[self._follow_containers],
             jobs=[
-                Job(sync.start_if_due, polls=lambda: self.cluster.settings.docker.sync_networks),
-                Job(self._review, polls=lambda: self.ctx),
+                PeriodicJob(sync.start_if_due, polls=lambda: self.cluster.settings.docker.sync_networks),
+                PeriodicJob(self._review_names_and_alarms, polls=lambda: self.ctx),
             ],
             queries=[
-                dockeradvice.UNPAUSE_QUERY.answered_by(self._unpause_advice),
-                dockeradvice.HEALTH_LOG_QUERY.answered_by(self._health_log_advice),
+                dockeradvice.UNPAUSE_QUERY.make_handler(self._unpause_advice),
+                dockeradvice.HEALTH_LOG_QUERY.make_handler(self._health_log_advice),
                 DeferredHandlers(("compose",), self._compose_handlers),
                 DeferredHandlers(("last-runs",), self._last_run_handlers),
             ],
@@ -126,7 +129,7 @@ class DockerFeature(Feature):
     async def _compose_handlers(self) -> list[Handler]:
         from meshd.runtimes.docker.projectsurvey import SURVEY, describe_local_project
 
-        return [SURVEY.answered_by(partial(describe_local_project, self.cluster, self._start_helper))]
+        return [SURVEY.make_handler(partial(describe_local_project, self.cluster, self._start_helper))]
 
     @on_demand
     async def _last_run_handlers(self) -> list[Handler]:
@@ -134,7 +137,7 @@ class DockerFeature(Feature):
         from meshd.runtimes.docker.lastruns import list_last_runs
 
         return [
-            LAST_RUNS.answered_by(
+            LAST_RUNS.make_handler(
                 partial(list_last_runs, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
             )
         ]
@@ -156,7 +159,7 @@ class DockerFeature(Feature):
                 self.ctx.container_names.wanted.set()
             self.ctx.dns_proxies.changed()
 
-    async def _review(self) -> None:
+    async def _review_names_and_alarms(self) -> None:
         if self.ctx is not None:
             self.ctx.container_names.describer.review()
             self.ctx.container_names.review()
@@ -166,7 +169,7 @@ class DockerFeature(Feature):
     async def _update_split_projects_alarm(self) -> None:
         from meshd.runtimes.docker import splitprojects
 
-        self.cluster.alarms.update(splitprojects.ALARM, splitprojects.alarm(self.cluster))
+        self.cluster.alarms.update(splitprojects.ALARM, splitprojects.split_project_alarm(self.cluster))
 
     async def _unpause_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None

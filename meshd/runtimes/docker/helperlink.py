@@ -14,7 +14,7 @@ from typing import Literal
 import msgspec
 import trio
 
-from meshd.runtimes.docker.sandboxes import Sandbox
+from meshd.runtimes.docker.sandboxes import ContainerDnsInfo
 
 MESSAGE_MAX_BYTES = 1 << 17
 PART_CHARS = MESSAGE_MAX_BYTES // 8  # JSON needs at most six bytes for a character
@@ -53,7 +53,7 @@ class Part(msgspec.Struct, frozen=True, tag=True):
 class Described(msgspec.Struct, frozen=True, tag=True):
     """A container has started, changed or stopped."""
 
-    sandbox: Sandbox
+    sandbox: ContainerDnsInfo
 
 
 class EngineState(msgspec.Struct, frozen=True, tag=True):
@@ -109,7 +109,7 @@ class HelperLink:
                 self._replies[message.id] = message, sockets
                 self._waiting[message.id].set()
             else:
-                _close(sockets)
+                _close_sockets(sockets)
 
     async def ask(self, verb: Verb, subject: str = "") -> list[str] | None:
         """Make a request, and return the words of the reply. Raises HelperError."""
@@ -120,7 +120,7 @@ class HelperLink:
         _, sockets = await self._exchange(verb, key)
         # The kernel drops those that we cannot hold.
         if len(sockets) < (SOCKETS_MAX if verb == "listeners" else 1):
-            _close(sockets)
+            _close_sockets(sockets)
             raise HelperError("meshd has run out of file descriptors")
         return [*map(trio.socket.from_stdlib_socket, sockets)]
 
@@ -137,12 +137,12 @@ class HelperLink:
         finally:
             del self._waiting[id_], self._parts[id_]
             if id_ in self._replies:  # cancelled just as the reply arrived
-                _close(self._replies.pop(id_)[1])
+                _close_sockets(self._replies.pop(id_)[1])
         if reply.error:
             raise HelperError(reply.error)
         return Reply(id_, words=parts) if parts else reply, sockets
 
 
-def _close(sockets: Sequence[socket.socket]) -> None:
+def _close_sockets(sockets: Sequence[socket.socket]) -> None:
     for each in sockets:
         each.close()

@@ -64,7 +64,7 @@ def namespace_inode(key: str) -> int | None:
     return found.st_ino if found.st_dev == os.stat(_OWN_NAMESPACE).st_dev else None
 
 
-class Interception:
+class DnsInterception:
     """The table and the listening sockets in the namespace at ``key``. Raises OSError."""
 
     def __init__(self, key: str) -> None:

@@ -14,15 +14,15 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.recovered import is_recovered
-from meshd.core.state.addresses.layout import EXCLUDED, Ip, Layout, Prefix, parse_address
-from meshd.core.state.networks.pools import default_v4, default_v6
+from meshd.core.state.addresses.layout import EXCLUDED, AddressLayout, Ip, Prefix, parse_address
+from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
 from meshd.core.state.networks.request import taken_prefixes
 from meshd.core.state.networks.subnets import parse_prefix
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import reserved
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach, release_vanished
+from meshd.features.endpoints.detach import detach, detach_vanished_endpoints
 from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
 from meshd.features.networks import networks
 from meshd.model import ID_BYTES, Item
@@ -65,8 +65,8 @@ async def _network_of(cluster: Cluster, cluster_lock: ClusterLock, pool: Pool) -
     names a network that was removed.
     """
     if not pool.network:
-        return await binding.ensure_subnet(cluster, cluster_lock, str(pool.subnet))
-    return networks.by_id(cluster, pool.network)
+        return await binding.find_or_recreate_by_subnet(cluster, cluster_lock, str(pool.subnet))
+    return networks.get_live_network(cluster, pool.network)
 
 
 async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestPoolResponse:
@@ -77,8 +77,8 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
     part = parse_prefix(ask.SubPool, "ip-range") if ask.SubPool else None
     found: Item | None
     if name is not None:
-        found = networks.resolve(cluster, name)
-        subnet = _subnet(found, wanted, 6 if ask.V6 else 4)
+        found = networks.find_by_name_or_id(cluster, name)
+        subnet = _select_subnet(found, wanted, 6 if ask.V6 else 4)
     else:
         subnet = wanted or _random_free_prefix(cluster, ask.V6)
         found = binding.find_network_by_subnets(cluster, [str(subnet)])
@@ -89,13 +89,13 @@ async def request_pool(ctx: DockerContext, ask: cnm.RequestPool) -> cnm.RequestP
     return cnm.RequestPoolResponse(str(Pool(network, subnet, part)), str(subnet), data)
 
 
-def _subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
+def _select_subnet(item: Item, wanted: Prefix | None, family: int) -> Prefix:
     """Return the network's subnet ``wanted`` or, if that is None, its first of IP version ``family``.
 
     Raises BadRequest or Conflict if the network has no such subnet.
     """
-    name = networks.facts(item).name
-    subnets = [subnet.prefix for subnet in Layout.of(item).subnets]
+    name = networks.settings_from_record(item).name
+    subnets = [subnet.prefix for subnet in AddressLayout.of(item).subnets]
     if wanted in subnets:
         return wanted
     if wanted is not None:
@@ -116,18 +116,18 @@ def _random_free_prefix(cluster: Cluster, v6: bool) -> Prefix:
     pools = cluster.settings.pools
     draw = cluster.entropy(ID_BYTES)
     if v6:
-        return default_v6(draw, "overlay", pools.v6, cluster.secret, taken)
-    return default_v4(draw, "overlay", pools.v4, taken)
+        return choose_ipv6_subnet(draw, "overlay", pools.v6, cluster.secret, taken)
+    return choose_ipv4_subnet(draw, "overlay", pools.v4, taken)
 
 
 def _gateway(item: Item, subnet: Prefix) -> str:
-    return next(s.gateway for s in networks.facts(item).subnets if s.cidr == str(subnet))
+    return next(s.gateway for s in networks.settings_from_record(item).subnets if s.cidr == str(subnet))
 
 
 async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[str, object]:
     """Return the gateway's address, or reserve an address for the CreateEndpoint call that follows."""
     pool = Pool.parse(ask.PoolID)
-    wanted = _parse_requested(ask.Address, pool.subnet)
+    wanted = _parse_requested_address(ask.Address, pool.subnet)
     gateway = (ask.Options or {}).get(cnm.REQUEST_TYPE) == cnm.GATEWAY
     try:
         item = await _network_of(ctx.cluster, ctx.cluster_lock, pool)
@@ -147,7 +147,7 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
             hint = "remove this network with docker network rm, then recreate it"
             raise NotFound(f"no network has subnet {pool.subnet}", hint)
         given = wanted
-    elif wanted is not None and Layout.of(item).why_reserved(wanted.packed) == EXCLUDED:
+    elif wanted is not None and AddressLayout.of(item).why_reserved(wanted.packed) == EXCLUDED:
         given = wanted  # an --aux-address; the host that created the network has already excluded it
     else:
         want = None if wanted is None else wanted.packed
@@ -155,12 +155,14 @@ async def request_address(ctx: DockerContext, ask: cnm.RequestAddress) -> dict[s
             await _detach_stale_holder(ctx.endpoint_ctx, item, want)
         name = _container_name(ask)
         identify = partial(ctx.requesters.identify, item.id, name)
-        found = await reserved.reserve(ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify)
+        found = await reserved.reserve_address(
+            ctx.endpoint_ctx, item, pool.subnet, want, pool.range, name, identify
+        )
         ip = next(ip for ip in found.allocation.ips if len(ip) * 8 == pool.subnet.max_prefixlen)
         given = ipaddress.ip_address(ip)
         # If the pool is full, the address is from another subnet of the network, whose prefix length may
         # differ.
-        length = Layout.of(item).prefix_length_of(ip)
+        length = AddressLayout.of(item).prefix_length_of(ip)
     return {"Address": f"{given}/{length}", "Data": {}}
 
 
@@ -170,7 +172,7 @@ def _container_name(ask: cnm.RequestAddress) -> str:
     return name if isinstance(name, str) and NAME.fullmatch(name) else ""
 
 
-def _parse_requested(text: str, subnet: Prefix) -> Ip | None:
+def _parse_requested_address(text: str, subnet: Prefix) -> Ip | None:
     if not text:
         return None
     address = parse_address(text.partition("/")[0], "address ")
@@ -187,7 +189,10 @@ def _choose_gateway(item: Item | None, subnet: Prefix, wanted: Ip | None) -> Ip:
         return wanted or subnet.network_address + 1
     there = parse_address(_gateway(item, subnet))
     if wanted not in (None, there):
-        what = f"the gateway of network {networks.facts(item).name} is {there} on every host, not {wanted}"
+        what = (
+            f"the gateway of network {networks.settings_from_record(item).name} "
+            f"is {there} on every host, not {wanted}"
+        )
         raise Conflict(what, f"omit --gateway, or specify --gateway {there}")
     return there
 
@@ -202,7 +207,7 @@ async def _detach_stale_holder(endpoint_ctx: EndpointContext, item: Item, ip: by
     for id_ in endpoints_with_address(cluster, item, ip):
         attachment = cluster.attachments.get(id_)
         if attachment is not None and is_recovered(attachment):
-            await release_vanished(endpoint_ctx, await endpoints_of_dead_containers(cluster, [id_]))
+            await detach_vanished_endpoints(endpoint_ctx, await endpoints_of_dead_containers(cluster, [id_]))
         if attachment is None or not attachment.owner.startswith(f"{OWNER}/"):
             continue
         link = attachment.host_if

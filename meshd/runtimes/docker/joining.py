@@ -13,7 +13,7 @@ import trio
 
 from meshd.core.state.readiness import Health
 from meshd.runtimes.docker import engine
-from meshd.runtimes.docker.datadir import Installation
+from meshd.runtimes.docker.datadir import DockerdInfo
 from meshd.runtimes.docker.engine import ContainerFacts
 
 VERBS = ("joining", "member")
@@ -80,8 +80,8 @@ async def _describe_starting_container(
     if len(listed) != 1:
         return None
     id_ = listed[0].Id
-    root = asked.root or (await engine.get(path, "/info", Installation)).DockerRootDir
-    root = Installation(root).with_verified_paths().DockerRootDir
+    root = asked.root or (await engine.get(path, "/info", DockerdInfo)).DockerRootDir
+    root = DockerdInfo(root).with_verified_paths().DockerRootDir
     text = await trio.Path(root, "containers", id_, "config.v2.json").read_bytes()
     container = msgspec.json.decode(text, type=engine.Container)
     # Before the first start, a network is filed under the name or the id by which the user gave it.
@@ -94,7 +94,7 @@ async def _describe_starting_container(
         return None
     implied = [id_[:SHORT_ID], msgspec.json.decode(text, type=_SavedContainerConfig).Config.Hostname]
     plugged = msgspec.structs.replace(given[0], DNSNames=[*(given[0].DNSNames or ()), *implied])
-    name, aliases = engine.names_of(container, plugged)
+    name, aliases = engine.endpoint_name_and_aliases(container, plugged)
     labels = await engine.labels_of(path, container)
     # As a starting container, it gets no traffic from a service until Docker reports that it runs.
     return ContainerFacts(asked.endpoint, name, aliases, labels=labels, health=Health.STARTING, container=id_)

@@ -14,7 +14,12 @@ from msgspec.structs import replace
 from meshd.core.state import compose
 from meshd.errors import Unavailable
 from meshd.features.addresses.former import FormerAddresses
-from meshd.features.diagnose.stopped import LastRun, StoppedContainer, StoppedContainersQuery, names_of
+from meshd.features.diagnose.stopped import (
+    ContainerLastRun,
+    StoppedContainer,
+    StoppedContainersQuery,
+    names_of,
+)
 from meshd.model import FormerAddress, text_ip
 from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.ownership import OWNER
@@ -33,11 +38,13 @@ async def list_last_runs(
     formers: FormerAddresses,
     docker: "DockerContext | None",
     question: StoppedContainersQuery,
-) -> list[LastRun]:
+) -> list[ContainerLastRun]:
     """Answer the query LAST_RUNS. Raises Unavailable if stopped and removed containers look alike."""
     since = cluster.clock.wall_ms() / 1000 - question.within_s if question.within_s else 0
     left = [
-        each for each in formers.values() if each.released_ms / 1000 >= since and _has_left(cluster, each)
+        each
+        for each in formers.values()
+        if each.released_ms / 1000 >= since and _has_left_network(cluster, each)
     ]
     containers = (each.container for each in left if each.container.runtime == OWNER)
     ids = sorted({each.id for each in containers if each.restartable})
@@ -50,20 +57,24 @@ async def list_last_runs(
     return [run for run in runs if run.exists and (run.container.stopped_at or since) >= since]
 
 
-def _has_left(tables: Tables, former: FormerAddress) -> bool:
+def _has_left_network(tables: Tables, former: FormerAddress) -> bool:
     """Return whether the network still exists, and the container has not returned to it."""
-    endpoints = filter(None, map(tables.endpoints.get, tables.attachments.of_container(former.container)))
+    endpoints = filter(
+        None, map(tables.endpoints.get, tables.attachments.endpoints_of_container(former.container))
+    )
     return former.network in tables.networks and all(each.network != former.network for each in endpoints)
 
 
-def _is_connected(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig") -> bool:
+def _would_rejoin_network(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig") -> bool:
     """Return whether a stopped container would join the network again at its next start."""
     networks = (saved.NetworkSettings.Networks or {}).values()
     bound = (binding.existing_network(tables, each.NetworkID) for each in networks)
     return any(each and each.id == former.network for each in bound)
 
 
-def _last_run(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig | None") -> LastRun | None:
+def _last_run(
+    tables: Tables, former: FormerAddress, saved: "SavedContainerConfig | None"
+) -> ContainerLastRun | None:
     """Combine a record with Docker's state of a stopped container. Skips `compose run` and laptops."""
     origin = compose.identity_from_labels(former.labels)
     # A container that fails at once has ended before meshd learns its labels.
@@ -71,7 +82,7 @@ def _last_run(tables: Tables, former: FormerAddress, saved: "SavedContainerConfi
         origin = compose.ComposeIdentity(labels.project, labels.service, labels.one_off == "True")
     if origin.one_off or former.container.runtime not in (OWNER, "cni"):
         return None
-    if saved and not _is_connected(tables, former, saved):
+    if saved and not _would_rejoin_network(tables, former, saved):
         saved = None
     container = StoppedContainer(
         name=former.name or former.container.name,
@@ -90,4 +101,6 @@ def _last_run(tables: Tables, former: FormerAddress, saved: "SavedContainerConfi
         with contextlib.suppress(ValueError):
             if (ended := datetime.fromisoformat(state.FinishedAt).timestamp()) > 0:
                 container = replace(container, stopped_at=ended)
-    return LastRun(container, former.network, former.labels, saved.Name.removeprefix("/") if saved else "")
+    return ContainerLastRun(
+        container, former.network, former.labels, saved.Name.removeprefix("/") if saved else ""
+    )

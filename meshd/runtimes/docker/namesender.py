@@ -21,10 +21,10 @@ def main(engines: str) -> None:
     """Serve the daemon, whose connection is stdin. ``engines`` is the path of Docker's socket."""
     with contextlib.suppress(OSError, ValueError):  # each container takes three file descriptors
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    trio.run(send, engines, socket.socket(fileno=0))
+    trio.run(stream_container_names, engines, socket.socket(fileno=0))
 
 
-async def send(engines: str, to: socket.socket) -> None:
+async def stream_container_names(engines: str, to: socket.socket) -> None:
     """Send container names from Docker's socket at ``engines`` over ``to``, until the daemon disconnects."""
     trio.to_thread.current_default_thread_limiter().total_tokens = 4  # stay below the unit's TasksMax
     async with (

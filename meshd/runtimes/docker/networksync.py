@@ -67,7 +67,7 @@ class NetworkSync:
 
     async def _sync(self) -> None:
         try:
-            await units.wait_started("docker", self._cluster.settings.docker.socket)
+            await units.wait_until_service_started("docker", self._cluster.settings.docker.socket)
             with trio.fail_after(ANSWER_S):
                 reason = _failure_reason(await self._output())
         except trio.TooSlowError:
@@ -80,7 +80,7 @@ class NetworkSync:
             self._cluster.alarms.clear(OUT_OF_STEP)
             self._retry_s = RETRY_S[0]
         else:
-            self._cluster.alarms.report(_alarm(reason, self._cluster.settings.docker.socket))
+            self._cluster.alarms.report(_out_of_sync_alarm(reason, self._cluster.settings.docker.socket))
             self._due = min(self._due, self._cluster.clock.now() + self._retry_s)
             self._retry_s = min(2 * self._retry_s, RETRY_S[1])
         self.start_if_due()  # a network may have changed meanwhile
@@ -92,7 +92,10 @@ class NetworkSync:
             stream = await trio.open_unix_socket(str(Path(settings.host.run_dir, SOCKET)))
         except FileNotFoundError:
             done = await trio.run_process(
-                synccommand.command(settings), capture_stdout=True, stderr=subprocess.STDOUT, check=False
+                synccommand.sync_command_line(settings),
+                capture_stdout=True,
+                stderr=subprocess.STDOUT,
+                check=False,
             )
             return done.stdout
         output = b""
@@ -114,7 +117,7 @@ def _failure_reason(output: bytes) -> str | None:
     return lines[-1] if lines else "the command ended without a result"
 
 
-def _alarm(reason: str, socket: str) -> Alarm:
+def _out_of_sync_alarm(reason: str, socket: str) -> Alarm:
     remedy = shell.meshctl("docker", "sync", *docker_host_options(socket))
     summary = f"Docker's networks do not match the cluster's: {reason}"
     return OUT_OF_STEP(summary, "for details, run", remedy=remedy)

@@ -17,16 +17,16 @@ from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.runtimes.docker import driver, ipam, ports
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.responses import error_text_response, response, response_for_error
+from meshd.runtimes.docker.responses import build_plugin_response, error_text_response, response_for_error
 from meshd.system.http.body import decode
 from meshd.system.http.credentials import AccessPolicy
-from meshd.system.http.exchange import Request, Response, audit
+from meshd.system.http.exchange import Request, Response, write_audit_entry
 
 NO_METHOD = "404 page not found"
 """dockerd takes this text to mean that a plugin does not implement a method."""
 
 
-class Method(NamedTuple):
+class PluginMethod(NamedTuple):
     """One method of the protocol."""
 
     form: type[msgspec.Struct]  # the request type; if it is cnm.Empty, the body is not read
@@ -34,46 +34,52 @@ class Method(NamedTuple):
     verb: str = ""  # the call's name in the audit log; "" if successful calls are not logged
 
 
-def _constant_method(answer: dict[str, Any]) -> Method:
+def _constant_method(answer: dict[str, Any]) -> PluginMethod:
     async def call(_ctx: DockerContext, _ask: cnm.EmptyBody) -> dict[str, Any]:
         return answer
 
-    return Method(cnm.EmptyBody, call)
+    return PluginMethod(cnm.EmptyBody, call)
 
 
-METHODS: dict[str, Method] = {
-    "/Plugin.Activate": Method(cnm.EmptyBody, driver.activate),
+METHODS: dict[str, PluginMethod] = {
+    "/Plugin.Activate": PluginMethod(cnm.EmptyBody, driver.activate),
     # With Scope "global", Swarm would manage the networks, and Swarm does not accept this kind of driver.
     "/NetworkDriver.GetCapabilities": _constant_method({"Scope": "local", "ConnectivityScope": "global"}),
-    "/NetworkDriver.CreateNetwork": Method(cnm.CreateNetwork, driver.create_network, "docker-network-create"),
-    "/NetworkDriver.DeleteNetwork": Method(
+    "/NetworkDriver.CreateNetwork": PluginMethod(
+        cnm.CreateNetwork, driver.create_network, "docker-network-create"
+    ),
+    "/NetworkDriver.DeleteNetwork": PluginMethod(
         cnm.NetworkIdRequest, driver.delete_network, "docker-network-remove"
     ),
-    "/NetworkDriver.CreateEndpoint": Method(cnm.CreateEndpoint, driver.create_endpoint, "docker-attach"),
-    "/NetworkDriver.EndpointOperInfo": Method(cnm.EndpointIdRequest, driver.oper_info),
-    "/NetworkDriver.DeleteEndpoint": Method(cnm.EndpointIdRequest, driver.delete_endpoint, "docker-detach"),
-    "/NetworkDriver.Join": Method(cnm.Join, driver.join),
-    "/NetworkDriver.Leave": Method(cnm.EndpointIdRequest, driver.leave),
-    "/NetworkDriver.ProgramExternalConnectivity": Method(
-        cnm.ExternalConnectivityRequest, ports.program, "docker-publish"
+    "/NetworkDriver.CreateEndpoint": PluginMethod(
+        cnm.CreateEndpoint, driver.create_endpoint, "docker-attach"
     ),
-    "/NetworkDriver.RevokeExternalConnectivity": Method(
+    "/NetworkDriver.EndpointOperInfo": PluginMethod(cnm.EndpointIdRequest, driver.endpoint_oper_info),
+    "/NetworkDriver.DeleteEndpoint": PluginMethod(
+        cnm.EndpointIdRequest, driver.delete_endpoint, "docker-detach"
+    ),
+    "/NetworkDriver.Join": PluginMethod(cnm.Join, driver.join),
+    "/NetworkDriver.Leave": PluginMethod(cnm.EndpointIdRequest, driver.leave),
+    "/NetworkDriver.ProgramExternalConnectivity": PluginMethod(
+        cnm.ExternalConnectivityRequest, ports.publish_container_ports, "docker-publish"
+    ),
+    "/NetworkDriver.RevokeExternalConnectivity": PluginMethod(
         cnm.EndpointIdRequest, ports.unpublish_ports, "docker-unpublish"
     ),
     "/NetworkDriver.DiscoverNew": _constant_method({}),  # hosts are discovered by gossip
     "/NetworkDriver.DiscoverDelete": _constant_method({}),
-    "/NetworkDriver.AllocateNetwork": Method(cnm.EmptyBody, driver.refuse_swarm_call),
-    "/NetworkDriver.FreeNetwork": Method(cnm.EmptyBody, driver.refuse_swarm_call),
+    "/NetworkDriver.AllocateNetwork": PluginMethod(cnm.EmptyBody, driver.refuse_swarm_call),
+    "/NetworkDriver.FreeNetwork": PluginMethod(cnm.EmptyBody, driver.refuse_swarm_call),
     "/IpamDriver.GetCapabilities": _constant_method(
         {"RequiresMACAddress": False, "RequiresRequestReplay": False}
     ),
     "/IpamDriver.GetDefaultAddressSpaces": _constant_method(
         {"LocalDefaultAddressSpace": driver.ADDRESS_SPACE, "GlobalDefaultAddressSpace": driver.ADDRESS_SPACE}
     ),
-    "/IpamDriver.RequestPool": Method(cnm.RequestPool, ipam.request_pool),
+    "/IpamDriver.RequestPool": PluginMethod(cnm.RequestPool, ipam.request_pool),
     "/IpamDriver.ReleasePool": _constant_method({}),  # pools are not stored
-    "/IpamDriver.RequestAddress": Method(cnm.RequestAddress, ipam.request_address, "docker-address"),
-    "/IpamDriver.ReleaseAddress": Method(cnm.ReleaseAddress, ipam.release_address),
+    "/IpamDriver.RequestAddress": PluginMethod(cnm.RequestAddress, ipam.request_address, "docker-address"),
+    "/IpamDriver.ReleaseAddress": PluginMethod(cnm.ReleaseAddress, ipam.release_address),
 }
 
 POOL_ASKED_MAX = 3
@@ -128,7 +134,9 @@ class CnmApi:
 
         def record(result: str, error: str = "") -> None:
             verb = method.verb or request.path[1:]
-            audit(self.log, request.peer, verb, _audit_object(request.body), started, result, error)
+            write_audit_entry(
+                self.log, request.peer, verb, _audited_object_name(request.body), started, result, error
+            )
 
         try:
             if not self.access.may_change(request.peer):
@@ -142,10 +150,10 @@ class CnmApi:
             return response_for_error(error)
         if method.verb and answer is not cnm.UNCHANGED:
             record("ok")
-        return response({} if answer is None else answer)
+        return build_plugin_response({} if answer is None else answer)
 
 
-def _audit_object(body: bytes) -> str:
+def _audited_object_name(body: bytes) -> str:
     try:
         said = decode(body, dict[str, Any])
     except MeshdError:

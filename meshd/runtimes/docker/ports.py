@@ -9,40 +9,42 @@ from collections.abc import Iterable
 
 import msgspec
 
-from meshd.core.plan.publish import Publication, check_count, parse_known
+from meshd.core.plan.publish import PublishedPortRange, check_port_count_limit, parse_skipping_unknown
 from meshd.errors import BadRequest
 from meshd.features.endpoints import amend, publish
 from meshd.model import EndpointId
 from meshd.runtimes.docker import binding as docker
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
-from meshd.runtimes.docker.driver import live_endpoint
+from meshd.runtimes.docker.driver import require_endpoint_id
 from meshd.system.agent.tables import Tables
-from meshd.system.http.body import convert
+from meshd.system.http.body import convert_to_type
 
 PORTS = (49153, 65535)  # Docker's own range of host ports for -P and -p PORT
 
 
-async def program(ctx: DockerContext, ask: cnm.ExternalConnectivityRequest) -> cnm.EmptyBody:
+async def publish_container_ports(ctx: DockerContext, ask: cnm.ExternalConnectivityRequest) -> cnm.EmptyBody:
     """Publish a container's ports."""
     cluster = ctx.cluster
     options = ask.Options or {}
-    bindings = convert(options.get(cnm.PORTMAP) or [], list[cnm.PortBinding], "-p")
-    check_count(len(bindings))
+    bindings = convert_to_type(options.get(cnm.PORTMAP) or [], list[cnm.PortBinding], "-p")
+    check_port_count_limit(len(bindings))
     if not bindings:
         return cnm.UNCHANGED
-    id_ = live_endpoint(cluster, ask.NetworkID, ask.EndpointID)
+    id_ = require_endpoint_id(cluster, ask.NetworkID, ask.EndpointID)
     if cluster.endpoints[id_].published:
         return cnm.UNCHANGED
     if (other := _other_publishing_endpoint(cluster, id_)) is not None:
         mine, its = (4, 6) if options.get(cnm.IPV4_GATEWAY_ONLY) else (6, 4)
         ports = _published_ports(cluster, other)
-        await amend.redistribute_ports(cluster, {other: _in_family(ports, its), id_: _in_family(ports, mine)})
+        await amend.replace_container_ports(
+            cluster, {other: _restrict_to_family(ports, its), id_: _restrict_to_family(ports, mine)}
+        )
         return cnm.EmptyBody()
     fixed = [_port(one).wanted for one in bindings if 0 < one.HostPort >= one.HostPortEnd]
     others = [_port(one) for one in bindings if not 0 < one.HostPort >= one.HostPortEnd]
     served = ctx.endpoint_ctx.address_ctx.served
-    await amend.publish_ports(
+    await amend.replace_published_ports(
         cluster, served, id_, await publish.choose_host_ports(cluster, served, others, fixed)
     )
     return cnm.EmptyBody()
@@ -60,8 +62,8 @@ async def unpublish_ports(ctx: DockerContext, ask: cnm.EndpointIdRequest) -> cnm
         return cnm.UNCHANGED
     if (other := _other_publishing_endpoint(cluster, id_)) is not None:
         ports = [*_published_ports(cluster, other), *_published_ports(cluster, id_)]
-        await amend.redistribute_ports(cluster, {id_: [], other: ports})
-    await amend.publish_ports(cluster, ctx.endpoint_ctx.address_ctx.served, id_, ())
+        await amend.replace_container_ports(cluster, {id_: [], other: ports})
+    await amend.replace_published_ports(cluster, ctx.endpoint_ctx.address_ctx.served, id_, ())
     return cnm.EmptyBody()
 
 
@@ -75,11 +77,11 @@ def _other_publishing_endpoint(tables: Tables, id_: EndpointId) -> EndpointId | 
     return None
 
 
-def _published_ports(tables: Tables, id_: EndpointId) -> list[Publication]:
-    return [*parse_known(tables.endpoints[id_].published)]
+def _published_ports(tables: Tables, id_: EndpointId) -> list[PublishedPortRange]:
+    return [*parse_skipping_unknown(tables.endpoints[id_].published)]
 
 
-def _in_family(ports: Iterable[Publication], family: int) -> list[Publication]:
+def _restrict_to_family(ports: Iterable[PublishedPortRange], family: int) -> list[PublishedPortRange]:
     return [msgspec.structs.replace(one, family=family) for one in ports if family in one.families()]
 
 
@@ -93,5 +95,5 @@ def _port(said: cnm.PortBinding) -> publish.DynamicPortRequest:
         first = said.HostPort
         last = max(said.HostPort, said.HostPortEnd)
     where = f"[{said.HostIP}]:" if ":" in said.HostIP else f"{said.HostIP}:" if said.HostIP else ""
-    one = Publication.parse(f"{where}{first}:{said.Port}/{protocol}")
+    one = PublishedPortRange.parse(f"{where}{first}:{said.Port}/{protocol}")
     return publish.DynamicPortRequest(one, last, anywhere=not said.HostPort)

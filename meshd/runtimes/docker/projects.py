@@ -1,6 +1,6 @@
 """Reads a Compose project's containers and volumes from Docker. This runs in the helper unit.
 
-Only the fields of ``Inventory`` are passed on, because commands and labels may contain secrets.
+Only the fields of ``ProjectInventory`` are passed on, because commands and labels may contain secrets.
 """
 
 import re
@@ -55,7 +55,7 @@ class ComposeContainer(msgspec.Struct, frozen=True):
     mounts: list[ComposeMount]
 
 
-class Inventory(msgspec.Struct, frozen=True):
+class ProjectInventory(msgspec.Struct, frozen=True):
     """The answer to a ``ProjectQuery``. The daemon sets each container's ``meshd`` from ``endpoints``."""
 
     containers: list[ComposeContainer] = []
@@ -75,25 +75,27 @@ class _Volume(msgspec.Struct, frozen=True):
     Name: str
 
 
-class _Volumes(msgspec.Struct, frozen=True):
+class _VolumeListResponse(msgspec.Struct, frozen=True):
     Volumes: list[_Volume] | None = None
 
 
-async def read(path: str, question: ProjectQuery) -> Inventory:
+async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectInventory:
     """Ask the engine whose socket is at ``path``. Raises engine.UNANSWERED, trio.TooSlowError."""
     # The second label also excludes a `docker run` that inherits the first from an image built by Compose.
     labels = _filters_parameter(
         "label", [f"{compose.PROJECT}={question.project}", f"{compose.ONE_OFF}=False"]
     )
-    found = Inventory()
+    found = ProjectInventory()
     for listed in await engine.get(path, f"/containers/json?all=true&{labels}", list[_ListedContainer]):
         networks = (listed.NetworkSettings or engine.ContainerNetworkSettings()).Networks or {}
-        found.containers.append(container := _container(listed, sorted(networks)))
+        found.containers.append(container := _to_compose_container(listed, sorted(networks)))
         found.endpoints[container.id] = {
             n.EndpointID: n.MacAddress for n in networks.values() if n.EndpointID
         }
     if question.volumes:  # Docker's filter also matches parts of names
-        similar = await engine.get(path, f"/volumes?{_filters_parameter('name', question.volumes)}", _Volumes)
+        similar = await engine.get(
+            path, f"/volumes?{_filters_parameter('name', question.volumes)}", _VolumeListResponse
+        )
         found.volumes.extend(sorted({each.Name for each in similar.Volumes or ()} & {*question.volumes}))
     return found
 
@@ -102,7 +104,7 @@ def _filters_parameter(key: str, values: list[str]) -> str:
     return f"filters={quote(msgspec.json.encode({key: values}))}"
 
 
-def _container(listed: _ListedContainer, networks: list[str]) -> ComposeContainer:
+def _to_compose_container(listed: _ListedContainer, networks: list[str]) -> ComposeContainer:
     labels = listed.Labels or {}
     health = re.search(r"(starting|healthy|unhealthy)\)", listed.Status)
     exit_code = re.search(r"\((-?[0-9]+)\)", listed.Status)

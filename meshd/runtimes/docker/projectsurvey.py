@@ -16,11 +16,11 @@ from meshd.features.hosts import queries
 from meshd.model import HostId, text_mac
 from meshd.runtimes.docker import engine, projects
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
-from meshd.runtimes.docker.projects import ComposeContainer, Inventory, ProjectQuery
+from meshd.runtimes.docker.projects import ComposeContainer, ProjectInventory, ProjectQuery
 from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import QueryParameter, RequestContext, Route, hosts_named
+from meshd.system.http.route import QueryParameter, RequestContext, Route, resolve_host_ids
 from meshd.system.storage import files
 
 CAPABILITY = "compose"
@@ -68,7 +68,7 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
         raise BadRequest(
             f"invalid project or volumes: {error}", "docker compose config shows the names"
         ) from None
-    named = {host for name in given.get("hosts", ()) for host in hosts_named(cluster, name)}
+    named = {host for name in given.get("hosts", ()) for host in resolve_host_ids(cluster, name)}
     hosts = (named or {cluster.me, *cluster.members}) - cluster.gone()
     answers, errors = await queries.run_queries_concurrently(
         hosts, lambda host: _survey_host(cluster, host, question)
@@ -96,9 +96,9 @@ async def describe_local_project(
     cluster: Cluster, start_helper: StartHelper, question: ProjectQuery
 ) -> ComposeHost:
     """Describe this host's part of a project. Raises Unavailable rather than leave anything out."""
-    data = await trio.to_thread.run_sync(_recorded_data, question.project)
+    data = await trio.to_thread.run_sync(_read_recorded_data_names, question.project)
     try:
-        found = await _inventory(cluster.settings.docker, start_helper, question)
+        found = await _fetch_project_inventory(cluster.settings.docker, start_helper, question)
     except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
         raise Unavailable(f"its Docker does not answer ({engine.describe_error(error)})") from None
     attached = _attached_container_ids(cluster, found)
@@ -107,7 +107,7 @@ async def describe_local_project(
     return ComposeHost(cluster.host_name(cluster.me), "", containers, found.volumes, data)
 
 
-def _recorded_data(project: str) -> list[str]:
+def _read_recorded_data_names(project: str) -> list[str]:
     path = Path(COMPOSE_DIR, f"{project}.data.json")
     try:
         return [] if (text := files.read(path)) is None else msgspec.json.decode(text, type=list[str])
@@ -115,28 +115,28 @@ def _recorded_data(project: str) -> list[str]:
         raise Unavailable(f"its file {path} is not a world-readable JSON list of names") from None
 
 
-async def _inventory(
+async def _fetch_project_inventory(
     settings: DockerSettings, start_helper: StartHelper, question: ProjectQuery
-) -> Inventory:
-    if not _has_docker(settings.socket):
-        return Inventory()
+) -> ProjectInventory:
+    if not _is_docker_installed(settings.socket):
+        return ProjectInventory()
     link = None
     if not settings.names and (link := await start_helper()) is None:
         raise Unavailable("its unit meshd-docker-names does not answer")
     with trio.fail_after(engine.ANSWER_S):
         if link is None:
-            return await projects.read(settings.socket, question)
+            return await projects.read_project_inventory(settings.socket, question)
         parts = await link.ask("compose", msgspec.json.encode(question).decode())
-    return msgspec.json.decode("".join(parts or ()), type=Inventory)
+    return msgspec.json.decode("".join(parts or ()), type=ProjectInventory)
 
 
-def _has_docker(socket: str) -> bool:
+def _is_docker_installed(socket: str) -> bool:
     """Return whether Docker is installed. A stopped one may have no socket, but still has its volumes."""
     is_configured = socket != DockerSettings().socket  # the daemon's sandbox may hide that path
     return is_configured or os.path.exists(socket) or bool(shutil.which("dockerd", os.F_OK, DOCKERD_PATH))
 
 
-def _attached_container_ids(tables: Tables, found: Inventory) -> set[str]:
+def _attached_container_ids(tables: Tables, found: ProjectInventory) -> set[str]:
     """Return the ids of the containers with a live endpoint. One rebuilt from the kernel has only its MAC."""
     known = {
         text_mac(tables.endpoints[id_].mac) if is_recovered(each) else each.owner.rpartition("/")[2]

@@ -23,7 +23,7 @@ class EmptyBody(msgspec.Struct, frozen=True):
 UNCHANGED = EmptyBody()  # the response when there was nothing to do; such calls stay out of the audit log
 
 
-class PoolData(msgspec.Struct, frozen=True):
+class IpamPoolData(msgspec.Struct, frozen=True):
     """Docker's IPAMData. ``Gateway`` and ``AuxAddresses`` include the prefix length."""
 
     Pool: Text = ""
@@ -45,8 +45,8 @@ class CreateNetwork(NetworkIdRequest, frozen=True):
     """
 
     Options: Labels | None = None
-    IPv4Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
-    IPv6Data: Annotated[list[PoolData], msgspec.Meta(max_length=8)] | None = None
+    IPv4Data: Annotated[list[IpamPoolData], msgspec.Meta(max_length=8)] | None = None
+    IPv6Data: Annotated[list[IpamPoolData], msgspec.Meta(max_length=8)] | None = None
 
 
 class EndpointIdRequest(NetworkIdRequest, frozen=True):
@@ -55,7 +55,7 @@ class EndpointIdRequest(NetworkIdRequest, frozen=True):
     EndpointID: DockerId
 
 
-class Addresses(msgspec.Struct, frozen=True):
+class InterfaceAddresses(msgspec.Struct, frozen=True):
     """An interface's MAC and its addresses with prefix length. "" means not yet assigned."""
 
     Address: Text = ""
@@ -66,7 +66,7 @@ class Addresses(msgspec.Struct, frozen=True):
 class CreateEndpoint(EndpointIdRequest, frozen=True):
     """The request of CreateEndpoint. ``Options`` mixes Docker's own options with those of --driver-opt."""
 
-    Interface: Addresses | None = None
+    Interface: InterfaceAddresses | None = None
     Options: Labels | None = None
 
 
@@ -133,13 +133,13 @@ DOCKERS_OWN = "com.docker."
 """The prefix of the option keys that dockerd itself writes (moby: libnetwork/netlabel)."""
 
 
-class CreatedEndpoint(msgspec.Struct, frozen=True, omit_defaults=True):
+class CreateEndpointResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to CreateEndpoint. It must omit any address or MAC that the request specified."""
 
-    Interface: Addresses
+    Interface: InterfaceAddresses
 
 
-class MovedDevice(msgspec.Struct, frozen=True):
+class JoinInterfaceName(msgspec.Struct, frozen=True):
     """A device, ``SrcName``, that dockerd moves into the container and names ``DstPrefix`` plus a number."""
 
     SrcName: str
@@ -157,7 +157,7 @@ class StaticRoute(msgspec.Struct, frozen=True, omit_defaults=True):
 class JoinResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to Join."""
 
-    InterfaceName: MovedDevice
+    InterfaceName: JoinInterfaceName
     Gateway: str = ""
     GatewayIPv6: str = ""
     StaticRoutes: tuple[StaticRoute, ...] = ()

@@ -19,12 +19,12 @@ from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.errors import Conflict, MeshdError, StateError
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.features.endpoints.reclaim import endpoints_of_dead_containers
-from meshd.features.endpoints.request import Requester
+from meshd.features.endpoints.request import RequestingContainer
 from meshd.model import ContainerRef, EndpointId, FormerAddress, NetworkId
 from meshd.runtimes.docker import binding, engine, joining, starts
-from meshd.runtimes.docker.datadir import Installation, SavedContainerConfig
+from meshd.runtimes.docker.datadir import DockerdInfo, SavedContainerConfig
 from meshd.runtimes.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink, Verb
@@ -55,7 +55,7 @@ class RequesterIdentifier:
         self._turn = trio.StrictFIFOLock()
         self._starts = starts.StartingContainerFinder(cluster.settings.docker.socket)
 
-    async def identify(self, network: NetworkId, name: str = "") -> Requester:
+    async def identify(self, network: NetworkId, name: str = "") -> RequestingContainer:
         """Return the container that is asking for an address, with the addresses to offer it.
 
         ``name`` is the container's name, if dockerd has sent it.
@@ -75,14 +75,16 @@ class RequesterIdentifier:
                 log.info("cannot identify the container that asks for an address", among=[*found.values()])
             # On a host that never learns containers' names, assign the lowest address, like Docker's bridge.
             unnamed = (each for each in free if survey is None and each.container == ANONYMOUS)
-            return Requester(ANONYMOUS, sorted(unnamed, key=lambda each: each.index))
+            return RequestingContainer(ANONYMOUS, sorted(unnamed, key=lambda each: each.index))
         container = _container_ref(*found.popitem())
         # The container's last endpoint still exists if meshd was down when the container stopped.
-        await release_vanished(
+        await detach_vanished_endpoints(
             self._endpoint_ctx,
-            await endpoints_of_dead_containers(cluster, cluster.attachments.of_container(container)),
+            await endpoints_of_dead_containers(
+                cluster, cluster.attachments.endpoints_of_container(container)
+            ),
         )
-        return Requester(container, formers.of(network, container, DOCKER_IFNAME))
+        return RequestingContainer(container, formers.of(network, container, DOCKER_IFNAME))
 
     async def hold(self, stopping: ContainerRef | None = None, *, booting: bool = False) -> None:
         """Make stopped and new containers take turns when they start."""
@@ -146,7 +148,9 @@ class RequesterIdentifier:
 
     def _is_on_network(self, container: ContainerRef, network: NetworkId) -> bool:
         """Return whether a container has an endpoint on a network."""
-        endpoints = map(self._cluster.endpoints.get, self._cluster.attachments.of_container(container))
+        endpoints = map(
+            self._cluster.endpoints.get, self._cluster.attachments.endpoints_of_container(container)
+        )
         return any(each is not None and each.network == network for each in endpoints)
 
     async def joining(self, network: str, endpoint: str) -> ContainerFacts | None:
@@ -209,7 +213,7 @@ class RequesterIdentifier:
     ) -> None:
         """Take note of Docker's description of a container. An empty one means that dockerd has answered."""
         if not container:
-            self._cluster.tasks.background(self._find_installation)
+            self._cluster.tasks.background(self._refresh_installation_info)
         elif container[0].sandbox:
             name = next((each.name for each in container if each.name), "")
             await self._record_endpoint_container(endpoints, _container_ref(container[0].sandbox[0], name))
@@ -226,9 +230,9 @@ class RequesterIdentifier:
                 with contextlib.suppress(MeshdError):  # a full disk has its own alarm
                     await amend.update_attachment(cluster, id_, container=actual)
 
-    async def _find_installation(self) -> None:
+    async def _refresh_installation_info(self) -> None:
         words = await self._ask_helper_or_docker("installation")
-        if words and (found := msgspec.json.decode(words[0], type=Installation)) != self._installation:
+        if words and (found := msgspec.json.decode(words[0], type=DockerdInfo)) != self._installation:
             self._installation = found
             await trio.to_thread.run_sync(files.write, self._installation_file, words[0])
         await self.hold()
@@ -237,10 +241,10 @@ class RequesterIdentifier:
     def _installation_file(self) -> Path:
         return Path(self._cluster.settings.host.state_dir, FILE)
 
-    def _load_installation(self) -> Installation | None:
+    def _load_installation(self) -> DockerdInfo | None:
         try:
             saved = files.read(self._installation_file)
-            return None if saved is None else msgspec.json.decode(saved, type=Installation)
+            return None if saved is None else msgspec.json.decode(saved, type=DockerdInfo)
         except (StateError, ValueError, RecursionError) as error:
             log.warning(
                 "ignored an unreadable file", file=str(self._installation_file), error=str(error), seldom=True

@@ -16,9 +16,9 @@ def response_for_error(error: MeshdError) -> Response:
 
 def error_text_response(sentence: str, status: int = 200) -> Response:
     """Build an error response. Docker reads Err from network drivers, and Error from IPAM drivers."""
-    return response({"Err": sentence, "Error": sentence}, status)
+    return build_plugin_response({"Err": sentence, "Error": sentence}, status)
 
 
-def response(value: object, status: int = 200) -> Response:
+def build_plugin_response(value: object, status: int = 200) -> Response:
     """Build a response with ``value`` as its body."""
     return Response(status, msgspec.json.encode(value) + b"\n", PLUGIN_JSON)

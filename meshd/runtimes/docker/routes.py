@@ -29,7 +29,7 @@ async def _show_docker_dns(cluster: Cluster, resolver: Resolver, call: RequestCo
     """Show how Docker's containers reach the name server."""
     return DockerDnsShape(
         os.access(Path(cluster.settings.host.run_dir, SOCKET), os.W_OK),
-        [*resolver.current_resolvers],
+        [*resolver.active_host_resolvers],
         cluster.alarms.get(dnswarning.ALARM.code, ""),
     )
 

@@ -29,7 +29,7 @@ _FORWARDERS = re.compile(rb"^# ExtServers: \[(.{0,1000})\]$", re.MULTILINE)
 _NAME_SERVER = re.compile(rb"^nameserver[ \t]+([0-9a-fA-F:.]{2,45})", re.MULTILINE)
 
 
-class Sandbox(msgspec.Struct, frozen=True):
+class ContainerDnsInfo(msgspec.Struct, frozen=True):
     """A container as Docker's resolver sees it. A container that has stopped has no key."""
 
     container: str  # Docker's id for the container
@@ -43,26 +43,26 @@ class Sandbox(msgspec.Struct, frozen=True):
     search: list[str] = []  # from --dns-search
 
 
-class Sandboxes:
+class ContainerNameIndex:
     """The running containers, indexed by the names that Docker resolves."""
 
     def __init__(self) -> None:
-        self.by_key: dict[str, Sandbox] = {}
-        self._by_container: dict[str, Sandbox] = {}
+        self.by_key: dict[str, ContainerDnsInfo] = {}
+        self._by_container: dict[str, ContainerDnsInfo] = {}
         self._names: dict[tuple[str, str], set[str]] = {}  # the containers, by network and name
 
-    def put(self, sandbox: Sandbox) -> None:
+    def put(self, sandbox: ContainerDnsInfo) -> None:
         """Add, replace or remove a container."""
         if (before := self._by_container.pop(sandbox.container, None)) is not None:
             self.by_key.pop(before.key, None)
-            for name in _name_keys(before):
+            for name in _network_name_pairs(before):
                 discard_nested(self._names, name, before.container)
         if sandbox.key:
             self.by_key[sandbox.key] = self._by_container[sandbox.container] = sandbox
-            for name in _name_keys(sandbox):
+            for name in _network_name_pairs(sandbox):
                 self._names.setdefault(name, set()).add(sandbox.container)
 
-    def holders(self, asker: Sandbox, name: str) -> Iterator[tuple[str, Sandbox]]:
+    def holders(self, asker: ContainerDnsInfo, name: str) -> Iterator[tuple[str, ContainerDnsInfo]]:
         """Yield the shared network and the container for each of Docker's answers to ``asker``."""
         for network in asker.names:
             for container in self._names.get((network, name), ()):
@@ -74,11 +74,11 @@ class Sandboxes:
         return asker is not None and (name in asker.links or any(self.holders(asker, name)))
 
 
-def _name_keys(sandbox: Sandbox) -> set[tuple[str, str]]:
+def _network_name_pairs(sandbox: ContainerDnsInfo) -> set[tuple[str, str]]:
     return {(network, name) for network, names in sandbox.names.items() for name in names}
 
 
-async def watch_sandboxes(path: str, tell: Callable[[list[Sandbox]], Awaitable[None]]) -> None:
+async def watch_sandboxes(path: str, tell: Callable[[list[ContainerDnsInfo]], Awaitable[None]]) -> None:
     """Call ``tell`` with all running containers, and then with each that changes, until the events end.
 
     Raises engine.UNANSWERED or trio.TooSlowError, possibly in an exception group.
@@ -90,14 +90,14 @@ async def watch_sandboxes(path: str, tell: Callable[[list[Sandbox]], Awaitable[N
             found = None
             while found is None:
                 await trio.sleep(RETRY_S)
-                found = await _inspect(path, container)
+                found = await _inspect_container(path, container)
             await tell([found])
 
-    async def describe(container: str) -> list[Sandbox]:
+    async def describe(container: str) -> list[ContainerDnsInfo]:
         """Inspect a container. If Docker fails, the last description stays until a retry succeeds."""
         running.pop(container, trio.CancelScope()).cancel()
         running[container] = trio.CancelScope()
-        if (found := await _inspect(path, container)) is None:
+        if (found := await _inspect_container(path, container)) is None:
             nursery.start_soon(retry, container, running[container])
         return [] if found is None else [found]
 
@@ -111,21 +111,21 @@ async def watch_sandboxes(path: str, tell: Callable[[list[Sandbox]], Awaitable[N
                 event = msgspec.json.decode(line, type=engine.Event)
                 if event.Action == "die":
                     running.pop(event.container, trio.CancelScope()).cancel()
-                    await tell([Sandbox(event.container)])
+                    await tell([ContainerDnsInfo(event.container)])
                 # A starting container's `connect` is skipped: Docker would answer only after the start.
                 elif event.Action == "start" or event.container in running:
                     await tell(await describe(event.container))
         nursery.cancel_scope.cancel()
 
 
-async def _inspect(path: str, container: str) -> Sandbox | None:
+async def _inspect_container(path: str, container: str) -> ContainerDnsInfo | None:
     """Describe a container, or return None if Docker does not. One that is gone also has a `die` event."""
     try:
         found = await engine.get(path, f"/containers/{quote(container, safe='')}/json", engine.Container)
     except (engine.EngineResponseError, trio.TooSlowError):
         return None
     joined = {name: each for name, each in (found.NetworkSettings.Networks or {}).items() if each.EndpointID}
-    return Sandbox(
+    return ContainerDnsInfo(
         container,
         found.NetworkSettings.SandboxKey,
         {each.NetworkID: _resolvable_names(found.Name, network, each) for network, each in joined.items()},
@@ -144,13 +144,13 @@ def _resolvable_names(container: str, network: str, plugged: engine.NetworkAttac
     return sorted({each.lower() for name in short for each in (name, f"{name}.{network}")}) + reverse
 
 
-async def forwarders(path: str, container: str) -> list[str] | None:
+async def read_upstream_resolvers(path: str, container: str) -> list[str] | None:
     """Return the resolvers to which Docker forwards a container's queries, or None if Docker does not say.
 
     A resolver that Docker queries from the host's namespace is written as ``host(ADDRESS)``. Raises
     engine.UNANSWERED, trio.TooSlowError.
     """
-    if (found := await _inspect(path, container)) is None:
+    if (found := await _inspect_container(path, container)) is None:
         raise engine.EngineResponseError(f"Docker does not describe the container {container[:12]}")
     text = read_resolv_conf(found) or await fetch_resolv_conf(path, container)
     if listed := _FORWARDERS.search(text):
@@ -163,7 +163,7 @@ def name_servers(resolv_conf: bytes) -> list[str]:
     return [each.decode() for each in _NAME_SERVER.findall(resolv_conf)[:3]]
 
 
-def read_resolv_conf(sandbox: Sandbox) -> bytes | None:
+def read_resolv_conf(sandbox: ContainerDnsInfo) -> bytes | None:
     """Read a container's resolv.conf from the host's file system. Returns None if this process cannot."""
     with contextlib.suppress(OSError, ValueError):
         if stat.S_ISREG(os.stat(sandbox.resolv_conf).st_mode):
@@ -177,7 +177,7 @@ async def fetch_resolv_conf(path: str, container: str) -> bytes:
 
     Docker mounts all of the container's volumes for this, so it must not be done regularly.
     """
-    archive = await engine.fetch(
+    archive = await engine.get_bytes(
         path, f"/containers/{quote(container, safe='')}/archive?path=/etc/resolv.conf"
     )
     with contextlib.suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:

@@ -51,7 +51,7 @@ class DockerServer:
         self._access = AccessPolicy(os.geteuid(), None)
         self._loop = loop or Heartbeat()
         self._server = Server(
-            self._handle, self._access.may_change, refuse=response_for_error,
+            self._handle_request, self._access.may_change, refuse=response_for_error,
             body_max_bytes=BODY_MAX_BYTES, connections=CONNECTIONS, loop=self._loop,
         )  # fmt: skip
         self._path = path
@@ -80,7 +80,7 @@ class DockerServer:
         await self._serving.serve(task_status)
 
     @on_demand
-    async def _handle(self, request: Request) -> Response:
+    async def _handle_request(self, request: Request) -> Response:
         from meshd.runtimes.docker.plugin import CnmApi
 
         ctx = await self._docker.load()

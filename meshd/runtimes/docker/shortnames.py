@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from meshd.core.state.compose import identity_from_labels
 from meshd.features.dns.server import Resolver
-from meshd.features.dns.zone import Client
+from meshd.features.dns.zone import QuerySender
 from meshd.features.services.model.table import ServiceId, ServiceTable, service_id
 from meshd.model import EndpointId
 from meshd.runtimes.docker import binding
@@ -24,12 +24,12 @@ class NamedContainer(NamedTuple):
     network: str  # Docker's id for the network that it shares with the caller
 
 
-def meshd_answers(
+def should_meshd_answer(
     tables: Tables,
     resolver: Resolver,
     service_table: ServiceTable,
     caller: Set[EndpointId],
-    client: Client,
+    client: QuerySender,
     name: str,
     holders: Sequence[NamedContainer],
 ) -> bool:
@@ -43,12 +43,12 @@ def meshd_answers(
         if not any(services & service_table.services_with_backend(id_) for id_ in each.endpoints)
     ]
     owners = [tables.attachments[id_].owner for id_ in caller if id_ in tables.attachments]
-    if not all(any(binding.owner(each.network) in owner for owner in owners) for each in others):
+    if not all(any(binding.attachment_owner(each.network) in owner for owner in owners) for each in others):
         return False  # the name belongs to a container on one of Docker's own networks
-    has_stranger = any(_projects(tables, each.endpoints) - {client.project} for each in holders)
-    if any(client.project in _projects(tables, each.endpoints) for each in others):
+    has_stranger = any(_compose_projects_of(tables, each.endpoints) - {client.project} for each in holders)
+    if any(client.project in _compose_projects_of(tables, each.endpoints) for each in others):
         return has_stranger  # Docker knows a container of the caller's project that is no backend
-    short = short_form(tables, client, name)
+    short = strip_network_suffix(tables, client, name)
     named = resolver.directory.meaning(client, short).containers
     in_project = client.project and any(
         identity_from_labels(each.labels).project == client.project for each in named
@@ -56,23 +56,25 @@ def meshd_answers(
     return bool(services or (has_stranger and in_project) or resolver.directory.is_vacant(client, name))
 
 
-def short_form(tables: Tables, client: Client, name: str) -> str:
+def strip_network_suffix(tables: Tables, client: QuerySender, name: str) -> str:
     """Return NAME for NAME.NETWORK, and any other name unchanged."""
     return min(
         (name.removesuffix(f".{tables.networks[id_].name.lower()}") for id_ in client.networks), key=len
     )
 
 
-def dockers_addresses(tables: Tables, holders: Sequence[NamedContainer]) -> list[bytes]:
+def docker_answer_addresses(tables: Tables, holders: Sequence[NamedContainer]) -> list[bytes]:
     """Return Docker's answer if all holders are on one meshd network, and otherwise nothing."""
     if len({each.network for each in holders}) != 1:
         return []  # Docker chooses one of the networks
     ids = (id_ for each in holders for id_ in each.endpoints if id_ in tables.attachments)
-    there = (id_ for id_ in ids if binding.owner(holders[0].network) in tables.attachments[id_].owner)
+    there = (
+        id_ for id_ in ids if binding.attachment_owner(holders[0].network) in tables.attachments[id_].owner
+    )
     return [ip for id_ in there if id_ in tables.endpoints for ip in tables.endpoints[id_].ips]
 
 
-def _services_named(tables: Tables, table: ServiceTable, client: Client, name: str) -> set[ServiceId]:
+def _services_named(tables: Tables, table: ServiceTable, client: QuerySender, name: str) -> set[ServiceId]:
     """Return the services that a client knows as NAME or NAME.NETWORK."""
     return {
         service_id(network, short)
@@ -82,7 +84,7 @@ def _services_named(tables: Tables, table: ServiceTable, client: Client, name: s
     }
 
 
-def _projects(tables: Tables, ids: Set[EndpointId]) -> set[str]:
+def _compose_projects_of(tables: Tables, ids: Set[EndpointId]) -> set[str]:
     return {
         identity_from_labels(tables.endpoints[id_].labels).project for id_ in ids if id_ in tables.endpoints
     } - {""}

@@ -17,12 +17,12 @@ ADVICE = (
 )
 
 
-def alarm(tables: Tables) -> Alarm | None:
+def split_project_alarm(tables: Tables) -> Alarm | None:
     """Report the projects that are on such a network both here and on another host."""
-    here = _projects(tables, tables.me)
+    here = _projects_on_solo_overlays(tables, tables.me)
     hosts: dict[str, set[HostId]] = {}
     for host in tables.endpoints.hosts() - {tables.me} if here else ():
-        for project in here & _projects(tables, host):
+        for project in here & _projects_on_solo_overlays(tables, host):
             hosts.setdefault(project, {tables.me}).add(host)
     if not hosts:
         return None
@@ -36,7 +36,7 @@ def alarm(tables: Tables) -> Alarm | None:
     )
 
 
-def _projects(tables: Tables, host: HostId) -> set[str]:
+def _projects_on_solo_overlays(tables: Tables, host: HostId) -> set[str]:
     """Return the projects on the overlay networks that Docker created and that only ``host`` uses."""
     endpoints = tables.endpoints
     found = set[str]()
@@ -44,7 +44,7 @@ def _projects(tables: Tables, host: HostId) -> set[str]:
         network = tables.networks[id_]
         if LABEL not in network.labels or network.driver != "overlay":
             continue
-        if not any(tables.has_containers(id_, other) for other in endpoints.hosts_on(id_) - {host}):
+        if not any(tables.has_containers(id_, other) for other in endpoints.hosts_on_network(id_) - {host}):
             found |= {
                 compose.identity_from_labels(endpoints[each].labels).project
                 for each in endpoints.at(id_, host)

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Iterable
 import structlog
 import trio
 
-from meshd.runtimes.docker.datadir import ContainerFiles, Installation
-from meshd.runtimes.docker.fanotify import OpenWatch
+from meshd.runtimes.docker.datadir import ContainerFiles, DockerdInfo
+from meshd.runtimes.docker.fanotify import FileOpenInterceptor
 
 log = structlog.get_logger("meshd.docker")
 
@@ -28,12 +28,12 @@ class ContainerStartQueue:
     ``unlocked`` returns once dockerd has finished what it is doing with a container.
     """
 
-    _watch: OpenWatch
+    _watch: FileOpenInterceptor
     _nursery: trio.Nursery
 
     def __init__(
         self,
-        installation: Installation,
+        installation: DockerdInfo,
         lacks_address: Callable[[ContainerFiles], Awaitable[bool]],
         unlocked: Callable[[str], Awaitable[None]],
     ) -> None:
@@ -51,7 +51,7 @@ class ContainerStartQueue:
     async def run(self, task_status: trio.TaskStatus[trio.CancelScope]) -> None:
         """Give turns until the reported scope is cancelled. Raises OSError if fanotify is not available."""
         with contextlib.ExitStack() as stack:
-            self._watch = watch = OpenWatch(self.installation, stack)
+            self._watch = watch = FileOpenInterceptor(self.installation, stack)
             async with trio.open_nursery() as self._nursery:
                 await self._nursery.start(
                     watch.run,
@@ -108,10 +108,10 @@ class ContainerStartQueue:
 
     def _enqueue(self, files: ContainerFiles) -> list[int]:
         if files.id not in self._queued:
-            self._nursery.start_soon(self._take_turn, files)
+            self._nursery.start_soon(self._resume_start_in_turn, files)
         return self._queued.setdefault(files.id, [])
 
-    async def _take_turn(self, files: ContainerFiles) -> None:
+    async def _resume_start_in_turn(self, files: ContainerFiles) -> None:
         async with self._lock:
             self._current = files.id
             self._passed.add(files.id)
@@ -119,7 +119,7 @@ class ContainerStartQueue:
             for fd in self._queued.pop(files.id):
                 self._watch.resume(fd)
             with trio.move_on_after(TURN_S) as limit, trio.CancelScope() as self._scope:
-                while await self._will_request_address(files) and not await self._was_inspected(files):
+                while await self._will_request_address(files) and not await self._was_only_inspection(files):
                     pass
                 self._passed.discard(files.id)
             if limit.cancelled_caught:
@@ -127,7 +127,7 @@ class ContainerStartQueue:
                 self.overdue.add(files.id)
             self._current = ""
 
-    async def _was_inspected(self, files: ContainerFiles) -> bool:
+    async def _was_only_inspection(self, files: ContainerFiles) -> bool:
         """Wait, and return whether the open() was no start. Before Docker 28, inspections do it too."""
         await trio.sleep(POLL_S)
         if self.installation.is_at_least(28) or files.is_starting():

@@ -14,13 +14,13 @@ import msgspec
 import trio
 
 from meshd.runtimes.docker import engine
-from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, Installation
+from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
 from meshd.runtimes.docker.start_queue import ContainerStartQueue
 
 T = TypeVar("T")
 
 VERBS = ("installation", "survey", "locked", "hold", "stopped")
-QUIET_S = 0.05  # how long dockerd must have answered nothing in a round of ``locked``
+QUIET_S = 0.05  # how long dockerd must have answered nothing in a round of ``find_locked_containers``
 QUIET_ROUNDS = 2
 LISTED_MAX = 300  # the most containers in one list, so that it fits into a message
 STARTS_MAX = 4096
@@ -30,7 +30,7 @@ PING_S, BOOTING_PING_S = 2.0, 0.25
 class ContainerStartQuery(msgspec.Struct, frozen=True):
     """The subject of the verbs "survey", "hold" and "stopped"."""
 
-    installation: Installation
+    installation: DockerdInfo
     networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
     containers: tuple[str, ...] = ()  # the ids of those whose former address is free, or that are stopping
     requested: frozenset[str] = frozenset()  # those of ``networks`` that the request may be for
@@ -68,9 +68,11 @@ class StartingContainerFinder:
     async def answer(self, verb: str, subject: str) -> list[str]:
         """Return the words of the reply. Raises engine.UNANSWERED, trio.TooSlowError."""
         if verb == "locked":
-            return await locked(self._path, subject.split(), PING_S if self._is_up() else BOOTING_PING_S)
+            return await find_locked_containers(
+                self._path, subject.split(), PING_S if self._is_up() else BOOTING_PING_S
+            )
         if verb == "installation":
-            return [msgspec.json.encode(await engine.get(self._path, "/info", Installation)).decode()]
+            return [msgspec.json.encode(await engine.get(self._path, "/info", DockerdInfo)).decode()]
         asked = msgspec.json.decode(subject, type=ContainerStartQuery)
         self._networks, installation = asked.networks, asked.installation.with_verified_paths()
         running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
@@ -84,7 +86,7 @@ class StartingContainerFinder:
                 self._turns_scope.cancel()
                 self._turns, turns = (
                     None,
-                    ContainerStartQueue(installation, self._lacks_address, self._wait_until_unlocked),
+                    ContainerStartQueue(installation, self._is_awaiting_address, self._wait_until_unlocked),
                 )
                 self._turns_scope = await self.nursery.start(turns.run)
                 self._turns = turns
@@ -110,7 +112,7 @@ class StartingContainerFinder:
             found = [each for each in found if each.id not in turns.overdue] or found
         if has_traces and len(found) == 1:
             (await self._networks_awaiting_address(found[0])).difference_update(asked.requested)
-            if turns and not await self._lacks_address(found[0]):
+            if turns and not await self._is_awaiting_address(found[0]):
                 turns.finish(found[0].id)
         names = {each.id: each.name() for each in found[:LISTED_MAX]}
         # Connecting a running container to a network leaves no trace, whatever the storage driver.
@@ -121,7 +123,7 @@ class StartingContainerFinder:
     async def _networks_awaiting_address(self, files: ContainerFiles) -> set[str]:
         """Return the networks on which a container's current or next start has yet to request an address."""
         given = files.networks()  # dockerd may add these without the file's coarse time changing
-        if (start := (files.id, files.saved_ns(), *given)) not in self._unrequested:
+        if (start := (files.id, files.state_saved_at_ns(), *given)) not in self._unrequested:
             ids = {*given.values()}
             if "" in ids:  # before its first start, a container has only the names or ids that the user gave
                 known = await self._get_from_engine("/networks", list[_Network]) or ()
@@ -131,7 +133,7 @@ class StartingContainerFinder:
             self._unrequested.setdefault(start, ids)
         return self._unrequested[start]
 
-    async def _lacks_address(self, files: ContainerFiles) -> bool:
+    async def _is_awaiting_address(self, files: ContainerFiles) -> bool:
         return bool(self._networks & await self._networks_awaiting_address(files))
 
     async def _wait_until_unlocked(self, container: str) -> None:
@@ -145,12 +147,12 @@ class StartingContainerFinder:
         return None
 
 
-def _running_and_stopped(installation: Installation) -> tuple[list[ContainerFiles], list[ContainerFiles]]:
+def _running_and_stopped(installation: DockerdInfo) -> tuple[list[ContainerFiles], list[ContainerFiles]]:
     runs = {each: each.is_running() for each in installation.containers()}
     return [each for each in runs if runs[each]], [each for each in runs if not runs[each]]
 
 
-async def locked(path: str, containers: Sequence[str], patience_s: float) -> list[str]:
+async def find_locked_containers(path: str, containers: Sequence[str], patience_s: float) -> list[str]:
     """Return those of ``containers`` that dockerd has locked, as it does while it starts or connects them.
 
     A locked container is one that dockerd does not describe, although it keeps answering other requests.
@@ -160,11 +162,11 @@ async def locked(path: str, containers: Sequence[str], patience_s: float) -> lis
 
     async def ping() -> None:
         with trio.fail_after(patience_s):
-            await engine.fetch(path, "/_ping")
+            await engine.get_bytes(path, "/_ping")
 
     async def inspect(container: str) -> None:
         with contextlib.suppress(*engine.UNANSWERED, trio.TooSlowError):
-            await engine.fetch(path, f"/containers/{quote(container, safe='')}/json")
+            await engine.get_bytes(path, f"/containers/{quote(container, safe='')}/json")
         del waiting[container]
         if not waiting:
             nursery.cancel_scope.cancel()

@@ -13,7 +13,7 @@ from meshd.errors import ConfigError
 from meshd.system.agent import units
 
 
-def command(settings: Settings) -> list[str]:
+def sync_command_line(settings: Settings) -> list[str]:
     """Return the `meshctl docker sync` command line for this daemon and engine. Raises ConfigError."""
     folders = [os.path.dirname(sys.argv[0]), os.path.dirname(sys.executable), *os.get_exec_path()]
     meshctl = shutil.which("meshctl", path=os.pathsep.join(filter(os.path.isabs, folders)))
@@ -31,6 +31,8 @@ def main(settings: Settings) -> NoReturn:
     """
     if not settings.docker.sync_networks:
         raise ConfigError("[docker] sync_networks is off in the configuration file", "meshctl reload")
-    trio.run(units.wait_started, "docker", settings.docker.socket)  # the daemon cannot tell without D-Bus
-    argv = command(settings)
+    trio.run(
+        units.wait_until_service_started, "docker", settings.docker.socket
+    )  # the daemon cannot tell without D-Bus
+    argv = sync_command_line(settings)
     os.execv(argv[0], argv)  # noqa: S606 - no shell

@@ -14,11 +14,12 @@ from meshd.features.dns.server import Resolver
 from meshd.features.dns.watch import LookupWatcher
 
 
-class WatchedLookups:
+class DomainRuleLookups:
     """The lookups of one container that a watch wants to see.
 
-    ``forwarders`` returns where Docker would forward the query for a name (see sandboxes.forwarders), an
-    empty list if that is unknown, or None if the query is not to leave the host.
+    ``forwarders`` returns where Docker would forward the query for a name (see
+    sandboxes.read_upstream_resolvers), an empty list if that is unknown, or None if the query is not to leave
+    the host.
     """
 
     def __init__(
@@ -42,12 +43,12 @@ class WatchedLookups:
         reply = ours
         question = message.read(request)
         if reply is None and question and (listed := await self._forwarders(question.name)) is not None:
-            reply = await client.ask(self._servers(listed), request, tcp=tcp)
+            reply = await client.ask(self._upstream_servers(listed), request, tcp=tcp)
         if reply is not None and (watch := self._watch()):
             await watch.admit(reply)
         return reply
 
-    def _servers(self, forwarders: Sequence[str]) -> list[str]:
+    def _upstream_servers(self, forwarders: Sequence[str]) -> list[str]:
         """Return the servers that the host must ask to get the answer that Docker would get."""
         resolver = self._resolver
         found = list[str]()
@@ -57,11 +58,11 @@ class WatchedLookups:
             elif each in NAME_SERVERS:
                 found += resolver.upstream_for(each)
             else:
-                for server in filter(self._is_reachable, parse_server_addresses([each])):
+                for server in filter(self._can_query_from_host, parse_server_addresses([each])):
                     found += resolver.upstream_for(server) if server in resolver.redirected else [server]
         return [*dict.fromkeys(found)]
 
-    def _is_reachable(self, server: str) -> bool:
+    def _can_query_from_host(self, server: str) -> bool:
         """Return whether an address means the same to the host as to the container, which may reach it."""
         ip = ipaddress.ip_address(server.partition("%")[0])
         if ip.is_loopback or ip.is_unspecified or (ip.version == 6 and ip.is_link_local):

@@ -18,7 +18,7 @@ Span = tuple[int, int]
 """The first address of a range, and the first one after it."""
 
 
-def number(ip: bytes) -> int:
+def ip_to_int(ip: bytes) -> int:
     """Return the number of a packed address."""
     return int.from_bytes(b"\1" + ip)
 
@@ -31,7 +31,7 @@ def int_to_packed_ip(address: int) -> bytes:
 def cidr_range(cidr: str) -> Span:
     """Return the addresses of a CIDR. Raises ValueError."""
     network = ipaddress.ip_network(cidr, strict=False)
-    first = number(network.network_address.packed)
+    first = ip_to_int(network.network_address.packed)
     return first, first + (1 << network.max_prefixlen - network.prefixlen)
 
 
@@ -59,7 +59,7 @@ class IpBlockList:
         """The sorted addresses at which a matching range begins or has ended."""
 
     def __contains__(self, ip: bytes) -> bool:
-        return _is_in_ranges(self.edges, number(ip))
+        return _is_in_ranges(self.edges, ip_to_int(ip))
 
     def ranges(self) -> Iterator[Span]:
         """Yield the matching ranges that are less than a whole address family, in order."""
@@ -69,19 +69,19 @@ class IpBlockList:
         """Return whether all addresses of an IP version match."""
         return [*FAMILIES[version]] in (self.edges[:2], self.edges[-2:])
 
-    def admits_node(self, ip: bytes, own: Iterable[bytes]) -> bool:
+    def matches_node(self, ip: bytes, own: Iterable[bytes]) -> bool:
         """Return whether a node matches. It has ``ip`` on the pod network, and ``own`` on its NICs.
 
         A block matches by any of these addresses, unless it excepts one in ``own``.
         """
-        nics = [*map(number, own)]
+        nics = [*map(ip_to_int, own)]
         return any(
             _is_in_ranges(self._plain, address)
             or any(
                 first <= address < end and not any(_is_in_ranges(holes, each) for each in (address, *nics))
                 for (first, end), holes in self._holed
             )
-            for address in (number(ip), *nics)
+            for address in (ip_to_int(ip), *nics)
             if _is_in_ranges(self.edges, address)
         )
 

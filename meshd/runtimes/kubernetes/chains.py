@@ -52,7 +52,7 @@ _UNMARKED = 0xFFFF_FFFF ^ marks.POD_IN ^ marks.POD_OUT
 _DISCOVERY = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }"
 
 
-def _sets() -> dict[str, SetSpec]:
+def _nft_set_specs() -> dict[str, SetSpec]:
     def inet(*key: str) -> SetSpec:
         return SetSpec("inet", key)
 
@@ -85,7 +85,7 @@ def _sets() -> dict[str, SetSpec]:
     return sets | barrier.POD_SETS
 
 
-SETS = _sets()
+SETS = _nft_set_specs()
 
 _BRIDGE = f"""
 	chain m_unmark {{
@@ -257,7 +257,7 @@ update @m_denied_$opened$v { $own . $peer . meta l4proto . $server_port } drop
 """
 
 
-def _inet_chains() -> str:
+def _render_inet_chains() -> str:
     text = _INET
     masqueraded = f"{OWN_CALL_TTL}-{MASQUERADED_TTL}"
     for version in ADDRESSES:
@@ -282,4 +282,4 @@ def _inet_chains() -> str:
     return text
 
 
-CHAINS = {"inet": _inet_chains(), "bridge": _BRIDGE}
+CHAINS = {"inet": _render_inet_chains(), "bridge": _BRIDGE}

@@ -14,15 +14,15 @@ from meshd import shell
 from meshd.core.plan import names
 from meshd.core.state import capabilities
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.core.state.pods import full_name, is_primary
+from meshd.core.state.pods import is_primary_interface, pod_endpoint_name
 from meshd.errors import Conflict, KernelError, StateError, Unavailable
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, NetworkId
 from meshd.runtimes.kubernetes import labels, protocol
 from meshd.runtimes.kubernetes.link import WatcherConnection
-from meshd.runtimes.kubernetes.pods import Pods
+from meshd.runtimes.kubernetes.pods import PodPolicyState
 from meshd.runtimes.kubernetes.protocol import ApiServerStatus, LocalPod, Update
 from meshd.runtimes.kubernetes.saved import ConfirmationTime, Entry, PortEntry, SavedRules
-from meshd.runtimes.kubernetes.tables import PodTables
+from meshd.runtimes.kubernetes.tables import PodPolicyNftTables
 from meshd.system.agent.cluster import Cluster
 from meshd.system.storage import files
 
@@ -33,11 +33,11 @@ OFF_MARKER = (
     "kubernetes-policy-off"  # enforcement was switched off, so the watcher's socket must not resume it
 )
 NO_BRIDGE_NETFILTER = "the kernel module br_netfilter is not loaded"
-LOAD_MODULE = shell.command("modprobe", "br_netfilter")
+LOAD_MODULE = shell.quote_command("modprobe", "br_netfilter")
 TEND_S = 5.0
 
 
-class Pod(NamedTuple):
+class CniPodIdentity(NamedTuple):
     """A pod as kubelet names it in a CNI request."""
 
     namespace: str
@@ -50,8 +50,8 @@ class PodEnforcer:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self.tables = PodTables(self._prepare_attach)
-        self.pods: Pods | None = None  # None while enforcement is off
+        self.tables = PodPolicyNftTables(self._prepare_attach)
+        self.pods: PodPolicyState | None = None  # None while enforcement is off
         # The Unix time at which the rules were last known to be current.
         self.confirmed_at: float | None = None
         self.since = 0.0  # the monotonic time at which enforcement was switched on, or the daemon started
@@ -80,12 +80,12 @@ class PodEnforcer:
         """Return how long ago the rules were last known to be current, or None if there are none."""
         if self.confirmed_at is None:
             return None
-        return max(self._now() - self.confirmed_at, 0.0) if self.problem else 0.0
+        return max(self._unix_time() - self.confirmed_at, 0.0) if self.problem else 0.0
 
     def at_start(self) -> None:
         """Resume enforcement. Call this before the reconciler starts, or it would remove the barrier."""
         if self._enabled_marker_path.exists() or self._saved_rules.path.exists():
-            self._start()
+            self._start_enforcing()
 
     def resume_if_set_up(self) -> None:
         """Resume enforcement if the watcher is set up, although this host has lost its state directory."""
@@ -93,7 +93,7 @@ class PodEnforcer:
             return
         if self.link.path.exists() and not self._enabled_marker_path.with_name(OFF_MARKER).exists():
             log.info("enforcing NetworkPolicy, because the watcher is set up")
-            self._start()
+            self._start_enforcing()
 
     async def switch(self, *, on: bool) -> None:
         """Switch enforcement on or off, also for later boots. Raises Conflict, Unavailable or KernelError."""
@@ -108,18 +108,18 @@ class PodEnforcer:
             with trio.CancelScope(shield=True):
                 await self._save_enabled_state(on=on)
                 if on and self.pods is None:
-                    self._start()
+                    self._start_enforcing()
                 elif not on:
-                    self._stop()
-                    await self._remove_labels()
+                    self._stop_enforcing()
+                    await self._remove_copied_pod_labels()
         await self._cluster.reconciler.settled()
         if not on and self.tables.error is not None:
             raise self.tables.error
 
     @contextlib.asynccontextmanager
-    async def admit_with_rules(self, pod: Pod) -> AsyncIterator[LocalPod]:
+    async def admit_with_rules(self, pod: CniPodIdentity) -> AsyncIterator[LocalPod]:
         """Fetch a pod's rules, so that an attach inside the block enforces them. Raises Unavailable."""
-        key = full_name(pod.name, pod.namespace)
+        key = pod_endpoint_name(pod.name, pod.namespace)
         self._admitting[key] += 1
         try:
             problem = await self.link.ask(key, *pod)
@@ -137,7 +137,7 @@ class PodEnforcer:
         finally:
             self._admitting -= Counter([key])
             self.link.update_tracked_pods()
-            self._relabel_soon({key})
+            self._schedule_label_sync({key})
 
     def endpoint_changed(self, id_: EndpointId) -> None:
         """Follow a change of an endpoint's record or attachment."""
@@ -161,7 +161,7 @@ class PodEnforcer:
             facts = self._cluster.hosts.get(id_)
             member = self._cluster.members.get(id_)
             marks = member is not None and not capabilities.is_too_old(member)
-            self.pods.put_host(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
+            self.pods.set_node_addresses(id_, (facts.vtep, *facts.nic_addresses) if facts and marks else ())
 
     def network_changed(self, id_: NetworkId) -> None:
         """Follow a change of a network's record, which may arrive after those of its endpoints."""
@@ -178,20 +178,20 @@ class PodEnforcer:
             return "there is no pod network"
         for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(cluster.me)):
             network = cluster.networks.get(endpoint.network)
-            if network and is_primary(endpoint) and not is_kubernetes(network):
+            if network and is_primary_interface(endpoint) and not is_kubernetes(network):
                 return f"{endpoint.name} runs on the ordinary network {network.name}"
         return ""
 
-    async def _remove_labels(self) -> None:
+    async def _remove_copied_pod_labels(self) -> None:
         """Remove the labels that endpoints have copied from their pods, as nothing updates them any more."""
         cluster = self._cluster
         for id_ in [id_ for id_, each in cluster.attachments.items() if each.pod_labels]:
             if endpoint := cluster.endpoints.get(id_):
-                await labels.relabel(cluster, id_, LocalPod(endpoint.pod_uid))
+                await labels.sync_endpoint_labels(cluster, id_, LocalPod(endpoint.pod_uid))
 
     @cached_property
     def _saved_rules(self) -> SavedRules:
-        return SavedRules(Path(self._cluster.settings.host.run_dir), self._snapshot)
+        return SavedRules(Path(self._cluster.settings.host.run_dir), self._entries_to_save)
 
     @property
     def _enabled_marker_path(self) -> Path:
@@ -227,15 +227,15 @@ class PodEnforcer:
         except StateError as error:
             raise Unavailable(f"{error.cause}; nothing was changed", error.hint) from None
 
-    def _start(self) -> None:
+    def _start_enforcing(self) -> None:
         entries = self._saved_rules.read()
         self.since = self._cluster.clock.now()
-        self.pods = pods = Pods(self.tables)
+        self.pods = pods = PodPolicyState(self.tables)
         for entry in entries:
             if isinstance(entry, Update):
                 pods.apply(entry)
             elif isinstance(entry, PortEntry):
-                pods.put_interface(entry.port, entry.interface)
+                pods.set_pod_on_bridge_port(entry.port, entry.interface)
             else:
                 self.confirmed_at = entry.at
         for host in self._cluster.hosts:
@@ -244,19 +244,19 @@ class PodEnforcer:
             self.network_changed(network)
         self.tables.pending = pods.rules is None
         pods.on_interface = self._interface_changed
-        self._saved_rules.rewrite()
-        self._relabel_soon(pods.local())
+        self._saved_rules.compact_log()
+        self._schedule_label_sync(pods.local())
         self._running, self.link = trio.CancelScope(), self._new_watcher_link()
         self._cluster.tasks.spawn(self._run, pods, self._running)
 
-    def _stop(self) -> None:
+    def _stop_enforcing(self) -> None:
         self._running.cancel()
-        (self.pods or Pods(self.tables)).clear()
+        (self.pods or PodPolicyState(self.tables)).clear()
         self.pods, self.confirmed_at, self._contact, self._networks = None, None, ApiServerStatus(None), set()
         self.tables.pending = False
         self._saved_rules.delete()
 
-    async def _run(self, pods: Pods, scope: trio.CancelScope) -> None:
+    async def _run(self, pods: PodPolicyState, scope: trio.CancelScope) -> None:
         with scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.link.run)
@@ -269,19 +269,19 @@ class PodEnforcer:
                     with trio.move_on_after(TEND_S):
                         await self._wake.wait()
 
-    async def _maintain_labels_and_ports(self, pods: Pods) -> None:
+    async def _maintain_labels_and_ports(self, pods: PodPolicyState) -> None:
         """Copy changed labels to the endpoints, and forget the bridge ports that have been deleted."""
         cluster = self._cluster
-        if ports := pods.unrecorded_ports():
+        if ports := pods.unrecorded_bridge_ports():
             existing = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, ports)
-            for port in (ports - existing) & pods.unrecorded_ports():
-                pods.put_interface(port, None)
+            for port in (ports - existing) & pods.unrecorded_bridge_ports():
+                pods.set_pod_on_bridge_port(port, None)
         while self._relabel:
             key = self._relabel.pop()
             try:
                 for id_ in pods.local_endpoints(key):
                     if pods.rules and (pod := pods.rules.pods.get(key)):
-                        await labels.relabel(cluster, id_, pod)
+                        await labels.sync_endpoint_labels(cluster, id_, pod)
             except Unavailable:
                 self._relabel.add(key)
                 raise
@@ -289,7 +289,7 @@ class PodEnforcer:
             async with self._switching:
                 await self._save_enabled_state(on=True)
 
-    def _relabel_soon(self, keys: set[str]) -> None:
+    def _schedule_label_sync(self, keys: set[str]) -> None:
         if keys:
             self._relabel |= keys
             self._wake.set()
@@ -302,7 +302,7 @@ class PodEnforcer:
         self._saved_rules.append(PortEntry(port, interface))
         if interface is not None and interface.ips:
             self.link.require(interface.pod)
-            self._relabel_soon({interface.pod})
+            self._schedule_label_sync({interface.pod})
         else:
             self.link.update_tracked_pods()
 
@@ -310,7 +310,7 @@ class PodEnforcer:
         if self.pods is None:
             return
         if isinstance(message, Update):
-            self._relabel_soon(self.pods.apply(message))
+            self._schedule_label_sync(self.pods.apply(message))
             self.tables.pending = False
             self._saved_rules.append(message)
             if not message.full:
@@ -318,10 +318,10 @@ class PodEnforcer:
             message = ApiServerStatus(0.0)
         self._contact = message
         if message.age_s is not None and self.pods.rules is not None:
-            self.confirmed_at = self._now() - message.age_s
+            self.confirmed_at = self._unix_time() - message.age_s
             self._saved_rules.append(ConfirmationTime(self.confirmed_at))
 
-    def _snapshot(self) -> Iterator[Entry]:
+    def _entries_to_save(self) -> Iterator[Entry]:
         if self.pods is not None:
             yield from (PortEntry(*each) for each in self.pods.interfaces.items())
             if self.pods.rules is not None:
@@ -329,5 +329,5 @@ class PodEnforcer:
         if self.confirmed_at is not None:
             yield ConfirmationTime(self.confirmed_at)
 
-    def _now(self) -> float:
+    def _unix_time(self) -> float:
         return self._cluster.clock.wall_ms() / 1000

@@ -7,15 +7,15 @@ from meshd.features.base import Feature
 from meshd.model import Kind
 from meshd.runtimes.kubernetes import health
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
-from meshd.runtimes.kubernetes.verdicts import QUERY, Verdicts
+from meshd.runtimes.kubernetes.verdicts import QUERY, NetworkPolicyJudge
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.hooks import Hooks, Job
+from meshd.system.agent.hooks import Hooks, PeriodicJob
 from meshd.system.http.route import Route
 from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 
 @on_demand
-async def _routes() -> Sequence[Route]:
+async def _load_api_routes() -> Sequence[Route]:
     from meshd.runtimes.kubernetes.routes import ROUTES
 
     return ROUTES
@@ -24,12 +24,12 @@ async def _routes() -> Sequence[Route]:
 class KubernetesFeature(Feature):
     """Enforces NetworkPolicy objects for this node's pods."""
 
-    routes = (DeferredHandlers(("/v1/kubernetes",), _routes),)
+    routes = (DeferredHandlers(("/v1/kubernetes",), _load_api_routes),)
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.enforcer = PodEnforcer(cluster)
-        self.verdicts = Verdicts(cluster, self.enforcer)
+        self.verdicts = NetworkPolicyJudge(cluster, self.enforcer)
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow the endpoints of pod networks, and report the state of the rules."""
@@ -45,9 +45,11 @@ class KubernetesFeature(Feature):
                 Kind.NETWORK: lambda change: enforcer.network_changed(change.key.id),
             },
             jobs=[
-                Job(enforcer.resume_if_set_up, polls=cluster.attachments.host_access),
-                Job(partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing),
+                PeriodicJob(enforcer.resume_if_set_up, polls=cluster.attachments.host_access),
+                PeriodicJob(
+                    partial(health.update_alarms, cluster, enforcer), polls=lambda: enforcer.enforcing
+                ),
             ],
-            queries=[QUERY.answered_by(self.verdicts.answer)],
+            queries=[QUERY.make_handler(self.verdicts.answer)],
             checks=[partial(health.doctor_findings, cluster, enforcer)],
         )

@@ -87,12 +87,14 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             effect = f"the NetworkPolicy rules of {since} stay in force"
         summary = f"{enforcer.problem}: {effect}, and new pods cannot start"
         if enforcer.link.problem:
-            restart = shell.command("systemctl", "restart", "meshd-kubernetes.socket", "meshd-kubernetes")
+            restart = shell.quote_command(
+                "systemctl", "restart", "meshd-kubernetes.socket", "meshd-kubernetes"
+            )
             stale = STALE(summary, "restart the watcher", remedy=restart)
         else:
             stale = STALE(summary, "restore this node's access to the API server")
     cluster.alarms.update(STALE, stale)
-    faults = {alarm.subject: alarm for alarm in _faults(cluster, enforcer)}
+    faults = {alarm.subject: alarm for alarm in _rule_fault_alarms(cluster, enforcer)}
     for subject in ("kernel", "module", "policies", "unknown", "nameless", "labels"):
         if subject in faults:
             cluster.alarms.report(faults[subject])
@@ -100,7 +102,7 @@ def update_alarms(cluster: Cluster, enforcer: PodEnforcer) -> None:
             cluster.alarms.clear(FAULTY, subject)
 
 
-def _faults(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alarm]:
+def _rule_fault_alarms(cluster: Cluster, enforcer: PodEnforcer) -> Iterator[Alarm]:
     if (pods := enforcer.pods) is None or pods.rules is None:
         return
     if (error := enforcer.tables.error) is not None:

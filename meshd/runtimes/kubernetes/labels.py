@@ -7,7 +7,7 @@ import msgspec
 
 from meshd.core.state import labels
 from meshd.core.state.labels import Labels
-from meshd.features.endpoints.records import local_endpoint_record, next_version
+from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.model import Attachment, Endpoint, EndpointId, Kind
 from meshd.runtimes.kubernetes.protocol import LocalPod
 from meshd.system.agent.cluster import Cluster
@@ -21,7 +21,7 @@ class CombinedLabels(NamedTuple):
     omitted: tuple[str, ...]  # the keys of the pod's labels that exceed the limits of an endpoint
 
 
-def combine(given: Labels, of_pod: Mapping[str, str]) -> CombinedLabels:
+def merge_pod_labels(given: Labels, of_pod: Mapping[str, str]) -> CombinedLabels:
     """Add a pod's labels to those that the CNI request has ``given``, which take precedence.
 
     If not all fit, the shortest are kept, because controllers generate the long ones.
@@ -32,7 +32,7 @@ def combine(given: Labels, of_pod: Mapping[str, str]) -> CombinedLabels:
     copied = []
     room = labels.TOTAL_MAX_CHARS - sum(map(len, given))
     for key, value in sorted(
-        labels.split_invalid(new)[0].items(), key=lambda each: (len("".join(each)), each)
+        labels.split_valid_and_errors(new)[0].items(), key=lambda each: (len("".join(each)), each)
     ):
         room -= len(label := f"{key}={value}")
         if room >= 0 and len(found) < labels.LABELS_MAX:
@@ -44,10 +44,10 @@ def combine(given: Labels, of_pod: Mapping[str, str]) -> CombinedLabels:
 def replace_pod_labels(endpoint: Endpoint, attachment: Attachment, pod: LocalPod) -> CombinedLabels:
     """Replace the labels that an endpoint has copied from its pod."""
     given = tuple(each for each in endpoint.labels if each.partition("=")[0] not in attachment.pod_labels)
-    return combine(given, pod.labels)
+    return merge_pod_labels(given, pod.labels)
 
 
-async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
+async def sync_endpoint_labels(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
     """Update a local endpoint's records, if it belongs to ``pod``. Raises Unavailable on a disk error."""
     async with cluster.locks.endpoint_lock(id_):
         first = local_endpoint_record(cluster, id_)
@@ -63,5 +63,7 @@ async def relabel(cluster: Cluster, id_: EndpointId, pod: LocalPod) -> None:
             (first, msgspec.structs.replace(first.body, labels=combined.labels, pod_uid=pod.uid)),
             (second, msgspec.structs.replace(second.body, pod_labels=combined.copied)),
         )
-        if changed := [next_version(cluster, item, body) for item, body in bodies if body != item.body]:
+        if changed := [
+            next_record_version(cluster, item, body) for item, body in bodies if body != item.body
+        ]:
             await cluster.writer.commit(changed)

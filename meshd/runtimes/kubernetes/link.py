@@ -53,7 +53,7 @@ class WatcherConnection:
         """Connect, and reconnect whenever the connection ends."""
         while True:
             with trio.CancelScope() as self._connection:
-                self.problem = await self._session()
+                self.problem = await self._serve_connection()
                 await trio.sleep(RETRY_S)
 
     async def ask(self, key: str, namespace: str, name: str, uid: str) -> str:
@@ -87,7 +87,7 @@ class WatcherConnection:
         if self._outbox is not None and key not in self._tracked:
             self._connection.cancel()
 
-    async def _session(self) -> str:
+    async def _serve_connection(self) -> str:
         """Serve one connection, and return why it has ended."""
         try:
             stream = await trio.open_unix_socket(self.path)
@@ -102,8 +102,8 @@ class WatcherConnection:
         why = "the connection to the watcher has ended"
         try:
             async with stream, trio.open_nursery() as nursery:
-                nursery.start_soon(_send, stream, outbox)
-                await self._listen(stream)
+                nursery.start_soon(_send_messages, stream, outbox)
+                await self._receive_messages(stream)
                 nursery.cancel_scope.cancel()
         except* trio.BrokenResourceError:
             pass
@@ -117,7 +117,7 @@ class WatcherConnection:
                 waiting.send_nowait(why)
         return why
 
-    async def _listen(self, stream: trio.SocketStream) -> None:
+    async def _receive_messages(self, stream: trio.SocketStream) -> None:
         decoder = msgspec.json.Decoder(FromWatcher)
         buffer = bytearray()
         has_full = False
@@ -146,6 +146,6 @@ class WatcherConnection:
                     waiting.send_nowait(message.problem)
 
 
-async def _send(stream: trio.SocketStream, messages: AsyncIterator[FromDaemon]) -> None:
+async def _send_messages(stream: trio.SocketStream, messages: AsyncIterator[FromDaemon]) -> None:
     async for message in messages:
         await stream.send_all(protocol.encode(message))

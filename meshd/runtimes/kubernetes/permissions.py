@@ -14,16 +14,28 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping
 from typing import Generic, NamedTuple, TypeVar
 
-from meshd.core.plan.elements import Element, set_name_for_ip
+from meshd.core.plan.elements import SetElementKey, set_name_for_ip
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.nftables.chains import FIRST_CLASS
 from meshd.features.policy.nftables.classes import SetMultimap
 from meshd.runtimes.kubernetes import blocks
 from meshd.runtimes.kubernetes.blocks import IpBlockList
 from meshd.runtimes.kubernetes.chains import WAYS
-from meshd.runtimes.kubernetes.ports import BLOCK_PORTS, EVERYTHING, Ports, resolve, split_for_map_elements
+from meshd.runtimes.kubernetes.ports import (
+    BLOCK_PORTS,
+    EVERYTHING,
+    Ports,
+    resolve_rule_ports,
+    split_for_map_elements,
+)
 from meshd.runtimes.kubernetes.protocol import LocalPod, NamedPort
-from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Permit, RemotePeer, Rules
+from meshd.runtimes.kubernetes.rules import (
+    DIRECTIONS,
+    Direction,
+    MergedAllowRule,
+    NodePolicyState,
+    RemotePeer,
+)
 
 PermitKey = tuple[str, int]
 """A policy, and the position of one of its permits."""
@@ -85,7 +97,7 @@ class _SetNumberAllocator(Generic[T]):
         return new | unused
 
 
-class Permissions:
+class PodAllowElements:
     """Keeps the elements in a ruleset up to date. Only the policies that select a local pod count."""
 
     def __init__(self, ruleset: Ruleset) -> None:
@@ -93,7 +105,7 @@ class Permissions:
         self._pods: dict[str, tuple[tuple[bytes, ...], set[_LocalPodGroup]]] = {}  # by bridge port
         self._ports_of: SetMultimap[_LocalPodGroup, str] = SetMultimap()
         self._subjects: SetMultimap[str, _LocalPodGroup] = SetMultimap()  # by policy
-        self._permits: dict[str, tuple[Permit, ...]] = {}  # by policy
+        self._permits: dict[str, tuple[MergedAllowRule, ...]] = {}  # by policy
         self._permitting: SetMultimap[Selection, PermitKey] = SetMultimap()
         self._blocks: dict[PermitKey, IpBlockList] = {}
         self._naming: dict[PermitKey, IpBlockList] = {}  # those of the permits that name a destination's port
@@ -104,17 +116,19 @@ class Permissions:
         self._stale_classes: set[_Class] = set()
         self._stale_ports: set[str] = set()
 
-    def put_remotes(self, remotes: Iterable[RemotePeer]) -> None:
+    def update_remote_peers(self, remotes: Iterable[RemotePeer]) -> None:
         """Set the pods or nodes that have these addresses."""
         for remote in remotes:
             if remote.pod or remote.node:
                 self._remotes[remote.ip] = remote
             else:
                 self._remotes.pop(remote.ip, None)
-            self._classify(remote)
-        self._flush()
+            self._assign_address_class(remote)
+        self._update_stale_elements()
 
-    def put_pods(self, pods: Mapping[str, tuple[tuple[bytes, ...], LocalPod | None]], rules: Rules) -> None:
+    def update_local_pods(
+        self, pods: Mapping[str, tuple[tuple[bytes, ...], LocalPod | None]], rules: NodePolicyState
+    ) -> None:
         """Set the addresses and pods on these bridge ports. A changed policy's pods must all be given."""
         touched: set[_LocalPodGroup] = set()
         for port, (ips, pod) in pods.items():
@@ -135,13 +149,13 @@ class Permissions:
                 (self._subjects.add if used else self._subjects.remove)([subject.policy], subject)
                 changed.add(subject.policy)
         for policy in changed:
-            self._put_policy(policy, rules.permits(policy) if self._subjects[policy] else ())
+            self._update_policy_permits(policy, rules.permits(policy) if self._subjects[policy] else ())
         if changed:
-            self._put_blocks()
+            self._reclassify_ip_blocks()
         self._stale_ports |= pods.keys()
-        self._flush()
+        self._update_stale_elements()
 
-    def _put_policy(self, policy: str, permits: tuple[Permit, ...]) -> None:
+    def _update_policy_permits(self, policy: str, permits: tuple[MergedAllowRule, ...]) -> None:
         before = self._permits.pop(policy, ())
         if self._subjects[policy]:
             self._permits[policy] = permits
@@ -151,7 +165,7 @@ class Permissions:
                 update(selections, (policy, position))
                 self._stale_classes.update(*(self._classes.containing[each] for each in selections))
 
-    def _put_blocks(self) -> None:
+    def _reclassify_ip_blocks(self) -> None:
         """Classify the addresses in the ipBlocks again, if those have changed."""
         permits = {
             (policy, position): permit
@@ -169,18 +183,18 @@ class Permissions:
         self._naming = naming
         self._put_any_address_classes()
         if any(any(each.ranges()) for _, each in new_lists):
-            self._put_ranges()
+            self._put_ip_range_elements()
         for remote in self._remotes.values() if new_lists or new_naming else ():
             if new_lists if remote.node else new_naming:
-                self._classify(remote)
+                self._assign_address_class(remote)
 
-    def _put_ranges(self) -> None:
+    def _put_ip_range_elements(self) -> None:
         key = self._ruleset.key
         users = SetMultimap[IpBlockList, PermitKey]()
         for permit, each in self._blocks.items():
             users.add([each], permit)
         classes: dict[frozenset[IpBlockList], _Class] = {}
-        found: dict[Element, _Class] = {}
+        found: dict[SetElementKey, _Class] = {}
         for (first, end), lists in blocks.disjoint_ranges(self._blocks.values()):
             if lists not in classes:
                 classes[lists] = frozenset(permit for each in lists for permit in users[each])
@@ -190,34 +204,36 @@ class Permissions:
         self._assign_class_numbers("ranges", found)
 
     def _put_any_address_classes(self) -> None:
-        found: dict[Element, _Class] = {}
+        found: dict[SetElementKey, _Class] = {}
         for version, family in _NFPROTO.items():
             if covering := frozenset(permit for permit, each in self._blocks.items() if each.covers(version)):
                 found[self._ruleset.key("anywhere", family)] = covering
         self._assign_class_numbers("anywhere", found)
 
-    def _classify(self, remote: RemotePeer) -> None:
+    def _assign_address_class(self, remote: RemotePeer) -> None:
         """Put an address into its class. Only the first and last member of a class change other elements."""
         ip = remote.ip
         key = self._ruleset.key
-        found = dict[Element, _Class]()
+        found = dict[SetElementKey, _Class]()
         if remote.node:
-            admitting = (permit for permit, each in self._blocks.items() if each.admits_node(ip, remote.node))
+            admitting = (
+                permit for permit, each in self._blocks.items() if each.matches_node(ip, remote.node)
+            )
             found = {key(set_name_for_ip("nodes", ip), ip): frozenset(admitting)} if self._blocks else {}
         elif pod := remote.pod:
             naming = (permit for permit, each in self._naming.items() if pod.ports and ip in each)
             found = {key(set_name_for_ip("who", ip), ip): frozenset((*pod.groups, *naming, *pod.ports))}
         self._assign_class_numbers(ip, found)
 
-    def _assign_class_numbers(self, owner: Hashable, classes: Mapping[Element, _Class]) -> None:
+    def _assign_class_numbers(self, owner: Hashable, classes: Mapping[SetElementKey, _Class]) -> None:
         used = {*classes.values()}
         self._stale_classes |= self._classes.use(owner, used)
         values = {each: self._ruleset.value("anywhere", self._classes.numbers[each]) for each in used}
         self._ruleset.put(owner, {element: values[each] for element, each in classes.items()})
 
-    def _flush(self) -> None:
+    def _update_stale_elements(self) -> None:
         while self._stale_classes:
-            self._put_class(self._stale_classes.pop())
+            self._put_peer_class_elements(self._stale_classes.pop())
         while self._stale_ports:
             port = self._stale_ports.pop()
             ips, subjects = self._pods.get(port, ((), set[_LocalPodGroup]()))
@@ -230,8 +246,8 @@ class Permissions:
             )
             self._ruleset.put(("allowed", port), dict.fromkeys(wanted, b""))
 
-    def _put_class(self, peers: _Class) -> None:
-        found: dict[Element, _Audience] = {}
+    def _put_peer_class_elements(self, peers: _Class) -> None:
+        found: dict[SetElementKey, _Audience] = {}
         for direction in DIRECTIONS if peers in self._classes.numbers else ():
             for piece, audience in self._allowed_pods_by_port(peers, direction).items():
                 name, fields = _map_for_port_range(piece)
@@ -255,7 +271,9 @@ class Permissions:
         for policy, position in keys:
             permit = self._permits[policy][position]
             for subject in self._subjects[policy] if permit.direction == direction else ():
-                allowed[subject] += resolve(permit.ports, subject.ports if direction == "ingress" else named)
+                allowed[subject] += resolve_rule_ports(
+                    permit.ports, subject.ports if direction == "ingress" else named
+                )
         exact: dict[Ports, set[_LocalPodGroup]] = defaultdict(set)
         for subject, ranges in allowed.items():
             for piece in split_for_map_elements(ranges):
@@ -281,7 +299,7 @@ def _map_for_port_range(piece: Ports) -> tuple[str, tuple[int, ...]]:
     return ("protocols", (piece.protocol,)) if piece.protocol else ("all", ())
 
 
-def _local_pod_group(pod: LocalPod, policy: str, rules: Rules) -> _LocalPodGroup:
+def _local_pod_group(pod: LocalPod, policy: str, rules: NodePolicyState) -> _LocalPodGroup:
     permits = rules.permits(policy) if pod.ports else ()
     names = {name for each in permits if each.direction == "ingress" for name in each.names}
     return _LocalPodGroup(policy, tuple(each for each in pod.ports if each.name in names))

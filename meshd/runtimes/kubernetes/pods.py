@@ -9,17 +9,17 @@ from meshd.core.state import pods
 from meshd.features.policy.nftables.classes import SetMultimap
 from meshd.model import Endpoint, EndpointId, HostId
 from meshd.runtimes.kubernetes.protocol import LocalPod, Update
-from meshd.runtimes.kubernetes.rules import RemotePeer, Rules
-from meshd.runtimes.kubernetes.tables import Interface, PodTables
+from meshd.runtimes.kubernetes.rules import NodePolicyState, RemotePeer
+from meshd.runtimes.kubernetes.tables import PodInterface, PodPolicyNftTables
 
 
-class Pods:
+class PodPolicyState:
     """The endpoints of the pod networks, and the rules for this node's pods."""
 
-    def __init__(self, tables: PodTables) -> None:
-        self.rules: Rules | None = None
+    def __init__(self, tables: PodPolicyNftTables) -> None:
+        self.rules: NodePolicyState | None = None
         """None until the first full update. The kernel is left alone meanwhile."""
-        self.interfaces: dict[str, Interface] = {}
+        self.interfaces: dict[str, PodInterface] = {}
         """The local pods' interfaces by bridge port. One without addresses is being deleted."""
         self.on_interface: Callable[[str], None] = lambda _: None
         """Is called with each bridge port whose entry in ``interfaces`` has changed."""
@@ -43,11 +43,11 @@ class Pods:
         """Return a pod's endpoints on this node."""
         return [id_ for id_ in self._named[key] if id_ in self._ports]
 
-    def entry(self, interface: Interface) -> LocalPod | None:
+    def entry(self, interface: PodInterface) -> LocalPod | None:
         """Return the watcher's entry for a local pod, or None if its rules are unknown."""
         return self.rules.pod(interface.pod, interface.uid) if self.rules else None
 
-    def port_at(self, ip: bytes) -> str:
+    def bridge_port_for_ip(self, ip: bytes) -> str:
         """Return the bridge port of the local pod that has an address, or ""."""
         return self._port_at.get(ip, "")
 
@@ -55,16 +55,16 @@ class Pods:
         """Return the name of the endpoint that has an address, or ""."""
         return next((self._endpoints[id_].name for id_ in self._holders[ip]), "")
 
-    def is_node(self, ip: bytes) -> bool:
+    def is_own_node_address(self, ip: bytes) -> bool:
         """Return whether an address is this node's own on a pod network."""
         return any(self._ports.get(id_) in self._node for id_ in self._holders[ip])
 
-    def other_nodes(self) -> list[bytes]:
+    def other_node_addresses(self) -> list[bytes]:
         """Return the pod network addresses of the other nodes that ipBlocks can admit by their own."""
         ids = (id_ for host in self._nics for id_ in self._of_nodes[host] if id_ not in self._ports)
         return [ip for id_ in ids for ip in self._endpoints[id_].ips]
 
-    def unrecorded_ports(self) -> Set[str]:
+    def unrecorded_bridge_ports(self) -> Set[str]:
         """Return the bridge ports in ``interfaces`` that stay there only as long as their device exists."""
         return self.interfaces.keys() - self._ports.values()
 
@@ -90,29 +90,29 @@ class Pods:
     def apply(self, update: Update) -> set[str]:
         """Enforce an update, and return the keys of the local pods that it has changed."""
         first = self.rules is None
-        self.rules = self.rules or Rules()
+        self.rules = self.rules or NodePolicyState()
         changed = self.rules.apply(update)
-        self._put_remotes(
+        self._update_remote_peers(
             ip for key in changed.peers for id_ in self._named[key] for ip in self._endpoints[id_].ips
         )
         if first or changed.pods:
             interfaces = {
                 port: each for port, each in self.interfaces.items() if first or each.pod in changed.pods
             }
-            self._tables.put_interfaces(interfaces, self.rules)
+            self._tables.enforce_on_interfaces(interfaces, self.rules)
         if first:
-            self._tables.put_node(self._node)
+            self._tables.set_node_bridge_ports(self._node)
             for host, own in self._nics.items():
-                self.put_host(host, own)
+                self.set_node_addresses(host, own)
         return changed.pods
 
-    def put_host(self, host: HostId, own: tuple[bytes, ...]) -> None:
+    def set_node_addresses(self, host: HostId, own: tuple[bytes, ...]) -> None:
         """Set the addresses by which ipBlocks match a node, in addition to those on the pod network."""
         if own:
             self._nics[host] = own
         else:
             self._nics.pop(host, None)
-        self._put_remotes(ip for id_ in self._of_nodes[host] for ip in self._endpoints[id_].ips)
+        self._update_remote_peers(ip for id_ in self._of_nodes[host] for ip in self._endpoints[id_].ips)
 
     def put_endpoint(self, id_: EndpointId, endpoint: Endpoint | None, port: str = "") -> None:
         """Add, change or remove an endpoint of a pod network. ``port`` is its bridge port, if it is local."""
@@ -121,23 +121,23 @@ class Pods:
         if before is not None:
             self._named.remove([before.name], id_)
             self._holders.remove(before.ips, id_)
-            self._of_nodes.remove([before.host] * _is_node(before), id_)
+            self._of_nodes.remove([before.host] * _is_node_endpoint(before), id_)
         if former_port and former_port != port:
             self._on_port_detached(former_port)
         if endpoint is not None:
             self._endpoints[id_] = endpoint
             self._named.add([endpoint.name], id_)
             self._holders.add(endpoint.ips, id_)
-            self._of_nodes.add([endpoint.host] * _is_node(endpoint), id_)
+            self._of_nodes.add([endpoint.host] * _is_node_endpoint(endpoint), id_)
             if port:
                 self._ports[id_] = port
                 self._on_port_attached(port, endpoint)
             for other in {self._port_at.get(ip, port) for ip in endpoint.ips} - {port}:
                 if other not in self._ports.values():
                     self._on_port_detached(other)
-        self._put_remotes(ip for each in (before, endpoint) if each for ip in each.ips)
+        self._update_remote_peers(ip for each in (before, endpoint) if each for ip in each.ips)
 
-    def put_interface(self, port: str, interface: Interface | None) -> None:
+    def set_pod_on_bridge_port(self, port: str, interface: PodInterface | None) -> None:
         """Set or remove the pod on a bridge port."""
         if interface == (before := self.interfaces.get(port)):
             return
@@ -150,48 +150,49 @@ class Pods:
             self.interfaces[port] = interface
             self._port_at |= dict.fromkeys(interface.ips, port)
         if self.rules is not None:
-            self._tables.put_interfaces({port: interface}, self.rules)
+            self._tables.enforce_on_interfaces({port: interface}, self.rules)
         self.on_interface(port)
 
     def clear(self) -> None:
         """Remove all elements from the nftables sets. This object must not be used afterwards."""
-        self._tables.put_interfaces(dict.fromkeys(self.interfaces), Rules())
-        self._tables.permissions.put_remotes(
+        self._tables.enforce_on_interfaces(dict.fromkeys(self.interfaces), NodePolicyState())
+        self._tables.permissions.update_remote_peers(
             RemotePeer(ip) for each in self._endpoints.values() for ip in each.ips
         )
-        self._tables.put_node(())
+        self._tables.set_node_bridge_ports(())
 
     def _on_port_attached(self, port: str, endpoint: Endpoint) -> None:
         if pods.is_pod(endpoint):
-            self.put_interface(
-                port, Interface(endpoint.name, endpoint.pod_uid, endpoint.network, endpoint.mac, endpoint.ips)
+            self.set_pod_on_bridge_port(
+                port,
+                PodInterface(endpoint.name, endpoint.pod_uid, endpoint.network, endpoint.mac, endpoint.ips),
             )
             return
         # A record that was rebuilt from the kernel has no name, but the container is still the same pod.
         if port in self.interfaces and self.interfaces[port].ips != endpoint.ips:
-            self.put_interface(port, None)
-        if _is_node(endpoint):
+            self.set_pod_on_bridge_port(port, None)
+        if _is_node_endpoint(endpoint):
             self._node.add(port)
-            self._put_node()
+            self._update_node_bridge_ports()
 
     def _on_port_detached(self, port: str) -> None:
         """Take a bridge port's addresses from it. If it is isolated, that closes it completely."""
         if port in self._tables.isolated:
-            self.put_interface(port, msgspec.structs.replace(self.interfaces[port], ips=()))
+            self.set_pod_on_bridge_port(port, msgspec.structs.replace(self.interfaces[port], ips=()))
         else:
-            self.put_interface(port, None)
+            self.set_pod_on_bridge_port(port, None)
         if port in self._node:
             self._node.remove(port)
-            self._put_node()
+            self._update_node_bridge_ports()
 
-    def _put_node(self) -> None:
+    def _update_node_bridge_ports(self) -> None:
         if self.rules is not None:
-            self._tables.put_node(self._node)
+            self._tables.set_node_bridge_ports(self._node)
 
-    def _put_remotes(self, ips: Iterable[bytes]) -> None:
+    def _update_remote_peers(self, ips: Iterable[bytes]) -> None:
         if self.rules is not None:
-            self._tables.permissions.put_remotes(map(self.remote, {*ips}))
+            self._tables.permissions.update_remote_peers(map(self.remote, {*ips}))
 
 
-def _is_node(endpoint: Endpoint) -> bool:
+def _is_node_endpoint(endpoint: Endpoint) -> bool:
     return endpoint.ifname == names.host(endpoint.network) and not pods.is_pod(endpoint)

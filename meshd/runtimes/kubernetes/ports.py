@@ -35,7 +35,7 @@ class Ports(NamedTuple):
 EVERYTHING = Ports(0)
 
 
-def resolve(ports: tuple[Port, ...], named: Iterable[NamedPort]) -> Iterator[Ports]:
+def resolve_rule_ports(ports: tuple[Port, ...], named: Iterable[NamedPort]) -> Iterator[Ports]:
     """Yield the ports that a rule allows at a server with the ``named`` ports."""
     if not ports:
         yield EVERYTHING

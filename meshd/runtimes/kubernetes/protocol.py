@@ -14,8 +14,9 @@ directory, and the daemon connects to it while enforcement is on. Each message i
     Untrack(a former pod)   -->
                             <--   Update that removes the entries which are no longer needed
 
-A pod's key is the name of its endpoint: ``meshd.core.state.pods.full_name(name, namespace)``. Its UID is the
-one that kubelet gives the CNI plugin, which for a mirror pod is the annotation kubernetes.io/config.mirror.
+A pod's key is the name of its endpoint: ``meshd.core.state.pods.pod_endpoint_name(name, namespace)``. Its UID
+is the one that kubelet gives the CNI plugin, which for a mirror pod is the annotation
+kubernetes.io/config.mirror.
 """
 
 from typing import Annotated, Literal

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Literal, NamedTuple, TypeVar
 
 from meshd.runtimes.kubernetes.blocks import IpBlockList, shared_ip_block_list
-from meshd.runtimes.kubernetes.ports import Ports, resolve
+from meshd.runtimes.kubernetes.ports import Ports, resolve_rule_ports
 from meshd.runtimes.kubernetes.protocol import LocalPod, PeerPod, Policy, Port, Rule, Update
 
 T = TypeVar("T")
@@ -21,7 +21,7 @@ class RemotePeer(NamedTuple):
     node: tuple[bytes, ...] = ()  # if it is a node: the addresses of its NICs, in the family of ``ip``
 
 
-class Permit(NamedTuple):
+class MergedAllowRule(NamedTuple):
     """Those rules of a policy that have the same direction and ports."""
 
     direction: Direction
@@ -30,14 +30,14 @@ class Permit(NamedTuple):
     blocks: IpBlockList
     names: tuple[str, ...]  # of the named ones among ``ports``
 
-    def selects(self, remote: RemotePeer) -> bool:
+    def matches_peer(self, remote: RemotePeer) -> bool:
         """Return whether the rules apply to this end of a connection."""
         if remote.node and self.direction == "ingress":
-            return self.blocks.admits_node(remote.ip, remote.node)
+            return self.blocks.matches_node(remote.ip, remote.node)
         return remote.ip in self.blocks or not self.groups.isdisjoint(remote.pod.groups if remote.pod else ())
 
 
-def permits_of(policy: Policy) -> Iterator[Permit]:
+def merge_policy_rules(policy: Policy) -> Iterator[MergedAllowRule]:
     """Combine a policy's rules, so that one rule for each ipBlock costs no more than one rule for all."""
     for direction in DIRECTIONS:
         alike: dict[tuple[Port, ...], list[Rule]] = {}
@@ -46,7 +46,9 @@ def permits_of(policy: Policy) -> Iterator[Permit]:
         for ports, rules in alike.items():
             groups = frozenset(group for rule in rules for group in rule.groups)
             blocks = shared_ip_block_list(tuple(block for rule in rules for block in rule.blocks))
-            yield Permit(direction, ports, groups, blocks, tuple(each.name for each in ports if each.name))
+            yield MergedAllowRule(
+                direction, ports, groups, blocks, tuple(each.name for each in ports if each.name)
+            )
 
 
 class Changed(NamedTuple):
@@ -56,27 +58,27 @@ class Changed(NamedTuple):
     peers: set[str]
 
 
-class Rules:
+class NodePolicyState:
     """The sum of the watcher's updates."""
 
     def __init__(self) -> None:
         self.policies: dict[str, Policy] = {}
         self.pods: dict[str, LocalPod] = {}
         self.peers: dict[str, PeerPod] = {}
-        self._permits: dict[str, tuple[Permit, ...]] = {}
+        self._permits: dict[str, tuple[MergedAllowRule, ...]] = {}
 
     def apply(self, update: Update) -> Changed:
         """Take over an update's entries."""
-        policies = _merge(self.policies, update.policies, full=update.full)
-        pods = _merge(self.pods, update.pods, full=update.full)
+        policies = _merge_entries(self.policies, update.policies, full=update.full)
+        pods = _merge_entries(self.pods, update.pods, full=update.full)
         for key in policies:
             if key in self.policies:
-                self._permits[key] = (*permits_of(self.policies[key]),)
+                self._permits[key] = (*merge_policy_rules(self.policies[key]),)
             else:
                 del self._permits[key]
         if policies:
             pods |= {key for key, pod in self.pods.items() if not policies.isdisjoint(pod.policies)}
-        return Changed(pods, _merge(self.peers, update.peers, full=update.full))
+        return Changed(pods, _merge_entries(self.peers, update.peers, full=update.full))
 
     def snapshot(self) -> Update:
         """Return an update that holds all entries."""
@@ -97,7 +99,7 @@ class Rules:
         peer = self.peers.get(key)
         return peer if peer is not None and uid in ("", peer.uid) else None
 
-    def permits(self, policy: str) -> tuple[Permit, ...]:
+    def permits(self, policy: str) -> tuple[MergedAllowRule, ...]:
         """Return what a policy allows. The result is the same object until the policy changes."""
         return self._permits.get(policy, ())
 
@@ -114,14 +116,14 @@ class Rules:
             key: [
                 ports
                 for permit in self.permits(key)
-                if permit.direction == direction and permit.selects(remote)
-                for ports in resolve(permit.ports, named)
+                if permit.direction == direction and permit.matches_peer(remote)
+                for ports in resolve_rule_ports(permit.ports, named)
             ]
             for key in self.isolating_policies(pod, direction)
         }
 
 
-def _merge(entries: dict[str, T], new: Mapping[str, T | None], *, full: bool) -> set[str]:
+def _merge_entries(entries: dict[str, T], new: Mapping[str, T | None], *, full: bool) -> set[str]:
     """Update ``entries``, and return the keys that have changed."""
     keys = entries.keys() | new.keys() if full else new.keys()
     changed = {key for key in keys if entries.get(key) != new.get(key)}

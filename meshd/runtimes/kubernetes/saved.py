@@ -12,7 +12,7 @@ import msgspec
 import structlog
 
 from meshd.runtimes.kubernetes.protocol import Update
-from meshd.runtimes.kubernetes.tables import Interface
+from meshd.runtimes.kubernetes.tables import PodInterface
 
 log = structlog.get_logger("meshd.kubernetes")
 
@@ -24,7 +24,7 @@ class PortEntry(msgspec.Struct, frozen=True, tag="port"):
     """The pod on a bridge port, or None once the port is deleted."""
 
     port: str
-    interface: Interface | None
+    interface: PodInterface | None
 
 
 class ConfirmationTime(msgspec.Struct, frozen=True, tag="confirmed"):
@@ -60,12 +60,12 @@ class SavedRules:
         (line,) = _encode_json_lines([entry])
         self._room -= len(line)
         if self._room < 0 or not self.path.exists():
-            self.rewrite()
+            self.compact_log()
             return
         with self._delete_on_write_error(), self.path.open("ab") as file:
             file.write(line)
 
-    def rewrite(self) -> None:
+    def compact_log(self) -> None:
         """Replace the log by a snapshot."""
         with self._delete_on_write_error():
             temporary = self.path.with_suffix(".tmp")

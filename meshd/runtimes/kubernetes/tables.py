@@ -5,15 +5,15 @@ from collections.abc import Iterable, Iterator, Mapping
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, set_name_for_ip
+from meshd.core.plan.elements import SetElementKey, set_name_for_ip
 from meshd.core.plan.rulesets import OnAttach, Ruleset
 from meshd.model import Mac, NetworkId, PackedIp
 from meshd.runtimes.kubernetes.chains import CHAINS, SETS, WAYS
-from meshd.runtimes.kubernetes.permissions import Permissions
-from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, Rules
+from meshd.runtimes.kubernetes.permissions import PodAllowElements
+from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, NodePolicyState
 
 
-class Interface(msgspec.Struct, frozen=True):
+class PodInterface(msgspec.Struct, frozen=True):
     """A local pod's interface on a pod network."""
 
     pod: str  # the pod's key
@@ -23,22 +23,24 @@ class Interface(msgspec.Struct, frozen=True):
     ips: tuple[PackedIp, ...]
 
 
-class PodTables(Ruleset):
+class PodPolicyNftTables(Ruleset):
     """The nftables tables ``meshd_podpolicy``, which exist while a pod on this node is isolated."""
 
     def __init__(self, on_attach: OnAttach | None = None) -> None:
         super().__init__("podpolicy", SETS, CHAINS, on_attach=on_attach, from_records=False)
-        self.isolated: dict[str, Interface] = {}  # by bridge port
+        self.isolated: dict[str, PodInterface] = {}  # by bridge port
         self._node_ports: tuple[str, ...] = ()
-        self.permissions = Permissions(self)
+        self.permissions = PodAllowElements(self)
 
-    def put_node(self, ports: Iterable[str]) -> None:
+    def set_node_bridge_ports(self, ports: Iterable[str]) -> None:
         """Set the bridge ports through which the node itself sends to pods."""
         self._node_ports = tuple(ports)
         wanted = (self.key("node", port) for port in self._node_ports if self.isolated)
         self.put("node", dict.fromkeys(wanted, b""))
 
-    def put_interfaces(self, interfaces: Mapping[str, Interface | None], rules: Rules) -> None:
+    def enforce_on_interfaces(
+        self, interfaces: Mapping[str, PodInterface | None], rules: NodePolicyState
+    ) -> None:
         """Enforce local pods' rules on their bridge ports, and nothing where the interface is None.
 
         A pod with unknown rules is isolated in both directions.
@@ -47,17 +49,19 @@ class PodTables(Ruleset):
         for port, interface in interfaces.items():
             pod = rules.pod(interface.pod, interface.uid) if interface else None
             directions = [each for each in DIRECTIONS if pod is None or rules.isolating_policies(pod, each)]
-            wanted: list[Element] = []
+            wanted: list[SetElementKey] = []
             self.isolated.pop(port, None)
             if interface and directions:
                 self.isolated[port] = interface
-                wanted += self._isolation(port, interface, directions)
+                wanted += self._isolation_elements(port, interface, directions)
             self.put(port, dict.fromkeys(wanted, b""))
             pods[port] = interface.ips if interface else (), pod
-        self.permissions.put_pods(pods, rules)
-        self.put_node(self._node_ports)
+        self.permissions.update_local_pods(pods, rules)
+        self.set_node_bridge_ports(self._node_ports)
 
-    def _isolation(self, port: str, interface: Interface, directions: list[Direction]) -> Iterator[Element]:
+    def _isolation_elements(
+        self, port: str, interface: PodInterface, directions: list[Direction]
+    ) -> Iterator[SetElementKey]:
         for way in (WAYS[each] for each in directions):
             yield self.key(f"closed_{way}", port)
             yield from (self.key(set_name_for_ip(f"isolated_{way}", ip), ip) for ip in interface.ips)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 import msgspec
 import trio
 
-from meshd.core.plan.elements import DynamicElementStats, Element, key_fields
+from meshd.core.plan.elements import DynamicElementStats, SetElementKey, unpack_key_fields
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.pods import is_pod
@@ -26,7 +26,7 @@ from meshd.model import Endpoint, HostId, NetworkId, text_first, text_ip
 from meshd.runtimes.kubernetes import blocks
 from meshd.runtimes.kubernetes.chains import SETS, WAYS
 from meshd.runtimes.kubernetes.enforcer import PodEnforcer
-from meshd.runtimes.kubernetes.pods import Pods
+from meshd.runtimes.kubernetes.pods import PodPolicyState
 from meshd.runtimes.kubernetes.ports import EVERYTHING, Ports, merge_ranges
 from meshd.runtimes.kubernetes.rules import DIRECTIONS, Direction, RemotePeer
 from meshd.system.agent.cluster import Cluster
@@ -41,17 +41,17 @@ class DirectedFlows(msgspec.Struct, frozen=True):
     direction: Direction
     pods: list[str]  # the addresses of the node's pods
     remotes: list[str]  # the addresses or CIDRs at the other end
-    ports: selectors.Ports
+    ports: selectors.ProtocolPortRange
     masqueraded: bool = False  # a node's address stands for the clients of its NodePorts, not for the node
 
 
-class SideVerdict(msgspec.Struct, frozen=True):
+class PodFlowVerdict(msgspec.Struct, frozen=True):
     """A node's verdict on one flow of an isolated pod."""
 
     direction: Direction
     pod: str  # its address
     remote: str
-    ports: selectors.Ports
+    ports: selectors.ProtocolPortRange
     allowed: bool
     # The policies that allow the flow, or else those that isolate the pod. Empty if its rules are unknown.
     policies: tuple[str, ...]
@@ -59,11 +59,11 @@ class SideVerdict(msgspec.Struct, frozen=True):
 
 
 # The answer has the first flow that is denied, or else one that is allowed for each side with isolated pods.
-QUERY = Query("networkpolicy-verdict", list[DirectedFlows], list[SideVerdict])
+QUERY = Query("networkpolicy-verdict", list[DirectedFlows], list[PodFlowVerdict])
 
 
-class Verdicts:
-    """Judges flows by the rules that are in force. Implements policy.audit.otherpolicy.OtherPolicy."""
+class NetworkPolicyJudge:
+    """Judges flows by the rules that are in force. Implements policy.audit.otherpolicy.AdditionalPolicy."""
 
     def __init__(self, cluster: Cluster, enforcer: PodEnforcer) -> None:
         self._cluster = cluster
@@ -93,7 +93,9 @@ class Verdicts:
             return None
         protocol = selectors.UDP if flow.udp else selectors.TCP
         ports = (
-            selectors.Ports(protocol, flow.port, flow.port) if flow.port else selectors.Ports(selectors.ICMP)
+            selectors.ProtocolPortRange(protocol, flow.port, flow.port)
+            if flow.port
+            else selectors.ProtocolPortRange(selectors.ICMP)
         )
         # The trace itself reports a host that does not answer.
         found, _ = await self._query_node_verdicts(
@@ -118,22 +120,22 @@ class Verdicts:
             )
         return self._summarize_verdicts(network, denied or found) if found else None
 
-    async def answer(self, sides: list[DirectedFlows]) -> list[SideVerdict]:
+    async def answer(self, sides: list[DirectedFlows]) -> list[PodFlowVerdict]:
         """Judge flows at this node's pods. Raises Unavailable."""
         if self._enforcer.pods and self._enforcer.pods.rules is None:
             raise Unavailable("there are no NetworkPolicy rules yet")
-        found: dict[int, SideVerdict] = {}
+        found: dict[int, PodFlowVerdict] = {}
         for number, side in enumerate(sides):
-            for each in _verdicts(pods, side) if (pods := self._enforcer.pods) else ():
+            for each in _restricted_flow_verdicts(pods, side) if (pods := self._enforcer.pods) else ():
                 if not each.allowed:
                     return [each]
                 found.setdefault(number, each)
                 await trio.lowlevel.checkpoint()
         return [*found.values()]
 
-    async def denied(self) -> Mapping[Element, KernelDeniedFlow | None]:
+    async def denied(self) -> Mapping[SetElementKey, KernelDeniedFlow | None]:
         """Read the denied flows from the kernel. Raises KernelError."""
-        found: dict[Element, KernelDeniedFlow | None] = {}
+        found: dict[SetElementKey, KernelDeniedFlow | None] = {}
         for direction in DIRECTIONS if self._enforcer.tables.isolated else ():
             for version in (4, 6):
                 learned = await self._cluster.reconciler.learned(
@@ -146,30 +148,35 @@ class Verdicts:
                 }
         return found
 
-    def denying(self, flow: history.Flow) -> tuple[str, ...] | None:
+    def denying(self, flow: history.DeniedFlowKey) -> tuple[str, ...] | None:
         """Return the policies that deny a flow now, or None if it is allowed."""
         own, other = (flow.source, flow.destination)[:: 1 if flow.direction == "egress" else -1]
         if self._enforcer.pods is None or not (own.ip and other.ip):
             return None
-        ports = selectors.Ports(flow.protocol, flow.port, flow.port)
+        ports = selectors.ProtocolPortRange(flow.protocol, flow.port, flow.port)
         masqueraded = flow.direction == "ingress" and not any(other.ip)
-        others = self._enforcer.pods.other_nodes() if masqueraded else [other.ip]
+        others = self._enforcer.pods.other_node_addresses() if masqueraded else [other.ip]
         side = DirectedFlows(flow.direction, [text_ip(own.ip)], [*map(text_ip, others)], ports, masqueraded)
         return next(
-            (each.policies for each in _verdicts(self._enforcer.pods, side) if not each.allowed), None
+            (
+                each.policies
+                for each in _restricted_flow_verdicts(self._enforcer.pods, side)
+                if not each.allowed
+            ),
+            None,
         )
 
-    def has_ended(self, flow: history.Flow) -> bool:
+    def has_ended(self, flow: history.DeniedFlowKey) -> bool:
         """Return whether a pod at one end of a flow is gone."""
         pods = self._enforcer.pods
         ends = (each for each in (flow.source, flow.destination) if each.role is PeerRole.ENDPOINT)
         return pods is not None and any(pods.name_at(each.ip or b"") != each.name for each in ends)
 
     def _parse_denied_element(
-        self, direction: Direction, element: Element, usage: DynamicElementStats
+        self, direction: Direction, element: SetElementKey, usage: DynamicElementStats
     ) -> KernelDeniedFlow | None:
-        own, other, (protocol,), port = key_fields(element, SETS)
-        if self._enforcer.pods is None or not (device := self._enforcer.pods.port_at(own)):
+        own, other, (protocol,), port = unpack_key_fields(element, SETS)
+        if self._enforcer.pods is None or not (device := self._enforcer.pods.bridge_port_for_ip(own)):
             return None
         return KernelDeniedFlow(
             device, direction, other, selectors.protocol_name(protocol), int.from_bytes(port), False,
@@ -178,7 +185,7 @@ class Verdicts:
 
     async def _query_node_verdicts(
         self, network: NetworkId, flows: Sequence[Flows]
-    ) -> tuple[list[SideVerdict], set[HostId]]:
+    ) -> tuple[list[PodFlowVerdict], set[HostId]]:
         """Return the nodes' verdicts, and the nodes that did not answer."""
         cluster = self._cluster
         sides = dict[HostId, list[DirectedFlows]]()
@@ -207,7 +214,9 @@ class Verdicts:
         endpoints = (self._cluster.endpoints[id_] for id_ in self._cluster.endpoints.on(network))
         return {text_ip(ip): each for each in endpoints for ip in each.ips}
 
-    def _summarize_verdicts(self, network: NetworkId, verdicts: Sequence[SideVerdict]) -> OtherPolicyVerdict:
+    def _summarize_verdicts(
+        self, network: NetworkId, verdicts: Sequence[PodFlowVerdict]
+    ) -> OtherPolicyVerdict:
         """Describe the first of some denials, or else the policies that allow the flows."""
         first = verdicts[0]
         owners = self._endpoints_by_address(network)
@@ -233,11 +242,11 @@ def _format_policy_names(policies: Sequence[str]) -> str:
     return f"NetworkPolicy {text_first([*policies], NAMED_MAX)}"
 
 
-def _verdicts(pods: Pods, side: DirectedFlows) -> Iterator[SideVerdict]:
+def _restricted_flow_verdicts(pods: PodPolicyState, side: DirectedFlows) -> Iterator[PodFlowVerdict]:
     """Yield the verdicts on the flows that policies restrict, one for all that they treat alike."""
     for own in side.pods:
         ip = ipaddress.ip_address(own).packed
-        if (interface := pods.interfaces.get(pods.port_at(ip))) is None or pods.rules is None:
+        if (interface := pods.interfaces.get(pods.bridge_port_for_ip(ip))) is None or pods.rules is None:
             continue
         pod = pods.entry(interface)
         judged = set[object]()
@@ -252,7 +261,11 @@ def _verdicts(pods: Pods, side: DirectedFlows) -> Iterator[SideVerdict]:
             remote = RemotePeer(other) if side.masqueraded else pods.remote(other)
             within = frozenset(each for each in lists if other in each)
             kind = within, remote.node, remote.pod and (remote.pod.groups, remote.pod.ports)
-            if other == ip or (side.direction == "ingress" and pods.is_node(other)) or kind in judged:
+            if (
+                other == ip
+                or (side.direction == "ingress" and pods.is_own_node_address(other))
+                or kind in judged
+            ):
                 continue
             judged.add(kind)
             permitted = pods.rules.allowed_ports_by_policy(pod, side.direction, remote) if pod else {}
@@ -262,10 +275,10 @@ def _verdicts(pods: Pods, side: DirectedFlows) -> Iterator[SideVerdict]:
             named = [
                 key for key, ports in permitted.items() if not allowed or any(map(asked.overlaps, ports))
             ]
-            yield SideVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,), problem)
+            yield PodFlowVerdict(side.direction, own, text_ip(other), side.ports, allowed, (*named,), problem)
 
 
-def _to_port_range(ports: selectors.Ports, size: int) -> Ports:
+def _to_port_range(ports: selectors.ProtocolPortRange, size: int) -> Ports:
     if not ports.protocol:
         return EVERYTHING
     return Ports(ports.protocol_number(4 if size == 4 else 6), ports.first, ports.last)

@@ -51,7 +51,7 @@ class Disconnected(ApiError):
     """A connection could not be made, was closed, or fell silent."""
 
 
-class Event(NamedTuple):
+class WatchEvent(NamedTuple):
     """A line of a watch. ``type`` is OPENED, or the API's ADDED, MODIFIED, DELETED or BOOKMARK."""
 
     type: str
@@ -63,12 +63,12 @@ class _WatchEventLine(msgspec.Struct):
     object: msgspec.Raw
 
 
-class _Page(msgspec.Struct):
+class _ListPage(msgspec.Struct):
     metadata: Metadata
     items: list[msgspec.Raw] | None
 
 
-class Listing(Generic[T]):
+class PagedListProgress(Generic[T]):
     """The pages of a list that have arrived so far. They all show the same moment."""
 
     def __init__(self, kind: type[T]) -> None:
@@ -78,7 +78,7 @@ class Listing(Generic[T]):
         self.limit = PAGE_ITEMS
 
 
-def https(ca: Path) -> httpx.AsyncBaseTransport:
+def create_https_transport(ca: Path) -> httpx.AsyncBaseTransport:
     """Return a transport that trusts only the cluster's certificate authority. Raises OSError."""
     context = ssl.create_default_context(cafile=ca)
     # Since Python 3.13, this flag refuses a CA without keyUsage, as older MicroK8s has. kubelet accepts it.
@@ -100,7 +100,7 @@ class Api:
             trust_env=False,  # a proxy for the internet must not get the cluster's traffic
         )
 
-    async def list(self, path: str, listing: Listing[T]) -> str:
+    async def list(self, path: str, listing: PagedListProgress[T]) -> str:
         """Fetch the remaining pages of ``listing``, and return the version from which to watch.
 
         After a failure, another call continues at the same page. If that page has expired, the status is 410.
@@ -109,12 +109,12 @@ class Api:
         while True:
             query = {"limit": str(listing.limit)}
             query |= {"continue": listing.next_page} if listing.next_page else {}
-            async with self._get(path, query, PAGE_S, accept) as response:
+            async with self._stream_get_request(path, query, PAGE_S, accept) as response:
                 body = await _read_body(response, PAGE_MAX_BYTES if listing.limit > 1 else math.inf)
                 if body is None:
                     listing.limit = max(listing.limit // 4, 1)
                     continue
-                page = decode_envelope(body, _Page)
+                page = decode_envelope(body, _ListPage)
                 listing.objects += [decode(each, listing.kind) for each in page.items or ()]
                 listing.next_page = page.metadata.next_page
             if not listing.next_page:
@@ -123,7 +123,12 @@ class Api:
                 listing.limit = min(2 * listing.limit, PAGE_ITEMS)
 
     async def watch(
-        self, path: str, kind: type[Object], version: str, seconds: int, on_event: Callable[[Event], None]
+        self,
+        path: str,
+        kind: type[Object],
+        version: str,
+        seconds: int,
+        on_event: Callable[[WatchEvent], None],
     ) -> None:
         """Report the changes after ``version``, until the server ends the watch after ``seconds``."""
         query = {
@@ -132,12 +137,12 @@ class Api:
             "allowWatchBookmarks": "true",
             "timeoutSeconds": str(seconds),
         }
-        async with self._get(path, query, seconds + WATCH_GRACE_S) as response:
-            on_event(Event(OPENED, Object(Metadata())))
+        async with self._stream_get_request(path, query, seconds + WATCH_GRACE_S) as response:
+            on_event(WatchEvent(OPENED, Object(Metadata())))
             await _read_events(response, kind, on_event)
 
     @contextlib.asynccontextmanager
-    async def _get(
+    async def _stream_get_request(
         self, path: str, query: Mapping[str, str], seconds: float, accept: str = JSON
     ) -> AsyncIterator[httpx.Response]:
         headers = {"Accept": accept, "Authorization": f"Bearer {self._read_token()}"}
@@ -180,7 +185,7 @@ async def _read_body(response: httpx.Response, max_bytes: float) -> bytearray | 
 
 
 async def _read_events(
-    response: httpx.Response, kind: type[Object], on_event: Callable[[Event], None]
+    response: httpx.Response, kind: type[Object], on_event: Callable[[WatchEvent], None]
 ) -> None:
     rest = b""
     failure = None
@@ -198,13 +203,13 @@ async def _read_events(
         raise failure
 
 
-def _decode_watch_event(text: bytes, kind: type[Object]) -> Event:
+def _decode_watch_event(text: bytes, kind: type[Object]) -> WatchEvent:
     line = decode_envelope(text, _WatchEventLine)
     if line.type == "ERROR":
         status = msgspec.json.decode(line.object, type=Status)
         raise ApiError(f"the API server ended a watch: {status.message}", status.code)
     # Only the metadata of a bookmark is valid.
-    return Event(line.type, decode(line.object, Object if line.type == "BOOKMARK" else kind))
+    return WatchEvent(line.type, decode(line.object, Object if line.type == "BOOKMARK" else kind))
 
 
 def _error_from_response(response: httpx.Response, body: bytes) -> ApiError:

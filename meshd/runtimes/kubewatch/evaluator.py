@@ -7,21 +7,21 @@ affects and not on the size of the cluster.
 from collections import Counter
 from typing import TypeVar
 
-from meshd.core.state.pods import full_name
+from meshd.core.state.pods import pod_endpoint_name
 from meshd.runtimes.kubernetes.protocol import LocalPod, PeerPod, Policy, Update
 from meshd.runtimes.kubewatch import objects
-from meshd.runtimes.kubewatch.inventory import Inventory, Pod
+from meshd.runtimes.kubewatch.inventory import PodInventory, PodPolicyFields
 from meshd.runtimes.kubewatch.policies import TranslatedPolicy, translate
-from meshd.runtimes.kubewatch.selectors import NAMESPACE_NAME, Selector, SelectorIndex
+from meshd.runtimes.kubewatch.selectors import NAMESPACE_NAME, PodSelector, SelectorIndex
 
 T = TypeVar("T")
 
 
-class Evaluator:
+class PolicyEvaluator:
     """Takes the API's objects and the daemon's tracked pods, and produces the daemon's updates."""
 
     def __init__(self) -> None:
-        self._inventory = Inventory()
+        self._inventory = PodInventory()
         self._policies: dict[str, TranslatedPolicy] = {}
         self._by_subject: SelectorIndex[str] = SelectorIndex()  # all policies
         self._tracked: set[str] = set()
@@ -45,13 +45,15 @@ class Evaluator:
         """Take a new, changed or (as None) deleted namespace. Like all API keys, ``key`` ends in the name."""
         _, name = key
         if self._inventory.put_namespace(name, namespace.metadata.labels if namespace else None):
-            self._stale_peers |= self._inventory.pods_in(name)
+            self._stale_peers |= self._inventory.pod_keys_in_namespace(name)
 
     def put_pod(self, key: tuple[str, str], pod: objects.Pod | None) -> None:
         """Take a pod. One with hostNetwork is ignored, because its traffic is its node's."""
         namespace, name = key
-        pod_key = full_name(name, namespace)
-        if self._inventory.put_pod(pod_key, Pod.of(pod) if pod and not pod.spec.host_network else None):
+        pod_key = pod_endpoint_name(name, namespace)
+        if self._inventory.put_pod(
+            pod_key, PodPolicyFields.of(pod) if pod and not pod.spec.host_network else None
+        ):
             self._stale_peers.add(pod_key)
             if pod_key in self._tracked:
                 self._stale_local.add(pod_key)
@@ -70,14 +72,14 @@ class Evaluator:
             self._policies[name] = new
             self._by_subject.add(name, new.subjects)
         self._stale_policies.add(name)
-        self._stale_local |= self._tracked & self._inventory.pods_in(key[0])
+        self._stale_local |= self._tracked & self._inventory.pod_keys_in_namespace(key[0])
 
     def track(self, key: str) -> None:
         """Report the rules of this pod from now on."""
         self._tracked.add(key)
         self._stale_local.add(key)
 
-    def untrack(self, key: str) -> None:
+    def untrack_pod(self, key: str) -> None:
         """Stop reporting the rules of this pod."""
         self._tracked.discard(key)
         self._stale_local.add(key)
@@ -93,7 +95,7 @@ class Evaluator:
         self._told_anything = True
         pods = self._update_local_pods()
         policies, toggled_groups = self._update_policies()
-        peers = self._update_peers(toggled_groups)
+        peers = self._update_peer_pods(toggled_groups)
         return Update(full, policies, pods, peers) if full or policies or pods or peers else None
 
     def _update_local_pods(self) -> dict[str, LocalPod | None]:
@@ -110,10 +112,10 @@ class Evaluator:
                 self._stale_policies |= _update_use_counts(self._policy_uses, before, after)
         return changes
 
-    def _update_policies(self) -> tuple[dict[str, Policy | None], dict[str, Selector]]:
+    def _update_policies(self) -> tuple[dict[str, Policy | None], dict[str, PodSelector]]:
         """Return the changed policies, and the groups that have come into use or gone out of it."""
         changes: dict[str, Policy | None] = {}
-        toggled: dict[str, Selector] = {}
+        toggled: dict[str, PodSelector] = {}
         toggled_ports: set[str] = set()
         for name in _pop_all(self._stale_policies):
             old = self._active.get(name)
@@ -134,7 +136,7 @@ class Evaluator:
             self._stale_peers |= {key for key, pod in pods if any(p.name in toggled_ports for p in pod.ports)}
         return changes, toggled
 
-    def _update_peers(self, toggled: dict[str, Selector]) -> dict[str, PeerPod | None]:
+    def _update_peer_pods(self, toggled: dict[str, PodSelector]) -> dict[str, PeerPod | None]:
         # A pod that has not changed itself keeps its other groups, so they need no evaluation.
         groups: dict[str, list[str]] = {}
         for group, selector in toggled.items():
@@ -145,7 +147,7 @@ class Evaluator:
                     groups[key] = list(self._peers[key].groups if key in self._peers else ())
                 (groups[key].append if group in self._group_uses else groups[key].remove)(group)
         for key in _pop_all(self._stale_peers):
-            groups[key] = self._groups_of(self._inventory.pods.get(key))
+            groups[key] = self._groups_selecting_pod(self._inventory.pods.get(key))
         changes: dict[str, PeerPod | None] = {}
         for key, its_groups in groups.items():
             new = self._to_peer_pod(self._inventory.pods.get(key), its_groups)
@@ -153,13 +155,13 @@ class Evaluator:
                 changes[key] = new
         return changes
 
-    def _groups_of(self, pod: Pod | None) -> list[str]:
+    def _groups_selecting_pod(self, pod: PodPolicyFields | None) -> list[str]:
         # Without its namespace's labels a pod is in no group, or it would match every NotIn.
         if pod is None or (namespace := self._inventory.namespaces.get(pod.namespace)) is None:
             return []
         return list(self._groups.matching(namespace, pod.labels))
 
-    def _to_peer_pod(self, pod: Pod | None, groups: list[str]) -> PeerPod | None:
+    def _to_peer_pod(self, pod: PodPolicyFields | None, groups: list[str]) -> PeerPod | None:
         if pod is None or pod.finished:
             return None
         if groups or any(port.name in self._port_names for port in pod.ports):

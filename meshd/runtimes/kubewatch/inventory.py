@@ -10,7 +10,7 @@ from meshd.runtimes.kubewatch import objects
 from meshd.runtimes.kubewatch.selectors import (
     NAMESPACE_NAME,
     Labels,
-    Selector,
+    PodSelector,
     Term,
     index_labels,
     labels_match,
@@ -19,7 +19,7 @@ from meshd.runtimes.kubewatch.selectors import (
 PROTOCOLS = get_args(Protocol)
 
 
-class Pod(NamedTuple):
+class PodPolicyFields(NamedTuple):
     """What policy depends on in a pod. Most changes to a pod, such as its readiness, leave this equal."""
 
     uid: str
@@ -29,7 +29,7 @@ class Pod(NamedTuple):
     finished: bool
 
     @classmethod
-    def of(cls, pod: objects.Pod) -> "Pod":
+    def of(cls, pod: objects.Pod) -> "PodPolicyFields":
         """Summarise an API object."""
         metadata = pod.metadata
         spec = pod.spec
@@ -49,11 +49,11 @@ class Pod(NamedTuple):
         )
 
 
-class Inventory:
+class PodInventory:
     """Pods by their key (protocol.py), and the labels of each namespace."""
 
     def __init__(self) -> None:
-        self.pods: dict[str, Pod] = {}
+        self.pods: dict[str, PodPolicyFields] = {}
         self.namespaces: dict[str, Labels] = {}
         self._in_namespace: dict[str, set[str]] = {}
         self._with_label: dict[Term, set[str]] = {}
@@ -65,7 +65,7 @@ class Inventory:
             self.namespaces[name] = {**labels, NAMESPACE_NAME: name}
         return self.namespaces.get(name) != old
 
-    def put_pod(self, key: str, pod: Pod | None) -> bool:
+    def put_pod(self, key: str, pod: PodPolicyFields | None) -> bool:
         """Store or remove a pod, and return whether that changed anything."""
         old = self.pods.get(key)
         if old == pod:
@@ -82,11 +82,11 @@ class Inventory:
                 self._with_label.setdefault(term, set()).add(key)
         return True
 
-    def pods_in(self, namespace: str) -> set[str]:
+    def pod_keys_in_namespace(self, namespace: str) -> set[str]:
         """Return the keys of a namespace's pods. The caller must not change the set."""
         return self._in_namespace.get(namespace, set())
 
-    def select(self, selector: Selector) -> Iterator[str]:
+    def select(self, selector: PodSelector) -> Iterator[str]:
         """Yield the keys of the pods that a selector matches, except in namespaces that are not known yet."""
         terms = index_labels(selector.namespace)
         named = terms and terms[0][0] == NAMESPACE_NAME
@@ -96,7 +96,7 @@ class Inventory:
             for name in names
             if name in self.namespaces and labels_match(selector.namespace, self.namespaces[name])
         }
-        candidates = [self.pods_in(name) for name in namespaces]
+        candidates = [self.pod_keys_in_namespace(name) for name in namespaces]
         if labelled := [self._with_label.get(term, set()) for term in index_labels(selector.pod)]:
             candidates = min(candidates, labelled, key=lambda sets: sum(map(len, sets)))
         for keys in candidates:

@@ -111,7 +111,7 @@ class IpBlock(_StrictApiStruct, frozen=True):
     excepted: tuple[str, ...] = field(name="except", default=())
 
 
-class Peer(_StrictApiStruct, frozen=True):
+class NetworkPolicyPeer(_StrictApiStruct, frozen=True):
     """An entry of a rule's `from` or `to`. An absent selector differs from an empty one."""
 
     pod_selector: LabelSelector | None = None
@@ -119,7 +119,7 @@ class Peer(_StrictApiStruct, frozen=True):
     ip_block: IpBlock | None = None
 
 
-class Port(_StrictApiStruct, frozen=True):
+class NetworkPolicyPort(_StrictApiStruct, frozen=True):
     """An entry of a rule's `ports`."""
 
     protocol: Protocol = "TCP"
@@ -134,9 +134,9 @@ class Port(_StrictApiStruct, frozen=True):
 class Rule(_StrictApiStruct, frozen=True):
     """An ingress or egress rule. Without peers it allows every peer, and without ports every port."""
 
-    sources: tuple[Peer, ...] = field(name="from", default=())
-    destinations: tuple[Peer, ...] = field(name="to", default=())
-    ports: tuple[Port, ...] = ()
+    sources: tuple[NetworkPolicyPeer, ...] = field(name="from", default=())
+    destinations: tuple[NetworkPolicyPeer, ...] = field(name="to", default=())
+    ports: tuple[NetworkPolicyPort, ...] = ()
 
 
 class PolicySpec(_StrictApiStruct, frozen=True):

@@ -11,10 +11,10 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from meshd.runtimes.kubernetes import blocks, protocol
-from meshd.runtimes.kubernetes.ports import resolve, split_for_map_elements
-from meshd.runtimes.kubernetes.rules import permits_of
+from meshd.runtimes.kubernetes.ports import resolve_rule_ports, split_for_map_elements
+from meshd.runtimes.kubernetes.rules import merge_policy_rules
 from meshd.runtimes.kubewatch import objects
-from meshd.runtimes.kubewatch.selectors import Selector, namespace_requirements, requirements
+from meshd.runtimes.kubewatch.selectors import PodSelector, namespace_requirements, sorted_requirements
 
 LEADING_ZEROS = re.compile(r"(?<![0-9a-fA-F])0+(?=[0-9a-fA-F])")
 MAPPED_PREFIX_BITS = 96  # of ::ffff:0:0/96, which holds IPv4 addresses in IPv6 notation
@@ -28,9 +28,9 @@ PROBLEM_MAX_CHARS = 300
 class TranslatedPolicy(NamedTuple):
     """A policy, and the pods that it depends on."""
 
-    subjects: Selector  # the pods that it isolates
+    subjects: PodSelector  # the pods that it isolates
     rules: protocol.Policy
-    groups: dict[str, Selector]
+    groups: dict[str, PodSelector]
     # The port names in egress rules that match by address. Any pod with such a port can be a destination.
     port_names: frozenset[str]
 
@@ -44,13 +44,13 @@ def translate(policy: objects.NetworkPolicy) -> TranslatedPolicy:
         spec, policy_types=spec.policy_types or (("Ingress", "Egress") if spec.egress else ("Ingress",))
     )
     try:
-        found = _translate(spec, namespace)
+        found = _translate_spec(spec, namespace)
         if any(count > ELEMENTS_MAX for count in accumulate(_estimate_element_counts(found.rules))):
             why = "its address ranges and ports need too many nftables elements"
     except ValueError as error:
         why = str(error)
     if why:
-        found = _translate(replace(spec, ingress=(), egress=()), namespace)
+        found = _translate_spec(replace(spec, ingress=(), egress=()), namespace)
         problem = f"allows nothing, because meshd cannot translate it ({why[:PROBLEM_MAX_CHARS]})"
     else:
         skipped = ", ".join(policy.unknown_fields)[:PROBLEM_MAX_CHARS]
@@ -61,8 +61,10 @@ def translate(policy: objects.NetworkPolicy) -> TranslatedPolicy:
 def _estimate_element_counts(policy: protocol.Policy) -> Iterator[int]:
     """Yield numbers that add up to about the elements that a policy needs (kubernetes/permissions.py)."""
     ports = Counter[blocks.IpBlockList]()
-    for permit in permits_of(policy):
-        count = len(permit.names) + sum(1 for _ in split_for_map_elements(resolve(permit.ports, ())))
+    for permit in merge_policy_rules(policy):
+        count = len(permit.names) + sum(
+            1 for _ in split_for_map_elements(resolve_rule_ports(permit.ports, ()))
+        )
         yield count + (GROUP_CLASSES * len(permit.ports) if permit.groups else 0)
         ports[permit.blocks] += count
     classes = {frozenset([each]) for each in ports}  # these have been counted
@@ -71,41 +73,49 @@ def _estimate_element_counts(policy: protocol.Policy) -> Iterator[int]:
         classes.add(lists)
 
 
-def _translate(spec: objects.PolicySpec, namespace: str) -> TranslatedPolicy:
+def _translate_spec(spec: objects.PolicySpec, namespace: str) -> TranslatedPolicy:
     """Translate the rules of the directions in policyTypes. Raises ValueError for an invalid CIDR."""
     types = spec.policy_types
-    groups: dict[str, Selector] = {}
+    groups: dict[str, PodSelector] = {}
 
-    def rule(peers: tuple[objects.Peer, ...], ports: tuple[objects.Port, ...]) -> protocol.Rule:
-        selectors = {_group_name(found): found for peer in peers if (found := _selector(peer, namespace))}
+    def rule(
+        peers: tuple[objects.NetworkPolicyPeer, ...], ports: tuple[objects.NetworkPolicyPort, ...]
+    ) -> protocol.Rule:
+        selectors = {
+            _selector_group_name(found): found
+            for peer in peers
+            if (found := _pod_selector_of_peer(peer, namespace))
+        }
         groups.update(selectors)
         ranges = tuple(_translate_ip_block(peer.ip_block) for peer in peers if peer.ip_block)
         return protocol.Rule(
-            tuple(selectors), ranges if peers else protocol.ANYWHERE, tuple(map(_port, ports))
+            tuple(selectors), ranges if peers else protocol.ANYWHERE, tuple(map(_translate_port, ports))
         )
 
     ingress = tuple(rule(each.sources, each.ports) for each in spec.ingress) if "Ingress" in types else None
     egress = tuple(rule(each.destinations, each.ports) for each in spec.egress) if "Egress" in types else None
     port_names = {port.name for each in egress or () if each.blocks for port in each.ports if port.name}
-    subjects = Selector(namespace_requirements(namespace), requirements(spec.pod_selector))
+    subjects = PodSelector(namespace_requirements(namespace), sorted_requirements(spec.pod_selector))
     return TranslatedPolicy(subjects, protocol.Policy(ingress, egress), groups, frozenset(port_names))
 
 
-def _selector(peer: objects.Peer, namespace: str) -> Selector | None:
+def _pod_selector_of_peer(peer: objects.NetworkPolicyPeer, namespace: str) -> PodSelector | None:
     """Return the pods that a peer selects. None for an ipBlock, and for an empty peer."""
     if peer.namespace_selector is not None:
-        return Selector(requirements(peer.namespace_selector), requirements(peer.pod_selector))
+        return PodSelector(
+            sorted_requirements(peer.namespace_selector), sorted_requirements(peer.pod_selector)
+        )
     if peer.pod_selector is not None:
-        return Selector(namespace_requirements(namespace), requirements(peer.pod_selector))
+        return PodSelector(namespace_requirements(namespace), sorted_requirements(peer.pod_selector))
     return None
 
 
-def _group_name(selector: Selector) -> str:
+def _selector_group_name(selector: PodSelector) -> str:
     """Return a short name, because it is repeated for each pod of the group."""
     return hashlib.blake2b(repr(selector).encode(), digest_size=12).hexdigest()
 
 
-def _port(entry: objects.Port) -> protocol.Port:
+def _translate_port(entry: objects.NetworkPolicyPort) -> protocol.Port:
     if entry.port is None:
         return protocol.Port(entry.protocol)
     if isinstance(entry.port, str):
@@ -114,10 +124,10 @@ def _port(entry: objects.Port) -> protocol.Port:
 
 
 def _translate_ip_block(block: objects.IpBlock) -> protocol.IpBlock:
-    return protocol.IpBlock(_cidr(block.cidr), tuple(map(_cidr, block.excepted)))
+    return protocol.IpBlock(_normalize_cidr(block.cidr), tuple(map(_normalize_cidr, block.excepted)))
 
 
-def _cidr(text: str) -> str:
+def _normalize_cidr(text: str) -> str:
     """Return a range in its canonical form.
 
     The API server also accepts host bits, IPv4 in IPv6 notation, and any number of leading zeros.

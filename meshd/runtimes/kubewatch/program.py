@@ -8,8 +8,8 @@ import trio
 
 from meshd.config import LogSettings
 from meshd.errors import ConfigError
-from meshd.runtimes.kubewatch.api import Api, https
-from meshd.runtimes.kubewatch.session import Session
+from meshd.runtimes.kubewatch.api import Api, create_https_transport
+from meshd.runtimes.kubewatch.session import WatcherSession
 from meshd.system.process import log
 
 HINT = "run meshctl kubernetes setup again"
@@ -27,7 +27,7 @@ def main(folder: Path) -> NoReturn:
         raise ConfigError(
             "stdin is not a listening socket", "systemctl start meshd-kubernetes.socket"
         ) from None
-    trio.run(_serve, listener, _load_api_client(folder))
+    trio.run(_serve_daemon_connections, listener, _load_api_client(folder))
 
 
 def _load_api_client(folder: Path) -> Api:
@@ -37,12 +37,12 @@ def _load_api_client(folder: Path) -> Api:
         if not server.startswith("https://"):  # the token must never travel in clear text
             raise ConfigError(f"{path} does not contain an https:// URL", HINT)
         path = folder / "ca.crt"
-        return Api(server, folder / "token", https(path))
+        return Api(server, folder / "token", create_https_transport(path))
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}", HINT) from None
 
 
-async def _serve(listener: trio.SocketListener, api: Api) -> NoReturn:
+async def _serve_daemon_connections(listener: trio.SocketListener, api: Api) -> NoReturn:
     while True:
         async with await listener.accept() as stream:
-            await Session(api, stream).run()
+            await WatcherSession(api, stream).run()

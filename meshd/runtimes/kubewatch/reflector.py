@@ -8,7 +8,16 @@ from typing import Generic, cast
 import structlog
 import trio
 
-from meshd.runtimes.kubewatch.api import OPENED, SILENT, Api, ApiError, Disconnected, Event, Listing, T
+from meshd.runtimes.kubewatch.api import (
+    OPENED,
+    SILENT,
+    Api,
+    ApiError,
+    Disconnected,
+    PagedListProgress,
+    T,
+    WatchEvent,
+)
 from meshd.runtimes.kubewatch.decoding import UnreadableObject
 from meshd.runtimes.kubewatch.objects import Object
 
@@ -56,7 +65,7 @@ class Reflector(Generic[T]):
         self.watching = False  # whether a watch is open
         self.current_at = 0.0  # while there is a problem: when the copy was last known to be current
         self._problem = "waiting for the API server"
-        self._listing = Listing(kind)
+        self._listing = PagedListProgress(kind)
         self._failures = 0  # since the last page, or the last watch that worked
         self._on_trial = False  # the previous watch fell silent
         self._opened_at = self._closed_at = 0.0
@@ -73,7 +82,7 @@ class Reflector(Generic[T]):
         while True:
             try:
                 if not self._version:
-                    await self._list()
+                    await self._relist_collection()
                 await self._watch()
             except ApiError as error:
                 self._on_error(error)
@@ -129,7 +138,7 @@ class Reflector(Generic[T]):
         if not busy and error.status != HTTPStatus.TOO_MANY_REQUESTS:
             self._version = ""
 
-    async def _list(self) -> None:
+    async def _relist_collection(self) -> None:
         """Replace the copy. Nothing is reported before the last page, so it is never half old, half new."""
         listing = self._listing
         page = self._listing.next_page
@@ -141,19 +150,19 @@ class Reflector(Generic[T]):
             if error.status in (HTTPStatus.GONE, HTTPStatus.BAD_REQUEST) or (
                 stuck and error.status != HTTPStatus.TOO_MANY_REQUESTS
             ):
-                self._listing = Listing(self._kind)
+                self._listing = PagedListProgress(self._kind)
             elif listing.next_page != page:
                 self._failures = 0
             raise
-        self._listing = Listing(self._kind)
-        found = {key_of(each): each for each in listing.objects}
+        self._listing = PagedListProgress(self._kind)
+        found = {namespace_and_name(each): each for each in listing.objects}
         for key in self.versions.keys() - found.keys():
-            self._change(key, None)
+            self._apply_object_change(key, None)
         for key, each in found.items():
-            self._change(key, each)
+            self._apply_object_change(key, each)
         log.info("kubernetes.listed", path=self._path, objects=len(found))
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: WatchEvent) -> None:
         self._wake()
         if event.type == OPENED:
             self._opened_at = trio.current_time()
@@ -164,12 +173,12 @@ class Reflector(Generic[T]):
             return
         self.current_at = trio.current_time()
         if event.type in ("ADDED", "MODIFIED"):
-            self._change(key_of(event.object), event.object)
+            self._apply_object_change(namespace_and_name(event.object), event.object)
         elif event.type == "DELETED":
-            self._change(key_of(event.object), None)
+            self._apply_object_change(namespace_and_name(event.object), None)
         self._version = event.object.metadata.resource_version or self._version
 
-    def _change(self, key: Key, new: Object | None) -> None:
+    def _apply_object_change(self, key: Key, new: Object | None) -> None:
         if new is None:
             self.versions.pop(key, None)
         else:
@@ -180,6 +189,6 @@ class Reflector(Generic[T]):
         self._on_change(key, cast("T | None", new))
 
 
-def key_of(found: Object) -> Key:
+def namespace_and_name(found: Object) -> Key:
     """Return an object's namespace and name."""
     return found.metadata.namespace, found.metadata.name

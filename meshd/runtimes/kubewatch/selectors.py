@@ -20,7 +20,7 @@ _ANY: Term = ("", "")
 T = TypeVar("T")
 
 
-class Requirement(NamedTuple):
+class LabelRequirement(NamedTuple):
     """A condition on one label."""
 
     key: str
@@ -44,22 +44,22 @@ class Requirement(NamedTuple):
         return self.values[at : at + 1] == (value,)
 
 
-Requirements = tuple[Requirement, ...]
+Requirements = tuple[LabelRequirement, ...]
 
 
-def requirements(selector: LabelSelector | None) -> Requirements:
+def sorted_requirements(selector: LabelSelector | None) -> Requirements:
     """Return a selector's conditions in a canonical order, so that equal selectors compare equal."""
     if selector is None:
         return ()
-    found = {Requirement(key, "In", (value,)) for key, value in selector.match_labels.items()}
+    found = {LabelRequirement(key, "In", (value,)) for key, value in selector.match_labels.items()}
     for each in selector.match_expressions:
-        found.add(Requirement(each.key, each.operator, tuple(sorted(set(each.values)))))
+        found.add(LabelRequirement(each.key, each.operator, tuple(sorted(set(each.values)))))
     return tuple(sorted(found))
 
 
 def namespace_requirements(name: str) -> Requirements:
     """Return the conditions that select one namespace."""
-    return (Requirement(NAMESPACE_NAME, "In", (name,)),)
+    return (LabelRequirement(NAMESPACE_NAME, "In", (name,)),)
 
 
 def labels_match(conditions: Requirements, labels: Labels) -> bool:
@@ -76,7 +76,7 @@ def index_labels(conditions: Requirements) -> list[Term]:
     return [(best.key, value) for value in best.values]
 
 
-class Selector(NamedTuple):
+class PodSelector(NamedTuple):
     """Selects pods by their namespace's labels and their own."""
 
     namespace: Requirements
@@ -91,16 +91,16 @@ class SelectorIndex(Generic[T]):
     """Values that each have a selector. A lookup skips the selectors that require a label the pod lacks."""
 
     def __init__(self) -> None:
-        self._buckets: dict[tuple[Term, Term], dict[T, Selector]] = {}
+        self._buckets: dict[tuple[Term, Term], dict[T, PodSelector]] = {}
 
-    def add(self, value: T, selector: Selector) -> None:
+    def add(self, value: T, selector: PodSelector) -> None:
         """Add a value."""
-        for bucket in _buckets_of(selector):
+        for bucket in _index_keys_of(selector):
             self._buckets.setdefault(bucket, {})[value] = selector
 
-    def remove(self, value: T, selector: Selector) -> None:
+    def remove(self, value: T, selector: PodSelector) -> None:
         """Remove a value that was added with this selector."""
-        for bucket in _buckets_of(selector):
+        for bucket in _index_keys_of(selector):
             pop_nested(self._buckets, bucket, value)
 
     def matching(self, namespace: Labels, pod: Labels) -> set[T]:
@@ -116,5 +116,5 @@ class SelectorIndex(Generic[T]):
         }
 
 
-def _buckets_of(selector: Selector) -> Iterator[tuple[Term, Term]]:
+def _index_keys_of(selector: PodSelector) -> Iterator[tuple[Term, Term]]:
     return itertools.product(index_labels(selector.namespace) or [_ANY], index_labels(selector.pod) or [_ANY])

@@ -10,12 +10,12 @@ import msgspec
 import structlog
 import trio
 
-from meshd.core.state.pods import full_name
+from meshd.core.state.pods import pod_endpoint_name
 from meshd.runtimes.kubernetes import protocol
 from meshd.runtimes.kubewatch import objects
-from meshd.runtimes.kubewatch.api import Api, ApiError, Listing
-from meshd.runtimes.kubewatch.evaluator import Evaluator
-from meshd.runtimes.kubewatch.reflector import SUSPECT_S, Reflector, key_of
+from meshd.runtimes.kubewatch.api import Api, ApiError, PagedListProgress
+from meshd.runtimes.kubewatch.evaluator import PolicyEvaluator
+from meshd.runtimes.kubewatch.reflector import SUSPECT_S, Reflector, namespace_and_name
 
 log = structlog.get_logger()
 
@@ -24,7 +24,7 @@ TRACK_S = protocol.ANSWER_S - 2  # leaves time for the answer, so that the daemo
 RECHECK_S, RECHECK_MAX_S = 0.02, 1.0
 
 
-class Session:
+class WatcherSession:
     """Everything that the watcher knows. It is dropped with the connection, and the next one lists anew."""
 
     def __init__(self, api: Api, stream: trio.abc.Stream) -> None:
@@ -33,7 +33,7 @@ class Session:
         self._news = trio.Event()
         self._answers: list[protocol.TrackReply] = []
         self._outdated_since: float | None = None  # None before the first rules; infinite while current
-        self._evaluator = evaluator = Evaluator()
+        self._evaluator = evaluator = PolicyEvaluator()
         self._policies = Reflector(
             api, f"{NETWORKING}/networkpolicies", objects.NetworkPolicy, evaluator.put_policy, self._wake
         )
@@ -45,7 +45,10 @@ class Session:
 
     async def run(self) -> None:
         """Serve the daemon until it disconnects, or sends something that this version does not understand."""
-        async with trio.open_nursery() as nursery, contextlib.aclosing(self._messages()) as messages:
+        async with (
+            trio.open_nursery() as nursery,
+            contextlib.aclosing(self._read_daemon_messages()) as messages,
+        ):
             async for message in messages:
                 match message:
                     case protocol.Hello(version=protocol.VERSION):
@@ -58,14 +61,14 @@ class Session:
                         log.error("kubernetes.wrong_version", daemon=message.version, own=protocol.VERSION)
                         break
                     case protocol.Track():
-                        self._evaluator.track(full_name(message.name, message.namespace))
+                        self._evaluator.track(pod_endpoint_name(message.name, message.namespace))
                         nursery.start_soon(self._answer_track_request, message)
                     case protocol.Untrack():
-                        self._evaluator.untrack(message.pod)
+                        self._evaluator.untrack_pod(message.pod)
                 self._wake()
             nursery.cancel_scope.cancel()
 
-    async def _messages(self) -> AsyncGenerator[protocol.FromDaemon, None]:
+    async def _read_daemon_messages(self) -> AsyncGenerator[protocol.FromDaemon, None]:
         decoder = msgspec.json.Decoder(protocol.FromDaemon)
         rest = b""
         try:
@@ -90,7 +93,7 @@ class Session:
                 self._news = trio.Event()
                 # A mix of current and outdated collections could open a pod that the API never had open, for
                 # example if its new labels arrive without its new policy. So keep the last rules meanwhile.
-                problem = self._problem()
+                problem = self._first_reflector_error()
                 current = all(each.watching for each in self._reflectors)
                 update = self._evaluator.update() if current else None
                 messages: list[protocol.FromWatcher] = [update] if update else []
@@ -108,7 +111,7 @@ class Session:
                 with trio.move_on_at(contact_due):
                     await self._news.wait()
 
-    def _problem(self) -> str:
+    def _first_reflector_error(self) -> str:
         return next((each.problem for each in self._reflectors if each.problem), "")
 
     def _rules_age_s(self) -> float | None:
@@ -127,7 +130,7 @@ class Session:
         pause_s = RECHECK_S
         overdue_at = trio.current_time() + SUSPECT_S
         with trio.move_on_after(TRACK_S):
-            while problem := await self._why_unknown(track):
+            while problem := await self._why_pod_rules_unknown(track):
                 for reflector in self._reflectors if trio.current_time() > overdue_at else ():
                     reflector.renew()
                 await trio.sleep(pause_s)
@@ -135,22 +138,22 @@ class Session:
         self._answers.append(protocol.TrackReply(track.request, problem))
         self._wake()
 
-    async def _why_unknown(self, track: protocol.Track) -> str:
+    async def _why_pod_rules_unknown(self, track: protocol.Track) -> str:
         """Return why a new pod's rules are not known yet, or ""."""
-        if problem := self._problem():
+        if problem := self._first_reflector_error():
             return problem
-        if not self._evaluator.knows(full_name(track.name, track.namespace), track.uid):
+        if not self._evaluator.knows(pod_endpoint_name(track.name, track.namespace), track.uid):
             return f"the API server has no pod {track.namespace}/{track.name} with the UID {track.uid}"
         # Each watch has its own delay. So ask whether a policy that was created just before the pod is still
         # on its way, or the pod would start without it.
         path = f"{NETWORKING}/namespaces/{quote(track.namespace, safe='')}/networkpolicies"
-        policies = Listing(objects.Object)
+        policies = PagedListProgress(objects.Object)
         try:
             await self._api.list(path, policies)
         except ApiError as error:
             await trio.sleep(min(error.retry_after_s, TRACK_S))
             return str(error)
         seen = {key: version for key, version in self._policies.versions.items() if key[0] == track.namespace}
-        if seen != {key_of(each): each.metadata.resource_version for each in policies.objects}:
+        if seen != {namespace_and_name(each): each.metadata.resource_version for each in policies.objects}:
             return f"the latest NetworkPolicies of namespace {track.namespace} have not arrived yet"
         return ""

@@ -7,7 +7,7 @@ import trio
 QUIET_AFTER_S = 30.0
 
 
-class Activity:
+class ActivityTracker:
     """A daemon is quiet once no record has changed and no event has occurred for QUIET_AFTER_S.
 
     It is never quiet while it has ``alarms``, which should end soon after their cause.

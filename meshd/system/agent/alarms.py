@@ -9,7 +9,7 @@ from meshd.alarms import Alarm, AlarmKind
 log = structlog.get_logger()
 
 
-class Alarms(Mapping[str, str]):
+class ActiveAlarms(Mapping[str, str]):
     """Holds the active alarms, logs them and publishes them as events.
 
     It maps each alarm's key (its kind's code, followed by its subject if any) to the alarm's text.
@@ -26,7 +26,7 @@ class Alarms(Mapping[str, str]):
         Pass ``event=False`` if the caller publishes an event of its own.
         """
         kind = alarm.kind
-        key = _key(alarm.kind, alarm.subject)
+        key = _alarm_key(alarm.kind, alarm.subject)
         if self._active.get(key) == alarm:
             return
         if kind.ends is None:
@@ -39,7 +39,7 @@ class Alarms(Mapping[str, str]):
 
     def clear(self, kind: AlarmKind, subject: str = "") -> None:
         """Clear an alarm, if it is active."""
-        if self._active.pop(_key(kind, subject), None) is not None:
+        if self._active.pop(_alarm_key(kind, subject), None) is not None:
             log.info("alarm over", kind=kind.code)
 
     def update(self, kind: AlarmKind, alarm: Alarm | None) -> None:
@@ -51,7 +51,7 @@ class Alarms(Mapping[str, str]):
 
     def is_active(self, kind: AlarmKind, subject: str = "") -> bool:
         """Return whether an alarm is active."""
-        return _key(kind, subject) in self._active
+        return _alarm_key(kind, subject) in self._active
 
     def active(self) -> list[Alarm]:
         """Return the active alarms, oldest first."""
@@ -66,7 +66,7 @@ class Alarms(Mapping[str, str]):
         self._suspended = ""
 
     @property
-    def allocation_stopped(self) -> str:
+    def allocation_stop_reason(self) -> str:
         """The reason why this host must not allocate addresses, or "" if it may."""
         reasons = (alarm.text for alarm in self._active.values() if alarm.kind.stops_allocation)
         return self._suspended or next(reasons, "")
@@ -86,5 +86,5 @@ class Alarms(Mapping[str, str]):
         return len(self._active)
 
 
-def _key(kind: AlarmKind, subject: str) -> str:
+def _alarm_key(kind: AlarmKind, subject: str) -> str:
     return f"{kind.code} {subject}" if subject else kind.code

@@ -46,20 +46,20 @@ from meshd.model import (
     text_id,
 )
 from meshd.system.agent import running
-from meshd.system.agent.activity import Activity
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.activity import ActivityTracker
+from meshd.system.agent.alarms import ActiveAlarms
 from meshd.system.agent.clock import Clock
 from meshd.system.agent.diskwriter import DiskWriter
 from meshd.system.agent.events import EventBus
-from meshd.system.agent.gossip import Gossip
-from meshd.system.agent.hooks import Hooks, Registry
-from meshd.system.agent.lag import Lag
+from meshd.system.agent.gossip import GossipDriver
+from meshd.system.agent.hooks import HookRegistry, Hooks
+from meshd.system.agent.lag import EventLoopLag
 from meshd.system.agent.livetables import LiveTables
 from meshd.system.agent.locks import Locks
-from meshd.system.agent.peers import Peers
+from meshd.system.agent.peers import PeerTransports
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.streams import Streams
-from meshd.system.agent.tasks import Tasks
+from meshd.system.agent.streams import PeerStreamManager
+from meshd.system.agent.tasks import TaskSpawner
 from meshd.system.agent.writer import RecordWriter
 from meshd.system.kernel.host import brnetfilter
 from meshd.system.kernel.namespace import Namespace
@@ -75,8 +75,8 @@ REMOVALS_CACHED = 32
 class IoDrivers(NamedTuple):
     """The objects through which a cluster reaches the other hosts and the kernel."""
 
-    gossip: Gossip
-    streams: Streams
+    gossip: GossipDriver
+    streams: PeerStreamManager
     reconciler: Reconciler
     wireguard: Wireguard
 
@@ -124,17 +124,17 @@ class Cluster(LiveTables):
         self.tunnel_key = tunnel_key  # this host's public WireGuard key
         self.kernel = kernel
         self.events = events
-        self.alarms = Alarms(self._publish_alarm)
-        self.activity = Activity(clock.now, self.alarms)
-        self.hooks = Registry(self.activity.note)
+        self.alarms = ActiveAlarms(self._publish_alarm)
+        self.activity = ActivityTracker(clock.now, self.alarms)
+        self.hooks = HookRegistry(self.activity.note)
         self._dormant = RemovedNetworkFilter(store, self._index)
         self._removals_cached = 0  # the networks that were removed since the caches were last emptied
         self.aged: frozenset[HostId] = frozenset()
         """The hosts that have been failed for so long that their FDB and neighbour entries are deleted."""
-        self.lag = Lag()
+        self.lag = EventLoopLag()
         self.disk = disk
         self.bound = bound  # the address to which the gossip sockets were bound at start-up
-        self.tasks = Tasks()
+        self.tasks = TaskSpawner()
         self.locks = Locks()
         self.forwarding: ForwardingSettings | None = None
         self.ready = False
@@ -144,19 +144,19 @@ class Cluster(LiveTables):
         self.bridge_netfilter = brnetfilter.is_loaded()
         self.left = trio.Event()
         self.gossip, streams, self.reconciler, self.wireguard = connect(self)
-        self.peers = Peers(self, self.gossip, streams, self.hooks.queries, self.locks.query_streams)
+        self.peers = PeerTransports(self, self.gossip, streams, self.hooks.queries, self.locks.query_streams)
         self.writer = RecordWriter(
-            me, store, disk, self.gossip, partial(self._apply_change, sender=None), self._report
+            me, store, disk, self.gossip, partial(self._dispatch_record_change, sender=None), self._report
         )
         self.started_at = self.clock.now()
 
     def load(self, features: Iterable[Hooks]) -> None:
         """Register the features' hooks, then fill all lookup tables from the store."""
         for hooks in features:
-            self._register(hooks)
+            self._register_hooks(hooks)
         self._load(item for item in self.store.everything() if item.kind not in CONTENTS)
         # Retire the removed networks first, so that no tables are built for their contents.
-        self._dormant.mark_removed_networks_dormant(self._has_users)
+        self._dormant.mark_removed_networks_dormant(self._is_network_in_use)
         self._load(item for kind in CONTENTS for item in self.store.all(kind))
 
     def _index(self, change: Change) -> None:
@@ -170,8 +170,8 @@ class Cluster(LiveTables):
 
     def free_removed_networks(self) -> None:
         """Free the lookup tables and caches of removed networks. Their records stay. Call periodically."""
-        retired = self._dormant.mark_removed_networks_dormant(self._has_users)
-        self._dormant.unindex(retired)
+        retired = self._dormant.mark_removed_networks_dormant(self._is_network_in_use)
+        self._dormant.report_contents_removed(retired)
         live = {*self.claims, *map(pseudo_network_id, self.claims)}
         self.grants.trim(live)
         self.usage.trim(live)
@@ -180,8 +180,8 @@ class Cluster(LiveTables):
             self._removals_cached = 0
             clear_network_caches()
 
-    def _has_users(self, network: NetworkId) -> bool:
-        return bool(self.endpoints.hosts_on(network)) or self.locks.is_attaching(network)
+    def _is_network_in_use(self, network: NetworkId) -> bool:
+        return bool(self.endpoints.hosts_on_network(network)) or self.locks.is_attaching(network)
 
     def add_hooks(self, hooks: Hooks) -> None:
         """Register more hooks after ``load``, and pass the live records to their ``index`` functions.
@@ -189,12 +189,12 @@ class Cluster(LiveTables):
         The kernel's state may already be adopted, so the hooks must have no ``routing``, and no ruleset with
         ``from_records``.
         """
-        self._register(hooks)
+        self._register_hooks(hooks)
         for kind, index in hooks.index.items():
-            for item in filter(self._dormant.visible, self.store.live(kind)):
+            for item in filter(self._dormant.record_unless_dormant, self.store.live(kind)):
                 index(Change(item.key, item, None))
 
-    def _register(self, hooks: Hooks) -> None:
+    def _register_hooks(self, hooks: Hooks) -> None:
         self.hooks.add(hooks)
         for ruleset in hooks.rulesets:
             self.reconciler.manage(ruleset)
@@ -217,7 +217,7 @@ class Cluster(LiveTables):
         return self.node.swim.members
 
     def _alive_ids(self) -> Iterable[HostId]:
-        return self.node.swim.alive_ids()
+        return self.node.swim.alive_and_suspect_ids()
 
     def view(self) -> View:
         """Return the cluster state as the reconciler reads it. The view's mappings are live, not copies."""
@@ -242,7 +242,7 @@ class Cluster(LiveTables):
             view = extend(view)
         return view
 
-    def deletions_allowed(self) -> bool:
+    def may_delete_unrecorded(self) -> bool:
         """Return whether the reconciler may delete the kernel objects that no record accounts for."""
         if not self.node.in_sync(self.clock.now()):
             return False
@@ -273,7 +273,7 @@ class Cluster(LiveTables):
             return None
         senders: set[HostId] = set()
         if self.settings.gossip.advertise is not None:
-            senders = self._possible_senders(encrypted)
+            senders = self._possible_sender_hosts(encrypted)
         port = self.settings.wireguard.port
         desired = tunnel.desired_tunnel(
             self.me, self.tunnel_key, port, self.mark, self.hosts, senders, topology
@@ -282,11 +282,11 @@ class Cluster(LiveTables):
             return msgspec.structs.replace(desired, only_kept=True)
         return desired
 
-    def _possible_senders(self, networks: list[NetworkId]) -> set[HostId]:
+    def _possible_sender_hosts(self, networks: list[NetworkId]) -> set[HostId]:
         """Return the hosts that may send to this one on ``networks``: all, if a service is published."""
         if any(map(self.view().served.get, networks)):
             return {*self.hosts}
-        return {host for id_ in networks for host in self.endpoints.hosts_on(id_)}
+        return {host for id_ in networks for host in self.endpoints.hosts_on_network(id_)}
 
     def keep(self, networks: Iterable[NetworkId], *, encrypted: bool) -> None:
         """Keep the devices of these networks in the kernel, although the networks have no record.
@@ -323,7 +323,7 @@ class Cluster(LiveTables):
             case SyncWanted() if len(self.members) > 1:
                 self.tasks.spawn(self.peers.streams.sync, event.peer, event.address)
             case SyncWanted():
-                self.tasks.spawn(self._first_sync, event.peer, event.address)
+                self.tasks.spawn(self._first_sync_if_allowed, event.peer, event.address)
             case FetchWanted():
                 self.tasks.spawn(self.peers.streams.fetch, event.peer, event.address, event.keys)
             case StreamProbeWanted():
@@ -332,7 +332,7 @@ class Cluster(LiveTables):
                 self.peers.streams.drop()
         self.hooks.on_event(event)
 
-    async def _first_sync(self, peer: HostId, address: Address) -> None:
+    async def _first_sync_if_allowed(self, peer: HostId, address: Address) -> None:
         for allows in self.hooks.allows_first_sync:
             if not await allows(peer, address):
                 self.node.anti_entropy.sync_declined(peer, self.clock.now())
@@ -345,16 +345,16 @@ class Cluster(LiveTables):
         if change.item is not None:
             self.writer.journal(change.item)
         if change.key.kind != Kind.ENDPOINT:
-            self._apply_change(change, event.source)
-        elif visible_change := running.visible_change(self, self.held, change):
-            self._apply_change(visible_change, event.source)
+            self._dispatch_record_change(change, event.source)
+        elif visible_change := running.change_for_lookup_tables(self, self.held, change):
+            self._dispatch_record_change(visible_change, event.source)
 
     def release_held_endpoint(self, endpoint: EndpointId) -> None:
         """Remove a record in ``held`` from the lookup tables, because its endpoint is no longer attached."""
         held = self.held.pop(endpoint)
-        self._apply_change(Change(held.key, self.store.lookup(held.key), held), None)
+        self._dispatch_record_change(Change(held.key, self.store.lookup(held.key), held), None)
 
-    def _apply_change(self, change: Change, sender: HostId | None) -> None:
+    def _dispatch_record_change(self, change: Change, sender: HostId | None) -> None:
         self.update_tables(change, self.clock.now())
         self._dormant.index(change)
         self.hooks.on_record(change, sender)

@@ -29,7 +29,7 @@ WAIT_S = 15.0  # the default limit on waiting for a lock, which is well below th
 POLL_FIRST_S, POLL_LAST_S = 0.01, 1.0
 
 
-class Request(msgspec.Struct, frozen=True):
+class LockRequest(msgspec.Struct, frozen=True):
     """Takes, renews or releases a lock."""
 
     lock: bytes  # a hash of the lock's name
@@ -39,17 +39,17 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class LockReply(msgspec.Struct, frozen=True):
-    """The arbiter's answer to a ``Request``."""
+    """The arbiter's answer to a ``LockRequest``."""
 
     granted: bool
     previous: HostId = b""  # the host that held the lock before, if that was recently
 
 
-QUERY = Query("lock", Request, LockReply)
+QUERY = Query("lock", LockRequest, LockReply)
 
 
 class _Lease(NamedTuple):
-    holder: Request
+    holder: LockRequest
     expires: float
 
 
@@ -60,7 +60,7 @@ class ClusterLock:
         self._cluster = cluster
         self._leases: dict[bytes, _Lease] = {}
 
-    def arbiter(self) -> HostId:
+    def arbiter_host_id(self) -> HostId:
         """Return the live host with the lowest id."""
         cluster = self._cluster
         others = (host for host in cluster.alive() if host not in cluster.forgotten)
@@ -72,14 +72,14 @@ class ClusterLock:
         cluster = self._cluster
         released = trio.Event()
         lock = hashlib.blake2b(name.encode(errors="replace"), digest_size=ID_BYTES).digest()
-        request = Request(lock, cluster.me, cluster.entropy(ID_BYTES))
+        request = LockRequest(lock, cluster.me, cluster.entropy(ID_BYTES))
         taken = await self._take(request, wait_s)
         if taken is None:
             yield
             return
         arbiter, previous = taken
         try:
-            cluster.tasks.spawn(self._renew, arbiter, request, released)
+            cluster.tasks.spawn(self._renew_until_released, arbiter, request, released)
             if previous != cluster.me and (address := cluster.node.address_of(previous)) is not None:
                 with trio.move_on_after(ANSWER_S):
                     await cluster.peers.streams.exchange(previous, address)
@@ -89,11 +89,11 @@ class ClusterLock:
             with trio.CancelScope(shield=True):
                 await self._ask_arbiter(arbiter, msgspec.structs.replace(request, release=True))
 
-    async def answer(self, request: Request) -> LockReply:
+    async def answer(self, request: LockRequest) -> LockReply:
         """Answer another host's request as the arbiter."""
         return self._decide_lock_request(request)
 
-    def _decide_lock_request(self, request: Request) -> LockReply:
+    def _decide_lock_request(self, request: LockRequest) -> LockReply:
         now = trio.current_time()
         lease = self._leases.get(request.lock)
         if lease is None:
@@ -109,12 +109,12 @@ class ClusterLock:
         self._leases[request.lock] = _Lease(request, now if request.release else now + LEASE_S)
         return LockReply(granted=True, previous=b"" if lease is None else lease.holder.host)
 
-    async def _take(self, request: Request, wait_s: float) -> tuple[HostId, HostId] | None:
+    async def _take(self, request: LockRequest, wait_s: float) -> tuple[HostId, HostId] | None:
         """Wait for a lock. Return its arbiter and its previous holder, or None if it was not granted."""
         deadline = trio.current_time() + wait_s
         pause = POLL_FIRST_S
         while trio.current_time() < deadline:
-            arbiter = self.arbiter()
+            arbiter = self.arbiter_host_id()
             answer = await self._ask_arbiter(arbiter, request)
             if answer is None:
                 break
@@ -124,7 +124,9 @@ class ClusterLock:
             pause = min(1.5 * pause, POLL_LAST_S)
         return None
 
-    async def _renew(self, arbiter: HostId, request: Request, released: trio.Event) -> None:
+    async def _renew_until_released(
+        self, arbiter: HostId, request: LockRequest, released: trio.Event
+    ) -> None:
         while True:
             with trio.move_on_after(RENEW_S):
                 await released.wait()
@@ -132,7 +134,7 @@ class ClusterLock:
                 return
             await self._ask_arbiter(arbiter, request)
 
-    async def _ask_arbiter(self, arbiter: HostId, request: Request) -> LockReply | None:
+    async def _ask_arbiter(self, arbiter: HostId, request: LockRequest) -> LockReply | None:
         cluster = self._cluster
         if arbiter == cluster.me:
             return self._decide_lock_request(request)

@@ -110,15 +110,15 @@ class DiskWriter:
                     await self._awaited.wait()
                 self._wake, self._awaited = trio.Event(), trio.Event()
                 with trio.CancelScope(shield=True):
-                    await self._write()
+                    await self._write_pending_batch()
                 if self._journal.size > self._compact_above:
-                    await self._compact(list(everything()))
+                    await self._compact_journal(list(everything()))
         finally:
             self._ended = True
             for waiter in self._waiters:
                 waiter.done.set()
 
-    async def _compact(self, items: list[Item]) -> None:
+    async def _compact_journal(self, items: list[Item]) -> None:
         # Reset the size limit before the write, during which ``compact_soon`` may lower it again.
         self._compact_above = JOURNAL_MAX_BYTES
         try:
@@ -127,7 +127,7 @@ class DiskWriter:
             self._compact_above = self._journal.size + JOURNAL_MAX_BYTES // 8
             log.warning("the journal could not be compacted", error=refused.strerror)
 
-    async def _write(self) -> None:
+    async def _write_pending_batch(self) -> None:
         waiters = [*self._waiters]
         noted = self._deferred
         self._deferred = {}

@@ -10,8 +10,8 @@ from meshd.alarms import AlarmKind
 from meshd.core.node import NodeEvent, SessionRenewed
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds
-from meshd.core.plan.objects import Chain
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.plan.objects import ForeignChain
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import pseudo_network_id
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
@@ -47,12 +47,12 @@ FIGHT = AlarmKind("kernel-fight", check="other programs")
 QUARANTINE = AlarmKind("quarantine", conflict=True)
 
 
-class EventLog:
+class ClusterEventReporter:
     """Reports changes in the cluster, and counts kernel repairs."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._table = names.table(cluster.settings.vxlan.port)
+        self._table = names.nft_table_name(cluster.settings.vxlan.port)
         self.repairs: Counter[str] = Counter()  # the number of repaired kernel objects of each kind
         self.flapping_objects = 0  # the number of kernel objects that another program keeps changing
 
@@ -61,11 +61,11 @@ class EventLog:
         """Report the repair of kernel objects that another program had changed."""
         named = list(dict.fromkeys(objects))
         self.repairs.update(kind for kind, _ in named)
-        shown = [kinds.text(each, self._table) for each in named[:REPAIRS_NAMED_MAX]]
+        shown = [kinds.format_object_name(each, self._table) for each in named[:REPAIRS_NAMED_MAX]]
         log.warning("kernel repaired", count=len(named), objects=shown)
         self._publish("kernel-repaired", count=len(named), objects=shown)
 
-    def accept_rules_changed(self, chain: Chain, added: bool) -> None:
+    def accept_rules_changed(self, chain: ForeignChain, added: bool) -> None:
         """Report that accept rules were added to, or removed from, another firewall's forward chain."""
         if added:
             log.info("added accept rules to another firewall that drops forwarded packets", chain=str(chain))
@@ -81,7 +81,7 @@ class EventLog:
             alarms.clear(FIGHT)
             self._publish("kernel-fight-over")
             return
-        shown = [kinds.text(each, self._table) for each in sorted(objects)[:REPAIRS_NAMED_MAX]]
+        shown = [kinds.format_object_name(each, self._table) for each in sorted(objects)[:REPAIRS_NAMED_MAX]]
         more = len(objects) - len(shown)
         rest = f" and {more} more" if more else ""
         summary = f"another program keeps changing meshd's kernel configuration: {'; '.join(shown)}{rest}"
@@ -105,7 +105,7 @@ class EventLog:
                 if isinstance(body, Network) and was is None:
                     self._publish("network-created", network=body.name, id=text_id(item_id))
                 elif isinstance(body, Network) and isinstance(was, Network) and not body.removing:
-                    self.network_updated(item_id, self._cluster.networks.get(item_id, body))
+                    self.report_network_update(item_id, self._cluster.networks.get(item_id, body))
                 elif body is None and isinstance(last := was or (now and now.body), Network | Removed):
                     self._publish("network-removed", network=last.name, id=text_id(item_id))
                     for space in (item_id, pseudo_network_id(item_id)):
@@ -113,14 +113,14 @@ class EventLog:
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
                 former = was.host if isinstance(was, Endpoint) else before.origin if before else None
                 if isinstance(body, Endpoint) and former not in (None, bytes(ID_BYTES), body.host):
-                    fields = endpoint_fields(self._cluster, item_id, body)
+                    fields = endpoint_event_fields(self._cluster, item_id, body)
                     self._publish("endpoint-moved", **fields, from_host=self._cluster.host_name(former))
                 elif isinstance(body, Endpoint) and was is None:
-                    self._publish("endpoint-added", **endpoint_fields(self._cluster, item_id, body))
+                    self._publish("endpoint-added", **endpoint_event_fields(self._cluster, item_id, body))
                 elif body is None and isinstance(was, Endpoint):
-                    self._publish("endpoint-removed", **endpoint_fields(self._cluster, item_id, was))
+                    self._publish("endpoint-removed", **endpoint_event_fields(self._cluster, item_id, was))
 
-    def network_updated(self, network_id: NetworkId, network: Network) -> None:
+    def report_network_update(self, network_id: NetworkId, network: Network) -> None:
         """Report a network's new subnets and labels."""
         subnets = [subnet.cidr for subnet in network.subnets]
         name = network.name
@@ -128,7 +128,7 @@ class EventLog:
         labels = network.labels
         self._publish("network-updated", network=name, id=id_, subnets=subnets, labels=labels)
 
-    def grant_stored(self, grant: Grant) -> None:
+    def check_grant_conflicts(self, grant: Grant) -> None:
         """Check a grant for conflicts, unless its network is removed and so needs no address space."""
         network = self._cluster.store.get(Kind.NETWORK, grant.network)
         if network is None or not network.dead:
@@ -167,8 +167,8 @@ class EventLog:
     def _format_address_range(self, network_id: NetworkId, start: int, size: int) -> str:
         """Format a range of address indices as its first and last IP address."""
         network = self._cluster.networks.get(network_id)
-        layout = Layout.build(network_id, network) if network is not None else None
-        space = layout.space_at(start) if layout is not None else None
+        layout = AddressLayout.build(network_id, network) if network is not None else None
+        space = layout.index_space_containing(start) if layout is not None else None
         if space is None:
             return f"{size} addresses"
         first = space.text(start)
@@ -219,7 +219,7 @@ class EventLog:
         endpoints = self._cluster.endpoints
         found = [*endpoints.of(host)]
         for id_ in found[:STALE_EVENTS_MAX]:
-            self._publish(kind, **endpoint_fields(self._cluster, id_, endpoints[id_]))
+            self._publish(kind, **endpoint_event_fields(self._cluster, id_, endpoints[id_]))
         if len(found) > STALE_EVENTS_MAX:
             more = len(found) - STALE_EVENTS_MAX
             self._publish(kind, host=self._cluster.bare_name(host), host_id=text_id(host), more=more)
@@ -228,7 +228,7 @@ class EventLog:
         self._cluster.events.publish(kind, **fields)
 
 
-def endpoint_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
+def endpoint_event_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
     """Return the fields that describe an endpoint in an event."""
     network = cluster.networks.get(endpoint.network)
     return {
@@ -241,12 +241,12 @@ def endpoint_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dic
     }
 
 
-def hooks(events: EventLog) -> Hooks:
-    """Connect an EventLog to the changes that it reports."""
+def event_log_hooks(events: ClusterEventReporter) -> Hooks:
+    """Connect an ClusterEventReporter to the changes that it reports."""
 
     def grant_stored(change: Change) -> None:
         if isinstance(change.body, Grant):
-            events.grant_stored(change.body)
+            events.check_grant_conflicts(change.body)
 
     reported = (Kind.FORGOTTEN, Kind.NETWORK, Kind.LOCAL_NETWORK, Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
     return Hooks(
@@ -256,9 +256,9 @@ def hooks(events: EventLog) -> Hooks:
         on_event={
             **dict.fromkeys(get_args(swim.SwimEvent), events.report_membership_change),
             SessionRenewed: lambda event: events.report_new_session(event.why),
-            reports.SubnetsChanged: lambda event: events.network_updated(*event),
+            reports.SubnetsChanged: lambda event: events.report_network_update(*event),
             reports.KernelRepaired: lambda event: events.repaired(op.named for op in event.ops),
-            reports.ExtrasRepaired: lambda event: events.repaired(event.objects),
+            reports.AuxiliaryObjectsRepaired: lambda event: events.repaired(event.objects),
             reports.ContestedObjectsChanged: lambda event: events.report_flapping(event.objects),
             reports.ForwardAcceptsChanged: lambda event: events.accept_rules_changed(*event),
         },

@@ -50,7 +50,7 @@ class ForwardingManager:
             self._for_networks |= _ip_versions(networks)
         if self.relay_device and not relay_device and 6 not in self._for_networks:
             self._enabled.discard(6)
-            with self._logging_errors():
+            with self._catch_and_log_errors():
                 self._transit.disable(6)
         if view.enable_forwarding and len(self._enabled) < 2:
             for version in (self._for_networks | ({6} if relay_device else set())) - self._enabled:
@@ -72,7 +72,7 @@ class ForwardingManager:
         for version in self._transit.limited - _ip_versions(networks) - ({6} if self.relay_device else set()):
             self._for_networks.discard(version)
             self._enabled.discard(version)
-            with self._logging_errors():
+            with self._catch_and_log_errors():
                 self._transit.disable(version)
 
     def repair(self) -> list[Named]:
@@ -80,7 +80,7 @@ class ForwardingManager:
         self.failed = False
         repaired = []
         internal = None
-        with self._logging_errors():
+        with self._catch_and_log_errors():
             forwards = self._in_use or bool(self.relay_device)
             edits = self._openings.ensure("forward", wanted=forwards and self._may_open)
             self._record_firewall_edits(edits)
@@ -88,10 +88,10 @@ class ForwardingManager:
             internal = self._openings.unfiltered_bridges() if self._in_use else set()
             self._openings.repair_queries()
             self._openings.ensure("output", wanted=self._in_use and self._may_open)
-        with self._logging_errors():
+        with self._catch_and_log_errors():
             repaired += self._transit.repair(internal)
         if repaired:
-            self._reports.append(reports.ExtrasRepaired(repaired))
+            self._reports.append(reports.AuxiliaryObjectsRepaired(repaired))
         return repaired
 
     def add_findings(self, found: dict[str, list[Finding]]) -> None:
@@ -103,7 +103,7 @@ class ForwardingManager:
     def release(self) -> None:
         """Stop limiting the host's forwarding, which would get in other programs' way without the daemon."""
         if self._transit.limited:
-            with self._logging_errors():
+            with self._catch_and_log_errors():
                 self._transit.remove()
 
     def remove(self) -> None:
@@ -113,13 +113,13 @@ class ForwardingManager:
         self._openings.ensure("input", wanted=False)
         self._openings.ensure("output", wanted=False)
 
-    def take_reports(self) -> Iterator[object]:
+    def take_pending_events(self) -> Iterator[object]:
         """Yield the events (reports.py) since the last call. Call this on the event loop."""
         while self._reports:
             yield self._reports.popleft()
 
     @contextmanager
-    def _logging_errors(self) -> Iterator[None]:
+    def _catch_and_log_errors(self) -> Iterator[None]:
         try:
             yield
         except KernelError as error:

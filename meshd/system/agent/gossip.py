@@ -70,10 +70,10 @@ def attach_session_filter(sock: socket.socket, tag: bytes) -> None:
 def _reachability_scope(address: Address) -> bytes:
     """Return a key that two addresses share if a socket on one can send to the other."""
     packed = address.packed
-    return tunnel.prefix(packed) if packed.startswith(tunnel.SITE) else bytes([len(packed)])
+    return tunnel.prefix_of_tunnel_address(packed) if packed.startswith(tunnel.SITE) else bytes([len(packed)])
 
 
-def _dont_fragment(sock: socket.socket) -> list[tuple[int, int, int]]:
+def _dont_fragment_options(sock: socket.socket) -> list[tuple[int, int, int]]:
     """Return the socket options that forbid fragmentation."""
     if sock.family == socket.AF_INET:
         return [(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)]
@@ -84,7 +84,7 @@ def _dont_fragment(sock: socket.socket) -> list[tuple[int, int, int]]:
     ]
 
 
-class Gossip:
+class GossipDriver:
     """Drives one Node with a UDP socket and a timer."""
 
     def __init__(
@@ -187,7 +187,7 @@ class Gossip:
                     for sock in (self._sock, *self._extra_sockets.values()):
                         attach_session_filter(sock, self._filter_tag)
                 if probes:
-                    self._send_unfragmented(probes)
+                    self._send_mtu_probes(probes)
                 for datagram, address in datagrams:
                     self.send(datagram, address)
                 if not events:
@@ -216,7 +216,7 @@ class Gossip:
                     "datagram not sent", to=str(address), error=error.strerror, times=self.send_errors
                 )
 
-    def _send_unfragmented(self, probes: list[tuple[bytes, Address]]) -> None:
+    def _send_mtu_probes(self, probes: list[tuple[bytes, Address]]) -> None:
         """Send path MTU probes with DF set. A probe that the kernel rejects counts as lost.
 
         They use the gossip socket, so that filtering, keys and replies work as for any other datagram.
@@ -224,7 +224,7 @@ class Gossip:
         for datagram, address in probes:
             if (sock := self._socket_for(address)) is None:
                 continue
-            options = _dont_fragment(sock)
+            options = _dont_fragment_options(sock)
             saved_options = [(level, name, sock.getsockopt(level, name)) for level, name, _ in options]
             for option in options:
                 sock.setsockopt(*option)

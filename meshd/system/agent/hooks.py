@@ -44,7 +44,7 @@ class RecordUpdate(Change, frozen=True):
     sender: HostId | None  # the peer that sent the record, or None if this host made the change
 
 
-class Job(NamedTuple):
+class PeriodicJob(NamedTuple):
     """A periodic job (housekeeping.py). If it raises MeshdError, the other jobs still run."""
 
     run: Callable[[], object]  # a plain or an async function
@@ -87,7 +87,7 @@ class Hooks:
 
     They need not remove the nftables tables in ``rulesets`` or the entries of ``routing``.
     """
-    jobs: Sequence[Job] = ()
+    jobs: Sequence[PeriodicJob] = ()
     """Periodic jobs, which run in this order."""
     rulesets: Sequence[Ruleset] = ()
     """The feature's nftables tables, which the reconciler keeps in the kernel."""
@@ -106,10 +106,10 @@ class Hooks:
     checks: Sequence[Callable[[], Iterable[Finding]]] = ()
     """Checks that `meshctl doctor` runs. An alarm needs no check, because doctor lists all active alarms."""
     queries: Sequence[Handler | DeferredHandlers[Handler]] = ()
-    """The queries that the feature answers for other hosts, each from ``Query.answered_by`` (query.py)."""
+    """The queries that the feature answers for other hosts, each from ``Query.make_handler`` (query.py)."""
 
 
-class Registry:
+class HookRegistry:
     """The hooks of all features, in the order in which they were added.
 
     ``on_activity`` is called for each changed record and each event, except for messages from peers.
@@ -125,7 +125,7 @@ class Registry:
         self._spawn: Callable[[Task], None] = self._waiting_tasks.append
         self._hand_over: list[Callable[[bool], Awaitable[list[str]]]] = []
         self.on_leave: list[Callable[[], Awaitable[None]]] = []
-        self.jobs: list[Job] = []
+        self.jobs: list[PeriodicJob] = []
         self._missing: list[Callable[[], Awaitable[list[objects.Finding]]]] = []
         self.extend_view: list[Callable[[View], View]] = []
         self.networks_in_use: list[Callable[[], Iterable[NetworkId]]] = []

@@ -9,8 +9,8 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.system.agent import wakeups
-from meshd.system.agent.activity import Activity
-from meshd.system.agent.hooks import Job
+from meshd.system.agent.activity import ActivityTracker
+from meshd.system.agent.hooks import PeriodicJob
 
 log = structlog.get_logger()
 
@@ -23,7 +23,9 @@ every network and endpoint, so with 1,000 of them a fixed interval would constan
 """
 
 
-async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: Activity) -> None:
+async def run(
+    jobs: Sequence[PeriodicJob], in_sync: Callable[[float], bool], activity: ActivityTracker
+) -> None:
     """Run the jobs in rounds until cancelled. ``in_sync`` says if this host's records match its peers'.
 
     The caller may append to ``jobs`` at any time.
@@ -54,7 +56,7 @@ async def run(jobs: Sequence[Job], in_sync: Callable[[float], bool], activity: A
         rest = pause_after_round(min(before, cost))
 
 
-async def _run_job(job: Job, activity: Activity) -> None:
+async def _run_job(job: PeriodicJob, activity: ActivityTracker) -> None:
     try:
         if (result := job.run()) is not None and inspect.isawaitable(result):
             await result

@@ -8,7 +8,7 @@ from collections import deque
 LAG_WINDOW_S = 60.0  # `status` shows the largest lag within this window
 
 
-class Lag:
+class EventLoopLag:
     """The latest and the largest recent lag of the event loop, in seconds."""
 
     def __init__(self) -> None:

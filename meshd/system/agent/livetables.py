@@ -126,12 +126,12 @@ class LiveTables(Tables):
     def _update_network(self, network_id: NetworkId, recorded: Network | None) -> None:
         usable = None
         if recorded is not None:
-            usable = self._usable_network(network_id, recorded)
+            usable = self._network_with_added_subnets(network_id, recorded)
         _set_or_remove(self.claims, network_id, usable or recorded)
         _set_or_remove(self.networks, network_id, usable)
         self.reprogram(network_id)
 
-    def _usable_network(self, network_id: NetworkId, network: Network) -> Network | None:
+    def _network_with_added_subnets(self, network_id: NetworkId, network: Network) -> Network | None:
         """Return the network including the subnets that grants have added.
 
         Returns None if this version of meshd does not understand the network's record. The record is still
@@ -154,7 +154,7 @@ class LiveTables(Tables):
         item = self.store.get(Kind.NETWORK, network_id)
         if item is None or not isinstance(item.body, Network) or network_id not in self.networks:
             return  # the network's record has not been processed yet; its subnets are computed when it is
-        network = self._usable_network(network_id, item.body)
+        network = self._network_with_added_subnets(network_id, item.body)
         if network is not None and network != self.networks.get(network_id):
             self.networks[network_id] = network
             self.claims[network_id] = network

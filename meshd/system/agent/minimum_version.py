@@ -8,7 +8,7 @@ because the stored record of a member may be outdated.
 from collections.abc import Sequence
 
 from meshd.alarms import Alarm, AlarmKind
-from meshd.core.state.capabilities import MINIMUM_VERSION, is_too_old, member_text
+from meshd.core.state.capabilities import MINIMUM_VERSION, describe_member, is_too_old
 from meshd.core.swim.members import Member, State
 from meshd.errors import OldVersion
 from meshd.model import text_first
@@ -17,25 +17,25 @@ from meshd.system.agent.tables import HOSTS_NAMED, Tables
 OLD_VERSION = AlarmKind("old-version", check="versions")
 
 
-def old_members(tables: Tables) -> list[Member]:
+def outdated_members(tables: Tables) -> list[Member]:
     """Return the members that are too old, by name. A failed one counts, because its containers may run."""
     ignored = tables.gone() | {tables.me}
     members = [each for each in tables.members.values() if is_too_old(each) and each.id not in ignored]
     return sorted(members, key=lambda member: member.facts.name)
 
 
-def require(tables: Tables, action: str) -> None:
+def require_minimum_version(tables: Tables, action: str) -> None:
     """Raise OldVersion if a member is too old. ``action`` completes the phrase "cannot ..."."""
-    if members := old_members(tables):
+    if members := outdated_members(tables):
         raise OldVersion(
             f"cannot {action}: {_describe_old_members(members)}; nothing was changed",
             _upgrade_advice(members),
         )
 
 
-def alarm(tables: Tables) -> Alarm | None:
+def outdated_members_alarm(tables: Tables) -> Alarm | None:
     """Return the alarm that names the members that are too old, or None if there are none."""
-    members = old_members(tables)
+    members = outdated_members(tables)
     if not members:
         return None
     return OLD_VERSION(
@@ -47,7 +47,7 @@ def alarm(tables: Tables) -> Alarm | None:
 
 
 def _describe_old_members(members: Sequence[Member]) -> str:
-    names = text_first(members, HOSTS_NAMED, member_text)
+    names = text_first(members, HOSTS_NAMED, describe_member)
     verb = "runs" if len(members) == 1 else "run"
     return f"{names} {verb} a version of meshd before {MINIMUM_VERSION}"
 

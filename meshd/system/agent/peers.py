@@ -7,20 +7,20 @@ import trio
 
 from meshd.messages import Message
 from meshd.model import Address, HostId
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.gossip import GossipDriver
 from meshd.system.agent.query import Handler
-from meshd.system.agent.streams import Streams
+from meshd.system.agent.streams import PeerStreamManager
 from meshd.system.agent.tables import Tables
 from meshd.system.process.ondemand import DeferredHandlers
 
 
 @dataclass
-class Peers:
+class PeerTransports:
     """This host's connections to the other hosts."""
 
     tables: Tables  # names the hosts in errors
-    gossip: Gossip
-    streams: Streams
+    gossip: GossipDriver
+    streams: PeerStreamManager
     handlers: Mapping[str, Handler | DeferredHandlers[Handler]]  # the queries that this host answers, by name
     query_streams: trio.CapacityLimiter  # limits the streams that queries use at one time
 

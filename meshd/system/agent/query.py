@@ -2,7 +2,7 @@
 
 DRAIN = Query("drain", DrainRequest, Drained)
 Hooks(queries=[DRAIN.answered_by(drain_here)])
-answers, errors = await queries.ask_all(cluster, hosts, DRAIN, request)
+answers, errors = await queries.query_hosts(cluster, hosts, DRAIN, request)
 """
 
 from collections.abc import Awaitable, Callable
@@ -24,7 +24,7 @@ class Query(Generic[Request, Answer]):
     answer: type[Answer]
     timeout_s: float = TIMEOUT_S  # how long a host may work on its answer
 
-    def answered_by(self, function: Callable[[Request], Awaitable[Answer]]) -> "Handler":
+    def make_handler(self, function: Callable[[Request], Awaitable[Answer]]) -> "Handler":
         """Return the entry for ``Hooks.queries``. ``function`` may raise MeshdError."""
         return Handler(self, function)
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.ops import Op
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.model import Item, Network, NetworkId
 
 
@@ -28,7 +28,7 @@ class KernelRepaired(NamedTuple):
     ops: Sequence[Op]
 
 
-class ExtrasRepaired(NamedTuple):
+class AuxiliaryObjectsRepaired(NamedTuple):
     """The daemon has repaired objects that have no ops, such as the tunnel, a ruleset or a route set."""
 
     objects: Sequence[Named]
@@ -40,13 +40,13 @@ class ContestedObjectsChanged(NamedTuple):
     objects: Set[Named]
 
 
-class DevicesChanged(NamedTuple):
+class ForeignDevicesChanged(NamedTuple):
     """A device or address that is not meshd's has changed."""
 
     device: str = ""  # empty if any device may have changed
 
 
-class PortsChanged(NamedTuple):
+class VethStateChanged(NamedTuple):
     """The host ends of these veth pairs may have vanished, or lost or gained their carrier."""
 
     ports: Set[str] | None  # None if any may have
@@ -64,5 +64,5 @@ class ForwardAcceptsChanged(NamedTuple):
     This event is not sent when meshd only restores rules that another program had deleted.
     """
 
-    chain: Chain
+    chain: ForeignChain
     added: bool

@@ -88,7 +88,7 @@ class RouteReconciler:
         missing = len(self.refused.keys() - self._surplus.keys()) + (self.error is not None)
         return {"missing": missing, "stale": len(self._surplus)}
 
-    def take_repaired(self) -> list[Named]:
+    def take_repaired_entries(self) -> list[Named]:
         """Return the entries that were restored or deleted, since the last call, to undo others' changes."""
         repaired = self._repaired
         self._repaired = []
@@ -102,7 +102,7 @@ class RouteReconciler:
             routes = (each for some in wanted.values() for each in some if isinstance(each, TableRoute))
             self._devices = {hop.dev for route in routes for hop in route.hops}
         if self._wanted and (check or wanted is not None):
-            self._add_missing()
+            self._add_missing_entries()
             self._unfinished = bool(self._surplus or self.refused)
             self.deletions_withheld &= bool(self._surplus)
 
@@ -115,7 +115,7 @@ class RouteReconciler:
             return
         self._unfinished, refused = False, dict[Entry, KernelError]()
         for _ in range(_PASSES):
-            if (found := self._add_missing(as_repair=False)) is None:
+            if (found := self._add_missing_entries(as_repair=False)) is None:
                 return
             unused = {each for each, owner in found.surplus.items() if _rulesets_are_written(owner)}
             self.deletions_withheld = not deletions and bool(unused - self._retired)
@@ -124,13 +124,13 @@ class RouteReconciler:
             refused |= self._kernel.delete(due, found.state.devices)
             self._repaired += _names(due - refused.keys() - self._retired - self._inherited)
         else:
-            self._add_missing(as_repair=False)
+            self._add_missing_entries(as_repair=False)
         self.refused |= refused
 
     def remove(self, sets: Iterable[RouteSet]) -> None:
         """Delete all entries of these sets, after the host has left the cluster. Raises KernelError."""
         self._wanted = dict.fromkeys(sets, frozenset[Entry]())
-        found = self._compare()
+        found = self._compare_with_kernel()
         self._wanted = {}
         for entry, error in self._kernel.delete(found.surplus, found.state.devices).items():
             raise KernelError(
@@ -146,7 +146,7 @@ class RouteReconciler:
 
         if not self._wanted:
             return
-        found = self._compare()
+        found = self._compare_with_kernel()
         for entry in _sort_routes_before_rules(found.missing - self._inapplicable):
             other = found.altered.get(entry)
             why = f"differs: the kernel has {other.named[1]} proto {other.protocol}" if other else WHY_ABSENT
@@ -155,10 +155,10 @@ class RouteReconciler:
         findings["stale"] += (finding(each, WHY_SURPLUS) for each in _sort_routes_before_rules(surplus))
         findings["foreign"] += (finding(each, "was not created by meshd") for each in found.foreign())
 
-    def _add_missing(self, *, as_repair: bool = True) -> Difference | None:
+    def _add_missing_entries(self, *, as_repair: bool = True) -> Difference | None:
         """Return the difference that was found, or None if the kernel cannot be read."""
         try:
-            found = self._compare()
+            found = self._compare_with_kernel()
         except KernelError as error:
             self.error = error
             return None
@@ -166,7 +166,7 @@ class RouteReconciler:
             _sort_routes_before_rules(found.missing - found.taken), found.state.devices
         )
         added = found.missing - found.taken - refused.keys()
-        self._invalidate_caches(added, found.present)
+        self._invalidate_ipv6_route_cache(added, found.present)
         for replaced in added & found.altered.keys():
             found.surplus.pop(found.altered[replaced], None)
         if as_repair:
@@ -181,7 +181,7 @@ class RouteReconciler:
         self.error = None
         return found
 
-    def _invalidate_caches(self, added: Set[Entry], present: Set[Entry]) -> None:
+    def _invalidate_ipv6_route_cache(self, added: Set[Entry], present: Set[Entry]) -> None:
         """Make new IPv6 routes take effect in a table that already had its rule. IPv4 needs no help."""
         tables = {each.table for each in added if isinstance(each, TableRoute) and each.to.version == 6}
         for each in present if tables else ():
@@ -189,7 +189,7 @@ class RouteReconciler:
                 self._kernel.invalidate_caches(each)
                 return
 
-    def _compare(self) -> Difference:
+    def _compare_with_kernel(self) -> Difference:
         """Read the rules, and only those tables that may have the features' routes. Raises KernelError."""
         kernel = self._kernel
         wanted = self._wanted
@@ -202,7 +202,9 @@ class RouteReconciler:
             if self._tables_at_start is None:
                 self._tables_at_start = kernel.tables_in_use() - HOST_TABLES
             tables |= {*self._tables_at_start, *unsearched.tables}
-        devices = kernel.devices(self._devices | {rule.iif for rule in owned if names.is_ours(rule.iif)})
+        devices = kernel.devices(
+            self._devices | {rule.iif for rule in owned if names.looks_like_meshd_device(rule.iif)}
+        )
         state = RoutingState(rules, kernel.routes(tables, devices), devices)
         return Difference(wanted, state, self._cluster, known, functools.cache(self._host_is_shared))
 

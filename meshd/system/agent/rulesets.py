@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 from meshd.core.plan import barrier
 from meshd.core.plan.changes.kinds import Named
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
@@ -43,7 +43,7 @@ class Rulesets:
         """Return the object that reads and writes a ruleset's nftables tables, for the kernel thread."""
         return self._tables[ruleset]
 
-    def elements(self) -> Iterator[tuple[str, Element]]:
+    def elements(self) -> Iterator[tuple[str, SetElementKey]]:
         """Yield the set elements that are kept in the kernel, by ruleset name. Runs in the kernel thread."""
         for ruleset, tables in self._tables.items():
             yield from ((ruleset.name, each) for some in (tables.wanted, tables.inherited) for each in some)
@@ -54,7 +54,7 @@ class Rulesets:
             ruleset.error is not None and not ruleset.is_skipped_as_unsupported for ruleset in self._tables
         )
 
-    def marks_packets(self) -> bool:
+    def has_barrier_mark_rules(self) -> bool:
         """Return whether the rules on which the policy barrier depends were written without an error.
 
         Rules count as written if the kernel lacks an option for them, or if nft is unusable. No retry helps
@@ -65,7 +65,7 @@ class Rulesets:
             error is None or isinstance(error, (MissingOptionError, UnusableNftError)) for error in errors
         )
 
-    def pods_pending(self) -> bool:
+    def are_pod_rules_pending(self) -> bool:
         """Return whether the NetworkPolicy rules that the barrier's filters serve are still unknown."""
         return any(each.pending for each in self._tables)
 

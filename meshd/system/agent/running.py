@@ -12,7 +12,7 @@ from meshd.model import Endpoint, EndpointId, Item
 from meshd.system.agent.tables import Tables
 
 
-def visible_change(tables: Tables, held: dict[EndpointId, Item], change: Change) -> Change | None:
+def change_for_lookup_tables(tables: Tables, held: dict[EndpointId, Item], change: Change) -> Change | None:
     """Return an endpoint's change as the lookup tables should see it, or None if they should not see it.
 
     ``held`` has the records that only the lookup tables still have. It is updated.

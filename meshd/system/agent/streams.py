@@ -24,11 +24,11 @@ from meshd.core.spread import repair
 from meshd.core.state.store import Store
 from meshd.core.wire.codec import decode_messages, encode_message, join_messages
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.items import is_ip
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.items import has_ip_address_length
+from meshd.core.wire.stream import EncryptedStream
 from meshd.messages import Done, Message, News, Query, Reply, Stamps, StreamPing, StreamPong, SyncOpen, Want
 from meshd.model import Address, HostId, Item, Key, Kind, MemberFacts
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.gossip import GossipDriver
 
 log = structlog.get_logger()
 
@@ -49,7 +49,7 @@ REFUSED_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)  # the pauses between a query's at
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
 """A function that answers another host's query, given the query's name and body. It must not raise."""
 
-ChannelMaker = Callable[[HostId | None], Channel]
+ChannelMaker = Callable[[HostId | None], EncryptedStream]
 """Creates a stream's encrypted channel, given the peer's id, or None for an incoming connection."""
 
 
@@ -65,12 +65,12 @@ class _RefusedError(WireError):
     """The peer closed a stream during the handshake, as it does when it has too many."""
 
 
-class Streams:
+class PeerStreamManager:
     """Opens and accepts all of this host's streams."""
 
     def __init__(
         self,
-        gossip: Gossip,
+        gossip: GossipDriver,
         make_channel: ChannelMaker,
         listener: trio.SocketListener,
         answer: Answerer,
@@ -99,11 +99,13 @@ class Streams:
         async with trio.open_nursery() as handlers:
             while True:
                 with trio.CancelScope() as self._accepting:
-                    await trio.serve_listeners(self._serve_one, [self._listener], handler_nursery=handlers)
+                    await trio.serve_listeners(
+                        self._serve_inbound_stream, [self._listener], handler_nursery=handlers
+                    )
 
     async def serve_extra_listener(self, listener: trio.SocketListener) -> None:
         """Accept streams on a further listener until cancelled."""
-        await trio.serve_listeners(self._serve_one, [listener])
+        await trio.serve_listeners(self._serve_inbound_stream, [listener])
 
     def rebind(self, listener: trio.SocketListener) -> None:
         """Switch to another listener and close the old one. Open streams are not affected."""
@@ -130,7 +132,7 @@ class Streams:
         if scope.cancelled_caught:
             raise WireError("cut-short")
 
-    async def _serve_one(self, stream: trio.SocketStream) -> None:
+    async def _serve_inbound_stream(self, stream: trio.SocketStream) -> None:
         try:
             self._inbound.acquire_nowait()
         except trio.WouldBlock:
@@ -142,12 +144,14 @@ class Streams:
                 slot.callback(self._inbound.release)
                 async with stream:
                     conversation = EncryptedMessageStream(stream, self._make_channel(None))
-                    await conversation.establish(self._node.patience)
-                    await self._answer(conversation, release_slot=slot.close)
+                    await conversation.complete_handshake(self._node.patience)
+                    await self._answer_messages(conversation, release_slot=slot.close)
         except FAILURES as error:
             self._node.counters[f"stream: {getattr(error, 'reason', type(error).__name__)}"] += 1
 
-    async def _answer(self, conversation: "EncryptedMessageStream", release_slot: Callable[[], None]) -> None:
+    async def _answer_messages(
+        self, conversation: "EncryptedMessageStream", release_slot: Callable[[], None]
+    ) -> None:
         async for message in conversation:
             match message:
                 case Want():
@@ -279,7 +283,7 @@ class Streams:
                     case News(items=[Item(body=MemberFacts() as found)]) if facts is None:
                         facts = found
                     case StreamPong():
-                        return message.seen if is_ip(message.seen) else b"", facts
+                        return message.seen if has_ip_address_length(message.seen) else b"", facts
                     case _:
                         break
         raise WireError("out-of-turn")
@@ -326,11 +330,11 @@ class Streams:
         """
         for pause_s in REFUSED_PAUSES_S:
             with suppress(_RefusedError):  # the query has not been sent, so it is safe to repeat
-                return await self._query(peer, address, query)
+                return await self._send_query(peer, address, query)
             await trio.sleep(pause_s)
-        return await self._query(peer, address, query)
+        return await self._send_query(peer, address, query)
 
-    async def _query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
+    async def _send_query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         parts: list[Reply] = []
         async with self._open_authenticated_stream(peer, address) as conversation:
             await conversation.send([query])
@@ -364,7 +368,7 @@ class Streams:
             async with stream:
                 conversation = EncryptedMessageStream(stream, self._make_channel(peer))
                 try:
-                    await conversation.establish(self._node.patience)
+                    await conversation.complete_handshake(self._node.patience)
                 except (_ClosedError, trio.BrokenResourceError):
                     raise _RefusedError("cut-short") from None
                 yield conversation
@@ -384,7 +388,7 @@ class Streams:
 class EncryptedMessageStream:
     """Sends and receives messages through an encrypted channel on a TCP stream."""
 
-    def __init__(self, stream: trio.SocketStream, channel: Channel) -> None:
+    def __init__(self, stream: trio.SocketStream, channel: EncryptedStream) -> None:
         self._stream = stream
         self._channel = channel
         self._blobs: deque[bytes] = deque()  # received messages that are decrypted but not decoded yet
@@ -403,7 +407,7 @@ class EncryptedMessageStream:
         return ip_address(self._stream.socket.getpeername()[0]).packed
 
     async def send(self, messages: Sequence[Message]) -> None:
-        """Encrypt and send each message separately. The handshake (``establish``) must be complete."""
+        """Encrypt and send each message separately. The handshake must be complete."""
         for message in messages:
             self._channel.send(join_messages([encode_message(message)]))
             await self._flush()
@@ -431,7 +435,7 @@ class EncryptedMessageStream:
                         await self._read()
         return self._messages.popleft()
 
-    async def establish(self, patience: float = 1) -> None:
+    async def complete_handshake(self, patience: float = 1) -> None:
         """Complete the handshake within a total of STREAM_CONNECT_S, times ``patience``.
 
         The deadline keeps slow, unauthenticated clients from occupying all STREAMS_INBOUND slots.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Set
 from meshd.core.plan import names
 from meshd.core.plan.publish import LocalPublishedPorts
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.attachments import AttachmentIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
@@ -44,7 +44,7 @@ class Tables(ABC):
         self.networks = NetworkIndex(self._in_use)
         self.claims = NetworkResourceIndex()  # the names, VNIs and subnets that networks use
         self.grants = GrantBook()  # which host owns which addresses
-        self.usage = Usage()  # which addresses are in use
+        self.usage = IndexUsageTracker()  # which addresses are in use
         self.endpoints = EndpointIndex()
         self.attachments = AttachmentIndex()  # the namespaces and devices of this host's endpoints
         self.published = LocalPublishedPorts()  # the ports that this host's endpoints publish

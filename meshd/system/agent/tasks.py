@@ -14,7 +14,7 @@ log = structlog.get_logger()
 Args = TypeVarTuple("Args")
 
 
-class Tasks:
+class TaskSpawner:
     """Starts tasks in the daemon's nursery. Tasks that are requested before ``start`` are dropped."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class Tasks:
 
         self.spawn(guarded)
 
-    def in_background(self, job: Callable[[*Args], Awaitable[object]]) -> Callable[[*Args], None]:
+    def as_background_handler(self, job: Callable[[*Args], Awaitable[object]]) -> Callable[[*Args], None]:
         """Return an event handler that passes its arguments to ``job``, and runs it in the background."""
         return lambda *args: self.background(job, *args)
 

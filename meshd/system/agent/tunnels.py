@@ -62,14 +62,14 @@ class Tunnels:
         if want is None or (want == self._applied and not look):
             return []
         try:
-            if former := self._former_devices():
+            if former := self._devices_of_former_host_ids():
                 if want.only_kept:
                     return []
                 # The former tunnel holds the UDP port. Its sink may go only once the new sink has the route.
                 self._kernel.bar(want)
                 self._kernel.delete_devices(former)
             seen = self._kernel.look(want)
-            steps = tunnel.steps(want, seen, self._applied, deletions=deletions)
+            steps = tunnel.plan_tunnel_changes(want, seen, self._applied, deletions=deletions)
             if steps:
                 self._kernel.apply(want, steps)
             self.by = self._kernel.kind(self._name)
@@ -85,10 +85,10 @@ class Tunnels:
             self._applied, self._told_at = want, time.monotonic()
             return []
         if time.monotonic() - self._told_at > tunnel.SILENT_S:
-            self.unanswered = tunnel.unanswered(want, seen)
+            self.unanswered = tunnel.unresponsive_peer_keys(want, seen)
         return [(each.object, each.what) for each in tunnel.diff_findings(want, seen)]
 
-    def _former_devices(self) -> list[int]:
+    def _devices_of_former_host_ids(self) -> list[int]:
         """Return the ifindexes of the tunnel devices that this machine created under another host id."""
         found = self._kernel.former_devices(self._mark, self._me) if self._may_have_former else []
         self._may_have_former = bool(found)
@@ -111,8 +111,8 @@ class Tunnels:
         if want is not None or not self._left or not (deletions or self._applied):
             return
         try:
-            self._kernel.delete_devices(self._former_devices())
-            self._kernel.remove(self._name, self._sink, tunnel.prefix(self._address))
+            self._kernel.delete_devices(self._devices_of_former_host_ids())
+            self._kernel.remove(self._name, self._sink, tunnel.prefix_of_tunnel_address(self._address))
         except KernelError as error:
             self.trouble = error
             return

@@ -31,7 +31,7 @@ async def connect(name: str, path: str) -> trio.SocketStream:
     return await trio.open_unix_socket(path)
 
 
-async def wait_started(name: str, path: str) -> None:
+async def wait_until_service_started(name: str, path: str) -> None:
     """Wait until a connection to ``path`` would not start NAME.service."""
     while await is_stopped(name, path):  # noqa: ASYNC110
         await trio.sleep(STOPPED_POLL_S)
@@ -41,7 +41,7 @@ async def is_stopped(name: str, path: str) -> bool:
     """Return whether NAME.socket listens at ``path`` for a service that is down. Waits while it starts."""
     # Without systemd, nothing starts the service.
     with contextlib.suppress(OSError), trio.socket.socket(trio.socket.AF_UNIX) as sock:
-        systemd = _Systemd(sock)
+        systemd = _UnitPropertyReader(sock)
         await systemd.open()
         while (state := await systemd.state(f"{name}.service")) not in _SERVING:
             if not await systemd.listens(f"{name}.socket", path):
@@ -52,7 +52,7 @@ async def is_stopped(name: str, path: str) -> bool:
     return False
 
 
-class _Systemd:
+class _UnitPropertyReader:
     """Reads the properties of units whose names have only letters and dots. Raises OSError."""
 
     def __init__(self, sock: trio.socket.SocketType) -> None:

@@ -49,7 +49,7 @@ class Heartbeat:
         self.last = trio.current_time()
 
 
-def period_of(environ: Mapping[str, str], pid: int) -> float:
+def period_from_environment(environ: Mapping[str, str], pid: int) -> float:
     """Return the watchdog period in seconds, or inf if there is no watchdog. Raises ConfigError."""
     if environ.get("WATCHDOG_PID", str(pid)) != str(pid):
         return math.inf

@@ -8,7 +8,7 @@ from meshd.core.state.store import Change, Store
 from meshd.core.wire.codec import decode_item, encode_item
 from meshd.model import HostId, Item, Key, Version, carries_authority
 from meshd.system.agent.diskwriter import DiskWriter
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.gossip import GossipDriver
 from meshd.system.agent.reports import RecordSuperseded
 
 
@@ -24,7 +24,7 @@ class RecordWriter:
         me: HostId,
         store: Store,
         disk: DiskWriter,
-        gossip: Gossip,
+        gossip: GossipDriver,
         on_dropped: Callable[[Change], None],
         report: Callable[[RecordSuperseded], None],
     ) -> None:
@@ -36,7 +36,7 @@ class RecordWriter:
         self._report = report
         # The records that ``commit`` has just written, so that ``journal`` does not write them again.
         self._already_journaled: set[tuple[Key, Version]] = set()
-        self._sequence = store.own_sequence(me)
+        self._sequence = store.highest_own_sequence(me)
 
     def journal(self, item: Item) -> None:
         """Queue a record that the store has accepted for the journal, unless ``commit`` has written it."""
@@ -79,18 +79,19 @@ class RecordWriter:
         """Wait until all queued journal entries are on disk. Raises Unavailable."""
         await self._disk.commit(())
 
-    def next_seq(self) -> int:
+    def next_endpoint_sequence(self) -> int:
         """Return the sequence number for this host's next ENDPOINT write. Numbers are never reused."""
-        self._sequence = max(self._sequence, self._store.own_sequence(self._me)) + 1
+        self._sequence = max(self._sequence, self._store.highest_own_sequence(self._me)) + 1
         return self._sequence
 
-    async def collect_tombstones(self) -> None:
+    async def garbage_collect_tombstones(self) -> None:
         """If this host's endpoints have left many tombstones, write the records that let hosts drop them.
 
         Call periodically: one call renumbers the live endpoint records, and a later call raises the floor.
         """
         items = self._store.collect(self._me)
         if items:
-            # ``Store.collect`` has used new sequence numbers, which ``next_seq`` must not return again.
+            # ``Store.collect`` has used new sequence numbers, which ``next_endpoint_sequence`` must not
+            # return again.
             self._sequence = max(self._sequence, *(item.seq for item in items))
             await self.commit(items)

@@ -33,12 +33,12 @@ def decode(body: bytes, form: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=form)
     except msgspec.ValidationError as error:
-        raise _field_error(*_split_message(str(error), form)) from None
+        raise _field_error(*_split_validation_error(str(error), form)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError) as error:
-        raise BadRequest(f"body: not JSON: {error}{_quote_position(body, str(error))}") from None
+        raise BadRequest(f"body: not JSON: {error}{_excerpt_at_error_offset(body, str(error))}") from None
 
 
-def convert(value: object, form: type[T], where: str) -> T:
+def convert_to_type(value: object, form: type[T], where: str) -> T:
     """Convert a decoded JSON value into the type ``form``. Raises BadRequest.
 
     ``where`` is the value's path in the request, or "" for the request itself.
@@ -59,7 +59,7 @@ def _field_error(field: str, what: str) -> BadRequest:
     return BadRequest(f"{field}: {what[:1].lower()}{what[1:]}")
 
 
-def _quote_position(body: bytes, message: str) -> str:
+def _excerpt_at_error_offset(body: bytes, message: str) -> str:
     """Quote the body at the offset in msgspec's message "... (byte 12)"."""
     place = re.search(r"\(byte (\d+)\)", message)
     there = body[int(place[1]) :][:SHOWN_BYTES].decode(errors="replace") if place else ""
@@ -84,7 +84,7 @@ def json_nesting_depth(body: bytes, enough: int) -> int:
     return deepest
 
 
-def _split_message(message: str, form: Any) -> tuple[str, str]:
+def _split_validation_error(message: str, form: Any) -> tuple[str, str]:
     """Split msgspec's "Expected `int` - at `$.mtu`" into the field and the problem.
 
     If the message quotes a regular expression, the field's description from the type ``form`` is returned as

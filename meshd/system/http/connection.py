@@ -17,9 +17,9 @@ import trio
 
 from meshd import config
 from meshd.errors import BadRequest, Forbidden, MeshdError
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.http.errors import TimedOut, TooLarge
-from meshd.system.http.exchange import Handler, Request, Response, audit
+from meshd.system.http.exchange import Handler, Request, Response, write_audit_entry
 
 REQUEST_S = 10.0
 WRITE_S = 5.0
@@ -35,17 +35,17 @@ class ServerInterface(Protocol):
     """What a connection needs from its server (server.py)."""
 
     handle: Handler
-    admits: Callable[[Peer], bool]
+    admits: Callable[[PeerCredentials], bool]
     refuse: Callable[[MeshdError], Response]
     log: Any
     body_max_bytes: int
-    larger_body: Callable[[Peer, str], int]
+    larger_body: Callable[[PeerCredentials, str], int]
     stopping: bool
 
     def sending(self, response: Response) -> AbstractContextManager[Response]:
         """Count a response against the server's memory limit while it is being sent."""
 
-    def silent(self, peer: Peer) -> AbstractContextManager[trio.CancelScope]:
+    def silent(self, peer: PeerCredentials) -> AbstractContextManager[trio.CancelScope]:
         """Return a cancel scope that limits how long an idle connection waits for its next request."""
 
     def waiting(self, seconds: float) -> AbstractContextManager[trio.CancelScope]:
@@ -56,7 +56,7 @@ class Connection:
     """One client connection. Requests are handled one at a time until either side closes it."""
 
     def __init__(
-        self, server: ServerInterface, stream: trio.SocketStream, sock: socket.socket, peer: Peer
+        self, server: ServerInterface, stream: trio.SocketStream, sock: socket.socket, peer: PeerCredentials
     ) -> None:
         self.server = server
         self.stream = stream
@@ -71,21 +71,21 @@ class Connection:
             try:
                 request = await self._read_request()
             except MeshdError as error:
-                await self._refuse(error)
+                await self._send_error_and_close(error)
                 return
             except h11.RemoteProtocolError as error:
                 too_large = error.error_status_hint == 431
                 what = "request header too large" if too_large else f"not a valid HTTP request: {error}"
-                await self._refuse(TooLarge(what) if too_large else BadRequest(what))
+                await self._send_error_and_close(TooLarge(what) if too_large else BadRequest(what))
                 return
             if request is None:
                 return
-            await self._serve(request)
+            await self._serve_request(request)
             if self.http.our_state is not h11.DONE or self.http.their_state is not h11.DONE:
                 return
             self.http.start_next_cycle()
 
-    async def _serve(self, request: Request) -> None:
+    async def _serve_request(self, request: Request) -> None:
         """Handle a request and respond.
 
         If responses waiting for slow clients already use too much memory, a long response to a GET is
@@ -114,7 +114,7 @@ class Connection:
 
         Raises MeshdError or h11.RemoteProtocolError if the request must be rejected.
         """
-        head = await self._read_head()
+        head = await self._read_request_headers()
         if head is None:
             return None
         if not self.server.admits(self.peer):
@@ -131,7 +131,7 @@ class Connection:
         )
         return Request(self.peer, head.method.decode("ascii"), path, query, body)
 
-    async def _read_head(self) -> h11.Request | None:
+    async def _read_request_headers(self) -> h11.Request | None:
         """Wait for a request to begin, then read its request line and headers within API_HEADER_S."""
         self.bodiless = False
         if not self.http.trailing_data[0]:
@@ -156,7 +156,7 @@ class Connection:
             if name == b"content-length" and int(value) > limit:
                 raise too_large
         if self.http.they_are_waiting_for_100_continue:
-            await self._send(h11.InformationalResponse(status_code=100, headers=[]))
+            await self._send_h11_events(h11.InformationalResponse(status_code=100, headers=[]))
         body = bytearray()
         until = trio.current_time() + REQUEST_S
         try:
@@ -188,20 +188,24 @@ class Connection:
         if response.stream is not None:
             headers.append(("Connection", "close"))
             async with aclosing(response.stream) as chunks:
-                await self._send(h11.Response(status_code=response.status, headers=headers))
-                await (self._send(h11.EndOfMessage()) if self.bodiless else self._stream(chunks))
+                await self._send_h11_events(h11.Response(status_code=response.status, headers=headers))
+                await (
+                    self._send_h11_events(h11.EndOfMessage())
+                    if self.bodiless
+                    else self._stream_response_body(chunks)
+                )
             return
         headers.append(("Content-Length", str(len(response.body))))
         if self.server.stopping:
             headers.append(("Connection", "close"))
         body = b"" if self.bodiless else response.body
-        await self._send(
+        await self._send_h11_events(
             h11.Response(status_code=response.status, headers=headers),
             h11.Data(data=body),
             h11.EndOfMessage(),
         )
 
-    async def _stream(self, chunks: AsyncGenerator[bytes, None]) -> None:
+    async def _stream_response_body(self, chunks: AsyncGenerator[bytes, None]) -> None:
         """Send chunks until they end, the client disconnects or the server stops."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._cancel_on_hangup, nursery.cancel_scope)
@@ -210,8 +214,8 @@ class Connection:
                     chunk = await anext(chunks, None)
                 if scope.cancelled_caught or chunk is None:
                     break
-                await self._send(h11.Data(data=chunk))
-            await self._send(h11.EndOfMessage())
+                await self._send_h11_events(h11.Data(data=chunk))
+            await self._send_h11_events(h11.EndOfMessage())
             nursery.cancel_scope.cancel()
 
     async def _cancel_on_hangup(self, scope: trio.CancelScope) -> None:
@@ -228,18 +232,20 @@ class Connection:
                 break
             dropped += len(data)
             if not data:
-                if _hung_up(self.sock):
+                if _has_client_closed(self.sock):
                     break
                 await trio.sleep(LINGER_S)
         scope.cancel()
 
-    async def _refuse(self, error: MeshdError) -> None:
+    async def _send_error_and_close(self, error: MeshdError) -> None:
         """Send an error response and end the connection.
 
         Remaining input is read and discarded for a moment. If the socket were closed with unread data, the
         client's write would fail before it saw the response.
         """
-        audit(self.server.log, self.peer, "request", "", trio.current_time(), error.code, error.what)
+        write_audit_entry(
+            self.server.log, self.peer, "request", "", trio.current_time(), error.code, error.what
+        )
         if self.http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             response = self.server.refuse(error)
             await self._send_response(
@@ -251,7 +257,7 @@ class Connection:
             while left > 0 and (data := await self.stream.receive_some(config.API_READ_BYTES)):
                 left -= len(data)
 
-    async def _send(self, *events: h11.Event) -> None:
+    async def _send_h11_events(self, *events: h11.Event) -> None:
         """Write h11 events, allowing WRITE_S for each chunk. Raises trio.TooSlowError.
 
         The head and body of a short response are sent in one write. A long body is sent separately, because
@@ -281,7 +287,7 @@ def _parse_request_target(target: bytes) -> tuple[str, dict[str, str]]:
     return path, fields
 
 
-def _hung_up(sock: socket.socket) -> bool:
+def _has_client_closed(sock: socket.socket) -> bool:
     """Return whether the client has closed the connection fully, and not only shut down its sending side."""
     poll = select.poll()
     poll.register(sock, 0)

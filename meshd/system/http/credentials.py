@@ -20,7 +20,7 @@ Python's socket module lacks this constant.
 _UCRED = struct.Struct("=iII")
 
 
-class Peer(NamedTuple):
+class PeerCredentials(NamedTuple):
     """The client process of a Unix socket connection. ``groups`` are its primary and supplementary gids."""
 
     uid: int
@@ -29,7 +29,7 @@ class Peer(NamedTuple):
     groups: tuple[int, ...] = ()
 
 
-def credentials(sock: socket.socket) -> Peer:
+def read_peer_credentials(sock: socket.socket) -> PeerCredentials:
     """Read the credentials of the client process (unix(7): SO_PEERCRED).
 
     A client with more groups than Python can read is treated as having only its primary group. Raises OSError
@@ -42,7 +42,7 @@ def credentials(sock: socket.socket) -> Peer:
     except OSError as error:
         if error.errno not in (errno.ERANGE, errno.EINVAL, errno.ENOPROTOOPT):
             raise
-    return Peer(uid, gid, pid, (gid, *groups))
+    return PeerCredentials(uid, gid, pid, (gid, *groups))
 
 
 class AccessPolicy(NamedTuple):
@@ -51,10 +51,10 @@ class AccessPolicy(NamedTuple):
     own_uid: int
     readers: int | None
 
-    def may_change(self, peer: Peer) -> bool:
+    def may_change(self, peer: PeerCredentials) -> bool:
         """Return whether the client may call the routes that need root."""
         return peer.uid in (0, self.own_uid)
 
-    def may_read(self, peer: Peer) -> bool:
+    def may_use_api(self, peer: PeerCredentials) -> bool:
         """Return whether the client may use the API at all."""
         return self.may_change(peer) or self.readers in (peer.gid, *peer.groups)

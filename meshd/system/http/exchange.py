@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 
 JSON = "application/json"
 NDJSON = "application/x-ndjson"
@@ -18,7 +18,7 @@ class Request(NamedTuple):
     ``path`` starts with "/" and is still percent-encoded. No query parameter occurs twice.
     """
 
-    peer: Peer
+    peer: PeerCredentials
     method: str
     path: str
     query: dict[str, str]
@@ -40,8 +40,8 @@ class Response(msgspec.Struct, frozen=True):
 Handler = Callable[[Request], Awaitable[Response]]
 
 
-def audit(
-    log: Any, peer: Peer, verb: str, what: str, started: float, result: str | int, error: str = ""
+def write_audit_entry(
+    log: Any, peer: PeerCredentials, verb: str, what: str, started: float, result: str | int, error: str = ""
 ) -> None:
     """Log a change or a rejected request, with its caller, verb, object and result.
 

@@ -36,7 +36,7 @@ class Listeners(NamedTuple):
             if self.kept:
                 sock.close()
             else:
-                remove(self.path, sock)
+                close_and_unlink(self.path, sock)
 
 
 def open_listeners(path: str, mode: int, group: int | None, passed: Sequence[socket.socket]) -> Listeners:
@@ -59,7 +59,7 @@ def listen(path: str, mode: int, group: int | None = None) -> socket.socket:
     no other user can connect early. Raises Conflict if the path is in use or is not a socket, and Unavailable
     if the directory is not writable.
     """
-    _check_free(path)
+    _check_path_unused(path)
     temporary = f"{path}.{secrets.token_hex(4)}"
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC)
     try:
@@ -93,7 +93,7 @@ def _make_run_dir(run_dir: Path) -> None:
         raise Unavailable(f"{run_dir}: cannot be used as run_dir: {error.strerror}", hint) from None
 
 
-def remove(path: str, sock: socket.socket) -> None:
+def close_and_unlink(path: str, sock: socket.socket) -> None:
     """Close a listening socket and unlink its path, unless another process now listens there."""
     sock.close()
     with suppress(FileNotFoundError):
@@ -101,7 +101,7 @@ def remove(path: str, sock: socket.socket) -> None:
             Path(path).unlink()
 
 
-def _check_free(path: str) -> None:
+def _check_path_unused(path: str) -> None:
     """Raise Conflict unless ``path`` is absent or a socket without a listener."""
     try:
         mode = Path(path).lstat().st_mode

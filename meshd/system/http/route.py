@@ -55,7 +55,7 @@ class RequestContext(NamedTuple):
         return self.request.query.get(name, str(int(default))) == "1"
 
 
-def hosts_named(tables: Tables, name_or_id: str) -> set[HostId]:
+def resolve_host_ids(tables: Tables, name_or_id: str) -> set[HostId]:
     """Resolve a host's name or id. Raises NotFound, so that a typo does not look like an empty result."""
     known = {*tables.members, *tables.endpoints.hosts()}
     if meant := matching_hosts(name_or_id, {host: tables.bare_name(host) for host in known}):
@@ -122,7 +122,7 @@ class Route(NamedTuple):
 
     async def answer(self, feature: object, call: RequestContext) -> Response:
         """Validate the request, run the handler, and encode its result. Raises MeshdError."""
-        self._check_query(call.request.query)
+        self._check_query_parameters(call.request.query)
         body, optional, _ = self.handler_types
         if body is None or (optional and not call.request.body):
             result = await self.handler(*self.dependencies(feature), call)
@@ -132,7 +132,7 @@ class Route(NamedTuple):
             return json_response(result.value, 201 if result.new else 200)
         return result if isinstance(result, Response) else json_response(result)
 
-    def _check_query(self, given: dict[str, str]) -> None:
+    def _check_query_parameters(self, given: dict[str, str]) -> None:
         known = [each.name for each in self.query]
         if unknown := sorted(given.keys() - known):
             raise BadRequest(

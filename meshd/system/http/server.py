@@ -18,7 +18,7 @@ from meshd import config
 from meshd.errors import MeshdError, Unavailable
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.http.connection import Connection
-from meshd.system.http.credentials import Peer, credentials
+from meshd.system.http.credentials import PeerCredentials, read_peer_credentials
 from meshd.system.http.errors import error_response
 from meshd.system.http.exchange import Handler, Response
 from meshd.system.http.listen import Listeners
@@ -36,7 +36,7 @@ ACCEPT_PAUSE_S = 0.1  # pause after running out of descriptors or memory
 IDLE_S = 30.0  # a connection is closed after being idle for this long
 
 
-def _raw_response(response: Response) -> bytes:
+def _serialize_response(response: Response) -> bytes:
     """Serialise a complete response without h11, for connections that are turned away."""
     body = response.body
     form = response.content_type
@@ -72,14 +72,14 @@ class Server:
     def __init__(
         self,
         handle: Handler,
-        admits: Callable[[Peer], bool],
+        admits: Callable[[PeerCredentials], bool],
         *,
-        peer_of: Callable[[socket.socket], Peer] = credentials,
+        peer_of: Callable[[socket.socket], PeerCredentials] = read_peer_credentials,
         log: Any = None,
         loop: Heartbeat | None = None,
         refuse: Callable[[MeshdError], Response] = error_response,
         body_max_bytes: int = config.API_BODY_MAX_BYTES,
-        larger_body: Callable[[Peer, str], int] = lambda _peer, _path: 0,
+        larger_body: Callable[[PeerCredentials, str], int] = lambda _peer, _path: 0,
         connections: int = CONNECTIONS,
     ) -> None:
         self.handle = handle
@@ -87,7 +87,7 @@ class Server:
         self.admits = admits
         self.log = log if log is not None else structlog.get_logger("meshd.api")
         self.refuse = refuse
-        self._busy = _raw_response(refuse(_BUSY))
+        self._busy = _serialize_response(refuse(_BUSY))
         self.body_max_bytes = body_max_bytes
         self.larger_body = larger_body
         self.stopping = False
@@ -152,7 +152,7 @@ class Server:
                 self._waiting.discard(scope)
 
     @contextmanager
-    def silent(self, peer: Peer) -> Iterator[trio.CancelScope]:
+    def silent(self, peer: PeerCredentials) -> Iterator[trio.CancelScope]:
         """Time out an idle connection after IDLE_S, or earlier if another client needs its slot."""
         with self.waiting(IDLE_S) as scope:
             self._idle[scope] = (peer.uid, trio.current_time())
@@ -188,15 +188,15 @@ class Server:
             except OSError:
                 sock.close()
                 continue
-            if self._claim_slot(peer.uid):
+            if self._claim_connection_slot(peer.uid):
                 clients.start_soon(self._client, sock, peer)
             else:
-                _reject(sock, self._busy)
+                _send_rejection_and_close(sock, self._busy)
                 self.log.warning(
                     "audit", uid=peer.uid, pid=peer.pid, verb="connect", object="", result="busy", ms=0
                 )
 
-    def _claim_slot(self, uid: int) -> bool:
+    def _claim_connection_slot(self, uid: int) -> bool:
         """Claim a connection slot for a user, or return False if none is free. Root has no per-user limit."""
         total = self._connections_by_uid.total()
         free = total < self._connections
@@ -224,7 +224,7 @@ class Server:
                 return True
         return False
 
-    async def _client(self, sock: socket.socket, peer: Peer) -> None:
+    async def _client(self, sock: socket.socket, peer: PeerCredentials) -> None:
         """Serve one connection until it ends. No error propagates to the server."""
         stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
         try:
@@ -244,7 +244,7 @@ class Server:
             await trio.aclose_forcefully(stream)
 
 
-def _reject(sock: socket.socket, answer: bytes) -> None:
+def _send_rejection_and_close(sock: socket.socket, answer: bytes) -> None:
     with sock, suppress(OSError):
         sock.send(answer)
 

@@ -17,13 +17,13 @@ from typing import TypeVar
 import msgspec
 
 from meshd.core.plan import names, recovered, tunnel
-from meshd.core.plan.objects import Addr, Dump, FdbKey, Finding, Kernel, Link, NeighKey, Route
+from meshd.core.plan.objects import Addr, FdbKey, Finding, KernelDump, KernelObjects, Link, NeighKey, Route
 from meshd.core.plan.reserved_numbers import NAME_TABLE, ROUTE_PROTOCOL
 from meshd.model import text_ip, text_mac
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.linkdump import LinkInfo
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.rtnetlink import addresses, fdbdump, hostroutes, neighbours, nexthops, subnetroutes
 
@@ -34,16 +34,16 @@ _FAMILIES = (2, 10)  # AF_INET, AF_INET6
 _OF_TUNNEL = (names.TUNNEL, names.SINK)
 
 
-def dump(
+def dump_kernel_objects(
     link: netlink.Netlink,
-    firewall: Firewall,
+    firewall: NftTableManager,
     mark: str,
     text: str,
     container_devices: ContainerDevices,
     vxlan_port: int,
     fdb: Iterable[bytes],
-    expected: Iterable[Kernel],
-) -> Dump:
+    expected: Iterable[KernelObjects],
+) -> KernelDump:
     """Read all of meshd's objects from the kernel. Raises KernelError.
 
     ``mark`` is the string that identifies this cluster in device aliases. ``text`` is the desired nftables
@@ -51,15 +51,15 @@ def dump(
     FDB dump while another thread is still receiving them (prefetch.py). An FDB or neighbour entry that
     matches ``expected`` is removed from ``expected`` and omitted from the result.
     """
-    found = Dump(ours=Kernel())
+    found = KernelDump(ours=KernelObjects())
     ours = _collect_links(link, mark, container_devices, found)
     # Skip bridges that have the host's NICs as ports: their addresses belong to the host, not to meshd.
     devices = {index: seen for index, seen in ours.items() if not names.is_lan_bridge(seen.alias)}
     _collect_addresses(link, devices, found)
     _collect_routes(link, devices, found)
     up = {seen.name: index for index, seen in devices.items() if seen.up and not seen.master}
-    found.lost_routes = subnetroutes.missing(link, found.ours.addrs, up)
-    _gateway_routes(link, vxlan_port, found)
+    found.lost_routes = subnetroutes.find_missing_routes(link, found.ours.addrs, up)
+    _read_ipvlan_routes(link, vxlan_port, found)
     found.ours.nexthops = dict.fromkeys(nexthops.read(link, vxlan_port))
     expected_on = {name: kernel for kernel in expected for name in kernel.links}
     _collect_neighbours(link, devices, expected_on, found)
@@ -68,22 +68,26 @@ def dump(
     return found
 
 
-def links(link: netlink.Netlink, mark: str, container_devices: ContainerDevices) -> dict[str, Link]:
+def read_own_devices(
+    link: netlink.Netlink, mark: str, container_devices: ContainerDevices
+) -> dict[str, Link]:
     """Read only our devices, without their addresses, routes, FDB or neighbour entries.
 
     Raises KernelError.
     """
-    found = Dump(ours=Kernel())
+    found = KernelDump(ours=KernelObjects())
     _collect_links(link, mark, container_devices, found)
     return found.ours.links
 
 
-def _add_foreign(found: Dump, kind: str, what: str, why: str = "was not created by meshd") -> None:
+def _add_foreign_finding(
+    found: KernelDump, kind: str, what: str, why: str = "was not created by meshd"
+) -> None:
     found.foreign.append(Finding(kind, what, why))
 
 
 def _collect_links(
-    link: netlink.Netlink, mark: str, container_devices: ContainerDevices, found: Dump
+    link: netlink.Netlink, mark: str, container_devices: ContainerDevices, found: KernelDump
 ) -> dict[int, LinkInfo]:
     """Add our devices to ``found``, and also return them by ifindex.
 
@@ -93,7 +97,7 @@ def _collect_links(
     by_index = found.devices = {seen.ifindex: seen.name for seen in everything}
     ours: dict[int, LinkInfo] = {}
     for seen in everything:
-        if names.alias_network(seen.alias, mark) is None or seen.name.startswith(_OF_TUNNEL):
+        if names.network_id_from_alias(seen.alias, mark) is None or seen.name.startswith(_OF_TUNNEL):
             continue
         value = linkdump.to_container_device(seen, mark) or linkdump.to_link(
             seen, by_index.get(seen.master), by_index.get(seen.peer)
@@ -103,7 +107,7 @@ def _collect_links(
         if value is not None and value.name != seen.name:
             value = msgspec.structs.replace(value, name=seen.name)
         if seen.name.startswith(names.CONTAINER_DEVICE):
-            container_devices.note_created(seen.name)  # perhaps by the previous daemon
+            container_devices.note_device_created(seen.name)  # perhaps by the previous daemon
         if seen.kind == "vlan":
             # The reconciler leaves VLAN devices alone. An attach creates a VLAN device, and endpoints/lan.py
             # deletes the device when nothing uses it any more.
@@ -112,15 +116,17 @@ def _collect_links(
             ours[seen.ifindex] = seen
             found.ours.links[seen.name] = value
     for seen in everything:
-        if seen.ifindex in ours or not (names.is_ours(seen.name) or linkdump.has_meshd_alias(seen)):
+        if seen.ifindex in ours or not (
+            names.looks_like_meshd_device(seen.name) or linkdump.has_meshd_alias(seen)
+        ):
             continue
         if seen.peer in ours and not seen.elsewhere and not seen.alias:
             continue  # the container end of one of our veth pairs, not yet moved into its namespace
-        if seen.name.startswith(_OF_TUNNEL) and names.alias_network(seen.alias, mark) is not None:
+        if seen.name.startswith(_OF_TUNNEL) and names.network_id_from_alias(seen.alias, mark) is not None:
             continue  # managed by kernel/wireguard
         unmarked = "is named like a meshd device but lacks meshd's mark"
         why = f"carries the mark {seen.alias}" if linkdump.has_meshd_alias(seen) else unmarked
-        _add_foreign(found, "link", seen.name, why)
+        _add_foreign_finding(found, "link", seen.name, why)
     # Search the containers last. A device that moves from the host into a container during this dump is then
     # seen in at least one of the two places.
     for seen in container_devices.search():
@@ -129,9 +135,9 @@ def _collect_links(
     return ours
 
 
-def _collect_addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
+def _collect_addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: KernelDump) -> None:
     everything = addresses.read(link)
-    told = addresses.reports_protocols(everything)
+    told = addresses.kernel_reports_ifa_proto(everything)
     for address in everything:
         device = devices.get(address.ifindex)
         if device is None or (address.scope == addresses.SCOPE_LINK and address.protocol != ROUTE_PROTOCOL):
@@ -140,10 +146,12 @@ def _collect_addresses(link: netlink.Netlink, devices: Mapping[int, LinkInfo], f
         if has_ours and (not told or address.protocol == ROUTE_PROTOCOL):
             found.ours.addrs[Addr(device.name, address.ip, address.prefix)] = None
         else:
-            _add_foreign(found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}")
+            _add_foreign_finding(
+                found, "address", f"{text_ip(address.ip)}/{address.prefix} dev {device.name}"
+            )
 
 
-def _collect_routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: Dump) -> None:
+def _collect_routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], found: KernelDump) -> None:
     """Read our routes from the host to containers, including those for the name server's replies.
 
     A routing daemon may have filled a routing table with a million routes. So a table is dumped only if one
@@ -168,10 +176,10 @@ def _collect_routes(link: netlink.Netlink, devices: Mapping[int, LinkInfo], foun
                 ours = Route(name, route.ip, route.source, prefix, table, locked=route.locked)
                 found.ours.routes[ours] = None
             elif route.protocol != hostroutes.RTPROT_KERNEL:  # skip subnet routes and those for narrow paths
-                _add_foreign(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
+                _add_foreign_finding(found, "route", f"{text_ip(route.ip)}/{route.prefix} dev {name}")
 
 
-def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
+def _read_ipvlan_routes(link: netlink.Netlink, metric: int, found: KernelDump) -> None:
     """Read our routes to other hosts' ipvlan endpoints (plan/lanroutes.py)."""
     for family in _FAMILIES:
         for route in hostroutes.read(link, family, protocol=ROUTE_PROTOCOL):
@@ -181,13 +189,16 @@ def _gateway_routes(link: netlink.Netlink, metric: int, found: Dump) -> None:
 
 
 def _collect_fdb_entries(
-    chunks: Iterable[bytes], devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
+    chunks: Iterable[bytes],
+    devices: Mapping[int, LinkInfo],
+    expected_on: Mapping[str, KernelObjects],
+    found: KernelDump,
 ) -> None:
     """Add the dumped FDB entries to ``found``. Their flags tell ours from those of other programs."""
     fdb = found.ours.fdb
     own_macs = {device.mac for device in devices.values()}
     on = {index: (device.name, device.kind) for index, device in devices.items()}
-    for key, target, row in fdbdump.read(chunks, on):
+    for key, target, row in fdbdump.parse_fdb_entries(chunks, on):
         if target is not None and key not in fdb:
             # The kernel can list a flood entry twice (an entry that copies broadcasts to the host
             # ``key.to``). To notice such a duplicate, keep every flood entry in ``fdb``, even an expected
@@ -196,9 +207,11 @@ def _collect_fdb_entries(
             if expected is None or not _pop_if_expected(expected.fdb, key, target):
                 fdb[key] = target
         elif target is not None:
-            _add_foreign(found, "fdb", _fdb_text(key, row), "is a second destination for the same MAC")
+            _add_foreign_finding(
+                found, "fdb", _format_fdb_entry(key, row), "is a second destination for the same MAC"
+            )
         elif not _fdb_is_the_kernels(row, own_macs):
-            _add_foreign(found, "fdb", _fdb_text(key, row))
+            _add_foreign_finding(found, "fdb", _format_fdb_entry(key, row))
 
 
 def _pop_if_expected(expected: dict[K, V], key: K, value: V) -> bool:
@@ -215,13 +228,16 @@ def _fdb_is_the_kernels(row: neighbours.NeighbourOrFdbEntry, own_macs: set[bytes
     return row.dst is None and row.nhid is None and bool(row.mac[:1] and row.mac[0] & 1)
 
 
-def _fdb_text(key: FdbKey, row: neighbours.NeighbourOrFdbEntry) -> str:
+def _format_fdb_entry(key: FdbKey, row: neighbours.NeighbourOrFdbEntry) -> str:
     where = f"nhid {row.nhid} " if row.nhid is not None else f"dst {text_ip(row.dst)} " if row.dst else ""
     return f"{text_mac(key.mac)} dev {key.dev} {where}{key.where}"
 
 
 def _collect_neighbours(
-    link: netlink.Netlink, devices: Mapping[int, LinkInfo], expected_on: Mapping[str, Kernel], found: Dump
+    link: netlink.Netlink,
+    devices: Mapping[int, LinkInfo],
+    expected_on: Mapping[str, KernelObjects],
+    found: KernelDump,
 ) -> None:
     neigh = found.ours.neigh
     for family in _FAMILIES:
@@ -237,4 +253,4 @@ def _collect_neighbours(
                         neigh[key] = mac
                 elif lasting and row.mac[:1] and not row.mac[0] & 1 and any(row.mac):
                     what = f"{text_ip(ip)} dev {device.name} lladdr {text_mac(row.mac)}"
-                    _add_foreign(found, "neighbour", what)
+                    _add_foreign_finding(found, "neighbour", what)

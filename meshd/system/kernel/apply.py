@@ -32,18 +32,18 @@ from meshd.core.plan.changes.ops import (
     SetFirewall,
 )
 from meshd.core.plan.changes.stale_flows import (
-    bridges,
     flow_changes_after_recreation,
     flow_changes_for_elements,
-    is_forwarded,
+    gateway_device_names,
+    is_dnat_to_ports,
     unpublished_udp_ports,
 )
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget
 from meshd.errors import KernelError
-from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.devices.links import Links, VethPeerSpec
 from meshd.system.kernel.failures import with_context
 from meshd.system.kernel.firewall.conntrack import Conntrack
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from meshd.system.kernel.rtnetlink import addresses, bulk, neighbours
@@ -68,14 +68,14 @@ Groups = list[tuple[type, list[Op]]]
 _GONE = {errno.ENOENT, errno.ENODEV, errno.ESRCH, errno.EADDRNOTAVAIL}
 
 
-class Applier:
+class KernelOpApplier:
     """Applies ops in one namespace. Its methods block, and only one thread may use it at a time."""
 
     def __init__(
         self,
         link: netlink.Netlink,
         links: Links,
-        firewall: Firewall,
+        firewall: NftTableManager,
         own_events: OwnEvents,
         conntrack: Conntrack,
     ) -> None:
@@ -84,9 +84,9 @@ class Applier:
         self._firewall = firewall
         self._own_events = own_events
         self._conntrack = conntrack
-        self._local_addresses = functools.partial(addresses.local, link)
+        self._local_addresses = functools.partial(addresses.read_local_ips, link)
 
-    def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
+    def apply(self, ops: Sequence[Op], peers: Mapping[str, VethPeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return each failed op with its error.
 
         ``peers`` describes the container end of each veth pair to create, by the host end's name.
@@ -97,7 +97,7 @@ class Applier:
         finally:
             self._own_events.is_applying = False
 
-    def _apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None) -> Failures:
+    def _apply(self, ops: Sequence[Op], peers: Mapping[str, VethPeerSpec] | None) -> Failures:
         failures: Failures = []
         batched_groups: Groups = []
         existing_devices: set[str] = set()
@@ -112,14 +112,18 @@ class Applier:
             self._apply_batched(batched_groups, failures, existing_devices)
             batched_groups = []
             if kind is PutFdbNeighBatch:
-                self._write_bulk(group_ops, failures, existing_devices)
+                self._write_fdb_neigh_bulk(group_ops, failures, existing_devices)
                 continue
             if undeleted_devices:
                 withheld_ops = [op for op in group_ops if _removes_device_restrictions(op, undeleted_devices)]
                 reason = "the object that it protects still exists"
-                failures += [(op, KernelError(kinds.text(op.named), words=reason)) for op in withheld_ops]
+                failures += [
+                    (op, KernelError(kinds.format_object_name(op.named), words=reason)) for op in withheld_ops
+                ]
                 group_ops = [op for op in group_ops if op not in withheld_ops]
-            for op, error in zip(group_ops, self._apply_singly(kind, group_ops, peers), strict=True):
+            for op, error in zip(
+                group_ops, self._apply_link_or_firewall_ops(kind, group_ops, peers), strict=True
+            ):
                 if error is not None:
                     failures.append((op, error))
                     if isinstance(op, DelLink):
@@ -140,8 +144,8 @@ class Applier:
         if claimants:
             self._firewall.unlearn(linklocal.stale_address_reservations(claimants, elements, macs))
 
-    def _apply_singly(
-        self, kind: type, ops: Sequence[Any], peers: Mapping[str, PeerSpec] | None
+    def _apply_link_or_firewall_ops(
+        self, kind: type, ops: Sequence[Any], peers: Mapping[str, VethPeerSpec] | None
     ) -> list[KernelError | None]:
         """Apply ops that change devices or the firewall, and return each op's error or None."""
         if kind is PutLink:
@@ -157,7 +161,7 @@ class Applier:
                 outcome[i] = error
             return outcome
         if kind in (PutElement, DelElement):
-            return [self._catch_kernel_error(self._change_elements, kind, ops)] * len(ops)
+            return [self._catch_kernel_error(self._change_nft_set_elements, kind, ops)] * len(ops)
         return [self._catch_kernel_error(self._set_firewall, op) for op in ops]
 
     @staticmethod
@@ -168,7 +172,7 @@ class Applier:
             return error
         return None
 
-    def _change_elements(self, kind: type, ops: Sequence[Any]) -> None:
+    def _change_nft_set_elements(self, kind: type, ops: Sequence[Any]) -> None:
         """Add or delete nftables set elements atomically, then delete outdated conntrack entries."""
         current = self._firewall.elements
         puts = {}
@@ -186,13 +190,13 @@ class Applier:
         )
         if ports:
             self._conntrack.delete_stale_udp_flows(
-                {port for port, *_ in ports}, functools.partial(is_forwarded, ports)
+                {port for port, *_ in ports}, functools.partial(is_dnat_to_ports, ports)
             )
 
     def _set_firewall(self, op: SetFirewall) -> None:
         elements = dict(op.elements)
         if self._firewall.set(op.text, elements):
-            bridge_indices = {*self._links.indices(bridges(elements), set()).values()}
+            bridge_indices = {*self._links.indices(gateway_device_names(elements), set()).values()}
             subnets = {
                 (address.ip, address.prefix)
                 for address in addresses.read(self._netlink)
@@ -246,7 +250,9 @@ class Applier:
             ops = [DelAddr(addr) for addr in addresses.added_by_other_programs(self._netlink, addrs, index)]
             self._netlink.transact(self._pack_and_expect(DelAddr, ops, index))
 
-    def _write_bulk(self, ops: Sequence[Any], failures: Failures, existing_devices: Set[str]) -> None:
+    def _write_fdb_neigh_bulk(
+        self, ops: Sequence[Any], failures: Failures, existing_devices: Set[str]
+    ) -> None:
         """Write FDB and neighbour entries in bulk.
 
         Each entry that the kernel refuses is retried as a separate op, so that its error can be reported.
@@ -322,13 +328,13 @@ class Applier:
         op_positions: list[int] = []  # for each message, the position of its op
         requests: list[bytes] = []
         for op in ops:
-            requests += neighbours.get_fdb(index[op.key.dev], [op.key.mac])
+            requests += neighbours.pack_get_fdb(index[op.key.dev], [op.key.mac])
         for i, (op, answer) in enumerate(zip(ops, self._netlink.get(requests), strict=True)):
             if not (isinstance(answer, bytes) and _can_replace_in_place(answer, op.value)):
-                messages += neighbours.del_fdb([op.key], index)
+                messages += neighbours.pack_del_fdb([op.key], index)
                 op_positions.append(i)
                 self._own_events.expect_entry(("self", False, index[op.key.dev], op.key.mac, None))
-            messages += neighbours.put_fdb([(op.key, op.value)], index, replace=True)
+            messages += neighbours.pack_put_fdb([(op.key, op.value)], index, replace=True)
             op_positions.append(i)
         errors = zip(op_positions, self._netlink.transact(messages), strict=True)
         refused = {i: error for i, error in errors if error is not None and error.errno != errno.ENOENT}
@@ -350,7 +356,9 @@ def _with_existing_device(ops: list[Op], index: Index, failures: Failures) -> li
     for op in ops:
         if op.device not in index and not isinstance(op, Delete):
             reason = f"device {op.device} does not exist"
-            failures.append((op, KernelError(kinds.text(op.named), errno=errno.ENODEV, words=reason)))
+            failures.append(
+                (op, KernelError(kinds.format_object_name(op.named), errno=errno.ENODEV, words=reason))
+            )
     return [op for op in ops if op.device in index]
 
 
@@ -382,4 +390,4 @@ def _is_already_deleted(op: Op, error: KernelError) -> bool:
 
 
 def _op_error(op: Op, error: KernelError) -> KernelError:
-    return with_context(kinds.text(op.named), error)
+    return with_context(kinds.format_object_name(op.named), error)

@@ -28,18 +28,18 @@ def first_error(answers: Iterable[KernelError | None], ignore: Container[int] = 
     return next((error for error in answers if error is not None and error.errno not in ignore), None)
 
 
-def check(what: str, answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> None:
+def raise_first_error(what: str, answers: Iterable[KernelError | None], ignore: Container[int] = ()) -> None:
     """Raise the first error in ``answers`` whose errno is not in ``ignore``, as an error about ``what``."""
     if error := first_error(answers, ignore):
         raise with_context(what, error)
 
 
-def no_device(name: str) -> KernelError:
+def no_device_error(name: str) -> KernelError:
     """Return the error for a device that does not exist."""
     return KernelError(f"device {name}", errno=errno.ENODEV, words="does not exist")
 
 
-def name_taken(name: str) -> KernelError:
+def name_taken_error(name: str) -> KernelError:
     """Return the error for another program's device that has one of our names."""
     what = f"device {name} was not changed"
     hint = "delete or rename it, if nothing else needs it"

@@ -5,7 +5,7 @@ import socket
 from meshd.system.kernel import failures
 
 
-def names() -> dict[int, str]:
+def names_by_ifindex() -> dict[int, str]:
     """Return each interface's name by its index. Raises KernelError, for example without file descriptors."""
     with failures.as_kernel_error("listing the network interfaces"):
         return dict(socket.if_nameindex())

@@ -13,38 +13,38 @@ import msgspec
 from meshd.config import VXLAN_PORT
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import Op
-from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges, TcpConnection
+from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowInvalidatingChanges, TcpConnection
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.host.forwarding import ForwardingSettings
 from meshd.core.plan.host.ownaddress import AddressCriteria
-from meshd.core.plan.objects import ContainerInterface, Dump, Finding, Kernel, Link, Route
+from meshd.core.plan.objects import ContainerInterface, Finding, KernelDump, KernelObjects, Link, Route
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state import kubeservices
 from meshd.model import NetworkId
 from meshd.system.kernel import actual, failures
-from meshd.system.kernel.apply import Applier, Failures
+from meshd.system.kernel.apply import Failures, KernelOpApplier
 from meshd.system.kernel.devices import peer_device, supported, vxlans
-from meshd.system.kernel.devices.bridging import Bridging
+from meshd.system.kernel.devices.bridging import LanBridgeManager
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.lan import LanDevices
-from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.devices.links import Links, VethPeerSpec
 from meshd.system.kernel.devices.vxlans import ForeignVxlan
 from meshd.system.kernel.firewall import nfttool, secondpass
 from meshd.system.kernel.firewall.accept_rules import AcceptRuleManager
-from meshd.system.kernel.firewall.barrier import Barrier
+from meshd.system.kernel.firewall.barrier import BarrierFilterManager
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.firewall.nameserver import NameServerAccess
-from meshd.system.kernel.firewall.nft import Firewall, ForeignPort
-from meshd.system.kernel.firewall.packetwatch import PacketWatch
+from meshd.system.kernel.firewall.nft import NftTableManager, OtherClusterPort
+from meshd.system.kernel.firewall.packetwatch import PacketTracer
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import buildconfig, forwarding, neighlimits, offload, sockets, underlay
 from meshd.system.kernel.host.transit import ForwardingSysctls
 from meshd.system.kernel.host.underlay import HostRoute, Underlay
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.netlink.watch import Watch
+from meshd.system.kernel.netlink.watch import KernelEventStream
 from meshd.system.kernel.rtnetlink import addresses, subnetroutes
-from meshd.system.kernel.rtnetlink.prefetch import Prefetch
+from meshd.system.kernel.rtnetlink.prefetch import BackgroundFdbDump
 from meshd.system.kernel.rtnetlink.routing import Routing
 from meshd.system.kernel.rtnetlink.tunnelroutes import TunnelRoutes
 from meshd.system.kernel.wireguard.tunnel import Wireguard
@@ -71,23 +71,25 @@ class Namespace:
         self.lan = LanDevices(
             self._netlink, self._container_devices
         )  # the devices of macvlan and ipvlan networks
-        self.bridging = Bridging(self._netlink)  # moves the host's NICs into and out of bridges
-        self._table = names.table(vxlan_port)
-        self._firewall = Firewall(self._own_events, self._table)
+        self.bridging = LanBridgeManager(self._netlink)  # moves the host's NICs into and out of bridges
+        self._table = names.nft_table_name(vxlan_port)
+        self._firewall = NftTableManager(self._own_events, self._table)
         self._conntrack = Conntrack()
-        self._applier = Applier(self._netlink, self._links, self._firewall, self._own_events, self._conntrack)
+        self._applier = KernelOpApplier(
+            self._netlink, self._links, self._firewall, self._own_events, self._conntrack
+        )
         # meshd's rules in other programs' firewalls
         self.openings = AcceptRuleManager(
             self._own_events, self._firewall.socket.foreign_generation, self._table
         )
         self.transit = ForwardingSysctls(self._netlink, self._firewall)  # IP forwarding
-        self.barrier = Barrier(self._netlink)  # the tc filters behind network policy
+        self.barrier = BarrierFilterManager(self._netlink)  # the tc filters behind network policy
         self.routing = Routing(self._netlink)  # the features' routing rules and routes
         self.tunnel_routes = TunnelRoutes(self._netlink, vxlan_port)  # the MTUs of tunnels on narrow paths
         self.names = NameServerAccess(self.openings, self._netlink)
-        self.packets = PacketWatch(self._firewall, self._own_events, self._table)
+        self.packets = PacketTracer(self._firewall, self._own_events, self._table)
         self._wireguard: Wireguard | None = None
-        self._prefetch: Prefetch | None = None
+        self._prefetch: BackgroundFdbDump | None = None
 
     @cached_property
     def lan_addresses(self) -> "LanAddresses":
@@ -110,7 +112,9 @@ class Namespace:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def dump(self, cluster_mark: str, firewall: str = "", *, expected: Iterable[Kernel] = ()) -> Dump:
+    def dump(
+        self, cluster_mark: str, firewall: str = "", *, expected: Iterable[KernelObjects] = ()
+    ) -> KernelDump:
         """Read our kernel objects, and report other programs' objects on our devices. Raises KernelError.
 
         ``cluster_mark`` identifies this cluster in device aliases. ``firewall`` is the ruleset text that our
@@ -120,15 +124,15 @@ class Namespace:
         omitted from the result. So entries are compared while the kernel is still dumping, and only the
         differences take memory.
         """
-        ahead, self._prefetch = self._prefetch or Prefetch(), None
-        return actual.dump(
+        ahead, self._prefetch = self._prefetch or BackgroundFdbDump(), None
+        return actual.dump_kernel_objects(
             self._netlink, self._firewall, cluster_mark, firewall,
             self._container_devices, self._vxlan_port, ahead.chunks(), expected,
         )  # fmt: skip
 
     def own_links(self, cluster_mark: str) -> dict[str, Link]:
         """Read only our devices. That is fast, because their FDB entries are not read. Raises KernelError."""
-        return actual.links(self._netlink, cluster_mark, self._container_devices)
+        return actual.read_own_devices(self._netlink, cluster_mark, self._container_devices)
 
     def held_elements(self) -> Elements:
         """Read our nftables set elements, even if another meshd version created the sets.
@@ -154,9 +158,9 @@ class Namespace:
 
         Subscribe to kernel events (``watch``) first, so that no change is missed.
         """
-        self._prefetch = Prefetch()
+        self._prefetch = BackgroundFdbDump()
 
-    def apply(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> Failures:
+    def apply(self, ops: Sequence[Op], peers: Mapping[str, VethPeerSpec] | None = None) -> Failures:
         """Apply ops in order, and return those that failed.
 
         ``peers`` describes the container ends of veth pairs that may be created, keyed by the host end's
@@ -203,9 +207,9 @@ class Namespace:
         Raises KernelError.
         """
         if not device.startswith(names.CONTAINER_DEVICE):
-            return peer_device.read(self._netlink, device)
-        where = self._container_devices.location_of(device)
-        return None if where is None else peer_device.read_at(self._netlink, *where)
+            return peer_device.read_veth_container_end(self._netlink, device)
+        where = self._container_devices.last_known_location(device)
+        return None if where is None else peer_device.read_device_in_namespace(self._netlink, *where)
 
     def passes(self, port: str, bridge: str) -> bool:
         """Return whether a bridge and its port are ready to forward frames. Raises KernelError."""
@@ -217,11 +221,11 @@ class Namespace:
 
     def foreign_vxlans(self, cluster_mark: str) -> list[ForeignVxlan]:
         """List VXLAN devices that are not this cluster's. Raises KernelError."""
-        return vxlans.foreign(self._netlink, cluster_mark)
+        return vxlans.read_foreign_vxlans(self._netlink, cluster_mark)
 
     def local_addresses(self) -> set[bytes]:
         """Return every address of this namespace, packed. Raises KernelError."""
-        return addresses.local(self._netlink)
+        return addresses.read_local_ips(self._netlink)
 
     def restore_subnet_routes(self, routes: Iterable[Route]) -> list[Route]:
         """Add a dump's ``lost_routes``, and return those that the kernel accepts. Raises KernelError."""
@@ -240,7 +244,7 @@ class Namespace:
         """List the tc filters for narrow paths that these networks lack. Raises KernelError."""
         return secondpass.missing_filters(self._netlink, wanted)
 
-    def forget_connections(self, changed: FlowChanges) -> None:
+    def forget_connections(self, changed: FlowInvalidatingChanges) -> None:
         """Delete the conntrack entries that ``changed`` has made stale."""
         self._conntrack.forget(changed, self.local_addresses)
 
@@ -262,7 +266,7 @@ class Namespace:
         """Delete the conntrack entries of these connections. Raises KernelError."""
         self._conntrack.forget_tcp(connections)
 
-    def published_elsewhere(self) -> list[ForeignPort]:
+    def published_elsewhere(self) -> list[OtherClusterPort]:
         """Return the ports that other clusters' daemons publish on this host. Raises KernelError."""
         return self._firewall.ports_of_other_clusters()
 
@@ -284,7 +288,7 @@ class Namespace:
     def lacking(self) -> dict[str, str]:
         """Map each device kind or option that this kernel lacks to its feature. Raises KernelError."""
         options = [*self._firewall.socket.options.all_missing(), *buildconfig.missing_kernel_options()]
-        return supported.missing_kinds(self._netlink) | {
+        return supported.unsupported_device_kinds(self._netlink) | {
             f"CONFIG_{each.name}": each.needed_for for each in options
         }
 
@@ -310,12 +314,12 @@ class Namespace:
         self._wireguard = Wireguard(self._netlink, secret)
         return self._wireguard
 
-    def watch(self, *, own: bool = False) -> Watch:
+    def watch(self, *, own: bool = False) -> KernelEventStream:
         """Subscribe to the kernel's change events.
 
         Events that meshd caused are included only if ``own`` is true.
 
-        Use the returned Watch on the event loop's thread, and keep only one Watch open at a time. Raises
-        KernelError.
+        Use the returned KernelEventStream on the event loop's thread, and keep only one open at a time.
+        Raises KernelError.
         """
-        return Watch(self._own_events, own=own, port_id=self._netlink.port_id, table=self._table)
+        return KernelEventStream(self._own_events, own=own, port_id=self._netlink.port_id, table=self._table)

@@ -61,12 +61,12 @@ class _Finder:
         self._file = file
         self._entries: dict[str, _ModuleLocation] = {}
         try:
-            self._write()
+            self._write_module_copy()
         except OSError:
             os.close(file)
             raise
 
-    def _write(self) -> None:
+    def _write_module_copy(self) -> None:
         offset = 0
         with open(self._file, "wb", buffering=1 << 18, closefd=False) as copy:
             for name, path in _files([*self._packages, *STANDARD]):
@@ -115,12 +115,12 @@ def _files(names: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the name and file of these modules and all modules below them, if they have files."""
     for spec in filter(None, map(importlib.util.find_spec, names)):
         if spec.submodule_search_locations:
-            yield from _modules(spec.name, spec.submodule_search_locations[0])
+            yield from _walk_package_modules(spec.name, spec.submodule_search_locations[0])
         elif isinstance(spec.loader, SourceFileLoader | ExtensionFileLoader):
             yield spec.name, spec.loader.path
 
 
-def _modules(package: str, folder: str) -> Iterator[tuple[str, str]]:
+def _walk_package_modules(package: str, folder: str) -> Iterator[tuple[str, str]]:
     """Yield the name and source file of a package and of all modules below it."""
     for each in [*os.scandir(folder)]:
         if each.name == "__init__.py":
@@ -128,7 +128,7 @@ def _modules(package: str, folder: str) -> Iterator[tuple[str, str]]:
         elif each.name.endswith(".py") and each.is_file():
             yield f"{package}.{each.name.removesuffix('.py')}", each.path
         elif each.name not in _SKIPPED_FOLDERS and each.is_dir():
-            yield from _modules(f"{package}.{each.name}", each.path)
+            yield from _walk_package_modules(f"{package}.{each.name}", each.path)
 
 
 def _bytecode_or_source(path: str) -> bytes:

@@ -36,7 +36,7 @@ ALGORITHMS: dict[str, Callable[[], object]] = {
 }
 
 
-def check() -> None:
+def require_crypto_algorithms() -> None:
     """Raise Unavailable if a cryptographic algorithm that meshd needs does not work."""
     for name, attempt in ALGORITHMS.items():
         try:

@@ -18,7 +18,7 @@ SELDOM_S = 3600.0  # a log line marked ``seldom=True`` is repeated at most once 
 _LEVELS = logging.getLevelNamesMapping()
 
 
-class _Output:
+class _LogWriter:
     """Filters, formats and writes every log line.
 
     The level and format are kept here so that a reload also affects loggers that already exist.
@@ -96,7 +96,7 @@ def _escape_unprintable(line: EventDict) -> EventDict:
     }
 
 
-_output = _Output()
+_output = _LogWriter()
 
 
 def configure(settings: LogSettings) -> None:

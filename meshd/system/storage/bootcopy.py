@@ -31,7 +31,7 @@ FILES = ("snapshot", "journal")
 CHUNK_BYTES = 1 << 20
 
 
-class BootCopy:
+class RunDirStateCopy:
     """The copy of one host's state files in run_dir, which lasts until reboot.
 
     All methods block, and none raises file system errors.
@@ -44,7 +44,7 @@ class BootCopy:
         self._fd = -1
 
     @classmethod
-    def find_in(cls, run_dir: Path) -> "BootCopy | None":
+    def find_in(cls, run_dir: Path) -> "RunDirStateCopy | None":
         """Return the copy of the state that an earlier daemon left in ``run_dir``, or None."""
         with contextlib.suppress(OSError, ValueError):
             (folder,) = (run_dir / "state").iterdir()
@@ -67,17 +67,19 @@ class BootCopy:
         """
         with contextlib.suppress(OSError, ValueError):
             if (self.folder / "journal").exists():
-                return _read_intact(self.folder)
+                return _read_undamaged_entries(self.folder)
         return None
 
-    def nearly_equals(self, state_dir: Path) -> bool:
+    def matches_within_one_byte(self, state_dir: Path) -> bool:
         """Return whether the journal and snapshot on disk each differ from their copy by at most a byte.
 
         If so, an unknown format number in ``state_dir`` is a corrupted byte and not a newer format. A later
         version of meshd would have changed more than one byte, because every start appends to the journal.
         """
         with contextlib.suppress(StateError):
-            return all(nearly_equal(files.read(state_dir / name) or b"", self.read(name)) for name in FILES)
+            return all(
+                equal_within_one_byte(files.read(state_dir / name) or b"", self.read(name)) for name in FILES
+            )
         return False
 
     def is_copy_of(self, state_dir: Path) -> bool:
@@ -86,7 +88,7 @@ class BootCopy:
         Return False if the copy has no records.
         """
         with contextlib.suppress(OSError, ValueError):
-            return self._is_prefix_of(state_dir) and bool(_read_intact(self.folder))
+            return self._is_prefix_of(state_dir) and bool(_read_undamaged_entries(self.folder))
         return False
 
     def describe_loss(self, state_dir: Path) -> str:
@@ -99,9 +101,9 @@ class BootCopy:
         if not any((state_dir / name).exists() for name in FILES):
             return "it is missing"
         try:
-            held = _read_intact(state_dir)
+            held = _read_undamaged_entries(state_dir)
         except LaterFormatError:
-            if not self.nearly_equals(state_dir):
+            if not self.matches_within_one_byte(state_dir):
                 raise
             return "it is damaged (a wrong format number)"
         except ValueError as error:
@@ -194,7 +196,7 @@ class BootCopy:
             shutil.rmtree(self._root, ignore_errors=True)
 
 
-def nearly_equal(one: bytes, other: bytes) -> bool:
+def equal_within_one_byte(one: bytes, other: bytes) -> bool:
     """Return whether two files differ in one byte at most."""
     return one == other or (len(one) == len(other) and sum(map(operator.ne, one, other)) == 1)
 
@@ -215,7 +217,7 @@ def _starts_with(file: Path, beginning: Path, *, whole: bool = False) -> bool:
     return True
 
 
-def _read_intact(folder: Path) -> list[Entry]:
+def _read_undamaged_entries(folder: Path) -> list[Entry]:
     """Read the snapshot and the journal. Raises ValueError if either is damaged, or LaterFormatError."""
     journal = read_journal(folder / "journal")
     if journal.damaged:
@@ -225,11 +227,11 @@ def _read_intact(folder: Path) -> list[Entry]:
 
 def _digest_and_local_records(entries: Iterable[Entry]) -> tuple[bytes, dict[tuple[int, bytes], Item]]:
     """Return the digest of the cluster-wide records in ``entries``, and the host-local records by key."""
-    store = replay(entries, b"")
+    store = build_store_from_entries(entries, b"")
     return store.digest, {item.key: item for item in store.everything() if item.kind >= FIRST_LOCAL_KIND}
 
 
-def replay(entries: Iterable[Entry], secret: bytes) -> Store:
+def build_store_from_entries(entries: Iterable[Entry], secret: bytes) -> Store:
     """Build a store by applying ``entries``, which must be ordered oldest first."""
     store = Store(secret)
     for entry in entries:

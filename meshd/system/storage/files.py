@@ -79,7 +79,7 @@ def write(path: Path, text: str) -> None:
     """Atomically replace the file at ``path`` with ``text``, using mode 0600. Raises StateError."""
     temporary = path.with_name(f"{path.name}.tmp")
     with as_state_errors(path):
-        os.close(write_new(temporary, text.encode()))
+        os.close(write_and_keep_open(temporary, text.encode()))
         temporary.replace(path)
         sync_dir(path.parent)
 
@@ -94,7 +94,7 @@ def restore_text(path: Path, kept: bytes) -> None:
     write(path, kept.decode(errors="replace"))
 
 
-def write_new(path: Path, data: bytes) -> int:
+def write_and_keep_open(path: Path, data: bytes) -> int:
     """Write and fsync a file, and return its descriptor, positioned at the end. Raises OSError."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:

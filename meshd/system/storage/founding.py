@@ -38,14 +38,14 @@ class ClusterJoinInfo(msgspec.Struct, frozen=True):
     extra_names: tuple[str, ...] = ()  # the same as NAME:PORT, which older versions refuse in ``extra_seeds``
 
     def __post_init__(self) -> None:
-        self.extra_addresses()
+        self.extra_seed_addresses()
         for name in self.extra_names:
             try:
                 seed.parse(name, 0)
             except ValueError as error:
                 raise ValueError(f"extra_names: {name!r} {error}") from None
 
-    def extra_addresses(self) -> list[Address]:
+    def extra_seed_addresses(self) -> list[Address]:
         """Return ``extra_seeds`` as addresses. Raises ValueError."""
         with contextlib.suppress(ValueError):
             parsed = [seed.parse(text, 0) for text in self.extra_seeds]
@@ -55,10 +55,10 @@ class ClusterJoinInfo(msgspec.Struct, frozen=True):
 
     def cluster_secret(self, key: keys.RingKey) -> bytes:
         """Return the cluster secret: the stored one, or else the one derived from the ring key ``key``."""
-        return bytes.fromhex(self.secret) or keys.cluster_secret(key)
+        return bytes.fromhex(self.secret) or keys.derive_digest_key(key)
 
 
-def read(keyring: Path) -> ClusterJoinInfo:
+def read_cluster_toml(keyring: Path) -> ClusterJoinInfo:
     """Read the ``cluster.toml`` in the directory of ``keyring``. Raises ConfigError.
 
     If there is no such file, return the defaults.

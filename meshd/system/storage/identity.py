@@ -19,7 +19,7 @@ import msgspec
 from meshd.errors import StateError
 from meshd.model import ID_BYTES, HostId
 from meshd.system.storage import files
-from meshd.system.storage.bootcopy import BootCopy, nearly_equal
+from meshd.system.storage.bootcopy import RunDirStateCopy, equal_within_one_byte
 
 _FORMAT = 1
 _STATE = ("journal", "journal.prev", "snapshot", "snapshot.prev")
@@ -35,7 +35,7 @@ RESTORE = (
 )
 
 
-class _LaterFormat(StateError):
+class _LaterFormatError(StateError):
     """The identity file has a format that this version does not know."""
 
 
@@ -49,7 +49,7 @@ class Identity(msgspec.Struct, frozen=True):
     new: bool = False  # the identity was just created, so no address has been allocated under it yet
 
 
-def lock(state_dir: Path) -> int:
+def lock_state_dir(state_dir: Path) -> int:
     """Create state_dir if necessary, lock it, and return the descriptor that holds the lock.
 
     Raises StateError if state_dir is not writable or another daemon has locked it.
@@ -68,7 +68,7 @@ def lock(state_dir: Path) -> int:
     return fd
 
 
-def load(
+def load_or_create(
     state_dir: Path, secret: bytes, entropy: Callable[[int], bytes], machine_id: str, *, copied: bool = False
 ) -> Identity:
     """Read this host's identity, or create one.
@@ -100,7 +100,7 @@ def load(
     return made
 
 
-def is_empty(state_dir: Path) -> bool:
+def is_state_dir_empty(state_dir: Path) -> bool:
     """Return whether state_dir has neither an identity nor any state. Raises StateError."""
     with files.as_state_errors(state_dir):
         return not any((state_dir / name).exists() for name in ("identity", *_STATE))
@@ -118,14 +118,14 @@ def state_dir_fingerprint(state_dir: Path) -> int:
     return 0
 
 
-def from_boot_copy(copy: BootCopy) -> Identity | None:
+def from_boot_copy(copy: RunDirStateCopy) -> Identity | None:
     """Return the identity from the copy in run_dir, or None if it is missing or unreadable."""
     with contextlib.suppress(StateError):
         return _parse(copy.folder, copy.read("identity"))[0]
     return None
 
 
-def restore(state_dir: Path, copy: BootCopy) -> str:
+def restore(state_dir: Path, copy: RunDirStateCopy) -> str:
     """If the identity in ``state_dir`` is damaged or missing, restore it from the copy in run_dir.
 
     Return a description of the problem, or "" if there was none. Raises StateError.
@@ -139,7 +139,7 @@ def restore(state_dir: Path, copy: BootCopy) -> str:
     return f"its identity is {'missing' if text is None else 'damaged'}"
 
 
-def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
+def _is_damaged(path: Path, text: bytes, copy: RunDirStateCopy) -> bool:
     """Return whether an identity file is damaged, given that it differs from its copy in run_dir.
 
     A file with one wrong digit still parses, and looks like another host's identity. Such a file counts as
@@ -149,8 +149,10 @@ def _is_damaged(path: Path, text: bytes, copy: BootCopy) -> bool:
     try:
         _, machine = _parse(path, text)
     except StateError as error:
-        later = isinstance(error, _LaterFormat)
-        if later and not (nearly_equal(text, copy.read("identity")) and copy.nearly_equals(path.parent)):
+        later = isinstance(error, _LaterFormatError)
+        if later and not (
+            equal_within_one_byte(text, copy.read("identity")) and copy.matches_within_one_byte(path.parent)
+        ):
             raise
         return True
     # An empty machine-id hash is not damage. ``mark_as_cloned`` empties the hash on purpose, so that the next
@@ -191,7 +193,7 @@ def _parse(path: Path, text: bytes) -> tuple[Identity, str]:
         version = _FORMAT
     if version != _FORMAT:
         what = f"{path}: written in format {version!r}, this version reads {_FORMAT}; nothing was changed"
-        raise _LaterFormat(what, "run the version of meshd that wrote it, or a later one")
+        raise _LaterFormatError(what, "run the version of meshd that wrote it, or a later one")
     raise StateError(f"{path}: not a valid identity file; nothing was changed", RESTORE)
 
 

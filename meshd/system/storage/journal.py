@@ -11,13 +11,13 @@ from pathlib import Path
 
 from meshd.errors import StateError
 from meshd.model import Item
-from meshd.system.storage.bootcopy import BootCopy
-from meshd.system.storage.files import REPLACED, sync_dir, write_new
+from meshd.system.storage.bootcopy import RunDirStateCopy
+from meshd.system.storage.files import REPLACED, sync_dir, write_and_keep_open
 from meshd.system.storage.identity import WITHOUT_STATE
 from meshd.system.storage.journalfiles import (
     JOURNAL_MAGIC,
     Entry,
-    JournalRead,
+    JournalReadResult,
     LaterFormatError,
     pack_entries,
     pack_record,
@@ -34,7 +34,7 @@ RESERVE_BYTES = 1024 * 1024
 class Journal:
     """The journal and snapshot of one state_dir. All methods block, so DiskWriter calls them in a thread."""
 
-    def __init__(self, state_dir: Path, copy: BootCopy | None = None) -> None:
+    def __init__(self, state_dir: Path, copy: RunDirStateCopy | None = None) -> None:
         self._copy = copy
         self.directory = state_dir
         self._path = state_dir / "journal"
@@ -64,7 +64,7 @@ class Journal:
         Damaged journal records are skipped, and the attribute ``lost`` says where they were. Raises
         StateError if a file cannot be read at all, in which case nothing on disk is changed.
         """
-        self._restore()
+        self._restore_from_boot_copy()
         self.found = self._path.exists() or self._snapshot.exists()
         entries = self._load_snapshot()
         found = self._load_journal(self._path)
@@ -75,7 +75,7 @@ class Journal:
             self._copy.begin(self.directory)
         return entries + found.entries
 
-    def _restore(self) -> None:
+    def _restore_from_boot_copy(self) -> None:
         """If the journal or snapshot on disk has lost data, replace both with their copies from run_dir."""
         if self._copy is None:
             return
@@ -97,7 +97,7 @@ class Journal:
 
     def _put(self, path: Path, data: bytes) -> None:
         """Replace a file with ``data``, keeping the old file under the suffix REPLACED."""
-        os.close(write_new(path.with_suffix(".tmp"), data))
+        os.close(write_and_keep_open(path.with_suffix(".tmp"), data))
         _hardlink_with_suffix(path, REPLACED)
         path.with_suffix(".tmp").replace(path)
         sync_dir(self.directory)
@@ -122,7 +122,7 @@ class Journal:
             raise _state_error(previous, error) from None
         return entries + self._load_journal(since).entries
 
-    def _load_journal(self, path: Path) -> JournalRead:
+    def _load_journal(self, path: Path) -> JournalReadResult:
         try:
             found = read_journal(path)
         except ValueError as error:
@@ -154,7 +154,7 @@ class Journal:
         fails too, as it may on a full disk, it is retried before the next write.
         """
         record = pack_record(pack_entries(entries))
-        self._sync_rename()
+        self._fsync_dir_after_rename()
         self._truncate_failed_write()
         try:
             written = 0
@@ -182,8 +182,8 @@ class Journal:
         until the snapshot that replaces it is durable. Raises OSError, in which case the old journal remains
         in use.
         """
-        os.close(write_new(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
-        fd = write_new(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
+        os.close(write_and_keep_open(self._snapshot.with_suffix(".tmp"), pack_snapshot(items)))
+        fd = write_and_keep_open(self._path.with_suffix(".tmp"), JOURNAL_MAGIC)
         try:
             _hardlink_with_suffix(self._snapshot, ".prev")
             self._snapshot.with_suffix(".tmp").replace(self._snapshot)
@@ -196,11 +196,11 @@ class Journal:
         os.close(self._fd)
         self._fd, self.size, self._renamed = fd, len(JOURNAL_MAGIC), True
         with contextlib.suppress(OSError):  # if this fsync fails, the next ``append`` retries it
-            self._sync_rename()
+            self._fsync_dir_after_rename()
         if self._copy is not None:
             self._copy.recopy_after_compaction(self.directory)
 
-    def _sync_rename(self) -> None:
+    def _fsync_dir_after_rename(self) -> None:
         """Fsync the directory if the journal was just replaced. Raises OSError.
 
         Otherwise a crash could bring back the old journal.

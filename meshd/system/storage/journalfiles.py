@@ -46,7 +46,7 @@ class LaterFormatError(ValueError):
     """A file is intact, but has a format that this version does not know."""
 
 
-class JournalRead(NamedTuple):
+class JournalReadResult(NamedTuple):
     """The result of reading a journal."""
 
     entries: list[Entry]
@@ -131,19 +131,19 @@ def read_snapshot(path: Path) -> list[Entry]:
     return _decode_verified_body(body)
 
 
-def read_journal(path: Path) -> JournalRead:
+def read_journal(path: Path) -> JournalReadResult:
     """Read all intact records of a journal; a missing journal is empty.
 
     Raises ValueError if the file is not a journal, or LaterFormatError.
     """
     data = path.read_bytes() if path.exists() else b""
     if len(data) < len(JOURNAL_MAGIC) and JOURNAL_MAGIC.startswith(data):
-        return JournalRead([])
+        return JournalReadResult([])
     offset = len(JOURNAL_MAGIC)
     damaged = ""
     records: list[tuple[int, int]] = []
     if not data.startswith(JOURNAL_MAGIC):
-        _check_magic(data[:offset], JOURNAL_MAGIC, any_record=_next_record(data, offset) < len(data))
+        _check_magic(data[:offset], JOURNAL_MAGIC, any_record=_next_intact_offset(data, offset) < len(data))
         damaged = "damaged at its beginning"
     while offset < len(data):
         end = _record_end(data, offset)
@@ -154,12 +154,12 @@ def read_journal(path: Path) -> JournalRead:
             break
         else:
             damaged = damaged or f"damaged at byte {offset} of {len(data)}"
-            offset = _next_record(data, offset + 1)
+            offset = _next_intact_offset(data, offset + 1)
     entries = [
         entry for start, end in records for entry in _decode_verified_body(data[start + _RECORD.size : end])
     ]
     mended = JOURNAL_MAGIC + b"".join(data[start:end] for start, end in records) if damaged else b""
-    return JournalRead(entries, offset, len(data) - offset, damaged, mended)
+    return JournalReadResult(entries, offset, len(data) - offset, damaged, mended)
 
 
 def _record_end(data: bytes, offset: int) -> int | None:
@@ -179,7 +179,7 @@ def _record_end(data: bytes, offset: int) -> int | None:
     return None if end >= len(data) else 0
 
 
-def _next_record(data: bytes, offset: int) -> int:
+def _next_intact_offset(data: bytes, offset: int) -> int:
     """Return the start of the next intact record at or after ``offset``, or else the end of ``data``."""
     for at in range(offset, len(data) - _RECORD.size):
         if data[at]:

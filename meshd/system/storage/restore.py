@@ -11,7 +11,7 @@ from meshd.core.wire import keys
 from meshd.errors import ConfigError
 from meshd.model import HOST_NETNS, Attachment, Kind, Rank
 from meshd.system.storage import files, founding, identity
-from meshd.system.storage.bootcopy import BootCopy, nearly_equal, replay
+from meshd.system.storage.bootcopy import RunDirStateCopy, build_store_from_entries, equal_within_one_byte
 from meshd.system.storage.journalfiles import LaterFormatError
 
 
@@ -22,15 +22,17 @@ class RestoreResult(NamedTuple):
     was_empty: bool = False  # state_dir had neither an identity nor any state
 
 
-def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> RestoreResult:
+def restore_identity_and_keys(
+    state_dir: Path, copy: RunDirStateCopy, seed: Path, boot_id: str
+) -> RestoreResult:
     """Restore a damaged or missing identity or keyring. ``seed`` is the operator's keyring file.
 
     Raises StateError, ConfigError.
     """
-    if not identity.is_empty(state_dir):
+    if not identity.is_state_dir_empty(state_dir):
         of_identity = identity.restore(state_dir, copy)
         return RestoreResult(_restore_keyring(state_dir, copy, seed) or of_identity)
-    if not (_serves_containers(copy, boot_id) and _same_cluster(copy, seed)):
+    if not (_has_attached_since_boot(copy, boot_id) and _same_cluster(copy, seed)):
         return RestoreResult()
     for name in ("keyring", "identity"):  # identity last, so that the next start retries after a crash
         if kept := copy.read(name):
@@ -38,9 +40,9 @@ def restore(state_dir: Path, copy: BootCopy, seed: Path, boot_id: str) -> Restor
     return RestoreResult("it was empty", was_empty=True)
 
 
-def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
+def _has_attached_since_boot(copy: RunDirStateCopy, boot_id: str) -> bool:
     """Return whether the state in ``copy`` is of a cluster member that has attached containers since boot."""
-    store = replay(copy.entries() or (), b"")
+    store = build_store_from_entries(copy.entries() or (), b"")
     member = store.get(Kind.MEMBER, copy.me)
     if store.get(Kind.FORGOTTEN, copy.me) or (member and member.version.counter == Rank.LEFT):
         return False
@@ -52,7 +54,7 @@ def _serves_containers(copy: BootCopy, boot_id: str) -> bool:
     )
 
 
-def _same_cluster(copy: BootCopy, seed: Path) -> bool:
+def _same_cluster(copy: RunDirStateCopy, seed: Path) -> bool:
     """Return whether the operator's keyring file ``seed`` is for the same cluster as the state in ``copy``.
 
     The cluster is the same if the file yields the same cluster secret, or if the file's primary key is in the
@@ -63,10 +65,12 @@ def _same_cluster(copy: BootCopy, seed: Path) -> bool:
     if who is None:
         return False
     key = keys.parse_keyring(files.read_config_text(seed), str(seed)).primary
-    return founding.read(seed).cluster_secret(key) == who.secret or (live is not None and key in live.keys)
+    return founding.read_cluster_toml(seed).cluster_secret(key) == who.secret or (
+        live is not None and key in live.keys
+    )
 
 
-def _restore_keyring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
+def _restore_keyring(state_dir: Path, copy: RunDirStateCopy, seed: Path) -> str:
     """Restore a damaged, outdated or missing keyring in state_dir from the copy in run_dir.
 
     Nothing is restored unless both directories hold the same identity.
@@ -91,7 +95,7 @@ def _restore_keyring(state_dir: Path, copy: BootCopy, seed: Path) -> str:
         return ""
     if text is None:
         wrong = "missing" if not seed.exists() or _same_cluster(copy, seed) else ""
-    elif _try_parse_keyring(text) is None or nearly_equal(text, kept):
+    elif _try_parse_keyring(text) is None or equal_within_one_byte(text, kept):
         wrong = "damaged"
     else:
         wrong = "older than the last one written" if behind else ""

@@ -21,7 +21,7 @@ from meshd.core.plan.view import View
 from meshd.features.acceleration import filters, loader
 from meshd.features.acceleration.libbpf import Unsupported
 from meshd.features.acceleration.maps import Address, Location, Maps, Underlay
-from meshd.features.acceleration.underlay import source_ports
+from meshd.features.acceleration.underlay import vxlan_source_port_range
 from meshd.model import Attachment, Endpoint, HostFacts, Network, Subnet
 from meshd.system.kernel.firewall import conntrack
 from meshd.system.kernel.namespace import Namespace
@@ -134,12 +134,14 @@ class Host:
             return act(link)
 
     def forget_flows(self):
-        flush = conntrack.request(conntrack.IPCTNL_MSG_CT_DELETE, 0)
+        flush = conntrack.pack_ctnetlink_request(conntrack.IPCTNL_MSG_CT_DELETE, 0)
         assert self._conntrack(lambda link: link.transact([flush])) == [None]
 
     def tracks(self, port):
         """Return whether conntrack knows a flow with this port, which must be below the tunnel's source ports."""
-        dump = self._conntrack(lambda link: link.dump(conntrack.request(conntrack.IPCTNL_MSG_CT_GET, 0)))
+        dump = self._conntrack(
+            lambda link: link.dump(conntrack.pack_ctnetlink_request(conntrack.IPCTNL_MSG_CT_GET, 0))
+        )
         return struct.pack("=HH", 6, conntrack.CTA_PROTO_SRC_PORT) + port.to_bytes(2, "big") in b"".join(dump)
 
 
@@ -210,7 +212,7 @@ class Overlay:
         """Return the entries that accelerate all three containers on a host."""
         found, vxlan = {}, host.index(self.vxlan)
         with contextlib.closing(host.netns.call(Netlink)) as link:
-            ports = host.netns.call(source_ports, link, vxlan)
+            ports = host.netns.call(vxlan_source_port_range, link, vxlan)
         for home in self.hosts:
             for each in home.containers:
                 if home is host:

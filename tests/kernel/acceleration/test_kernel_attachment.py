@@ -48,7 +48,7 @@ class Device:
         filters.detach(self.link, self.index, cluster)
 
     def inspect(self, cluster=VXLAN_PORT):
-        return filters.inspect(self.link, self.index, cluster)
+        return filters.read_ingress_state(self.link, self.index, cluster)
 
     def tc(self, *commands):
         return self.netns.run("tc", "-batch", "-", input="\n".join(commands) + "\n").stdout
@@ -219,7 +219,7 @@ def test_a_kernel_without_a_needed_feature_is_named(monkeypatch, tmp_path, btf, 
 def test_a_missing_libbpf_is_named(monkeypatch):
     monkeypatch.setattr(libbpf, "LIBRARY", "libbpf.so.999")
     with pytest.raises(Unsupported, match="is not installed"):
-        libbpf.library.__wrapped__()
+        libbpf.load_libbpf.__wrapped__()
 
 
 @pytest.mark.usefixtures("maps")

@@ -40,7 +40,9 @@ def test_a_rule_is_reported_if_only_accelerated_connections_meet_it(netns, comma
     def examine(*, br_netfilter):
         sysctl(netns, "bridge/bridge-nf-call-iptables", br_netfilter)
         return netns.call(
-            firewalls.conflicting_rule_alarm, foreign.Firewalls(OwnEvents(), 1), {"mo1": [ip("10.7.0.2")]}
+            firewalls.conflicting_rule_alarm,
+            foreign.ForeignTablesSnapshot(OwnEvents(), 1),
+            {"mo1": [ip("10.7.0.2")]},
         )
 
     netns.run("sh", "-c", command)

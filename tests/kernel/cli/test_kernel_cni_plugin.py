@@ -84,7 +84,7 @@ class Runtime:
             with listener.accept()[0] as connection, connection.makefile("rb") as stream:
                 head = [stream.readline() for _ in range(5)]
                 assert (head[0], head[2]) == (b"POST /cni HTTP/1.1\r\n", b"Connection: close\r\n")
-                self.calls.append(records.read(stream.read(int(head[3].split()[1]))))
+                self.calls.append(records.parse_request(stream.read(int(head[3].split()[1]))))
                 answer = next(answers, b"")
                 answer = answer() if callable(answer) else answer
                 connection.sendall(
@@ -95,7 +95,10 @@ class Runtime:
         return [call.environment["CNI_COMMAND"] for call in self.calls]
 
     def queued(self):
-        return [records.read(body).environment["CNI_COMMAND"] for _, body in records.queued(self.folder)]
+        return [
+            records.parse_request(body).environment["CNI_COMMAND"]
+            for _, body in records.queued_del_requests(self.folder)
+        ]
 
 
 @pytest.fixture(scope="module")
@@ -134,16 +137,16 @@ def container(runtime, make_netns):
 def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
     runtime, container, damage, says
 ):
-    steps = inside.plumb("mp1", "eth0", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=False)
+    steps = inside.move_and_configure_steps("mp1", "eth0", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=False)
     runtime("ADD", records.success_response(b"{}", steps))
     runtime.config["prevResult"] = {
         "interfaces": [{"name": "mh1"}, {"name": "eth0", "mac": "02:00:00:00:00:07", "sandbox": "/ns"}],
         "ips": [{"address": address, "interface": 1} for address in ("10.1.0.2/24", "fd00::2/64")],
         "routes": [{"dst": "0.0.0.0/0", "gw": "10.1.0.1"}],
     }
-    for silence in (b"", records.refused(11, "meshd is starting", "")):
+    for silence in (b"", records.encode_error_response(11, "meshd is starting", "")):
         assert runtime("CHECK", silence) == (0, None)
-    assert runtime("CHECK", records.refused(3, "no such endpoint", ""))[1]["code"] == 3
+    assert runtime("CHECK", records.encode_error_response(3, "no such endpoint", ""))[1]["code"] == 3
     container.run("ip", *damage.split())
     status, error = runtime("CHECK", b"")
     assert (status, error["code"]) == (1, 103)
@@ -154,7 +157,9 @@ def test_without_a_ready_daemon_check_compares_the_namespace_with_the_result(
 
 def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_is_there(runtime, container):
     for moved in (False, True):
-        steps = inside.plumb("mp1", "net10", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=moved)
+        steps = inside.move_and_configure_steps(
+            "mp1", "net10", 1400, [(V4, 24), (V6, 64)], [DEFAULT], moved=moved
+        )
         assert runtime("ADD", records.success_response(b'{"ips": []}', steps), CNI_IFNAME="net10") == (
             0,
             {"ips": []},
@@ -167,7 +172,7 @@ def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_i
     with container.call(socket.socket) as there:
         cookie = int.from_bytes(there.getsockopt(socket.SOL_SOCKET, 71, 8), sys.byteorder)
     for call in runtime.calls[1:]:
-        seen = inside.parse_state(call.link, call.addresses, call.routes)
+        seen = inside.parse_container_state(call.link, call.addresses, call.routes)
         assert (call.cookie, seen.ifindex, seen.mac.hex(), seen.up) == (
             cookie,
             link["ifindex"],
@@ -181,7 +186,7 @@ def test_an_add_configures_the_link_and_may_be_repeated_and_a_check_tells_what_i
 @pytest.mark.parametrize(("made", "announces"), [("mu1", "1"), ("mp2", "0")])
 def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container, made, announces):
     runtime.host.run("ip", "link", "set", "mp1", "name", made)
-    steps = inside.plumb(made, "eth0", 1400, [(V4, 24), (V6, 64)], [], moved=False)
+    steps = inside.move_and_configure_steps(made, "eth0", 1400, [(V4, 24), (V6, 64)], [], moved=False)
     assert runtime("ADD", records.success_response(b"{}", steps)) == (0, {})
     settings = ("/proc/sys/net/ipv4/conf/eth0/arp_notify", "/proc/sys/net/ipv6/conf/eth0/ndisc_notify")
     assert container.run("cat", *settings).stdout.split() == [announces] * 2
@@ -190,10 +195,10 @@ def test_only_an_interface_on_the_lan_announces_its_addresses(runtime, container
 @pytest.mark.parametrize(
     ("steps", "said"),
     [
-        (inside.plumb("mp1", "eth0", 1400, [], [], moved=False), "mp1 cannot be moved into the namespace as eth0: No such device"),
+        (inside.move_and_configure_steps("mp1", "eth0", 1400, [], [], moved=False), "mp1 cannot be moved into the namespace as eth0: No such device"),
         ([inside.Step(True, "no IPv6", b"")], "no IPv6: No such file or directory"),
-        (inside.plumb("", "lo", 1400, [], [DEFAULT], moved=True), "lo cannot have the route 0.0.0.0/0: Nexthop has invalid gateway"),
-        (inside.plumb("", "a" * 200, 1400, [], [], moved=True), f"{'a' * 200} cannot be found in the namespace: Attribute failed policy validation"),
+        (inside.move_and_configure_steps("", "lo", 1400, [], [DEFAULT], moved=True), "lo cannot have the route 0.0.0.0/0: Nexthop has invalid gateway"),
+        (inside.move_and_configure_steps("", "a" * 200, 1400, [], [], moved=True), f"{'a' * 200} cannot be found in the namespace: Attribute failed policy validation"),
     ],
     ids=["errno", "sysctl", "words", "words and further attributes"],
 )  # fmt: skip
@@ -215,14 +220,16 @@ def test_no_second_add_begins_in_a_container_meanwhile(runtime, bare):
                 fcntl.flock(namespace, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return DONE
-        return records.refused(7, "not locked", "")
+        return records.encode_error_response(7, "not locked", "")
 
     assert runtime("ADD", locked) == (0, {"ips": []})
 
 
 @pytest.mark.parametrize("command", ["ADD", "DEL", "CHECK", "GC", "STATUS"])
 def test_the_daemon_gets_cnis_variables_alone_and_its_refusal_is_final(runtime, command):
-    told = runtime(command, records.refused(7, "no", ""), CNI_ARGS="a=b", CNI_PATH="/x", PASSWORD="secret")
+    told = runtime(
+        command, records.encode_error_response(7, "no", ""), CNI_ARGS="a=b", CNI_PATH="/x", PASSWORD="secret"
+    )
     assert told == (1, {"cniVersion": "0.4.0", "code": 7, "msg": "no"})
     (call,) = runtime.calls
     assert call.config == (runtime.folder / "in").read_bytes()

@@ -8,7 +8,7 @@ import pytest
 from meshctl.errors import Failed
 from meshctl.namespaces.interface import configure
 from meshctl.namespaces.netns import open_namespace
-from meshctl.setup.interfaces import host_network
+from meshctl.setup.interfaces import open_host_network
 from meshctl.setup.token import decode
 from tests.support.steps import steps_answer
 
@@ -143,7 +143,7 @@ def test_ipv4_needs_no_ipv6_in_the_kernel(netns, attach):
 
 def read(netns, query):
     def opened_there():
-        with host_network() as host:
+        with open_host_network() as host:
             return query(host)
 
     return netns.call(opened_there)

@@ -48,7 +48,7 @@ def test_loss_and_the_full_size_are_tested_only_with_an_mtu(netns, icmp, server,
     monkeypatch.setattr(os, "urandom", lambda _: identifier)
     series = {"full": True, "sent": probe.SERIES, "lost": 0}
     for port, mtu, sizes in ((0, 0, {36}), (0, 1401, {36, 1401}), (80, 0, set()), (80, 1400, {36, 1400})):
-        found = netns.call(probe.try_path, HERE, THERE, port, mtu)
+        found = netns.call(probe.probe_path, HERE, THERE, port, mtu)
         assert found == {"answer": "answered", "full": None} | (series if mtu else {})
         assert {size for _, size in requests(icmp)} == sizes
 
@@ -58,15 +58,15 @@ def test_lost_pings_are_counted(netns):
         "nft",
         "table ip t { chain c { type filter hook input priority 0; icmp type echo-request numgen inc mod 5 0 drop; }; }",
     )
-    found = netns.call(probe.try_path, HERE, THERE, 0, 1400)
+    found = netns.call(probe.probe_path, HERE, THERE, 0, 1400)
     assert (found["answer"], found["full"], found["lost"]) == ("answered", True, probe.SERIES // 5)
 
 
 @pytest.mark.long
 def test_a_server_that_answers_no_ping_says_nothing_of_large_packets(netns, server):
     netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
-    assert netns.call(probe.try_path, HERE, THERE, 80, 1400) == {"answer": "answered", "full": None}
-    assert netns.call(probe.try_path, HERE, THERE, 0, 1400) == {
+    assert netns.call(probe.probe_path, HERE, THERE, 80, 1400) == {"answer": "answered", "full": None}
+    assert netns.call(probe.probe_path, HERE, THERE, 0, 1400) == {
         "answer": "silent",
         "full": None,
         "other": True,
@@ -81,14 +81,14 @@ def test_neither_its_own_request_nor_the_reply_to_another_answers_a_ping(netns, 
     seconds = itertools.count(0, 0.15)
     monkeypatch.setattr(probe, "time", SimpleNamespace(monotonic=monotonic))
     netns.call(Path("/proc/sys/net/ipv4/icmp_echo_ignore_all").write_text, "1")
-    assert netns.call(probe.try_path, HERE, HERE, 0, 0)["answer"] == "silent"
+    assert netns.call(probe.probe_path, HERE, HERE, 0, 0)["answer"] == "silent"
 
 
 def test_no_route_or_no_such_source_is_unreachable_and_a_host_that_is_not_found_is_silent(netns):
     netns.run("ip", "route", "add", "unreachable", "192.0.2.9")
     for port in (0, 80):
         paths = ((HERE, "192.0.2.1"), ("fd00::9", "::1"), (HERE, "192.0.2.9"))
-        answers = [netns.call(probe.try_path, *path, port, 0)["answer"] for path in paths]
+        answers = [netns.call(probe.probe_path, *path, port, 0)["answer"] for path in paths]
         assert answers == ["unreachable", "unreachable", "silent"]
 
 
@@ -101,7 +101,7 @@ def test_the_links_mtu_counts_and_not_what_the_kernel_believes_of_the_path(netns
     """
     netns.run("ip", "-batch", "-", input=script)
     for path in ((HERE, THERE), ("::1", "::1")):
-        assert [netns.call(probe.try_path, *path, 0, mtu)["full"] for mtu in (1400, 1401)] == [True, False]
+        assert [netns.call(probe.probe_path, *path, 0, mtu)["full"] for mtu in (1400, 1401)] == [True, False]
 
 
 def test_probes_go_on_until_the_body_ends(netns, icmp, server, monkeypatch):
@@ -157,4 +157,4 @@ def test_a_probe_shares_its_port_with_connections_to_other_destinations(netns, s
         other.setsockopt(socket.IPPROTO_IP, probe.IP_BIND_ADDRESS_NO_PORT, 1)
         other.bind((HERE, 0))
         other.connect((HERE, 81))
-        assert netns.call(probe.try_path, HERE, THERE, 80, 0)["answer"] == "answered"
+        assert netns.call(probe.probe_path, HERE, THERE, 80, 0)["answer"] == "answered"

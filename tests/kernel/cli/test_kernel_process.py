@@ -92,7 +92,7 @@ def test_held_signals_are_dropped_and_a_child_is_heard_of_even_where_that_was_ig
 
 def test_the_thread_inside_a_namespace_takes_no_signal(netns):
     with namespaces.open_namespace(f"/run/netns/{netns.name}") as there:
-        assert namespaces.inside(there.fd, there.path, blocked) >= {signal.SIGTERM, signal.SIGCHLD}
+        assert namespaces.call_in_namespace(there.fd, there.path, blocked) >= {signal.SIGTERM, signal.SIGCHLD}
 
 
 @pytest.mark.namespaces
@@ -103,7 +103,7 @@ def test_every_user_reads_the_commands_resolv_conf_and_a_host_with_shared_mounts
     monkeypatch.setattr(resolver, "RESOLV_CONF", file)
 
     def command():
-        resolver.mount("the command's")
+        resolver.mount_resolv_conf("the command's")
         return file.read_text(), file.stat().st_mode & 0o777
 
     def host():

@@ -261,7 +261,7 @@ def test_the_kernels_no_to_a_parent_is_undone_too(host):
 def test_everything_survives_the_way_to_the_disk(host):
     index = host.give().bridging.nic("eth0").index
     things = host.ns.call(configuration.read, host.kernel._netlink, index)
-    assert configuration.unpack(configuration.pack(things)) == things
+    assert configuration.unpack_from_storage(configuration.pack_for_storage(things)) == things
     assert len({configuration.key(thing) for thing in things}) == len(things)
 
 

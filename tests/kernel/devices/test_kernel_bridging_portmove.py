@@ -36,7 +36,7 @@ def held(*addresses, on="eth0"):
 @pytest.fixture
 def host(here):
     here.ip(nic("eth0", 5, "address 02:00:00:00:00:05"), "link add br0 index 9 txqueuelen 500 type bridge")
-    return bridging.Bridging(here.link)
+    return bridging.LanBridgeManager(here.link)
 
 
 @pytest.fixture
@@ -105,7 +105,9 @@ def test_neighbours_are_told_as_far_as_the_batch_has_room(here, host, monkeypatc
 )
 def test_a_move_fits_while_its_messages_and_bytes_are_one_batch(count, size, fits):
     assert (
-        portmove.fits([configuration.ConfigItem(NEWADDR, (2, 24, 0, 0, 5), ((3, bytes(size)),))] * count)
+        portmove.fits_in_one_batch(
+            [configuration.ConfigItem(NEWADDR, (2, 24, 0, 0, 5), ((3, bytes(size)),))] * count
+        )
         == fits
     )
 
@@ -196,7 +198,7 @@ def test_a_card_takes_what_it_alone_brought_and_the_last_one_also_what_came_late
     here.ip(held(*(f"10.1.0.{n}" for n in range(1, 7)), on="br0"))
     things = configuration.read(here.link, 9)
     mine, before, theirs = (
-        configuration.pack(things[n - 1] for n in some) for some in ((1, 2, 6), (6, 4), others)
+        configuration.pack_for_storage(things[n - 1] for n in some) for some in ((1, 2, 6), (6, 4), others)
     )
     assert host.leave(replace(MOVE, configuration=mine, before=before, others=theirs)) == []
     assert here.addresses()["eth0"] == [f"10.1.0.{n}/32" for n in taken]
@@ -224,7 +226,11 @@ def test_a_configuration_is_summed_up(here, host, monkeypatch):
     here.ip(held("10.1.0.1 valid_lft 900 preferred_lft 900", "fe80::1"), "route add ::/0 dev eth0 proto ra")
     found = host.device_configuration(5)
     assert found == DeviceConfiguration(found.packed, 2, True, ("10.1.0.1",), True)
-    assert [thing.kind for thing in configuration.unpack(found.packed)] == [NEWADDR, NEWADDR, NEWROUTE]
+    assert [thing.kind for thing in configuration.unpack_from_storage(found.packed)] == [
+        NEWADDR,
+        NEWADDR,
+        NEWROUTE,
+    ]
     monkeypatch.setattr(config, "NETLINK_BATCH", 9)
     assert not host.device_configuration(5).fits
 

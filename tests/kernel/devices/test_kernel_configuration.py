@@ -78,10 +78,15 @@ def test_a_thing_is_the_same_after_its_way_over_the_disk_to_another_device(here,
         own = [line for line in lines if "table local proto kernel" not in line]
         return sorted(re.sub(r"^\d+: |\d{3}sec", "", line) for line in own)
 
-    things = configuration.unpack(configuration.pack(give(here, "link set lo up", script)))
+    things = configuration.unpack_from_storage(
+        configuration.pack_for_storage(give(here, "link set lo up", script))
+    )
     before = shown()
     answers = here.link.transact(
-        [*configuration.copy_requests(things[::-1], ETH0, ETH1), *configuration.delete_requests(things, ETH0)]
+        [
+            *configuration.copy_requests(things[::-1], ETH0, ETH1),
+            *configuration.pack_delete_requests(things, ETH0),
+        ]
     )
     assert {error.errno for error in answers if error} <= {errno.EEXIST}  # an address brings its prefix route
     assert shown() == sorted(line.replace("eth0", "eth1") for line in before)
@@ -119,7 +124,9 @@ class Saying:
     """A socket whose first dump of an item's kind has that item, whatever filter the request has."""
 
     def __init__(self, thing):
-        self._dumps = {thing.kind + 2: [frames.request(1, 0, b"") + configuration.pack([thing])]}
+        self._dumps = {
+            thing.kind + 2: [frames.pack_request(1, 0, b"") + configuration.pack_for_storage([thing])]
+        }
 
     def dump(self, request):
         return self._dumps.pop(kind_of(request), [])
@@ -175,7 +182,7 @@ def test_neighbours_and_nexthops_are_read_without_flags_that_only_the_kernel_may
 
 def test_of_two_addresses_in_one_prefix_only_the_one_named_is_replaced_or_taken_off(here):
     _, second = give(here, *(f"addr add 10.1.0.{n}/24 dev eth0 noprefixroute" for n in (1, 2)))
-    messages = configuration.copy_requests([second], ETH0, ETH0) + configuration.delete_requests(
+    messages = configuration.copy_requests([second], ETH0, ETH0) + configuration.pack_delete_requests(
         [second], ETH0
     )
     assert (here.link.transact(messages), here.addresses()) == ([None, None], {"eth0": ["10.1.0.1/24"]})
@@ -248,13 +255,13 @@ def test_link_local_are_addresses_and_routes_of_fe80_10():
     ids=["settled", "tentative", "optimistic", "flags in the head", "IPv4"],
 )
 def test_only_an_address_that_was_being_checked_is_checked_again(thing, flags):
-    (put,) = configuration.unpack(*configuration.copy_requests([thing], ETH0, ETH1))
+    (put,) = configuration.unpack_from_storage(*configuration.copy_requests([thing], ETH0, ETH1))
     assert put.get(8) == u32(flags)
 
 
 @pytest.mark.parametrize(("label", "moved"), [(b"eth0:0123456789", b"eth1:0123456789"), (b"eth01", b"eth01")])
 def test_an_address_keeps_its_protocol_and_a_label_of_full_length(label, moved):
-    (put,) = configuration.unpack(
+    (put,) = configuration.unpack_from_storage(
         *configuration.copy_requests([address((3, label + b"\0"), (11, b"\7"))], ETH0, ETH1)
     )
     assert (put.get(3), put.get(11)) == (moved + b"\0", b"\7")
@@ -283,9 +290,9 @@ def test_leased_are_the_ipv4_addresses_that_expire(here):
 
 def test_advertised_are_a_routers_routes_and_the_addresses_made_of_its_prefixes():
     plain = [route(), address(), address((8, u32(0xFFF - 0x100))), address((8, u32(0x100)), family=2)]
-    assert not configuration.needs_advertisements(plain)
-    assert configuration.needs_advertisements([*plain, route(protocol=9)])
-    assert configuration.needs_advertisements([*plain, address((8, u32(0x100)))])
+    assert not configuration.needs_router_advertisements(plain)
+    assert configuration.needs_router_advertisements([*plain, route(protocol=9)])
+    assert configuration.needs_router_advertisements([*plain, address((8, u32(0x100)))])
 
 
 def test_only_the_ways_of_a_route_follow_a_device_to_its_new_number():

@@ -38,12 +38,12 @@ def devices(here):
 
 def test_ours_are_those_on_a_card_of_this_host_and_they_are_asked_for_each_time(here, box, devices):
     here.another().ip(nic("eth0", 5), macvlan(box, 1))
-    assert devices.location_of(NAME) is None
+    assert devices.last_known_location(NAME) is None
     assert [seen.name for seen in devices.search()] == ["lan0"]
-    assert (devices.found, devices.location_of(NAME)) == ({NAME: (0, 20)}, (0, 20))
+    assert (devices.found, devices.last_known_location(NAME)) == ({NAME: (0, 20)}, (0, 20))
     for change in ("link del lan0", "link add other index 20 type bridge"):
         box.ip(change)
-        assert devices.location_of(NAME) is None
+        assert devices.last_known_location(NAME) is None
     assert (devices.delete(NAME), devices.found, here.link.sent) == (None, {}, [])
 
 
@@ -56,12 +56,12 @@ def test_where_there_were_none_nobody_looks_until_one_is_made_or_deleted(here, d
     if deleted:
         assert (devices.delete(NAME), box.devices(), devices.found) == (None, {}, {})
     else:
-        devices.note_created(NAME)
+        devices.note_device_created(NAME)
         assert [len(devices.search()), len(devices.search())] == [1, 1]
 
 
 def test_a_new_device_is_found_after_a_search_at_which_it_was_in_no_namespace(here, devices):
-    devices.note_created(NAME)
+    devices.note_device_created(NAME)
     assert devices.search() == []
     here.ip(nic("eth0", 5), macvlan(here.another()))
     assert len(devices.search()) == 1
@@ -132,14 +132,22 @@ def test_a_far_end_has_its_own_addresses_and_is_up_with_both_ends(here, box):
     here.ip(pair("mh0", box, "eth3"))
     box.ip("addr add 10.1.0.2/24 dev eth3", "addr add fd01::2/64 dev eth3", "addr add 10.2.0.2/24 dev lan0")
     here.link.restless = True
-    assert astuple(peer_device.read(here.link, "mh0"))[:3] == ("eth3", False, ("10.1.0.2", "fd01::2"))
+    assert astuple(peer_device.read_veth_container_end(here.link, "mh0"))[:3] == (
+        "eth3",
+        False,
+        ("10.1.0.2", "fd01::2"),
+    )
     box.ip("link set eth3 up", "link set lan0 up")
-    assert peer_device.read(here.link, "mh0").up
+    assert peer_device.read_veth_container_end(here.link, "mh0").up
     here.ip("link set mh0 down")
-    assert not peer_device.read(here.link, "mh0").up
-    assert astuple(peer_device.read_at(here.link, 0, 20))[:3] == ("lan0", True, ("10.2.0.2",))
+    assert not peer_device.read_veth_container_end(here.link, "mh0").up
+    assert astuple(peer_device.read_device_in_namespace(here.link, 0, 20))[:3] == (
+        "lan0",
+        True,
+        ("10.2.0.2",),
+    )
     assert [
-        peer_device.read(here.link, "gone"),
-        peer_device.read(here.link, "eth0"),
-        peer_device.read_at(here.link, 0, 99),
+        peer_device.read_veth_container_end(here.link, "gone"),
+        peer_device.read_veth_container_end(here.link, "eth0"),
+        peer_device.read_device_in_namespace(here.link, 0, 99),
     ] == [None] * 3

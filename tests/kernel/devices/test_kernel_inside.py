@@ -10,7 +10,7 @@ import pytest
 from meshd.core.plan.source_routing import Rule, Way, source_routes
 from meshd.model import Endpoint, Network, Subnet
 from meshd.system.kernel.devices import inside, linkdump, shaping
-from meshd.system.kernel.devices.inside import ContainerState, Default, Route
+from meshd.system.kernel.devices.inside import ContainerState, ExistingDefaultRoute, Route
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.rtnetlink import addresses, hostroutes
 from tests.kernel.inplace import NEWLINK, kind_of, nic
@@ -25,7 +25,7 @@ def route(dst, via=None, metric=None):
 
 
 def there(ifindex=5, defaults=(), interfaces=None):
-    found = tuple(Default(family, index, b"", metric) for family, index, metric in defaults)
+    found = tuple(ExistingDefaultRoute(family, index, b"", metric) for family, index, metric in defaults)
     return ContainerState(ifindex, b"", True, frozenset(), found, interfaces or {})
 
 
@@ -44,7 +44,7 @@ def carry_out(steps, host, box, index=0):
             sock.send(message)
             answer = sock.recv(1 << 16, socket.MSG_DONTWAIT)
         if kind_of(answer) == NEWLINK:
-            index = linkdump.index_of(answer)
+            index = linkdump.parse_ifindex(answer)
         elif (number := -struct.unpack_from("=i", answer, 16)[0]) and not step.optional:
             refused.append((number, step.what))
     return refused
@@ -60,10 +60,13 @@ def test_a_link_is_moved_named_and_configured_and_doing_it_again_changes_nothing
         route("::/0", "fd01::1"),
         route("fd09::/48"),
     ]
-    assert carry_out(inside.plumb("mp0", "eth0", 1400, ADDRS, routes, moved=False), here, box) == []
-    assert carry_out(inside.plumb("mp0", "eth0", 1400, ADDRS, routes, moved=True), here, box) == [
-        (errno.EEXIST, f"eth0 cannot have the route {each.dst}") for each in routes
-    ]
+    assert (
+        carry_out(inside.move_and_configure_steps("mp0", "eth0", 1400, ADDRS, routes, moved=False), here, box)
+        == []
+    )
+    assert carry_out(
+        inside.move_and_configure_steps("mp0", "eth0", 1400, ADDRS, routes, moved=True), here, box
+    ) == [(errno.EEXIST, f"eth0 cannot have the route {each.dst}") for each in routes]
     eth0 = box.devices("addr")["eth0"]
     assert (eth0["mtu"], "UP" in eth0["flags"], "LOOPBACK,UP" in box.ip("link show lo")[0]) == (
         1400,
@@ -87,13 +90,20 @@ def test_only_an_interface_with_ipv6_gets_a_link_local_address(here, count, mtu,
     box = here.another()
     box.sysctl("ipv6/conf/default/addr_gen_mode", 0)
     box.ip(f"link add eth0 mtu {mtu} type veth")
-    assert carry_out(inside.plumb("mp0", "eth0", mtu, ADDRS[:count], [], moved=True), here, box) == []
+    assert (
+        carry_out(
+            inside.move_and_configure_steps("mp0", "eth0", mtu, ADDRS[:count], [], moved=True), here, box
+        )
+        == []
+    )
     assert box.devices()["eth0"].get("inet6_addr_gen_mode") == mode
 
 
 def test_a_route_that_another_interface_has_is_not_taken_from_it(here):
     here.ip(nic("eth0", 5), nic("eth1", 6), "route add 10.9.0.0/16 dev eth1")
-    steps = inside.plumb("mp0", "eth0", 1400, ADDRS[:1], [route("10.9.0.0/16")], moved=True)
+    steps = inside.move_and_configure_steps(
+        "mp0", "eth0", 1400, ADDRS[:1], [route("10.9.0.0/16")], moved=True
+    )
     assert carry_out(steps, here, here) == [(errno.EEXIST, "eth0 cannot have the route 10.9.0.0/16")]
 
 
@@ -110,13 +120,25 @@ def test_what_the_caller_saw_is_read(here):
     dumps = [
         b"".join(here.link.dump(one)) for one in (addresses.dump_request(), hostroutes.dump_request(0, 0))
     ]
-    (link,) = here.link.get([linkdump.get_request("eth0")])
-    defaults = (Default(V4, 5, ip("10.1.0.1"), 3), Default(V6, 6, ip("fd02::1"), 4))
+    (link,) = here.link.get([linkdump.pack_get_request("eth0")])
+    defaults = (ExistingDefaultRoute(V4, 5, ip("10.1.0.1"), 3), ExistingDefaultRoute(V6, 6, ip("fd02::1"), 4))
     rest = (defaults, {ip("10.1.0.2"): 5, ip("fd02::2"): 6})
-    assert inside.parse_state(link, *dumps) == (5, bytes.fromhex("020000000005"), True, {ADDRS[0]}, *rest)
-    assert inside.parse_state(frames.request(2, 0, b"\xff" * 20), *dumps) == (0, b"", False, set(), *rest)
+    assert inside.parse_container_state(link, *dumps) == (
+        5,
+        bytes.fromhex("020000000005"),
+        True,
+        {ADDRS[0]},
+        *rest,
+    )
+    assert inside.parse_container_state(frames.pack_request(2, 0, b"\xff" * 20), *dumps) == (
+        0,
+        b"",
+        False,
+        set(),
+        *rest,
+    )
     here.ip("link set eth0 down")
-    assert not inside.parse_state(*here.link.get([linkdump.get_request("eth0")]), b"", b"").up
+    assert not inside.parse_container_state(*here.link.get([linkdump.pack_get_request("eth0")]), b"", b"").up
 
 
 def way(ifname, table, address, gateway=None):
@@ -217,8 +239,8 @@ def test_what_comes_in_is_limited_on_the_host_and_what_goes_out_inside(here, int
 )
 def test_a_bucket_holds_a_packet_or_10_ms_and_the_queue_25_ms_more(asked, rate, burst, queue):
     message = shaping.rate_limit_request(*asked)
-    options = frames.attributes(message, 36, len(message))[2]
-    assert frames.attributes(options, 0, len(options)) == {
+    options = frames.parse_attributes(message, 36, len(message))[2]
+    assert frames.parse_attributes(options, 0, len(options)) == {
         1: struct.pack("=xB6xI12xI8x", 1, min(rate, 2**32 - 1), queue),
         4: struct.pack("=Q", rate),
         6: struct.pack("=I", burst),

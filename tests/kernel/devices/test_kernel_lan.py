@@ -9,11 +9,11 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.changes.ops import DelLink, DelRoute, PutAddr, PutLink, PutRoute, RemakeLink, RenameLink
-from meshd.core.plan.objects import Addr, Dump, Kernel, Link, Route, container_device
+from meshd.core.plan.objects import Addr, KernelDump, KernelObjects, Link, Route, lan_endpoint_link
 from meshd.errors import KernelError, Unavailable
-from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.lan import LanDeviceSpec
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.rtnetlink import neighbours
 from tests.kernel.iproute2 import ip_batch
@@ -60,7 +60,7 @@ class LanHost:
     def make(self, n, mode="bridge", **changes):
         told = {"name": names.container_device(ENDPOINTS[n]), "kind": "macvlan", "mode": mode, "alias": alias(n),
                 "parent": self.index(), "mtu": 1500, "mac": mac(n)}  # fmt: skip
-        self.lan.make_container_device(ContainerDevice(**{**told, **changes}))
+        self.lan.make_container_device(LanDeviceSpec(**{**told, **changes}))
 
     def into_container(self, n, ip):
         """What the caller does."""
@@ -72,7 +72,7 @@ class LanHost:
         return container
 
     def found(self):
-        return Kernel(links=self.kernel.dump(MARK).ours.links)
+        return KernelObjects(links=self.kernel.dump(MARK).ours.links)
 
 
 @pytest.fixture
@@ -83,8 +83,8 @@ def host(make_netns):
 
 
 def wanted(*numbers):
-    return Kernel(links={
-        names.container_device(ENDPOINTS[n]): container_device(names.container_device(ENDPOINTS[n]), "macvlan", alias(n)) for n in numbers
+    return KernelObjects(links={
+        names.container_device(ENDPOINTS[n]): lan_endpoint_link(names.container_device(ENDPOINTS[n]), "macvlan", alias(n)) for n in numbers
     })  # fmt: skip
 
 
@@ -187,7 +187,7 @@ def test_a_device_in_a_container_is_deleted_from_outside_and_nothing_else_is(hos
     host.kernel.delete_link(names.container_device(ENDPOINTS[0]))
     assert {link["ifname"] for link in container.json("ip", "-j", "link")} == {"lo", "eth6", "eth7"}
     host.kernel.delete_link(names.container_device(ENDPOINTS[0]))  # what is gone is a success
-    assert host.found() == Kernel()
+    assert host.found() == KernelObjects()
 
 
 def test_a_device_that_stands_on_another_hosts_card_is_not_ours_though_its_container_is_known_here(
@@ -221,10 +221,10 @@ def test_a_device_renamed_before_it_was_moved_gets_its_name_back_or_goes(host, d
     host.make(0)
     name = names.container_device(ENDPOINTS[0])
     host.ns.run("ip", "link", "set", name, "name", "mine0")
-    todo = diff(Kernel() if deleted else wanted(0), host.found(), deletions=True)
+    todo = diff(KernelObjects() if deleted else wanted(0), host.found(), deletions=True)
     assert todo == [DelLink("mine0") if deleted else RenameLink("mine0", name)]
     assert host.kernel.apply(todo) == []
-    assert host.found() == (Kernel() if deleted else wanted(0))
+    assert host.found() == (KernelObjects() if deleted else wanted(0))
 
 
 def test_a_parent_is_told_as_it_is(host):
@@ -334,7 +334,7 @@ def test_a_kind_that_the_kernel_lacks_is_refused_by_name_and_leaves_nothing(host
     if there:
         return
     make = {
-        "vlan": lambda: host.lan.make_vlan("eth0.9", host.index(), 9, names.alias(MARK, NETWORK)),
+        "vlan": lambda: host.lan.make_vlan("eth0.9", host.index(), 9, names.ownership_alias(MARK, NETWORK)),
         "ipvlan": lambda: host.make(0, "l2", kind=kind, mac=None),
         "macvlan": lambda: host.make(0),
     }
@@ -348,7 +348,7 @@ def test_a_refused_device_leaves_nothing(host):
     with pytest.raises(Exception, match="macvlan device") as caught:
         host.make(0, mtu=9000)  # more than the parent has
     assert caught.value.errno == errno.EINVAL
-    assert host.found() == Kernel()
+    assert host.found() == KernelObjects()
 
 
 def test_states_that_count_as_answered_are_those_that_follow_an_answer():
@@ -363,11 +363,18 @@ SHIM = names.shim(NETWORK)
 def with_shim(*reached, parent="eth0", mode="bridge"):
     """What is wanted where the host is 192.0.2.50 and 2001:db8::50 on the network, and has the ways ``reached``."""
     link = Link(
-        SHIM, "macvlan", names.alias(MARK, NETWORK), 1500, mac=mac(2), narrow=True, parent=parent, mode=mode
+        SHIM,
+        "macvlan",
+        names.ownership_alias(MARK, NETWORK),
+        1500,
+        mac=mac(2),
+        narrow=True,
+        parent=parent,
+        mode=mode,
     )
     own = {len(ip): ip for ip in packed("192.0.2.50", "2001:db8::50")}
     addrs = {Addr(SHIM, ip, 8 * len(ip)): None for ip in own.values()}
-    return Kernel(
+    return KernelObjects(
         links={SHIM: link},
         addrs=addrs,
         routes={Route(SHIM, ip, own[len(ip)]): None for ip in packed(*reached)},
@@ -376,7 +383,7 @@ def with_shim(*reached, parent="eth0", mode="bridge"):
 
 def held(host):
     ours = host.kernel.dump(MARK).ours
-    return Kernel(links=ours.links, addrs=ours.addrs, routes=ours.routes)
+    return KernelObjects(links=ours.links, addrs=ours.addrs, routes=ours.routes)
 
 
 def brought_to(host, want):
@@ -401,7 +408,7 @@ def test_the_hosts_own_device_its_addresses_and_routes_are_made_seen_and_put_rig
     assert (route["dev"], route["prefsrc"]) == (SHIM, "192.0.2.50")
     host.ns.run("ip", "route", "del", "192.0.2.60", "dev", SHIM)
     host.ns.run("ip", "-6", "route", "del", "2001:db8::60", "dev", SHIM)
-    (what,) = {finding.object for finding in findings(want, Dump(held(host)))["missing"]}
+    (what,) = {finding.object for finding in list_kernel_differences(want, KernelDump(held(host)))["missing"]}
     assert what == "route"
     assert {type(op) for op in brought_to(host, want)[0]} == {PutRoute}
     todo, left = brought_to(host, with_shim("192.0.2.61"))
@@ -410,14 +417,14 @@ def test_the_hosts_own_device_its_addresses_and_routes_are_made_seen_and_put_rig
     host.ns.run("ip", "route", "add", "192.0.2.77", "dev", SHIM)
     (foreign,) = host.kernel.dump(MARK).foreign
     assert (foreign.object, foreign.what) == ("route", f"192.0.2.77/32 dev {SHIM}")
-    todo, left = brought_to(host, Kernel())
+    todo, left = brought_to(host, KernelObjects())
     assert (todo, left) == ([DelLink(SHIM)], [])
 
 
 def test_routes_to_other_hosts_endpoints_are_kept_apart_from_everybody_elses(host):
     def routed(v4, v6):
         pairs = (packed("10.41.0.2", v4), packed("fd00:41::2", v6))
-        return Kernel(routes={Route("eth0", ip, b"", via=via, metric=4789): None for ip, via in pairs})
+        return KernelObjects(routes={Route("eth0", ip, b"", via=via, metric=4789): None for ip, via in pairs})
 
     def gateways():
         found = (host.ns.json("ip", "-j", "route", "get", ip) for ip in ("10.41.0.2", "fd00:41::2"))
@@ -431,7 +438,7 @@ def test_routes_to_other_hosts_endpoints_are_kept_apart_from_everybody_elses(hos
         "route add 10.41.0.3 via 192.0.2.9 metric 4789",
         "route add 10.41.0.4 via 192.0.2.9 proto 109 metric 8472",
     )
-    assert [type(op) for op in brought_to(host, Kernel())[0]] == [DelRoute, DelRoute]
+    assert [type(op) for op in brought_to(host, KernelObjects())[0]] == [DelRoute, DelRoute]
     assert [each["dst"] for each in host.ns.json("ip", "-j", "route", "show", "root", "10.0.0.0/8")] == [
         "10.41.0.3",
         "10.41.0.4",
@@ -440,8 +447,10 @@ def test_routes_to_other_hosts_endpoints_are_kept_apart_from_everybody_elses(hos
 
 @pytest.mark.guest("ipvlan")
 def test_the_hosts_own_ipvlan_never_changes_the_mode_of_another(host):
-    want = Kernel(
-        links={SHIM: Link(SHIM, "ipvlan", names.alias(MARK, NETWORK), 1500, parent="eth0", mode="l2")}
+    want = KernelObjects(
+        links={
+            SHIM: Link(SHIM, "ipvlan", names.ownership_alias(MARK, NETWORK), 1500, parent="eth0", mode="l2")
+        }
     )
     assert brought_to(host, want)[1] == []
     host.ns.run("ip", "link", "add", "link", "eth0", "name", "theirs", "type", "ipvlan", "mode", "l3")
@@ -455,8 +464,8 @@ def test_a_shim_goes_with_its_parent_and_is_made_again_when_that_is_back(host):
     want = with_shim("192.0.2.60")
     brought_to(host, want)
     host.ns.run("ip", "link", "del", "eth0")
-    assert held(host) == Kernel()
-    refused = host.kernel.apply(diff(want, Kernel(), deletions=True))
+    assert held(host) == KernelObjects()
+    refused = host.kernel.apply(diff(want, KernelObjects(), deletions=True))
     told = next(error for op, error in refused if isinstance(op, PutLink))
     assert (
         told.what

@@ -5,17 +5,17 @@ import errno
 import pytest
 
 from meshd.core.plan import names
-from meshd.core.plan.host.parents import Parent
+from meshd.core.plan.host.parents import ParentInterface
 from meshd.errors import Unavailable
 from meshd.system.kernel.devices import lanlinks
 from meshd.system.kernel.devices.containers import ContainerDevices
-from meshd.system.kernel.devices.lan import ContainerDevice, LanDevices
+from meshd.system.kernel.devices.lan import LanDevices, LanDeviceSpec
 from meshd.system.kernel.devices.linkwrite import NO_LINK_LOCAL
 from meshd.system.kernel.rtnetlink import addresses
 from tests.kernel.inplace import GETLINK, GETNEIGH, NEWLINK, NEWNEIGH, nic, refusal
 from tests.kernel.layout import ALIAS, ENDPOINTS, MARK, NETWORK, ip
 
-DEVICE = ContainerDevice(
+DEVICE = LanDeviceSpec(
     "mu0", "macvlan", "vepa", names.container_device_alias(MARK, NETWORK, ENDPOINTS[0]), 5, 1400, b"\2" * 6
 )
 
@@ -40,8 +40,8 @@ def test_a_vlan_is_made_up_and_ours_are_listed(here, lan):
     here.link.kinds = {"eth0.9": "vlan", "eth0.8": "vlan"}
     here.sysctl("ipv6/conf/default/addr_gen_mode", 0)
     index = lan.make_vlan("eth0.9", 5, 9, ALIAS)
-    assert here.link.sent[0][0] == lanlinks.new_vlan("eth0.9", 5, 9)
-    lan.make_vlan("eth0.8", 5, 8, names.alias("feedbeef", NETWORK))
+    assert here.link.sent[0][0] == lanlinks.pack_new_vlan("eth0.9", 5, 9)
+    lan.make_vlan("eth0.8", 5, 8, names.ownership_alias("feedbeef", NETWORK))
     lan.make_container_device(DEVICE)
     made = here.devices()["eth0.9"]
     assert (made["ifindex"], "UP" in made["flags"], made["inet6_addr_gen_mode"]) == (index, True, "none")
@@ -67,7 +67,7 @@ def test_a_device_is_made_and_marked_without_ipv6_too(here, lan, number):
 def test_a_refusal_of_any_step_leaves_no_device(here, lan, kind, after, number):
     here.link.refuse(kind, number, after=after, times=1)
     assert refusal(lan.make_container_device, DEVICE) == (number, "macvlan device mu0: no")
-    assert lan.parent("mu0") == Parent("mu0", missing=True)
+    assert lan.parent("mu0") == ParentInterface("mu0", missing=True)
 
 
 def test_a_device_that_was_there_before_is_not_deleted(lan):

@@ -9,7 +9,7 @@ from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 from pyroute2.netlink.rtnl.ndmsg import ndmsg
 
 from meshd.core.plan.desired import VXLAN_PORT
-from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, VxlanDeviceSettings
 from meshd.system.kernel.devices import lanlinks, linkdump, linkwrite
 from meshd.system.kernel.host import conflict
 
@@ -68,7 +68,7 @@ def test_a_macvlan_is_said_as_pyroute2_says_it(mode):
 
 @pytest.mark.parametrize("number", [1, 10, 4094])
 def test_a_vlan_sub_interface_is_said_as_pyroute2_says_it(number):
-    ours = lanlinks.new_vlan(f"eth0.{number}", 7, number)
+    ours = lanlinks.pack_new_vlan(f"eth0.{number}", 7, number)
     wanted = [("IFLA_IFNAME", f"eth0.{number}"), ("IFLA_LINK", 7), info("vlan", [("IFLA_VLAN_ID", number)])]
     assert ours == encoded(wanted)
 
@@ -91,7 +91,7 @@ def test_asking_for_an_address_is_said_as_pyroute2_says_it(text):
     message["ifindex"], message["flags"] = 7, 0x01  # NTF_USE
     message["attrs"] = [("NDA_DST", text)]
     message.encode()
-    assert conflict.resolve_request(7, packed) == bytes(message.data)
+    assert conflict.pack_neighbour_probe(7, packed) == bytes(message.data)
 
 
 # --- veth pairs, and what every device of ours is told --------------------------------------------------------------
@@ -126,7 +126,7 @@ def test_a_veth_pair_is_said_as_pyroute2_says_it(pid):
     if pid:
         other.insert(2, ("IFLA_NET_NS_PID", pid))
     pair = [NAMED, SIZED, info("veth", [("VETH_INFO_PEER", {"attrs": other})]), ("IFLA_MASTER", 7)]
-    assert linkwrite.create_pair(VETH, 7, "eth0", MAC, 1300, inet6=True, pid=pid) == [
+    assert linkwrite.pack_create_veth_pair(VETH, 7, "eth0", MAC, 1300, inet6=True, pid=pid) == [
         encoded(pair),
         encoded([NAMED, SIZED, MARKED, NO_LINK_LOCAL, AS_PORT], flags=1),
         encoded([NAMED], flags=1, up=True),
@@ -135,7 +135,7 @@ def test_a_veth_pair_is_said_as_pyroute2_says_it(pid):
 
 def test_without_ipv6_nothing_is_said_of_it():
     bare = Link("mv01234567", "veth", VETH.alias, 1400, up=False)
-    assert linkwrite.create_pair(bare, 0, "mp01234567", b"", 1400, inet6=False)[1:] == [
+    assert linkwrite.pack_create_veth_pair(bare, 0, "mp01234567", b"", 1400, inet6=False)[1:] == [
         encoded([NAMED, SIZED, MARKED], flags=1),
         encoded([NAMED], flags=1, up=False),
     ]
@@ -144,7 +144,7 @@ def test_without_ipv6_nothing_is_said_of_it():
 def test_a_bridge_is_settled_as_pyroute2_says_it():
     kind = info("bridge", [("IFLA_BR_STP_STATE", 0), ("IFLA_BR_MCAST_SNOOPING", 0)])
     attrs = [SIZED, ("IFLA_IFALIAS", BRIDGE.alias), NO_LINK_LOCAL, kind]
-    assert linkwrite.adjust(BRIDGE, seen(BRIDGE, mac=b""), 0, inet6=True) == [
+    assert linkwrite.pack_adjust_requests(BRIDGE, seen(BRIDGE, mac=b""), 0, inet6=True) == [
         encoded([("IFLA_ADDRESS", MAC.hex(":"))], flags=1, index=5),
         encoded(attrs, flags=1, index=5),
         encoded([], flags=1, index=5, up=True),
@@ -160,23 +160,30 @@ def test_a_bridge_is_settled_as_pyroute2_says_it():
 )
 def test_a_vxlan_device_joins_its_bridge_and_gets_its_address_as_pyroute2_says_it(local, text, name):
     vxlan = Link(
-        "mx01234567", "vxlan", "meshd:c1:n1", 1450, master="mo01234567", vxlan=Vxlan(5001, local, 4789)
+        "mx01234567",
+        "vxlan",
+        "meshd:c1:n1",
+        1450,
+        master="mo01234567",
+        vxlan=VxlanDeviceSettings(5001, local, 4789),
     )
-    first = linkwrite.adjust(vxlan, seen(vxlan), 7, inet6=True)[0]
+    first = linkwrite.pack_adjust_requests(vxlan, seen(vxlan), 7, inet6=True)[0]
     settings = [(name, text), ("IFLA_VXLAN_TTL", 64), ("IFLA_VXLAN_LEARNING", 0)]
     assert first == encoded([("IFLA_MASTER", 7), info("vxlan", settings)], flags=1, index=5)
 
 
 def test_names_marks_and_deletions_are_said_as_pyroute2_says_them():
     name, gone = linkwrite.name_attribute(VETH.name), {"kind": linkdump.RTM_DELLINK}
-    assert linkwrite.change(name + linkwrite.alias_attribute(VETH.alias)) == encoded([NAMED, MARKED], flags=1)
-    assert linkwrite.change(name, 9) == encoded([NAMED], flags=1, index=9)
-    assert linkwrite.change(b"", 9, up=False) == encoded([], flags=1, index=9, up=False)
+    assert linkwrite.pack_change_request(name + linkwrite.alias_attribute(VETH.alias)) == encoded(
+        [NAMED, MARKED], flags=1
+    )
+    assert linkwrite.pack_change_request(name, 9) == encoded([NAMED], flags=1, index=9)
+    assert linkwrite.pack_change_request(b"", 9, up=False) == encoded([], flags=1, index=9, up=False)
     group, member = ("IFLA_GROUP", 0x4D657368), linkwrite.group_attribute(0x4D657368)
-    assert linkwrite.change(member, 9) == encoded([group], flags=1, index=9)
-    assert linkwrite.change(member, **gone) == encoded([group], kind=17, flags=1)
-    assert linkwrite.change(b"", 9, **gone) == encoded([], kind=17, flags=1, index=9)
-    assert linkwrite.change(name, **gone) == encoded([NAMED], kind=17, flags=1)
+    assert linkwrite.pack_change_request(member, 9) == encoded([group], flags=1, index=9)
+    assert linkwrite.pack_change_request(member, **gone) == encoded([group], kind=17, flags=1)
+    assert linkwrite.pack_change_request(b"", 9, **gone) == encoded([], kind=17, flags=1, index=9)
+    assert linkwrite.pack_change_request(name, **gone) == encoded([NAMED], kind=17, flags=1)
 
 
 def test_a_flag_that_the_kernel_does_not_have_is_not_missed():

@@ -26,5 +26,5 @@ def test_a_deleted_device_leaves_the_cache_at_the_next_dump(netns, dump):
 def test_an_unchanged_device_is_not_parsed_again_after_a_dump_of_other_devices(netns, dump):
     netns.run("ip", "link", "add", "other0", "type", "bridge")
     first = dump()["lo"]
-    assert [*dump(linkdump.dump_request("bridge"))] == ["other0"]
+    assert [*dump(linkdump.pack_dump_request("bridge"))] == ["other0"]
     assert dump()["lo"] is first

@@ -15,7 +15,16 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb, DelLink, PutFdb, PutLink, RemakeLink, RenameLink
-from meshd.core.plan.objects import BROADCAST, Addr, BridgePortFlags, FdbKey, FdbTarget, Kernel, Link, Vxlan
+from meshd.core.plan.objects import (
+    BROADCAST,
+    Addr,
+    BridgePortFlags,
+    FdbKey,
+    FdbTarget,
+    KernelObjects,
+    Link,
+    VxlanDeviceSettings,
+)
 from meshd.errors import KernelError
 from meshd.system.kernel.devices.linkdump import RTM_NEWLINK
 from meshd.system.kernel.namespace import Namespace
@@ -201,9 +210,9 @@ def test_a_drifted_field_shows_in_the_dump_and_is_put_right(host, drift):
 
 
 REMAKES = {
-    "vni": (Vxlan(4098, bytes((192, 0, 2, 1)), 4789), "vni is 4097, should be 4098"),
-    "family": (Vxlan(4097, bytes(15) + b"\x07", 4789), "local is 192.0.2.1, should be ::7"),
-    "port": (Vxlan(4097, bytes((192, 0, 2, 1)), 4790), "port is 4789, should be 4790"),
+    "vni": (VxlanDeviceSettings(4098, bytes((192, 0, 2, 1)), 4789), "vni is 4097, should be 4098"),
+    "family": (VxlanDeviceSettings(4097, bytes(15) + b"\x07", 4789), "local is 192.0.2.1, should be ::7"),
+    "port": (VxlanDeviceSettings(4097, bytes((192, 0, 2, 1)), 4790), "port is 4789, should be 4790"),
 }
 
 
@@ -241,10 +250,17 @@ def test_one_failure_does_not_hold_up_the_others(host):
     links = [
         Link("mo00000001", "bridge", ALIAS, MTU),
         Link(
-            "mv00000002", "vxlan", ALIAS, MTU, master="nosuch0", vxlan=Vxlan(5, bytes((192, 0, 2, 1)), 4789)
+            "mv00000002",
+            "vxlan",
+            ALIAS,
+            MTU,
+            master="nosuch0",
+            vxlan=VxlanDeviceSettings(5, bytes((192, 0, 2, 1)), 4789),
         ),
-        Link("mv00000003", "vxlan", ALIAS, MTU, vxlan=Vxlan(2**24, bytes((192, 0, 2, 1)), 4789)),
-        Link("mv00000004", "vxlan", ALIAS, MTU, vxlan=Vxlan(7, bytes((192, 0, 2, 1)), 4789)),
+        Link(
+            "mv00000003", "vxlan", ALIAS, MTU, vxlan=VxlanDeviceSettings(2**24, bytes((192, 0, 2, 1)), 4789)
+        ),
+        Link("mv00000004", "vxlan", ALIAS, MTU, vxlan=VxlanDeviceSettings(7, bytes((192, 0, 2, 1)), 4789)),
         Link("mh00000005", "veth", ALIAS, MTU),
     ]
     failed = {op.link.name: error for op, error in host.kernel.apply([PutLink(link) for link in links])}
@@ -257,7 +273,9 @@ def test_one_failure_does_not_hold_up_the_others(host):
 
 def test_two_vxlans_of_one_vni_are_refused_in_the_kernels_words_and_leave_nothing(host):
     bring_up(host)
-    twin = Link("mv00000009", "vxlan", ALIAS, MTU, vxlan=Vxlan(4097, bytes((192, 0, 2, 1)), 4789))
+    twin = Link(
+        "mv00000009", "vxlan", ALIAS, MTU, vxlan=VxlanDeviceSettings(4097, bytes((192, 0, 2, 1)), 4789)
+    )
     (refused,) = put(host, twin)
     assert "VNI already exists" in refused
     assert "mv00000009" not in devices(host)
@@ -377,7 +395,7 @@ def test_many_devices_are_made_in_one_call(host):
                 MTU,
                 master=f"mo{n:08x}",
                 port=BridgePortFlags(neigh_suppress=True),
-                vxlan=Vxlan(5000 + n, bytes((192, 0, 2, 1)), 4789),
+                vxlan=VxlanDeviceSettings(5000 + n, bytes((192, 0, 2, 1)), 4789),
             )
         )
     assert put(host, *reversed(links)) == []  # a port before its bridge is no trouble either
@@ -444,7 +462,7 @@ def test_a_name_that_somebody_else_uses_is_not_taken_from_him(host):
 
 def test_a_pair_with_both_ends_here_is_made_narrow_kept_and_made_again(netns):
     near, far = names.veth(ENDPOINTS[0]), names.host(NETWORK)
-    want = Kernel(
+    want = KernelObjects(
         links={
             BRIDGE: Link(BRIDGE, "bridge", ALIAS, MTU, mac=names.gateway_mac(NETWORK), narrow=True),
             near: Link(near, "veth", ALIAS, MTU, master=BRIDGE, port=BridgePortFlags(), peer=far),
@@ -509,7 +527,7 @@ def test_strangers_vxlan_devices_are_told_with_what_they_occupy_and_ours_are_not
     ip_batch(
         host,
         f"link add {other} type vxlan id 8 dstport 4790",
-        f"link set {other} alias {names.alias('feedbeef', NETWORK)}",
+        f"link set {other} alias {names.ownership_alias('feedbeef', NETWORK)}",
     )
     assert host.kernel.foreign_vxlans(MARK) == [
         (other, 8, 4790, 4, False),

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, VxlanDeviceSettings
 from meshd.system.kernel.devices import linkdump, linkwrite, vxlans
 from meshd.system.kernel.devices import links as module
 from meshd.system.kernel.devices.containers import ContainerDevices
-from meshd.system.kernel.devices.links import Links, PeerSpec
+from meshd.system.kernel.devices.links import Links, VethPeerSpec
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.inplace import DELLINK, GETLINK, NEWLINK, kind_of, nic, refusal
@@ -27,7 +27,7 @@ VXLAN = Link(
     b"\4" * 6,
     "mo0",
     BridgePortFlags(locked=True),
-    Vxlan(7, ip("192.0.2.1"), 4789),
+    VxlanDeviceSettings(7, ip("192.0.2.1"), 4789),
 )
 NEAR = Link("mh0", "veth", ALIAS, 1400, b"\6" * 6, "mo0", BridgePortFlags(hairpin=True), peer="mox0")
 FAR = Link("mox0", "veth", ALIAS, 1400, b"\10" * 6, peer="mh0", narrow=True, localnet=True)
@@ -85,7 +85,7 @@ def test_devices_of_a_second_network_are_made_behind_those_that_are_right(here, 
 
 def test_making_a_device_never_changes_one_that_came_meanwhile(here):
     here.ip("link add mo0 type bridge")
-    new, *_ = linkwrite.create(BRIDGE, 0, inet6=True)
+    new, *_ = linkwrite.pack_create_and_configure(BRIDGE, 0, inet6=True)
     assert [error and error.errno for error in here.link.transact([new])] == [errno.EEXIST]
 
 
@@ -104,7 +104,7 @@ def test_settings_that_a_port_has_from_the_hosts_defaults_do_not_count(here, lin
 
 @pytest.mark.parametrize("local", ["192.0.2.1", "2001:db8::1"])
 def test_only_what_differs_is_asked_for_before_a_device_is_settled(here, links, local):
-    vxlan = replace(VXLAN, vxlan=Vxlan(7, ip(local), 4789), port=BridgePortFlags())
+    vxlan = replace(VXLAN, vxlan=VxlanDeviceSettings(7, ip(local), 4789), port=BridgePortFlags())
     links.ensure([BRIDGE, vxlan])
     for changed in (replace(vxlan, mtu=1300), replace(vxlan, mac=None)):
         assert (links.ensure([changed]), len(here.link.sent[-1])) == ([None], 2)
@@ -131,8 +131,12 @@ def test_a_port_of_another_bridge_is_moved_though_its_flags_are_right(here, link
 )
 def test_ipv6_is_spoken_of_only_where_the_device_will_have_it(has, mtu, kernel, down, told):
     before = linkdump.LinkInfo(5, "mo0", ALIAS, "bridge", True, 1000, b"", 0, 0, -2, has, b"", {}, None)
-    *first, settle, _ = linkwrite.adjust(Link("mo0", "bridge", ALIAS, mtu), before, 0, inet6=kernel)
-    assert first == ([linkwrite.change(linkwrite.mtu_attribute(mtu), 5, up=False)] if down else [])
+    *first, settle, _ = linkwrite.pack_adjust_requests(
+        Link("mo0", "bridge", ALIAS, mtu), before, 0, inet6=kernel
+    )
+    assert first == (
+        [linkwrite.pack_change_request(linkwrite.mtu_attribute(mtu), 5, up=False)] if down else []
+    )
     assert (linkwrite.NO_LINK_LOCAL in settle, linkwrite.mtu_attribute(mtu) in settle) == (told, mtu > 0)
 
 
@@ -141,7 +145,7 @@ def test_ipv6_is_spoken_of_only_where_the_device_will_have_it(has, mtu, kernel, 
     [(BRIDGE, 1279, 1278), (BRIDGE, 1280, 1281), (BRIDGE, 0, 0), (VXLAN, 1400, 1400)],
 )
 def test_a_bridge_is_made_a_byte_off_without_crossing_the_least_mtu_of_ipv6(link, mtu, first):
-    new, *_ = linkwrite.create(replace(link, mtu=mtu), 0, inet6=True)
+    new, *_ = linkwrite.pack_create_and_configure(replace(link, mtu=mtu), 0, inet6=True)
     assert linkdump.parse(new).mtu == first
 
 
@@ -151,13 +155,14 @@ def test_where_lo_has_no_ipv6_no_device_is_told_of_it(here, monkeypatch):
     here.link.refuse(NEWLINK, errno.EAFNOSUPPORT, linkwrite.NO_LINK_LOCAL)
     wanted = [BRIDGE, NEAR, FAR, Link("mh1", "veth", ALIAS, 1400)]
     assert (
-        Links(here.link, OwnEvents(), None).ensure(wanted, {"mh1": PeerSpec("mp1", b"", 1400)}) == [None] * 4
+        Links(here.link, OwnEvents(), None).ensure(wanted, {"mh1": VethPeerSpec("mp1", b"", 1400)})
+        == [None] * 4
     )
 
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE])
 def test_a_vxlan_device_is_made_without_df_where_the_kernel_does_not_know_it(here, links, number):
-    here.link.refuse(NEWLINK, number, frames.attribute(29, b"\1"))
+    here.link.refuse(NEWLINK, number, frames.pack_attribute(29, b"\1"))
     assert links.ensure([BRIDGE, VXLAN]) == [None, None]
     made = here.devices()["mv0"]
     assert (made["master"], made["linkinfo"]["info_data"]["df"]) == ("mo0", "unset")
@@ -203,7 +208,7 @@ def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here,
             SHIM, parent="eth9"
         ): "its parent eth9 is not on this host; the device will be recreated when the parent returns",
     }
-    errors = links.ensure([*refused], {"eth1": PeerSpec("mp0", b"", 1400)})
+    errors = links.ensure([*refused], {"eth1": VethPeerSpec("mp0", b"", 1400)})
     assert said(errors) == [*refused.values()]
     assert {error.errno for error in errors if "must be recreated" in error.what} == {errno.EEXIST}
     assert here.link.sent == []
@@ -212,7 +217,7 @@ def test_what_can_be_neither_made_nor_adjusted_is_said_and_nothing_is_sent(here,
 @pytest.mark.parametrize("limit", ["NETLINK_BATCH", "NETLINK_BATCH_BYTES"])
 @pytest.mark.parametrize(("room", "sends"), [(0.5, [3] * 5), (2, [6, 6, 3]), (2.9, [6, 6, 3])])
 def test_a_send_holds_as_many_whole_devices_as_fit(here, links, monkeypatch, limit, room, sends):
-    one = linkwrite.create(*bridges(1), 0, inet6=True)
+    one = linkwrite.pack_create_and_configure(*bridges(1), 0, inet6=True)
     monkeypatch.setattr(module, limit, int(room * len(one if limit == "NETLINK_BATCH" else b"".join(one))))
     here.link.refuse(NEWLINK, errno.EPERM)
     links.ensure(bridges(5))
@@ -267,7 +272,7 @@ def test_only_devices_that_may_be_missing_cost_a_request(here, links):
     here.ip(nic("eth0", 5))
     here.link.asked.clear()
     assert links.indices(["gone", "lo", "eth0", "eth0"], {"lo", "gone"}) == {"lo": 1, "eth0": 5}
-    assert here.link.asked == [linkdump.get_request("gone"), linkdump.get_request("eth0")]
+    assert here.link.asked == [linkdump.pack_get_request("gone"), linkdump.pack_get_request("eth0")]
     here.link.refuse(GETLINK, errno.ENOBUFS)
     assert refusal(links.indices, ["eth0"]) == (errno.ENOBUFS, "device eth0: no")
 
@@ -281,10 +286,10 @@ def test_a_port_passes_only_while_it_forwards_and_the_device_above_runs(here, li
 
 
 def test_a_port_of_a_bond_has_no_flags_of_a_bridges():
-    info = frames.attribute(
-        18, frames.attribute(4, b"bond\0") + frames.attribute(5, frames.attribute(1, b"\3"))
+    info = frames.pack_attribute(
+        18, frames.pack_attribute(4, b"bond\0") + frames.pack_attribute(5, frames.pack_attribute(1, b"\3"))
     )
-    message = linkwrite.change(info + frames.attribute(20, b"meshd2:\xff\0"), 5)
+    message = linkwrite.pack_change_request(info + frames.pack_attribute(20, b"meshd2:\xff\0"), 5)
     found = linkdump.parse(message)
     assert (found.port, found.alias, linkdump.has_meshd_alias(found)) == (None, "meshd2:\ufffd", False)
 
@@ -308,7 +313,8 @@ def test_a_strangers_vxlan_device_is_told_once_and_has_its_port_in_its_families(
     here.link.restless, here.link.kinds = True, {"other": "geneve"}
     asked = [(4790, 4), (4790, 6), (4791, 4)]
     assert [
-        (one.name, [one.has_port(*each) for each in asked]) for one in vxlans.foreign(here.link, MARK)
+        (one.name, [one.uses_udp_port(*each) for each in asked])
+        for one in vxlans.read_foreign_vxlans(here.link, MARK)
     ] == [
         ("both", [True, True, False]),
         ("vx4", [False, False, True]),

@@ -26,7 +26,7 @@ def test_kinds_that_ip_can_make_are_there_the_others_are_not_and_none_is_made(ne
 
     def asked():
         with contextlib.closing(Netlink()) as netlink:
-            return supported.missing_kinds(netlink)
+            return supported.unsupported_device_kinds(netlink)
 
     lacking = netns.call(asked)
     assert lacking.keys() == {kind for kind in supported.KINDS if not makes(kind)}
@@ -35,9 +35,15 @@ def test_kinds_that_ip_can_make_are_there_the_others_are_not_and_none_is_made(ne
 
 def test_each_kind_that_a_network_may_need_is_asked_for(here):
     here.link.refuse(NEWLINK, errno.EOPNOTSUPP, times=5)
-    assert [*supported.missing_kinds(here.link)] == ["vxlan", "macvlan", "ipvlan", "vlan", "wireguard"]
+    assert [*supported.unsupported_device_kinds(here.link)] == [
+        "vxlan",
+        "macvlan",
+        "ipvlan",
+        "vlan",
+        "wireguard",
+    ]
     here.link.refuse(NEWLINK, errno.EOPNOTSUPP, b"ipvlan")
     here.link.refuse(NEWLINK, errno.EINVAL)
-    assert supported.missing_kinds(here.link) == {"ipvlan": "ipvlan networks"}
+    assert supported.unsupported_device_kinds(here.link) == {"ipvlan": "ipvlan networks"}
     asked = {linkdump.parse(each).mtu for each in here.link.sent[0]}
     assert asked == {2**32 - 1}, "or a kernel with WireGuard would make the device"

@@ -9,7 +9,7 @@ import pytest
 from meshd.core.plan.host.parents import StackedDevice
 from meshd.errors import Conflict, KernelError
 from meshd.system.kernel.devices import nsids
-from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.lan import LanDeviceSpec
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 
@@ -43,7 +43,7 @@ class Host:
         return [(link["ifname"], link.get("address"), link.get("linkinfo")) for link in found]
 
     def create(self, kind, mode):
-        self.lan.make_container_device(ContainerDevice("mu1", kind, mode, "meshd:1", self.index, 1500, None))
+        self.lan.make_container_device(LanDeviceSpec("mu1", kind, mode, "meshd:1", self.index, 1500, None))
 
 
 @pytest.fixture

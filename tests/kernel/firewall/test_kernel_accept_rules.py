@@ -11,7 +11,7 @@ import time
 import pytest
 
 from meshd.core.plan.marks import OWN
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nfttool
 from meshd.system.kernel.firewall.accept_rules import AcceptRuleChange
@@ -22,7 +22,7 @@ from tests.support.safety import promise
 
 FORWARD, INPUT = (f"type filter hook {hook} priority 0;" for hook in ("forward", "input"))
 SHUT = f"{FORWARD} policy drop;"
-FILTER = Chain("ip", "filter", "FORWARD")
+FILTER = ForeignChain("ip", "filter", "FORWARD")
 PAIR = ['iifname "mo*" accept', 'oifname "mo*" accept']
 V4, V6 = 'iifname "mo*" ip daddr 169.254.53.53 accept', 'iifname "mo*" ip6 daddr fd53::53 accept'
 GIVE_UP_S = 10.0
@@ -294,7 +294,7 @@ def test_tables_and_chains_may_be_named_like_nfts_keywords(host):
 
 
 def test_a_locked_table_is_reported_until_its_rules_let_containers_out(host):
-    chain = Chain("inet", "firewalld", "c")
+    chain = ForeignChain("inet", "firewalld", "c")
 
     def blocked_becomes(expected):
         until = time.monotonic() + GIVE_UP_S

@@ -5,15 +5,15 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from meshd.features.services.ports import blocked
-from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
 from meshd.system.kernel.host import uplinks
-from meshd.system.kernel.host.uplinks import Uplink
+from meshd.system.kernel.host.uplinks import UplinkAddress
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 
-PUBLISHED = Flow(TrafficKind.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)
+PUBLISHED = RequiredFlow(TrafficKind.PUBLISHED, "service web", "mo01234567", 4, "tcp", range(8080, 8090), 80)
 FORWARDED = PUBLISHED._replace(way=TrafficKind.FORWARDED)
-UPLINKS = [Uplink(f"eth{n}", ip_address(f"192.0.{n}.1").packed) for n in (0, 1)]
+UPLINKS = [UplinkAddress(f"eth{n}", ip_address(f"192.0.{n}.1").packed) for n in (0, 1)]
 
 FORWARD_RULES = {
     "tcp dport 80 drop": True,
@@ -50,7 +50,9 @@ def host(netns):
 
 
 def alarms(host, flow):
-    return host.call(lambda: blocked.alarms([flow], UPLINKS, host.kernel.openings.firewalls(), set()))
+    return host.call(
+        lambda: blocked.blocked_port_alarms([flow], UPLINKS, host.kernel.openings.firewalls(), set())
+    )
 
 
 def load(host, hook, rules):

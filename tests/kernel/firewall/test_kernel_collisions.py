@@ -55,7 +55,7 @@ HARMLESS = (
 
 def findings_after(netns, *scripts):
     netns.run("sh", "-ec", "\n".join(scripts))
-    return netns.call(collisions.findings)
+    return netns.call(collisions.find_rule_collisions)
 
 
 @pytest.mark.parametrize(("script", "bits"), COLLIDING.items())

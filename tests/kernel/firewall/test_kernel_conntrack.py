@@ -12,7 +12,11 @@ from pathlib import Path
 import pytest
 
 from meshd.core.plan import elements
-from meshd.core.plan.changes.stale_flows import FlowChanges, PublishedPort, flow_changes_for_elements
+from meshd.core.plan.changes.stale_flows import (
+    FlowInvalidatingChanges,
+    PublishedPort,
+    flow_changes_for_elements,
+)
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.scripted import no_sockets
@@ -110,9 +114,9 @@ def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, fam
     front, (first, second) = WHERE[family]
     key = [bytes((UDP,)), (8080).to_bytes(2, "big")]
     of = (
-        elements.element(f"publish{family}", ip(front), *key)
+        elements.build_element(f"publish{family}", ip(front), *key)
         if how == "named"
-        else elements.element(f"everywhere{family}", *key)
+        else elements.build_element(f"everywhere{family}", *key)
     )
     ports = range(8080, 10080 if how == "among thousands" else 8081)
 
@@ -120,7 +124,7 @@ def test_a_published_port_that_leads_elsewhere_now_is_believed_at_once(site, fam
     def now(to):
         return flow_changes_for_elements(
             {
-                of._replace(key=of.key.replace(key[1], port.to_bytes(2, "big"))): elements.data(
+                of._replace(key=of.key.replace(key[1], port.to_bytes(2, "big"))): elements.pack_map_data(
                     of.set, ip(to), (port - 8000).to_bytes(2, "big")
                 )
                 for port in ports
@@ -171,8 +175,8 @@ def test_what_an_address_that_is_given_up_had_is_forgotten_and_nothing_else(site
         two.sendto(b"within", (first, 9))  # second -> first, answered from first
         other = "10.9.9.77" if family == 4 else "fd09::77"
         assert len(site.entries()) == 4
-        assert site.forget(FlowChanges(released_ips=frozenset({ip(other)}))) == 0
-        assert site.forget(FlowChanges(released_ips=frozenset({ip(first)}))) == 3
+        assert site.forget(FlowInvalidatingChanges(released_ips=frozenset({ip(other)}))) == 0
+        assert site.forget(FlowInvalidatingChanges(released_ips=frozenset({ip(first)}))) == 3
         (left,) = site.entries()
         assert "dport=9 " in left
         assert re.search(rf"src={ipaddress.ip_address(second).exploded} ", left)
@@ -184,18 +188,18 @@ def test_connections_to_elsewhere_with_the_same_port_stay(site):
         out.sendto(b"through", ("10.0.2.2", 8080))
         assert server.recv(100) == b"through"
         published = PublishedPort(None, UDP, 8080, ip("10.0.3.2"), 80)
-        assert site.forget(FlowChanges((published,)), "10.0.1.1") == 0
-        assert site.forget(FlowChanges((published._replace(address=ip("10.0.1.1")),))) == 0
-        assert site.forget(FlowChanges((published._replace(protocol=6),)), "10.0.2.2") == 0
+        assert site.forget(FlowInvalidatingChanges((published,)), "10.0.1.1") == 0
+        assert site.forget(FlowInvalidatingChanges((published._replace(address=ip("10.0.1.1")),))) == 0
+        assert site.forget(FlowInvalidatingChanges((published._replace(protocol=6),)), "10.0.2.2") == 0
         assert len(site.entries()) == 1
 
 
 def test_nothing_in_doubt_asks_nothing(monkeypatch):
     no_sockets(monkeypatch, errno.EMFILE)
-    assert Conntrack().forget(FlowChanges(), set) == 0
+    assert Conntrack().forget(FlowInvalidatingChanges(), set) == 0
     assert (
         flow_changes_for_elements(
-            {elements.element("bridges", b"mo01234567"): b""}, [elements.element("ports", b"mh1")]
+            {elements.build_element("bridges", b"mo01234567"): b""}, [elements.build_element("ports", b"mh1")]
         )
-        == FlowChanges()
+        == FlowInvalidatingChanges()
     )

@@ -11,7 +11,7 @@ from meshd.core.plan import names
 from meshd.core.plan.changes.diff import diff
 from meshd.core.plan.changes.ops import DelFdb
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.firewall_elements import link_local
+from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.plan.objects import FdbKey
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.onehost import MARK, NETWORK, UNDERLAY, VNI, WAIT_S, arrives, ip, packet_socket
@@ -81,7 +81,7 @@ RA = 134
 PASS = {
     "udp": lambda s: v4(s, s.v4(1)),
     "udp v6": lambda s: v6(s, s.v6(1), lambda mark: frames.udp(1, 2, mark)),
-    "udp v6 link-local": lambda s: v6(s, link_local(s.mac(1)), lambda mark: frames.udp(1, 2, mark)),
+    "udp v6 link-local": lambda s: v6(s, link_local_from_mac(s.mac(1)), lambda mark: frames.udp(1, 2, mark)),
     "a link-local address of its own choice": lambda s: v6(s, CHOSEN, lambda mark: frames.udp(1, 2, mark)),
     "advertisement of that address": lambda s: nd(s, CHOSEN, 136, CHOSEN),
     "arp reply": lambda s: arp(s, s.mac(1), s.v4(1)),
@@ -101,18 +101,20 @@ DROP = {
     "no address": lambda s: v4(s, NOBODY4, 68, 67),
     "a neighbour's v6 address": lambda s: v6(s, s.v6(2), lambda mark: frames.udp(1, 2, mark)),
     "a neighbour's link-local address": lambda s: v6(
-        s, link_local(s.mac(2)), lambda mark: frames.udp(1, 2, mark)
+        s, link_local_from_mac(s.mac(2)), lambda mark: frames.udp(1, 2, mark)
     ),
     "a link-local address outside fe80::/64": lambda s: v6(
         s, ip("fe80:1::1"), lambda mark: frames.udp(1, 2, mark)
     ),
     "the gateway's link-local address": lambda s: v6(
-        s, link_local(names.gateway_mac(NETWORK)), lambda mark: frames.udp(1, 2, mark)
+        s, link_local_from_mac(names.gateway_mac(NETWORK)), lambda mark: frames.udp(1, 2, mark)
     ),
     "a remote endpoint's link-local address": lambda s: v6(
-        s, link_local(s.mac(3)), lambda mark: frames.udp(1, 2, mark)
+        s, link_local_from_mac(s.mac(3)), lambda mark: frames.udp(1, 2, mark)
     ),
-    "advertisement of a neighbour from a chosen address": lambda s: nd(s, CHOSEN, 136, link_local(s.mac(2))),
+    "advertisement of a neighbour from a chosen address": lambda s: nd(
+        s, CHOSEN, 136, link_local_from_mac(s.mac(2))
+    ),
     "advertisement of an address that it has not used": lambda s: nd(s, CHOSEN, 136, ip("fe80::2")),
     "redirect from a chosen address": lambda s: v6(
         s, CHOSEN, lambda mark: frames.icmp6(137, bytes(36) + mark), 58
@@ -126,7 +128,7 @@ DROP = {
     "advertisement from the gateway": lambda s: nd(s, GATEWAY6, 136, GATEWAY6),
     "detection of a neighbour's address": lambda s: nd(s, NOBODY6, 135, s.v6(2)),
     "router advertisement": lambda s: v6(
-        s, link_local(s.mac(1)), lambda mark: frames.icmp6(RA, bytes(12) + mark), 58
+        s, link_local_from_mac(s.mac(1)), lambda mark: frames.icmp6(RA, bytes(12) + mark), 58
     ),
     "a redirect from the gateway": lambda s: (
         lambda mark: frames.ether(
@@ -145,7 +147,7 @@ DROP = {
         lambda mark: s.mac(2) + s.mac(3) + arp(s, s.mac(1), s.v4(1))(mark)[12:]
     ),
     "tagged router advertisement": lambda s: tagged(
-        v6(s, link_local(s.mac(1)), lambda mark: frames.icmp6(RA, bytes(12) + mark), 58)
+        v6(s, link_local_from_mac(s.mac(1)), lambda mark: frames.icmp6(RA, bytes(12) + mark), 58)
     ),
     "tagged arp for the gateway": lambda s: tagged(arp(s, s.mac(1), GATEWAY4)),
     "neither arp nor ip": lambda s: lambda mark: frames.ether(s.mac(2), s.mac(1), 0x88CC, mark.ljust(50)),
@@ -220,7 +222,7 @@ def test_a_chosen_link_local_address_is_kept_from_local_and_remote_neighbours(si
         theirs = ip("fe80::3")
         assert local(datagram(CHOSEN))
         assert remote(nd(s, theirs, 136, theirs))
-        assert remote(nd(s, link_local(s.mac(3)), 136, s.v6(3)))
+        assert remote(nd(s, link_local_from_mac(s.mac(3)), 136, s.v6(3)))
         with promise(FORGED):
             assert not remote(datagram(CHOSEN))
             assert not remote(nd(s, s.v6(3), 136, CHOSEN))

@@ -75,7 +75,7 @@ def test_an_input_chain_that_drops_what_our_bridges_bring_is_named_by_its_comman
     load(netns, command, f":INPUT DROP; -A INPUT -i mo+ -d {elsewhere} -j ACCEPT")
     assert netns.call(legacy.dns_blocking_firewalls) == [command]
     (error,) = netns.call(
-        lambda: blockers.dns_blocking_chains(foreign.Firewalls(OwnEvents(), None), {})
+        lambda: blockers.dns_blocking_chains(foreign.ForeignTablesSnapshot(OwnEvents(), None), {})
     ).values()
     netns.run("sh", "-c", error.remedy)
     assert netns.call(legacy.dns_blocking_firewalls) == []

@@ -7,8 +7,8 @@ import pytest
 
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.errors import KernelError
-from meshd.features.dns.redirect import Redirect
-from meshd.system.kernel.firewall.redirected import Flow, Flows, send_unreachable
+from meshd.features.dns.redirect import DnsRedirectRuleset
+from meshd.system.kernel.firewall.redirected import Flows, RedirectedDnsFlow, send_unreachable
 from meshd.system.kernel.namespace import Namespace
 
 SITE = "192.0.2.53"
@@ -48,7 +48,7 @@ def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restor
     netns.run("ip", "address", "add", f"{gateway}/{bits}", "dev", "mo1", *nodad)
     container.run("ip", "address", "add", f"{source}/{bits}", "dev", "eth0", *nodad)
     container.run("ip", "route", "add", "default", "via", gateway)
-    redirect = Redirect()
+    redirect = DnsRedirectRuleset()
     redirect.start([site])
     netns.call(kernel.names.open)
     netns.call(kernel.tables_of(redirect).change, redirect.take_changes())
@@ -70,11 +70,11 @@ def test_a_kept_socket_is_redirected_only_while_heartbeats_come_also_in_a_restor
             receiver.sendto(b"reply", received[1])
             assert client.recv(99) == b"reply"
         flow = flows.find(socket.IPPROTO_UDP, meshd.getsockname(), received[1])
-        assert flow == Flow(source, client.getsockname()[1], site)
+        assert flow == RedirectedDnsFlow(source, client.getsockname()[1], site)
         assert flows.find(socket.IPPROTO_TCP, meshd.getsockname(), received[1]) is None
     with udp(container, source) as client:
         client.connect((site, 53))
-        assert netns.call(send_unreachable, Flow(source, client.getsockname()[1], site))
+        assert netns.call(send_unreachable, RedirectedDnsFlow(source, client.getsockname()[1], site))
         with pytest.raises(ConnectionRefusedError):
             client.recv(99)
 

@@ -9,12 +9,12 @@ import time
 import pytest
 
 from meshd.core.plan.changes.ops import DelElement, PutElement, SetFirewall
-from meshd.core.plan.elements import element, set_declarations
-from meshd.core.plan.firewall import render, script
+from meshd.core.plan.elements import build_element, set_declarations
+from meshd.core.plan.firewall import render, script_with_elements
 from meshd.core.plan.firewall_elements import member_vtep_elements
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nfttool, probe_matches
-from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall, ForeignPort
+from meshd.system.kernel.firewall.nft import UNKNOWN, NftTableManager, OtherClusterPort
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -26,10 +26,12 @@ TEXT = render(gossip_port=7947, vxlan_port=4789)
 OTHER = render(gossip_port=7000, vxlan_port=4789)
 FIRST, SECOND, THIRD = (bytes((192, 0, 2, n)) for n in (1, 2, 3))
 MEMBERS = member_vtep_elements([FIRST, SECOND])
-PORT = element("everywhere4", b"\x06", (8080).to_bytes(2, "big"))
+PORT = build_element("everywhere4", b"\x06", (8080).to_bytes(2, "big"))
 LEADS = bytes((10, 1, 0, 2)) + (80).to_bytes(2, "big") + bytes(2)
 ELEMENTS = {**MEMBERS, PORT: LEADS}
-OTHER_PORT = {element("everywhere4", b"\x06", b"\x00\x51"): LEADS[:4] + bytes(4)}  # keeps PORT's rules loaded
+OTHER_PORT = {
+    build_element("everywhere4", b"\x06", b"\x00\x51"): LEADS[:4] + bytes(4)
+}  # keeps PORT's rules loaded
 
 
 @pytest.fixture
@@ -48,7 +50,7 @@ def host(netns, monkeypatch):
 
 def restarted(host):
     """What a daemon knows that was started just now."""
-    host.opened.append(Firewall(OwnEvents()))
+    host.opened.append(NftTableManager(OwnEvents()))
     return host.opened[-1]
 
 
@@ -165,15 +167,15 @@ def test_an_element_that_we_would_never_add_can_be_named(host):
 
 def test_what_another_cluster_publishes_and_its_vxlan_port_are_told_by_its_table(host):
     host.call(host.firewall.set, TEXT, ELEMENTS)
-    other = Firewall(OwnEvents(), "meshd-8472")
+    other = NftTableManager(OwnEvents(), "meshd-8472")
     host.opened.append(other)
     assert set(host.call(other.ports_of_other_clusters)) == {
-        ForeignPort("meshd", 17, (4, 6), None, 4789), ForeignPort("meshd", 6, (4,), None, 8080),
+        OtherClusterPort("meshd", 17, (4, 6), None, 4789), OtherClusterPort("meshd", 6, (4,), None, 8080),
     }  # fmt: skip
     assert host.call(host.firewall.ports_of_other_clusters) == []
     host.run("nft", "add table inet meshd-8472")
     assert host.call(host.firewall.ports_of_other_clusters) == [
-        ForeignPort("meshd-8472", 17, (4, 6), None, 8472)
+        OtherClusterPort("meshd-8472", 17, (4, 6), None, 8472)
     ]
 
 
@@ -238,7 +240,7 @@ def messages_of_group(sock):
             chunk = sock.recv(1 << 16)
         except BlockingIOError:
             return found
-        found += [kind & 0xFF for kind, *_ in frames.split(chunk)]
+        found += [kind & 0xFF for kind, *_ in frames.split_messages(chunk)]
 
 
 def test_one_more_element_is_the_same_messages_at_10_and_at_10_000(host):
@@ -290,10 +292,12 @@ def test_a_text_that_nft_refuses_leaves_the_old_tables(host):
 
 
 def test_the_sets_of_an_earlier_version_are_read_by_their_names_without_prefix(host):
-    old = script(SMALL, ELEMENTS).replace(" m_", " ")
+    old = script_with_elements(SMALL, ELEMENTS).replace(" m_", " ")
     host.run("nft", "-f", "-", input=old + old.replace("meshd", "meshd-1"))
     assert host.call(host.firewall.read_elements) == ELEMENTS
-    assert ForeignPort("meshd-1", 6, (4,), None, 8080) in host.call(host.firewall.ports_of_other_clusters)
+    assert OtherClusterPort("meshd-1", 6, (4,), None, 8080) in host.call(
+        host.firewall.ports_of_other_clusters
+    )
 
 
 def test_the_fast_path_of_an_earlier_version_is_deleted_with_its_rules(host):
@@ -321,17 +325,19 @@ def test_without_nft_the_error_says_so_and_reading_still_works(host, monkeypatch
 def test_elements_go_through_the_applier_in_one_transaction_a_run(host):
     with host.call(Namespace) as kernel:
         host.call(kernel.apply, [SetFirewall(TEXT, tuple((MEMBERS | OTHER_PORT).items()))])
-        third = element("members4", THIRD)
+        third = build_element("members4", THIRD)
         before = host.call(kernel._firewall.socket.generation)
-        todo = [PutElement(third, b""), PutElement(PORT, LEADS), DelElement(element("members4", FIRST))]
+        todo = [PutElement(third, b""), PutElement(PORT, LEADS), DelElement(build_element("members4", FIRST))]
         assert host.call(kernel.apply, todo) == []
         assert host.call(kernel._firewall.socket.generation) - before == 2
         found = host.call(kernel.dump, "0badcafe", TEXT).ours
-        assert found.elements == {PORT: LEADS, third: b"", element("members4", SECOND): b""} | OTHER_PORT
+        assert (
+            found.elements == {PORT: LEADS, third: b"", build_element("members4", SECOND): b""} | OTHER_PORT
+        )
 
 
 def test_elements_are_one_send_as_long_as_nobody_else_commits_and_else_are_read_again(host, monkeypatch):
-    third, firewall = element("members4", THIRD), host.firewall
+    third, firewall = build_element("members4", THIRD), host.firewall
     host.call(firewall.set, TEXT, MEMBERS)
     sent, send = [], netlink.Netlink.send
     monkeypatch.setattr(netlink.Netlink, "send", lambda *args: sent.append(args) or send(*args))
@@ -343,13 +349,13 @@ def test_elements_are_one_send_as_long_as_nobody_else_commits_and_else_are_read_
     host.run("nft", "add element inet meshd m_members4 { 192.0.2.77 }")
     host.call(firewall.change, {third: b""}, {})  # the transaction was meant for another ruleset
     assert len(sent) == 5
-    stranger = element("members4", bytes((192, 0, 2, 77)))
+    stranger = build_element("members4", bytes((192, 0, 2, 77)))
     assert host.call(firewall.current) == (TEXT, {**MEMBERS, third: b"", stranger: b""})
 
 
 def test_many_elements_are_several_messages_and_all_there(host):
     host.call(host.firewall.set, TEXT, {})
-    many = {element("macs", f"mh{n:08x}".encode(), n.to_bytes(6, "big")): b"" for n in range(5_000)}
+    many = {build_element("macs", f"mh{n:08x}".encode(), n.to_bytes(6, "big")): b"" for n in range(5_000)}
     host.call(host.firewall.change, many, {})
     assert host.call(restarted(host).current, TEXT) == (TEXT, many)
     host.call(host.firewall.change, {}, many)
@@ -358,7 +364,7 @@ def test_many_elements_are_several_messages_and_all_there(host):
 
 def test_a_socket_of_ours_is_known_by_its_port(host):
     own_events = OwnEvents()
-    firewall = Firewall(own_events)
+    firewall = NftTableManager(own_events)
     host.call(firewall.socket.generation)
     assert own_events.is_own_port_id(firewall.socket.link().port_id)
     firewall.close()
@@ -438,12 +444,12 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
     assert sorted(
         host.call(host.firewall.ports_of_other_clusters), key=lambda one: (one.table, one.port)
     ) == [
-        ForeignPort("meshd-1", 17, (4, 6), None, 1),
-        ForeignPort("meshd-1", 6, (4,), FIRST, 80),
-        ForeignPort("meshd-1", 17, (6,), bytes(16), 81),
-        ForeignPort("meshd-1", 132, (6,), None, 82),
-        ForeignPort("meshd-1", 132, (6,), None, 83),
-        ForeignPort("meshd-3", 17, (4, 6), None, 3),
+        OtherClusterPort("meshd-1", 17, (4, 6), None, 1),
+        OtherClusterPort("meshd-1", 6, (4,), FIRST, 80),
+        OtherClusterPort("meshd-1", 17, (6,), bytes(16), 81),
+        OtherClusterPort("meshd-1", 132, (6,), None, 82),
+        OtherClusterPort("meshd-1", 132, (6,), None, 83),
+        OtherClusterPort("meshd-3", 17, (4, 6), None, 3),
     ]
     monkeypatch.setattr(nftelements, "dump_request", raising(refusal(errno.ENOBUFS)))
     with pytest.raises(KernelError, match="ENOBUFS"):
@@ -451,7 +457,7 @@ def test_ports_of_other_clusters_are_read_from_all_four_maps_and_from_no_other_t
 
 
 def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_an_error(monkeypatch):
-    firewall = Firewall(OwnEvents())
+    firewall = NftTableManager(OwnEvents())
     no_sockets(monkeypatch, errno.EPROTONOSUPPORT)
     firewall.change(MEMBERS, {})
     assert (firewall.socket.generation(), firewall.current(), firewall.ports_of_other_clusters()) == (
@@ -465,7 +471,7 @@ def test_a_kernel_without_nfnetlink_has_no_tables_but_a_lack_of_descriptors_is_a
 
 
 def test_a_kernel_without_nf_tables_has_no_tables_but_a_failed_dump_is_an_error(monkeypatch):
-    link, firewall = Scripted().opened_by_all(monkeypatch), Firewall(OwnEvents())
+    link, firewall = Scripted().opened_by_all(monkeypatch), NftTableManager(OwnEvents())
     for number in (errno.EINVAL, errno.EOPNOTSUPP):
         link.listed = refusal(number)
         assert (firewall.socket.generation(), firewall.current()) == (None, ("", {}))

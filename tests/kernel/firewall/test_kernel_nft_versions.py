@@ -8,13 +8,13 @@ import pytest
 
 from meshctl.wgclients import router
 from meshd.core.plan import clamp
-from meshd.core.plan.elements import FIELDS, SETS, Element, encode
+from meshd.core.plan.elements import FIELDS, SETS, SetElementKey, encode
 from meshd.core.plan.firewall import render
 from meshd.core.plan.host import transit
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.features.acceleration.rules import ConnectionCloseRules, SampleNotrackRules
-from meshd.features.dns.redirect import Redirect
+from meshd.features.dns.redirect import DnsRedirectRuleset
 from meshd.features.feeds.guard import FeedPortFirewall
 from meshd.features.lanaddress import rules as lanrules
 from meshd.features.monitor import frames
@@ -25,9 +25,9 @@ from meshd.features.services.balancing import rules
 from meshd.features.services.ports import hostaccess
 from meshd.features.services.ports.rules import Tables
 from meshd.runtimes.docker import intercept
-from meshd.runtimes.kubernetes.tables import PodTables
+from meshd.runtimes.kubernetes.tables import PodPolicyNftTables
 from meshd.system.kernel.firewall import nftelements, nftsocket, nfttool, packetwatch, probe_matches
-from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.firewall.nft import UNKNOWN, NftTableManager
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.lab.labtools import long_except
@@ -38,21 +38,21 @@ TEXT = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS)
 RULESETS = (
     POLICY,
-    PodTables(),
+    PodPolicyNftTables(),
     rules.services(bytes(16)),
-    rules.published(),
-    Redirect(),
-    frames.ruleset(),
+    rules.published_reply_ruleset(),
+    DnsRedirectRuleset(),
+    frames.probe_arrival_ruleset(),
     FeedPortFirewall(999),
     *Tables().rulesets,
     hostaccess.ruleset(),
-    clamp.ruleset(4789),
-    Redirect().labels,
+    clamp.create_clamp_ruleset(4789),
+    DnsRedirectRuleset().labels,
     transit.ForwardingGuardTable(),
     SampleNotrackRules(),
     ConnectionCloseRules(),
     RelayRules(),
-    lanrules.ruleset(),
+    lanrules.create_ruleset(),
     Ruleset("kubeproxy", kubeproxy.SETS, kubeproxy.CHAINS),
     Ruleset("ledger", ledger.SETS, {"inet": ""}),
 )
@@ -80,7 +80,7 @@ def examples(sets):
         if spec.interval:
             keys = [packed(spec.key) * 2, packed(spec.key, 30) + packed(spec.key, 31)]
         if not spec.learned:
-            found |= {Element(name, key): packed(spec.data) for key in keys}
+            found |= {SetElementKey(name, key): packed(spec.data) for key in keys}
     return found
 
 
@@ -88,7 +88,7 @@ def examples(sets):
 def start(netns):
     """Return a function that gives the main tables' Firewall of a daemon that has just started."""
     opened = []
-    yield lambda: opened.append(Firewall(OwnEvents())) or opened[-1]
+    yield lambda: opened.append(NftTableManager(OwnEvents())) or opened[-1]
     for each in opened:
         each.close()
 
@@ -103,7 +103,7 @@ def converge(netns, firewall):
 
 
 def assert_exact(netns, firewall):
-    """Check all tables with a Firewall that has cached nothing."""
+    """Check all tables with a NftTableManager that has cached nothing."""
     assert netns.call(firewall.current, TEXT) == (TEXT, examples(SETS))
     for ruleset in RULESETS:
         sibling = firewall.for_feature_tables(ruleset.name, ruleset.sets)
@@ -172,7 +172,7 @@ def test_the_tables_that_drop_packets_are_right_from_their_first_transaction(
     netns, start, monkeypatch, release
 ):
     nfts.use(monkeypatch, release)
-    monkeypatch.setattr(Firewall, "_rewrite_wrong_sets", lambda *_: None)
+    monkeypatch.setattr(NftTableManager, "_rewrite_wrong_sets", lambda *_: None)
     netns.call(start().set, TEXT, examples(SETS))
     assert netns.call(start().read_elements) == examples(SETS)
     # Also fill the sets that rules fill, because their elements are carried over when the rules change.
@@ -217,9 +217,9 @@ def assert_readable(netns, release):
 def test_other_versions_of_nft_read_all_tables(netns, start, monkeypatch, writer):
     nfts.use(monkeypatch, writer)
     firewall, ends = start(), (bytes(range(4)), bytes(range(16)))
-    client = router.Settings(b"", b"", 1, 1420, ("10.1.0.0/20", "fd00::/64"), ("10.1.0.1", "fd00::1"))
+    client = router.ClientSettings(b"", b"", 1, 1420, ("10.1.0.0/20", "fd00::/64"), ("10.1.0.1", "fd00::1"))
     docker = intercept._TABLE.format(ip="127.0.0.11", udp=1, tcp=2, alive=4, bypass="0:1")
-    for script in (router.rules(client, "wg0"), docker.replace("flags owner", "")):
+    for script in (router.confinement_nft_script(client, "wg0"), docker.replace("flags owner", "")):
         netns.run(nfts.program(writer), "-f", "-", input=script)
     converge(netns, firewall)
     policy = Model().tables
@@ -232,7 +232,7 @@ def test_other_versions_of_nft_read_all_tables(netns, start, monkeypatch, writer
             ip, ip, 80
         )
         matches += probe_matches.match_neighbour_discovery(ip)
-    watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
+    watch = packetwatch.PacketTracer(firewall, OwnEvents(), "meshd")
     netns.call(watch.begin, "1", {"probes": matches}, ["lo"])
     try:
         for reader in sorted({nfts.OLDEST, *nfts.NEWER} - {writer}):
@@ -249,7 +249,7 @@ def test_sets_that_crash_an_older_nft_are_recreated_in_place(netns, start, monke
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr(nftsocket, "rewrite_for_older_nft", str)
         converge(netns, start())
-    assert netns.call(nfttool.unportable_sets)
+    assert netns.call(nfttool.sets_crashing_old_nft)
     netns.run(nft, "add element bridge meshd_policy m_masqueraded4 { 12:34 : 192.0.2.1 }")
 
     def handles():
@@ -296,8 +296,8 @@ FAULTS = {
 
 @pytest.mark.parametrize("fault", long_except(FAULTS, "other key"))
 def test_elements_that_nft_stores_wrongly_are_corrected(netns, start, monkeypatch, tmp_path, fault):
-    flushed, flush = [], nftelements.flush
-    monkeypatch.setattr(nftelements, "flush", lambda *args: flushed.append(args) or flush(*args))
+    flushed, flush = [], nftelements.pack_flush
+    monkeypatch.setattr(nftelements, "pack_flush", lambda *args: flushed.append(args) or flush(*args))
     nfts.use_faulty(monkeypatch, tmp_path, FAULTS[fault])
     policy, wanted = start().for_feature_tables(POLICY.name, POLICY.sets), examples(POLICY.sets)
     netns.call(policy.set, POLICY.text(policy.table), wanted)

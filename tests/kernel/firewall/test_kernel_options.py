@@ -14,7 +14,7 @@ from meshd.features.policy.nftables import chains
 from meshd.features.services.balancing import rules
 from meshd.features.services.ports.rules import Tables
 from meshd.system.kernel.firewall import nftoptions, nfttool
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.host.sysctls import TCP_TIMEOUTS_S
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.support import nfts
@@ -23,12 +23,12 @@ RELEASES = [nfts.INSTALLED, *(pytest.param(each, marks=nfts.DOWNLOADS) for each 
 MAIN = render(gossip_port=7947, vxlan_port=4789)
 POLICY = Ruleset("policy", chains.SETS, chains.CHAINS).text("meshd")
 SERVICES = rules.services(bytes(16)).text("meshd")
-PUBLISHED = rules.published().text("meshd")
+PUBLISHED = rules.published_reply_ruleset().text("meshd")
 
 
 @pytest.fixture
 def firewall(netns):
-    with closing(Firewall(OwnEvents())) as made:
+    with closing(NftTableManager(OwnEvents())) as made:
         yield made
 
 
@@ -61,7 +61,7 @@ DISPENSABLE = {
     "timeouts": ("ct timeout", Tables().rulesets[0].text("meshd"), "NF_CONNTRACK_TIMEOUT"),
     "log in the main table": (r"\blog ", MAIN, "NFT_LOG"),
     "log in the policy": (r"\blog ", POLICY, "NFT_LOG"),
-    "log on narrow paths": (r"\blog ", clamp.ruleset(4789).text("meshd"), "NFT_LOG"),
+    "log on narrow paths": (r"\blog ", clamp.create_clamp_ruleset(4789).text("meshd"), "NFT_LOG"),
     "reject": (r"\breject\b", SERVICES, "NFT_REJECT"),
 }
 
@@ -73,7 +73,7 @@ def test_a_table_is_loaded_without_a_dispensable_statement(netns, firewall, refu
     assert [each.name for each in firewall.socket.options.missing] == [option]
     netns.run("nft", "add", "table", "inet", "other")
     assert netns.call(firewall.current, text) == (text, {})
-    with closing(Firewall(OwnEvents())) as restarted:
+    with closing(NftTableManager(OwnEvents())) as restarted:
         assert not netns.call(restarted.set, text)
 
 

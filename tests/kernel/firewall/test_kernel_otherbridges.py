@@ -7,8 +7,8 @@ from ipaddress import ip_address
 import pytest
 
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
-from meshd.features.dns.redirect import Redirect
-from meshd.system.kernel.firewall.redirected import Flow, Flows, send_unreachable
+from meshd.features.dns.redirect import DnsRedirectRuleset
+from meshd.system.kernel.firewall.redirected import Flows, RedirectedDnsFlow, send_unreachable
 from meshd.system.kernel.namespace import Namespace
 
 VETH = "mh00000001"
@@ -59,9 +59,9 @@ def test_a_query_arrives_from_the_meshd_address_but_not_that_of_the_next_holder_
     host, make_netns, v6, kind
 ):
     netns, kernel, container = host
-    redirect, udp = Redirect(), kind == socket.SOCK_DGRAM
+    redirect, udp = DnsRedirectRuleset(), kind == socket.SOCK_DGRAM
     (port,) = netns.call(kernel.names.other_ports, {VETH})
-    redirect.set_ports({port: [ip_address(each).packed for each in OWN]})
+    redirect.set_bridge_ports({port: [ip_address(each).packed for each in OWN]})
     redirect.start(SITES)
     for ruleset in (redirect, redirect.labels):
         netns.call(kernel.tables_of(ruleset).change, ruleset.take_changes())
@@ -94,7 +94,7 @@ def test_a_query_arrives_from_the_meshd_address_but_not_that_of_the_next_holder_
         peer = exchange(client, meshd)
         assert peer[0] == OWN[v6]
         flow = flows.find(socket.IPPROTO_UDP if udp else socket.IPPROTO_TCP, meshd.getsockname(), peer)
-        assert flow == Flow(OTHER[v6], 4000, SITES[v6])
+        assert flow == RedirectedDnsFlow(OTHER[v6], 4000, SITES[v6])
         if udp:
             assert netns.call(send_unreachable, flow)
             with pytest.raises(ConnectionRefusedError):

@@ -5,14 +5,14 @@ from contextlib import suppress
 import pytest
 
 from meshd.core.plan import linklocal, marks
-from meshd.core.plan.elements import FIELDS, SETS, data, element
+from meshd.core.plan.elements import FIELDS, SETS, build_element, pack_map_data
 from meshd.core.plan.firewall import render
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.features.policy.nftables import chains
 from meshd.features.policy.nftables.needs import rulesets_without_verdicts
 from meshd.system.kernel.firewall import nfttool
-from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.firewall.nft import UNKNOWN, NftTableManager
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -24,7 +24,7 @@ def example(name):
         [b"mo1" if "ifname" in kind else b"\x06" * FIELDS[kind].size for kind in kinds]
         for kinds in (SETS[name].key, SETS[name].data)
     )
-    return {element(name, *key): data(name, *value)}
+    return {build_element(name, *key): pack_map_data(name, *value)}
 
 
 PLAIN, PUBLISHED = example("members4"), example("everywhere4")
@@ -32,9 +32,9 @@ PLAIN, PUBLISHED = example("members4"), example("everywhere4")
 
 @pytest.fixture
 def start(netns):
-    """Return a function that gives the Firewall of a daemon that has just started."""
+    """Return a function that gives the NftTableManager of a daemon that has just started."""
     opened = []
-    yield lambda: opened.append(Firewall(OwnEvents())) or opened[-1]
+    yield lambda: opened.append(NftTableManager(OwnEvents())) or opened[-1]
     for each in opened:
         each.close()
 

@@ -5,14 +5,14 @@ import socket
 import pytest
 
 from meshd.core.plan import firewall, names, tunnel
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.features.relays.rules import RelayRules
 from meshd.model import text_ip
 from tests.support.safety import promise
 
 RELAY, ONE, TWO = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
 DEVICE, VXLAN, WIREGUARD, OTHER = names.tunnel(RELAY), 4789, 17947, 7000
-AT_RELAY, FROM, TO = (text_ip(tunnel.relayed(RELAY, host)) for host in (RELAY, ONE, TWO))
+AT_RELAY, FROM, TO = (text_ip(tunnel.address_via_relay(RELAY, host)) for host in (RELAY, ONE, TWO))
 ORDINARY = text_ip(tunnel.address("0badcafe", TWO))
 ROUTER, STRANGER = "2001:db8::1", "2001:db8::2"
 
@@ -80,14 +80,16 @@ def arrives(spaces, sender, source, receiver, destination, port, tries):
 def load(space, topology):
     rules = RelayRules()
     rules.follow(RELAY, topology, VXLAN, WIREGUARD)
-    script = firewall.script(rules.text("meshd_relay"), rules.wanted(), "meshd_relay", rules.sets)
+    script = firewall.script_with_elements(
+        rules.text("meshd_relay"), rules.wanted(), "meshd_relay", rules.sets
+    )
     space.run("nft", "-f", "-", input=script)
 
 
 def test_only_relayed_packets_pass(spaces):
     for name, (*path, _) in CASES.items():
         assert arrives(spaces, *path, tries=100), f"without the rules: {name}"
-    load(spaces["relay"], Topology(True, relays=frozenset({RELAY})))
+    load(spaces["relay"], NatTopology(True, relays=frozenset({RELAY})))
     for name, (*path, passes) in CASES.items():
         if passes:
             assert arrives(spaces, *path, tries=100), name
@@ -99,14 +101,15 @@ def test_only_relayed_packets_pass(spaces):
 def test_wireguard_sees_a_peer_at_the_chosen_relay_and_gossip_sees_the_real_one(spaces):
     host, peer, chosen, other = spaces["relay"], spaces["one"], b"\xdd" * 16, b"\xee" * 16
     own, peers = (
-        {relay: text_ip(tunnel.relayed(relay, id_)) for relay in (chosen, other)} for id_ in (RELAY, ONE)
+        {relay: text_ip(tunnel.address_via_relay(relay, id_)) for relay in (chosen, other)}
+        for id_ in (RELAY, ONE)
     )
     for ip in own.values():
         host.run("ip", "addr", "add", f"{ip}/80", "dev", DEVICE, "nodad")
     peer.run("ip", "addr", "add", f"{peers[other]}/128", "dev", "eth0", "nodad")
     peer.run("ethtool", "-K", "eth0", "tx", "off")  # the receiver then verifies the checksum
     host.run("ethtool", "-K", "one", "rx", "off")
-    load(host, Topology(True, via={ONE: chosen}, relays=frozenset(own)))
+    load(host, NatTopology(True, via={ONE: chosen}, relays=frozenset(own)))
 
     def source(port, at, size):
         with host.call(bound, (at, port), 10) as there, peer.call(bound, (peers[other], 0)) as here:

@@ -3,10 +3,10 @@ to print a rule, so `make test-platforms` also runs these tests with a newer one
 
 import pytest
 
-from meshd.core.plan.elements import FIELDS, PREFIX, SETS, data, element
+from meshd.core.plan.elements import FIELDS, PREFIX, SETS, build_element, pack_map_data
 from meshd.core.plan.firewall import render
 from meshd.system.kernel.firewall import packetwatch, probe_matches
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
 TEXT = render(gossip_port=7947, vxlan_port=4789)
@@ -17,7 +17,7 @@ def example(kinds):
 
 
 ELEMENTS = {
-    element(name, *example(spec.key)): data(name, *example(spec.data)) if spec.data else b""
+    build_element(name, *example(spec.key)): pack_map_data(name, *example(spec.data)) if spec.data else b""
     for name, spec in SETS.items()
     if not spec.learned
 }
@@ -26,8 +26,8 @@ ELEMENTS = {
 @pytest.fixture
 def host(netns):
     """A namespace with the main tables, an element in every set, and the table of a running trace."""
-    firewall = Firewall(OwnEvents())
-    watch = packetwatch.PacketWatch(firewall, OwnEvents(), "meshd")
+    firewall = NftTableManager(OwnEvents())
+    watch = packetwatch.PacketTracer(firewall, OwnEvents(), "meshd")
     netns.call(firewall.set, TEXT, ELEMENTS)
     flows = {
         "tunnel": probe_matches.match_vxlan_probes(bytes(4), bytes(4), 4789),
@@ -47,7 +47,7 @@ def test_no_chain_or_set_has_a_name_that_could_become_a_keyword(host):
 
 
 def test_a_saved_ruleset_loads_after_a_reboot_and_is_recognised(host, make_netns):
-    rebooted, firewall = make_netns(), Firewall(OwnEvents())
+    rebooted, firewall = make_netns(), NftTableManager(OwnEvents())
     rebooted.run("nft", "-f", "-", input=host.run("nft", "list", "ruleset").stdout)
     try:
         assert rebooted.call(firewall.current, TEXT) == (TEXT, ELEMENTS)

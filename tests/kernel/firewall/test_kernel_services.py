@@ -17,22 +17,22 @@ from meshctl.lab import wires
 from meshctl.lab.host import wait_for
 from meshd.core.plan import desired, names
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.changes.stale_flows import FlowChanges
-from meshd.core.plan.objects import Kernel, Link
+from meshd.core.plan.changes.stale_flows import FlowInvalidatingChanges
+from meshd.core.plan.objects import KernelObjects, Link
 from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.plan.view import View
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.pathcheck import direct_path_limit
-from meshd.features.hosts.pathlimits import PathLimits
+from meshd.features.hosts.pathlimits import PathMtuEnforcer
 from meshd.features.monitor import frames
 from meshd.features.services.balancing.balancer import Balancer
 from meshd.features.services.balancing.resets import ResetConnections
-from meshd.features.services.health.liveness import Liveness, probe_frame
+from meshd.features.services.health.liveness import BackendLivenessProber, build_probe_frame
 from meshd.features.services.model.table import ServiceTable
 from meshd.features.services.ports.rules import HALF_CLOSED_S, Tables
 from meshd.model import Address, Attachment, Endpoint, HostFacts, Network, Service, Subnet
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.firewall import nflog
 from meshd.system.kernel.firewall.conntrack import Conntrack
 from meshd.system.kernel.namespace import Namespace
@@ -94,8 +94,8 @@ def program(host, me, network, endpoints, settings):
         me, "0" * 8, {NET: network}, endpoints, FACTS, attachments, 4789, 7947,
         services=served.services, served=served.networks,
     )  # fmt: skip
-    peers = {names.veth(id_): PeerSpec(names.peer(id_), each.mac, 1450) for id_, each in local.items()}
-    presumed = Kernel(links={name: Link(name, "veth", "", 0, up=False) for name in peers})
+    peers = {names.veth(id_): VethPeerSpec(names.peer(id_), each.mac, 1450) for id_, each in local.items()}
+    presumed = KernelObjects(links={name: Link(name, "veth", "", 0, up=False) for name in peers})
     steps = diff(desired.desired_kernel_state(view), presumed, deletions=False)
     assert list(host.call(host.kernel.apply, steps, peers)) == []
     for ruleset in balancer.rulesets:
@@ -236,7 +236,7 @@ def test_a_remote_backend_answers_on_a_second_uplink_without_a_route_to_the_clie
 @pytest.mark.guest
 def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
     host, (backend, caller) = lab.hosts[1], lab.macs
-    rules = Liveness(None, host.served, SimpleNamespace(listeners=[])).ruleset
+    rules = BackendLivenessProber(None, host.served, SimpleNamespace(listeners=[])).ruleset
     rules.put(None, {rules.key("doubted", backend): b""})
     tables = host.write(rules)
 
@@ -244,9 +244,9 @@ def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
         return sum(each.packets for each in host.call(tables.counters, "heard").values())
 
     for ip in packed(*BACKEND):
-        before, frame = heard(), probe_frame(caller, backend, ip)
+        before, frame = heard(), build_probe_frame(caller, backend, ip)
         host.call(
-            frames.send_frame, wires.address(2), Address(wires.address(1), 4789), lab.network.vni, frame
+            frames.send_vxlan_frame, wires.address(2), Address(wires.address(1), 4789), lab.network.vni, frame
         )
         wait_for("the backend's answer", ANSWER_S, lambda before=before: heard() > before)
 
@@ -254,7 +254,7 @@ def test_a_backend_answers_liveness_probes_and_its_frames_are_counted(lab):
 @pytest.mark.guest
 def test_flows_are_counted_and_an_attempt_that_has_succeeded_is_not_deleted(lab):
     host, ips, way = lab.hosts[1], frozenset(packed(*BACKEND)), ways_from_second_host(lab)[0]
-    host.call(host.kernel.forget_connections, FlowChanges(released_ips=ips))
+    host.call(host.kernel.forget_connections, FlowInvalidatingChanges(released_ips=ips))
     with closing(Conntrack()) as table, connect(*way) as tcp, connect(*way, "udp") as udp:
         assert exchange(tcp) == exchange(udp)
         assert host.call(table.open_connections, ips) == 2
@@ -296,7 +296,7 @@ def test_senders_adapt_to_a_narrow_path_that_drops_fragments(lab):
         host.call(host.kernel.second_pass, {NET}, ())
         records = {"endpoints": lab.endpoints, "networks": {NET: lab.network}, "hosts": {me: FACTS[me]}}
         settings = SimpleNamespace(vxlan=SimpleNamespace(port=4789))
-        limits = PathLimits(SimpleNamespace(me=me, settings=settings, **records), host.served)
+        limits = PathMtuEnforcer(SimpleNamespace(me=me, settings=settings, **records), host.served)
         limits.replace({(peer, NET): limit})
         host.write(limits.ruleset)
         host.call(write_limits, host.kernel, limits.routes())

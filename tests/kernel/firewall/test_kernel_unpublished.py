@@ -8,11 +8,11 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelElement, SetFirewall
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.firewall import render
-from meshd.core.plan.firewall_elements import published_elements
+from meshd.core.plan.firewall_elements import published_port_elements
 from meshd.model import Endpoint
-from meshd.system.kernel.firewall.nft import UNKNOWN, Firewall
+from meshd.system.kernel.firewall.nft import UNKNOWN, NftTableManager
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink.own_events import OwnEvents
 from tests.kernel.iproute2 import ip_batch
@@ -23,7 +23,7 @@ WAIT_S = 20.0
 
 def published(ip, *ports):
     packed = ipaddress.ip_address(ip).packed
-    return published_elements(
+    return published_port_elements(
         Endpoint(bytes(16), bytes(16), "web", 2, (packed,), bytes(6), "eth0", published=ports)
     )
 
@@ -32,8 +32,8 @@ def rules(vxlan_port):
     return render(gossip_port=7947, vxlan_port=vxlan_port)
 
 
-OURS = {element("bridges", b"mo11111111"): b"", **published("10.1.0.2", "8080:80")}
-THEIRS = {element("bridges", b"mo22222222"): b""}
+OURS = {build_element("bridges", b"mo11111111"): b"", **published("10.1.0.2", "8080:80")}
+THEIRS = {build_element("bridges", b"mo22222222"): b""}
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def start(netns):
     with ExitStack() as opened:
 
         def started(vxlan_port):
-            firewall = Firewall(OwnEvents(), names.table(vxlan_port))
+            firewall = NftTableManager(OwnEvents(), names.nft_table_name(vxlan_port))
             opened.callback(firewall.close)
             return firewall
 
@@ -64,10 +64,12 @@ def test_the_tables_of_a_former_vxlan_port_are_deleted_and_another_clusters_stay
     for port, elements in ((before, OURS), (5000, THEIRS)):
         netns.call(start(port).set, rules(port), elements)
     for port in (before, after, 5000):
-        netns.run("nft", f"add table bridge {names.table(port)}_policy")
+        netns.run("nft", f"add table bridge {names.nft_table_name(port)}_policy")
     firewall = start(after)
     netns.call(firewall.set, rules(after), OURS)
-    assert tables(netns) == {names.table(port) + end for port in (after, 5000) for end in ("", "_policy")}
+    assert tables(netns) == {
+        names.nft_table_name(port) + end for port in (after, 5000) for end in ("", "_policy")
+    }
     assert {one.table for one in netns.call(firewall.ports_of_other_clusters)} == {"meshd-5000"}
     assert netns.call(start(after).current, rules(after)) == (rules(after), OURS)
 

@@ -114,9 +114,9 @@ NOTHING = "; nothing was changed"
 def test_join_finds_out_whether_it_can_reach_the_tokens_hosts(host, seeds, bind, what):
     host.run("ip", "-batch", "-", input=TWO)
     if what is None:
-        host.call(ownaddress.check_join, seeds, bind, 7947)
+        host.call(ownaddress.check_seeds_routable, seeds, bind, 7947)
         return
     with pytest.raises(Failed) as told:
-        host.call(ownaddress.check_join, seeds, bind, 7947)
+        host.call(ownaddress.check_seeds_routable, seeds, bind, 7947)
     assert told.value.what.startswith(what)
     assert told.value.hint

@@ -22,7 +22,7 @@ OURS, YARD = names.bridge(NETWORK), "yard0"
 
 
 def test_a_purge_leaves_a_parent_that_carries_another_programs_device(netns, make_netns):
-    other, alias = make_netns(), names.alias("c1c2c3c4", NETWORK)
+    other, alias = make_netns(), names.ownership_alias("c1c2c3c4", NETWORK)
     script = [
         *(f"link add {name} type bridge" for name in ("card0.1", "card0.2", "card0.3", YARD)),
         *(f"link set card0.{n} alias {alias}" for n in (1, 2, 3)),
@@ -42,13 +42,13 @@ def test_a_purge_leaves_a_parent_that_carries_another_programs_device(netns, mak
 def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_card(netns):
     for line in (
         f"link add {OURS} type bridge",
-        f"link set {OURS} alias {names.alias('c1c2c3c4', NETWORK)}",
+        f"link set {OURS} alias {names.ownership_alias('c1c2c3c4', NETWORK)}",
         f"link add {YARD} type bridge",
-        f"link set {YARD} alias {names.alias('c1c2c3c4', NETWORK)}:lan",
+        f"link set {YARD} alias {names.ownership_alias('c1c2c3c4', NETWORK)}:lan",
         "link add card0 type veth peer name wire0",
         f"link set card0 master {YARD}",
         *(f"link add card0.{n} type bridge" for n in (1, 2, 3)),  # for VLANs, which a kernel may lack
-        *(f"link set card0.{n} alias {names.alias('c1c2c3c4', NETWORK)}" for n in (1, 2)),
+        *(f"link set card0.{n} alias {names.ownership_alias('c1c2c3c4', NETWORK)}" for n in (1, 2)),
         "addr add 192.0.2.1/24 dev card0.1",
     ):
         netns.run("ip", *line.split())
@@ -72,7 +72,7 @@ def test_a_purge_takes_all_that_is_ours_and_leaves_a_bridge_that_has_the_hosts_c
 
 def test_a_purge_removes_the_routes_for_narrow_paths_which_belong_to_no_network(netns):
     netns.run("ip", "link", "add", OURS, "up", "type", "bridge")
-    netns.run("ip", "link", "set", OURS, "alias", names.alias("c1c2c3c4", NETWORK))
+    netns.run("ip", "link", "set", OURS, "alias", names.ownership_alias("c1c2c3c4", NETWORK))
     limits = {
         Route(OURS, ip(address), b"", table=table): 1300
         for address in ("10.1.0.2", "fd01::2")

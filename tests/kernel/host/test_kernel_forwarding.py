@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.core.plan.host.forwarding import Device, ForwardingSettings, advice
+from meshd.core.plan.host.forwarding import Device, ForwardingSettings, forwarding_alarms
 from meshd.system.kernel.host.forwarding import read_forwarding
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import ALIAS
@@ -74,7 +74,7 @@ class Learner:
         return self.netns.call(read)
 
     def advice(self):
-        return texts_of(advice(self.read(), (), ("blue",)))
+        return texts_of(forwarding_alarms(self.read(), (), ("blue",)))
 
 
 @pytest.fixture

@@ -45,7 +45,7 @@ def kernel(pair):
 @pytest.mark.parametrize("saved", [False, True], ids=["new", "saved"])
 @pytest.mark.parametrize("text", ADDRESSES)
 def test_an_announcement_corrects_a_neighbours_cache(pair, kernel, monkeypatch, release, saved, text):
-    (host, neighbour), ip, ruleset = pair, ip_address(text).packed, rules.ruleset()
+    (host, neighbour), ip, ruleset = pair, ip_address(text).packed, rules.create_ruleset()
     nfts.use(monkeypatch, release)
     nic = kernel.survey([ip], "mark").nics[ip]
     held = elements.add_element_commands(
@@ -87,7 +87,7 @@ def test_another_programs_address_is_not_ours_and_a_gateway_or_a_lost_carrier_en
 
 
 def test_only_an_advertisement_from_the_lan_itself_silences_the_holder(pair, kernel):
-    (host, neighbour), ip, ruleset = pair, ip_address(ADDRESSES[1]).packed, rules.ruleset()
+    (host, neighbour), ip, ruleset = pair, ip_address(ADDRESSES[1]).packed, rules.create_ruleset()
     nic = kernel.survey([ip], "mark").nics[ip]
 
     def is_silenced(hop_limit, held_on):

@@ -21,7 +21,9 @@ def test_proc_shows_the_same_listeners_as_sock_diag(netns):
                     server.listen()
                 client.connect(server.getsockname())
             tables = itertools.product((6, 17), (socket.AF_INET, socket.AF_INET6))
-            return {*sockets.listeners()}, {each for table in tables for each in sockets.from_proc(*table)}
+            return {*sockets.listeners()}, {
+                each for table in tables for each in sockets.listeners_from_proc(*table)
+            }
 
     from_diag, from_proc = netns.call(both)
     assert len(from_diag) == 2 * len(addresses)

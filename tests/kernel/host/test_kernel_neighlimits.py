@@ -28,11 +28,13 @@ def test_both_families_are_told_in_any_namespace(netns):
 
 def test_how_often_a_table_was_full_is_its_last_counter_where_the_kernel_has_it():
     def table(family, most, counters, kind=64):
-        limits = frames.attribute(3, struct.pack("=I", 1)) + frames.attribute(4, struct.pack("=I", most))
-        stats = frames.attribute(7, struct.pack(f"={counters}Q", *range(100, 100 + counters)))
-        return frames.request(kind, 0, struct.pack("=B3x", family) + limits + stats)
+        limits = frames.pack_attribute(3, struct.pack("=I", 1)) + frames.pack_attribute(
+            4, struct.pack("=I", most)
+        )
+        stats = frames.pack_attribute(7, struct.pack(f"={counters}Q", *range(100, 100 + counters)))
+        return frames.pack_request(kind, 0, struct.pack("=B3x", family) + limits + stats)
 
-    of_a_device = frames.request(64, 0, struct.pack("=B3x", 2))
+    of_a_device = frames.pack_request(64, 0, struct.pack("=B3x", 2))
     assert neighlimits.parse(table(2, 1024, 11) + of_a_device) == {2: (1024, 110)}
     assert neighlimits.parse(table(10, 4096, 10)) == {10: (4096, 0)}
     assert [*map(neighlimits.parse, (b"", of_a_device, table(7, 1, 11, kind=1)))] == [{}, {}, {}]

@@ -107,8 +107,8 @@ def test_networkd_leaves_our_devices_alone_and_makes_a_bridge_as_told(netns, alo
     wait(lambda: alone.state(index["eth0"]) == "configured")
     wait(lambda: all(alone.state(index[name]).startswith("config") for name in ("mobile0", "mo0123456")))
     assert all(addresses(netns, name) == [] for name in ours)
-    assert files.owner(Nic("mo01234567", index=index["mo01234567"]), alone.root) is None
-    owner = files.owner(Nic("eth0", index=index["eth0"]), alone.root)
+    assert files.find_interface_manager(Nic("mo01234567", index=index["mo01234567"]), alone.root) is None
+    owner = files.find_interface_manager(Nic("eth0", index=index["eth0"]), alone.root)
     assert owner == managers.InterfaceManager(managers.NETWORKD, "/etc/systemd/network/50-all.network")
 
     assert alone.state(index["mobile0"]).startswith("config")
@@ -118,7 +118,7 @@ def test_networkd_leaves_our_devices_alone_and_makes_a_bridge_as_told(netns, alo
     assert reload == "networkctl reload"
     for command in commands:
         alone.run(command)
-    assert files.bridge_creator("br0", alone.root) == managers.InterfaceManager(
+    assert files.manager_creating_bridge("br0", alone.root) == managers.InterfaceManager(
         managers.NETWORKD, "/etc/systemd/network/10-br0.netdev"
     )
     alone.start()

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from meshd.core.plan.host.ownaddress import AddressCriteria
-from meshd.features.hosts.checksums import OFFLOAD_PORT, is_answered
+from meshd.features.hosts.checksums import OFFLOAD_PORT, send_checksum_probe
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.host import offload as module
 from meshd.system.kernel.host.offload import CHECKSUMS, Device
@@ -52,7 +52,7 @@ def test_a_daemon_out_of_descriptors_reads_them_all_the_same_and_tries_no_way(ho
     async def tried():
         resource.setrlimit(resource.RLIMIT_NOFILE, (free, hard))
         try:
-            return host.kernel.offload(["eth0"]), await is_answered(loopback, loopback, offload=True)
+            return host.kernel.offload(["eth0"]), await send_checksum_probe(loopback, loopback, offload=True)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -74,7 +74,7 @@ def test_the_packet_that_is_compared_with_leaves_the_card_nothing_to_compute(mak
         tap.setsockopt(SOL_PACKET, PACKET_AUXDATA, 1)
         tap.settimeout(5)
         for offload in (True, False):
-            assert one.call(trio.run, is_answered, source, target, offload)
+            assert one.call(trio.run, send_checksum_probe, source, target, offload)
             assert left_to_the_card(tap) == offload
 
 

@@ -28,7 +28,7 @@ def test_a_container_is_found_by_its_mac_and_tries_each_way(pair):
 
     def found(source, target, port=0, mtu=0):
         with probe.endpoint_namespace_runner({"id": "", "mac": mac, "ip": source}) as within:
-            return within(lambda: probe.try_path(source, target, port, mtu))
+            return within(lambda: probe.probe_path(source, target, port, mtu))
 
     for source, target in (("10.8.0.1", "10.8.0.2"), ("fd00::1", "fd00::2")):
         assert found(source, target, mtu=1500) == {"answer": "answered", "full": True, "sent": 250, "lost": 0}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.core.plan.host.forwarding import advice
+from meshd.core.plan.host.forwarding import forwarding_alarms
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.iproute2 import ip_batch
 from tests.support.safety import promise
@@ -91,7 +91,7 @@ def test_the_printed_command_turns_forwarding_back_on_only_for_meshd(host):
     host.call(host.kernel.transit.enable, 4)
     host.run("sysctl", "-qw", "net.ipv4.ip_forward=0")
     host.call(host.kernel.transit.repair)
-    (alarm,) = advice(host.call(host.kernel.forwarding), ["blue"], [])
+    (alarm,) = forwarding_alarms(host.call(host.kernel.forwarding), ["blue"], [])
     host.run("sh", "-c", alarm.remedy)
     assert_reached(host, 4, ["mo01234567"])
 

@@ -21,14 +21,14 @@ def test_all_that_is_queued_comes_in_its_order_and_nothing_is_waited_for(pair, c
     sent = [bytes([number]) * (50 - number) for number in range(count)]
     for each in sent:
         sender.send(each)
-    assert [*mmsg.Receiver(fd).queued()] == sent
+    assert [*mmsg.BatchReceiver(fd).queued()] == sent
 
 
 def test_a_datagram_is_whole_or_an_error(pair):
     sender, fd = pair
     sender.send(bytes(32768))
     sender.send(bytes(32769))
-    received = mmsg.Receiver(fd).queued()
+    received = mmsg.BatchReceiver(fd).queued()
     assert next(received) == bytes(32768)
     with pytest.raises(OSError, match="larger than the receive buffer"):
         next(received)
@@ -36,7 +36,7 @@ def test_a_datagram_is_whole_or_an_error(pair):
 
 def test_an_error_is_not_taken_for_the_end():
     with pytest.raises(OSError) as raised:
-        next(mmsg.Receiver(-1).queued())
+        next(mmsg.BatchReceiver(-1).queued())
     assert raised.value.errno == errno.EBADF
 
 
@@ -46,7 +46,7 @@ def test_an_error_is_not_taken_for_the_end():
 def test_what_is_sent_is_cut_into_datagrams(pair, size, cut):
     sender, fd = pair
     mmsg.send(sender.fileno(), bytearray(b"abcdef"), size)
-    assert [*mmsg.Receiver(fd).queued()] == cut
+    assert [*mmsg.BatchReceiver(fd).queued()] == cut
 
 
 def test_an_error_behind_the_first_datagram_is_raised_and_none_is_sent_twice(pair):
@@ -56,5 +56,5 @@ def test_an_error_behind_the_first_datagram_is_raised_and_none_is_sent_twice(pai
     numbers = [number.to_bytes(2) for number in range(1000)]
     with pytest.raises(BlockingIOError):
         mmsg.send(sender.fileno(), bytearray(b"".join(numbers)), 2)
-    received = [*mmsg.Receiver(fd).queued()]
+    received = [*mmsg.BatchReceiver(fd).queued()]
     assert received == numbers[: len(received)] != []

@@ -21,7 +21,7 @@ def key(n, device="vx0"):
 
 def puts(numbers, index, target=None):
     target = target or FdbTarget(dst=bytes((192, 0, 2, 9)))
-    return neighbours.put_fdb([(key(n), target) for n in numbers], index)
+    return neighbours.pack_put_fdb([(key(n), target) for n in numbers], index)
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def test_each_error_goes_to_the_request_that_caused_it_and_the_others_are_done(l
 def test_an_error_says_it_in_the_kernels_words(link, index, vxlan_bridge):
     assert link.transact(puts([1], index)) == [None]
     ip_batch(vxlan_bridge, "nexthop add id 77 via 192.0.2.2 fdb", "nexthop add id 78 group 77 fdb")
-    (error,) = link.transact(neighbours.put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
+    (error,) = link.transact(neighbours.pack_put_fdb([(key(1), FdbTarget(nhid=78))], index, replace=True))
     assert error.errno == errno.EOPNOTSUPP
     assert error.words == "Cannot replace an existing non nexthop fdb with a nexthop"
 
@@ -66,7 +66,7 @@ def test_no_request_is_no_answer(link):
 
 def test_answers_come_in_the_order_of_the_requests(link, index):
     names = ["v0", "nosuch0", "br0", "lo"]
-    answers = link.get([linkdump.get_request(name) for name in names])
+    answers = link.get([linkdump.pack_get_request(name) for name in names])
     assert isinstance(answers[1], KernelError)
     assert answers[1].errno == errno.ENODEV
     found = [linkdump.parse(a).name for a in answers if isinstance(a, bytes)]

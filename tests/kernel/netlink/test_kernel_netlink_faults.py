@@ -12,8 +12,8 @@ from meshd.system.kernel.apply import PACKED_ROWS, RUN_ROWS
 from meshd.system.kernel.netlink import frames, netlink
 from tests.kernel.inplace import refusal
 
-NOOP = frames.request(1, 0, b"")
-UNKNOWN = frames.request(1000, 0, bytes(4))
+NOOP = frames.pack_request(1, 0, b"")
+UNKNOWN = frames.pack_request(1000, 0, bytes(4))
 LOST, EMPTY, HUGE = OSError(errno.ENOBUFS, ""), BlockingIOError(errno.EAGAIN, ""), bytes((1 << 17) + 1)
 
 
@@ -38,7 +38,7 @@ def sends(sockets):
     return [
         [
             struct.unpack_from("=I", data, at + 8)[0] * (-1 if flags & 4 else 1)
-            for _, flags, at, _ in frames.split(data)
+            for _, flags, at, _ in frames.split_messages(data)
         ]
         for data in sockets.opened[0].sends
     ]
@@ -90,7 +90,7 @@ def test_batches_are_bounded_by_count_and_bytes_and_only_their_last_request_is_a
 ):
     monkeypatch.setattr(config, "NETLINK_BATCH", 4)
     monkeypatch.setattr(config, "NETLINK_BATCH_BYTES", 68)
-    answers = link.transact([UNKNOWN, *[NOOP] * 4, UNKNOWN, frames.request(1, 0, bytes(100)), NOOP])
+    answers = link.transact([UNKNOWN, *[NOOP] * 4, UNKNOWN, frames.pack_request(1, 0, bytes(100)), NOOP])
     assert numbers(answers) == [errno.EOPNOTSUPP, *[None] * 4, errno.EOPNOTSUPP, None, None]
     assert sends(sockets) == [[1, 2, 3, -4], [5, -6], [-7], [-8]]
 
@@ -101,7 +101,7 @@ def test_questions_of_several_batches_are_all_answered(link, monkeypatch):
 
 
 def test_a_run_of_requests_has_an_answer_for_each(link):
-    good = frames.request(1, 0, bytes(4))
+    good = frames.pack_request(1, 0, bytes(4))
     assert link.transact_run(bytearray(good * 300), 300, 200) == [None] * 300
     answers = link.transact_run(bytearray((good + UNKNOWN) * 2 + good), 5, 3)
     assert numbers(answers) == [None, errno.EOPNOTSUPP, None, errno.EOPNOTSUPP, None]
@@ -160,12 +160,12 @@ def test_of_interrupted_dumps_a_whole_one_counts_alone_or_else_all_four(sockets,
     assert refusal(link.dump, NOOP)[0] == errno.EINTR
 
 
-WORDS, REQUEST = frames.attribute(1, b"why\0"), answer(1, body=b"xy") + bytes(2)
+WORDS, REQUEST = frames.pack_attribute(1, b"why\0"), answer(1, body=b"xy") + bytes(2)
 REFUSALS = {
     "without the request": (2, 0x300, REQUEST[:16] + WORDS, "why"),
     "with the request": (2, 0x200, REQUEST + WORDS, "why"),
     "at the end of a dump": (3, 0x200, WORDS, "why"),
-    "with an offset alone": (3, 0x200, frames.attribute(2, bytes(4)), "Operation not permitted"),
+    "with an offset alone": (3, 0x200, frames.pack_attribute(2, bytes(4)), "Operation not permitted"),
     "with bytes that are no words": (3, 0x2, WORDS, "Operation not permitted"),
     "bare": (3, 0, b"", "Operation not permitted"),
 }
@@ -180,7 +180,7 @@ def test_the_kernels_words_are_found_in_each_form_of_a_refusal(sockets, link, ki
 def test_a_large_transaction_is_cut_by_bytes_and_ends_at_a_refused_part(sockets, link, monkeypatch):
     monkeypatch.setattr(config, "NETLINK_BATCH_BYTES", 40)
     assert link.send_transaction([], NOOP, NOOP) == []
-    assert link.send_transaction([frames.request(1, 0, bytes(100)), NOOP], NOOP, NOOP) == []
+    assert link.send_transaction([frames.pack_request(1, 0, bytes(100)), NOOP], NOOP, NOOP) == []
     assert (
         numbers(link.send_transaction([UNKNOWN, UNKNOWN, NOOP, NOOP], NOOP, NOOP)) == [errno.EOPNOTSUPP] * 2
     )

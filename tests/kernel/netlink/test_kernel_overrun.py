@@ -12,7 +12,7 @@ from meshd.core.plan.objects import Link
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.reconcile.schedule import DUMP_AGAIN_S
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.netlink.watch import Overrun, Watch
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEventStream
 from tests.kernel.layout import make_pair
 from tests.plan_world import BLUE, MARK, blue_on_two_hosts, id_of
 from tests.support.kernel import NoTunnels
@@ -50,7 +50,7 @@ class Tee:
 
     async def __anext__(self):
         event = await anext(self._watch)
-        self.overruns += event == Overrun()
+        self.overruns += event == EventBufferOverrun()
         return event
 
 
@@ -70,12 +70,12 @@ def test_bursts_that_overrun_the_buffer_cost_one_dump_a_second_and_nothing_stays
         counting = Counting(namespace)
         make_pair(
             namespace,
-            Link(veth, "veth", names.alias(MARK, BLUE, id_of("web")), 1450),
+            Link(veth, "veth", names.ownership_alias(MARK, BLUE, id_of("web")), 1450),
             "mp0",
             bytes([2] * 6),
             1450,
         )
-        with Watch(namespace._own_events, receive_bytes=1 << 16) as watch:
+        with KernelEventStream(namespace._own_events, receive_bytes=1 << 16) as watch:
             events = Tee(watch)
             reconciler = Reconciler(
                 counting,

@@ -25,14 +25,14 @@ from meshd.core.plan.changes.ops import (
     PutRoute,
     SetFirewall,
 )
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import BROADCAST, Addr, FdbKey, FdbTarget, NeighKey, Route
 from meshd.core.plan.reserved_numbers import ACCELERATION_PREFERENCE, ROUTE_PROTOCOL
 from meshd.model import text_ip
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.netlink.watch import RTNLGRP_NEIGH, Overrun, Watch
+from meshd.system.kernel.netlink.watch import RTNLGRP_NEIGH, EventBufferOverrun, KernelEventStream
 from meshd.system.kernel.rtnetlink import neighbours
 from tests.kernel.iproute2 import ip_batch, wait_for_address_event
 from tests.kernel.layout import (
@@ -90,7 +90,7 @@ async def until_sentinel(watch, grant):
     thread.start()
     with trio.fail_after(60):
         async for event in watch:
-            if event == Overrun() or event.name != SENTINEL:
+            if event == EventBufferOverrun() or event.name != SENTINEL:
                 found.append(event)
             elif event.gone:
                 break
@@ -120,13 +120,13 @@ def observe(host, grant, *, own=False):
 def test_what_is_told_of_a_grant_of_ours_is_not_read_before_the_grant_is_done(host, monkeypatch):
     """Else the loop's thread reads while the worker works, and Python lets only one of them run."""
     own_events, read_at_work = host.kernel._own_events, []
-    read, apply = Watch._read, host.kernel._applier._apply
+    read, apply = KernelEventStream._read, host.kernel._applier._apply
     monkeypatch.setattr(
-        Watch, "_read", lambda watch: read_at_work.append(own_events.is_applying) or read(watch)
+        KernelEventStream, "_read", lambda watch: read_at_work.append(own_events.is_applying) or read(watch)
     )
     monkeypatch.setattr("meshd.system.kernel.netlink.watch.EVENT_GATHER_S", 0.2)
     monkeypatch.setattr(host.kernel._applier, "_apply", lambda *told: (apply(*told), time.sleep(0.05))[0])
-    port = element("ports", b"mh00000099")
+    port = build_element("ports", b"mh00000099")
     assert observe(host, lambda: host.kernel.apply([PutElement(port, b"")])) == []
     assert read_at_work
     assert not any(read_at_work)
@@ -265,7 +265,9 @@ def test_what_does_not_concern_us_is_not_told(host, line):
         host.run("nft", "add", "table", "inet", "nat")
     found = observe(host, lambda: host.run(*line.format(bridge=BRIDGE, peer=PEER).split()))
     assert [
-        event for event in found if names.is_ours(event.name) or event.what in ("firewall", "route")
+        event
+        for event in found
+        if names.looks_like_meshd_device(event.name) or event.what in ("firewall", "route")
     ] == []
     assert {event.what for event in found} <= {"link"}
 
@@ -311,8 +313,8 @@ def own_grants(host):
         lambda: host.kernel.apply([DelAddr(Addr(BRIDGE, ip("fd77::1"), 64))]),
         lambda: host.kernel.apply([DelAddr(Addr(BRIDGE, ip("10.77.0.1"), 24))]),
         lambda: host.kernel.apply([SetFirewall(desired.firewall + "# again\n")]),
-        lambda: host.kernel.apply([PutElement(element("members4", ip("192.0.2.9")), b"")]),
-        lambda: host.kernel.apply([DelElement(element("members4", ip("192.0.2.9")))]),
+        lambda: host.kernel.apply([PutElement(build_element("members4", ip("192.0.2.9")), b"")]),
+        lambda: host.kernel.apply([DelElement(build_element("members4", ip("192.0.2.9")))]),
         lambda: host.kernel.apply([SetFirewall("")]),
         lambda: host.kernel.delete_link(veth.name),
         lambda: make_pair(host.kernel, veth, PEER, mac(0), MTU),
@@ -420,7 +422,7 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
     ours = ("neigh", True, 7, bytes(4), None)
 
     async def main():
-        with Watch(host.kernel._own_events, receive_bytes=1 << 16) as watch:
+        with KernelEventStream(host.kernel._own_events, receive_bytes=1 << 16) as watch:
             host.kernel._own_events.expect_entry(ours)
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
             lost = await overrun(watch)
@@ -428,7 +430,7 @@ def test_an_overrun_is_told_and_the_watch_goes_on(host):
             return lost, again
 
     lost, again = host.call(trio.run, main)
-    assert Overrun() in lost
+    assert EventBufferOverrun() in lost
     assert len(lost) < 3000
     assert not host.kernel._own_events.consume_entry_event(ours), (
         "its event may be lost, and would hide somebody's"
@@ -444,10 +446,10 @@ def test_devices_whose_events_were_lost_are_known_after_an_overrun(host):
     new, row = names.bridge(b"new" * 5), "10.9.9.9 lladdr 02:00:00:00:00:09"
 
     async def main():
-        with Watch(host.kernel._own_events, receive_bytes=1 << 16) as watch:
+        with KernelEventStream(host.kernel._own_events, receive_bytes=1 << 16) as watch:
             host.run("bridge", "-batch", "-", input=lines)  # while nobody reads
             host.run("ip", "link", "add", new, "type", "bridge")
-            assert Overrun() in await overrun(watch)
+            assert EventBufferOverrun() in await overrun(watch)
             return await until_sentinel(
                 watch, lambda: host.run("ip", "neigh", "add", *row.split(), "dev", new)
             )

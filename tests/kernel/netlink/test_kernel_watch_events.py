@@ -9,12 +9,12 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.changes.rowevents import FdbNeighEvent
 from meshd.core.plan.objects import FdbKey, FdbTarget, Link, NeighKey
 from meshd.system.kernel.devices import linkwrite
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.netlink.own_events import OwnEvents
-from meshd.system.kernel.netlink.watch import KernelEvent, Overrun, Watch
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent, KernelEventStream
 from tests.kernel.inplace import (
     DELADDR,
     DELLINK,
@@ -37,7 +37,7 @@ SELF = 0x02
 
 def message(kind, head, attrs, by=0):
     body = head + b"".join(
-        frames.attribute(at, struct.pack("=I", value) if isinstance(value, int) else value)
+        frames.pack_attribute(at, struct.pack("=I", value) if isinstance(value, int) else value)
         for at, value in attrs.items()
         if value
     )
@@ -68,7 +68,7 @@ def link(name, kind=NEWLINK, index=20, flags=0, more=None, by=0):
 
 
 def port(index, kind=NEWLINK):
-    return message(kind, struct.pack("=B3xi8x", 7, index), {12: frames.attribute(4, b"\1")})
+    return message(kind, struct.pack("=B3xi8x", 7, index), {12: frames.pack_attribute(4, b"\1")})
 
 
 def firewall(kind, table, more=None, by=0, subsystem=10):
@@ -94,7 +94,7 @@ def own_events(here, monkeypatch):
 
 @pytest.fixture
 def watch(own_events):
-    with Watch(own_events, own=True, port_id=US, table="meshd-7") as made:
+    with KernelEventStream(own_events, own=True, port_id=US, table="meshd-7") as made:
         yield made
 
 
@@ -127,18 +127,18 @@ def test_a_rows_event_names_it_and_says_where_it_leads(watch):
     own, bridges, near = FdbKey(VXLAN, MAC, "self"), FdbKey(VXLAN, MAC, "master"), NeighKey(BRIDGE, IP)
     group, ports = b"\1" * 6, FdbKey(VXLAN, OWN_MAC, "master")
     rows = {
-        fdb(dst=IP): (6, own, EntryEvent(FdbTarget(dst=IP))),
-        fdb(DELNEIGH, dst=IP): (6, own, EntryEvent(gone=True)),
-        fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), EntryEvent()),
-        fdb(mac=OWN_MAC, dst=IP, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), EntryEvent()),
-        fdb(master=5, state=REACHABLE): (6, bridges, EntryEvent(FdbTarget(), bridge=BRIDGE)),
-        fdb(master=5, flags=0): (6, bridges, EntryEvent(bridge=BRIDGE)),
-        fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, EntryEvent(bridge=BRIDGE)),
-        fdb(master=5, mac=OWN_MAC): (6, ports, EntryEvent(FdbTarget(local=True), bridge=BRIDGE)),
-        fdb(master=5, index=7): (5, FdbKey("guest", MAC, "master"), EntryEvent(bridge=BRIDGE)),
-        neighbour(): (5, near, EntryEvent(MAC)),
-        neighbour(state=REACHABLE, flags=0, by=SOMEBODY): (5, near, EntryEvent()),
-        neighbour(DELNEIGH, state=0, flags=0, mac=b""): (5, near, EntryEvent(gone=True)),
+        fdb(dst=IP): (6, own, FdbNeighEvent(FdbTarget(dst=IP))),
+        fdb(DELNEIGH, dst=IP): (6, own, FdbNeighEvent(gone=True)),
+        fdb(mac=group, dst=IP, flags=0): (6, FdbKey(VXLAN, group, "self"), FdbNeighEvent()),
+        fdb(mac=OWN_MAC, dst=IP, flags=0): (6, FdbKey(VXLAN, OWN_MAC, "self"), FdbNeighEvent()),
+        fdb(master=5, state=REACHABLE): (6, bridges, FdbNeighEvent(FdbTarget(), bridge=BRIDGE)),
+        fdb(master=5, flags=0): (6, bridges, FdbNeighEvent(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC, state=STATIC, flags=0): (6, ports, FdbNeighEvent(bridge=BRIDGE)),
+        fdb(master=5, mac=OWN_MAC): (6, ports, FdbNeighEvent(FdbTarget(local=True), bridge=BRIDGE)),
+        fdb(master=5, index=7): (5, FdbKey("guest", MAC, "master"), FdbNeighEvent(bridge=BRIDGE)),
+        neighbour(): (5, near, FdbNeighEvent(MAC)),
+        neighbour(state=REACHABLE, flags=0, by=SOMEBODY): (5, near, FdbNeighEvent()),
+        neighbour(DELNEIGH, state=0, flags=0, mac=b""): (5, near, FdbNeighEvent(gone=True)),
     }
     assert told(watch, b"".join(rows)) == [
         KernelEvent(
@@ -220,7 +220,9 @@ def test_what_goes_with_a_device_that_we_delete_is_ours_and_what_comes_is_not(wa
 
 def test_a_device_is_ours_until_it_is_as_noted(watch, own_events):
     def shim(kind=NEWLINK, flags=0):
-        return link("ms0", kind, flags=flags, more={18: frames.attribute(1, b"macvlan"), 5: 7, 10: master})
+        return link(
+            "ms0", kind, flags=flags, more={18: frames.pack_attribute(1, b"macvlan"), 5: 7, 10: master}
+        )
 
     for master, name in ((0, None), (5, BRIDGE)):  # noqa: B007 - the messages have it
         own_events.device("ms0", Link("ms0", "macvlan", "", 0, master=name, parent="guest"))
@@ -270,7 +272,7 @@ def test_changes_to_our_tables_and_to_other_firewalls_rules_are_told_apart(watch
 
 
 def test_the_daemons_watch_tells_only_what_others_did(own_events):
-    with Watch(own_events, port_id=US) as watch:
+    with KernelEventStream(own_events, port_id=US) as watch:
         own_events.expect_entry(("addr", True, 5, IP, 24))
         assert told(watch, address(by=US), address()) == [KernelEvent("address", 5, BRIDGE)]
         changes = (firewall(6, b"meshd", by=by) for by in (US, SOMEBODY))
@@ -298,7 +300,7 @@ def test_the_kernel_keeps_back_our_and_learnt_neighbours_others_routes_and_new_r
         route(DELROUTE),
         address(),
     ]
-    with Watch(own_events, port_id=US):
+    with KernelEventStream(own_events, port_id=US):
         announce(*dropped)
         with own_events.suppress_fdb_events(6):
             announce(fdb(), *dropped, *passed)
@@ -320,13 +322,13 @@ def test_a_burst_is_read_in_turns_with_the_firewalls_events(watch):
 
 
 def test_after_a_loss_devices_are_read_anew_until_that_succeeds(here, sockets, watch, own_events):
-    here.link.transact([linkwrite.change(linkwrite.name_attribute("mv00000007"), 7)])
+    here.link.transact([linkwrite.pack_change_request(linkwrite.name_attribute("mv00000007"), 7)])
     sockets.opened[0].recv(1 << 16)
     own_events.expect_entry(("addr", True, 5, IP, 24))
     announce(address())
     sockets.script.append(OSError(errno.ENOBUFS, ""))
     sockets.refused[0] = errno.EMFILE
-    assert [event for event, _ in timed(watch)] == [Overrun(), KernelEvent("address", 5, BRIDGE)]
+    assert [event for event, _ in timed(watch)] == [EventBufferOverrun(), KernelEvent("address", 5, BRIDGE)]
     sockets.refused.clear()
     sockets.script.append(OSError(errno.ENOMEM, ""))
     assert timed(watch) == []
@@ -350,12 +352,15 @@ def test_another_error_of_the_socket_is_no_overrun(sockets, watch):
 
 def test_a_watch_does_without_netfilter_and_leaves_nothing_open_however_it_ends(sockets, own_events):
     sockets.refused[NETFILTER] = errno.EMFILE
-    assert refusal(Watch, own_events) == (errno.EMFILE, "watching the kernel: Too many open files")
+    assert refusal(KernelEventStream, own_events) == (
+        errno.EMFILE,
+        "watching the kernel: Too many open files",
+    )
     sockets.refused[NETFILTER] = errno.EPROTONOSUPPORT
     sockets.script.append(OSError(errno.ENOMEM, ""))
-    assert refusal(Watch, own_events)[0] == errno.ENOMEM
+    assert refusal(KernelEventStream, own_events)[0] == errno.ENOMEM
     before = {*os.listdir("/proc/self/fd")}
-    with Watch(own_events, port_id=US) as watch:
+    with KernelEventStream(own_events, port_id=US) as watch:
         (sock,) = sockets.left_open()
         assert (sock.getblocking(), sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)) == (
             False,

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, parse_denied_element
 from meshd.features.policy.model.selectors import parse_port
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, flow, text, waiting
@@ -48,7 +48,7 @@ def test_a_rule_to_a_group_serves_both_ends_and_opens_nothing_else(site, group, 
     with promise("the policy drops what it does not allow"):
         assert not arrives(site, REMOTE, 3, group, sent, False)
     found = [
-        parse_denied(*each)
+        parse_denied_element(*each)
         for name in DENIED_SETS
         for each in site.host.call(site.in_kernel.counters, name).items()
     ]

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from tests.support.policy import LOCAL, NET, REMOTE, SERVICE, id_of, port
 from tests.support.policy_bridge import (
     ADDRESSES,
@@ -220,7 +220,7 @@ def test_a_port_keeps_its_rules_if_their_records_are_lost_until_the_network_is_i
     site.isolate("c3")
     site.allow("c2", "c3", "80/tcp")
     site.write()
-    site.policies = Policies()
+    site.policies = PoliciesByNetwork()
     site.tables = site.restarted()
     site.in_kernel = site.kernel.tables_of(site.tables)
     site.host.call(lambda: site.in_kernel.repair(deletions=False))

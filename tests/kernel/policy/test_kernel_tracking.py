@@ -9,7 +9,7 @@ import pytest
 
 from meshd.features.policy.nftables import tracking
 from meshd.features.policy.nftables.reusedports import LINGER_S
-from meshd.features.policy.nftables.tables import port_of
+from meshd.features.policy.nftables.tables import bridge_port_of_element
 from tests.support.policy import REMOTE, port
 from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, OUTSIDE, OWNER, family, flow, text, waiting
 from tests.support.safety import promise
@@ -262,7 +262,10 @@ def test_a_flood_of_flows_leaves_room_for_other_callers(site):
         for number in range(10_000, 65_000):
             with contextlib.suppress(BlockingIOError):
                 sock.sendto(b"!", (server, number))
-    before = {each for each in tracked(site, "flows") if port_of(each) == port(3)}
+    before = {each for each in tracked(site, "flows") if bridge_port_of_element(each) == port(3)}
     assert tracking.LASTING_RATE[1] / 2 < len(before) < 55_000
     assert site.passes(flow(4, 3, "udp"), True)
-    assert len({each for each in tracked(site, "flows") if port_of(each) == port(3)} - before) >= 1
+    assert (
+        len({each for each in tracked(site, "flows") if bridge_port_of_element(each) == port(3)} - before)
+        >= 1
+    )

@@ -26,7 +26,7 @@ from tests.support.policy_bridge import LIMIT_S, Call, flow
 FIN, SYN, RST, PSH, ACK = 1, 2, 4, 8, 16
 TCP, UDP, SCTP, GRE = 6, 17, 132, 47
 OWN_MAC, PEER_MAC = b"\2\0\0\0\0\2", b"\2\0\0\0\0\5"
-COMPARED = [*trackingonly.sets([4, 6]), "reused4", "reused6"]
+COMPARED = [*trackingonly.required_set_specs([4, 6]), "reused4", "reused6"]
 
 
 class Bridge:
@@ -55,7 +55,7 @@ class Bridge:
         """Return the entries for a peer, each with the order of its timeout."""
         for sender, frame in frames:
             self.sockets[sender].send(frame)
-        found = connections.entries(self.netns.call(self.copy.dump, COMPARED))
+        found = connections.parse_dumped_elements(self.netns.call(self.copy.dump, COMPARED))
         return {
             entry: sum(usage.expires_s > limit for limit in (LINGER_S, FLOW_S, HALF_CLOSED_S))
             for entry, usage in found
@@ -259,9 +259,9 @@ def test_the_next_daemon_restores_the_open_connections_from_a_saved_log(site, co
     site.host.call(lambda: site.copy.save(compressed=compressed))
     site.copy.close()
     site.host.call(site.copy.listen)
-    assert not site.copy.is_behind
+    assert not site.copy.has_unread_log
     ended.close()
-    wait_for("the connection's end is logged", LIMIT_S, lambda: site.copy.is_behind)
+    wait_for("the connection's end is logged", LIMIT_S, lambda: site.copy.has_unread_log)
     expected = site.host.call(site.in_kernel.counters, "open_out4").keys()
     site.flush()
     assert site.host.call(site.in_kernel.counters, "open_out4").keys() == expected

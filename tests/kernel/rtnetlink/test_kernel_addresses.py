@@ -3,7 +3,7 @@
 import struct
 from types import SimpleNamespace
 
-from meshd.system.kernel.netlink.frames import attribute, request
+from meshd.system.kernel.netlink.frames import pack_attribute, pack_request
 from meshd.system.kernel.rtnetlink import addresses
 from meshd.system.kernel.rtnetlink.addresses import AddressInfo
 from tests.kernel.layout import ip
@@ -12,8 +12,10 @@ OWN, PEER = ip("192.0.2.1"), ip("192.0.2.2")
 
 
 def listed(*fields, kind=20):
-    return request(
-        kind, 0, struct.pack("=BBBBi", 2, 24, 0x80, 253, 5) + b"".join(attribute(*each) for each in fields)
+    return pack_request(
+        kind,
+        0,
+        struct.pack("=BBBBi", 2, 24, 0x80, 253, 5) + b"".join(pack_attribute(*each) for each in fields),
     )
 
 

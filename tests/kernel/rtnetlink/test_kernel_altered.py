@@ -72,7 +72,7 @@ class Running:
 
     @contextlib.asynccontextmanager
     async def started(self):
-        link = Link(VETH, "veth", names.alias(MARK, BLUE, id_of("web")), 1450)
+        link = Link(VETH, "veth", names.ownership_alias(MARK, BLUE, id_of("web")), 1450)
         make_pair(self._namespace, link, "mp0", bytes([2] * 6), 1450)
         self._netns.run("ip", "link", "add", "foreign0", "type", "veth", "peer", "name", "foreign1")
         with self._namespace.watch() as events:

@@ -2,8 +2,8 @@
 
 import copy
 
-from meshd.core.plan.changes.findings import findings
-from meshd.core.plan.changes.ops import DelFdb, MoveFdb, PutFdb, PutNeigh
+from meshd.core.plan.changes.findings import list_kernel_differences
+from meshd.core.plan.changes.ops import DelFdb, PutFdb, PutNeigh, RetargetFdb
 from meshd.core.plan.objects import BROADCAST, FdbKey, FdbTarget
 from meshd.system.kernel.namespace import Namespace
 from tests.kernel.layout import MARK, kernel, program
@@ -21,7 +21,7 @@ def test_only_rows_that_differ_are_left_on_either_side_and_the_findings_are_the_
     whole.fdb[for_all] = ELSEWHERE
     left = copy.deepcopy(whole)
     changes = [
-        MoveFdb(moved, ELSEWHERE),
+        RetargetFdb(moved, ELSEWHERE),
         DelFdb(deleted),
         PutFdb(stale, ELSEWHERE),
         PutNeigh(neighbour, STRANGER),
@@ -35,6 +35,6 @@ def test_only_rows_that_differ_are_left_on_either_side_and_the_findings_are_the_
         full = netns.call(namespace.dump, MARK, whole.firewall)
     assert (left.fdb.keys(), left.neigh.keys()) == ({moved, deleted, for_all}, {neighbour})
     assert (short.ours.fdb.keys(), short.ours.neigh) == ({moved, stale, for_all}, {neighbour: STRANGER})
-    found = findings(left, short)
-    assert found == findings(whole, full)
+    found = list_kernel_differences(left, short)
+    assert found == list_kernel_differences(whole, full)
     assert {kind: len(some) for kind, some in found.items()} == {"missing": 3, "stale": 1, "foreign": 1}

@@ -34,9 +34,9 @@ def test_our_route_is_put_beside_anothers_to_the_same_address_and_deleted_alone(
 
     theirs = "10.0.0.7 dev a scope link"
     netns.run("ip", "route", "add", *theirs.split())
-    assert link.transact(hostroutes.put([ROUTE, ROUTE], INDEX)) == [None, None]
+    assert link.transact(hostroutes.pack_put([ROUTE, ROUTE], INDEX)) == [None, None]
     assert shown() == [theirs, "10.0.0.7 dev a proto 109 scope link src 192.0.2.1 metric 7947"]
-    assert link.transact(hostroutes.delete([ROUTE], INDEX)) == [None]
+    assert link.transact(hostroutes.pack_delete([ROUTE], INDEX)) == [None]
     assert shown() == [theirs]
 
 
@@ -55,14 +55,14 @@ def test_unicast_routes_are_read_with_all_their_devices_from_one_table_or_all(ne
 
 
 def test_a_dump_that_the_kernel_did_not_filter_is_filtered_here_and_a_failed_one_is_an_error():
-    other, ours = hostroutes.put([Route("a", bytes(4), bytes(4), 8, 300), ROUTE], INDEX)
-    listed = [other, b"".join([*hostroutes.delete([ROUTE], INDEX), ours])]
+    other, ours = hostroutes.pack_put([Route("a", bytes(4), bytes(4), 8, 300), ROUTE], INDEX)
+    listed = [other, b"".join([*hostroutes.pack_delete([ROUTE], INDEX), ours])]
     assert [seen.ip for seen in hostroutes.read(Scripted(listed), AF_INET)] == [ROUTE.ip]
     with pytest.raises(KernelError):
         hostroutes.read(Scripted(refusal(errno.ENOBUFS)), AF_INET)
 
 
 def test_the_event_of_a_route_names_its_protocol_and_device():
-    (ours,) = hostroutes.delete([ROUTE], INDEX)
+    (ours,) = hostroutes.pack_delete([ROUTE], INDEX)
     chunk, size = ours[:21] + b"\3" + ours[22:] + ours, len(ours)
     assert [hostroutes.parse_event(chunk, start, start + size) for start in (0, size)] == [(3, 20), (109, 20)]

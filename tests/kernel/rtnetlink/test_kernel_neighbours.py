@@ -39,7 +39,9 @@ def text(ip):
 
 @given(st.lists(st.tuples(KEYS, TARGETS), max_size=5), st.booleans())
 def test_fdb_rows_read_as_they_were_meant(pairs, replace):
-    for (key, target), message in zip(pairs, neighbours.put_fdb(pairs, INDEX, replace=replace), strict=True):
+    for (key, target), message in zip(
+        pairs, neighbours.pack_put_fdb(pairs, INDEX, replace=replace), strict=True
+    ):
         row = decode(message)
         how = frames.REPLACE if replace or key.where == "master" else frames.EXCL
         assert row["header"]["type"] == 28
@@ -65,14 +67,14 @@ def test_fdb_rows_read_as_they_were_meant(pairs, replace):
 )
 def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     keys, targets = zip(*pairs, strict=True)
-    run = bulk.put_fdb(keys, targets, INDEX)
+    run = bulk.pack_put_fdb(keys, targets, INDEX)
     alike = len({(key.dev, key.where) for key in keys}) == 1 and BROADCAST not in {key.mac for key in keys}
     one_way = all(target == targets[0] for target in targets) or (
         keys[0].where == "self" and {len(target.dst or b"") for target in targets} in ({4}, {16})
     )
     assert (run is not None) is (alike and one_way)
     if run is not None:
-        assert run.data == b"".join(neighbours.put_fdb(pairs, INDEX))
+        assert run.data == b"".join(neighbours.pack_put_fdb(pairs, INDEX))
         assert run.macs == [key.mac for key in keys]
         assert [*run.vteps] in ([target.dst for target in targets], [])
         assert run.vteps or one_way
@@ -88,15 +90,15 @@ def test_fdb_rows_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
 )
 def test_neighbours_packed_by_columns_are_the_same_bytes_or_not_alike(pairs):
     keys, macs = zip(*pairs, strict=True)
-    run = bulk.put_neigh(keys, macs, INDEX)
+    run = bulk.pack_put_neigh(keys, macs, INDEX)
     alike = len({(key.dev, len(key.ip)) for key in keys}) == 1
     assert (run is not None) is alike
-    assert run is None or run.data == b"".join(neighbours.put_neigh(pairs, INDEX))
+    assert run is None or run.data == b"".join(neighbours.pack_put_neigh(pairs, INDEX))
 
 
 @given(st.lists(KEYS, max_size=5))
 def test_fdb_deletes_name_the_row_and_nothing_else(keys):
-    for key, message in zip(keys, neighbours.del_fdb(keys, INDEX), strict=True):
+    for key, message in zip(keys, neighbours.pack_del_fdb(keys, INDEX), strict=True):
         row = decode(message)
         assert (row["header"]["type"], row["header"]["flags"]) == (29, 0x1)
         assert (row["family"], row["ifindex"]) == (7, INDEX[key.dev])
@@ -107,14 +109,16 @@ def test_fdb_deletes_name_the_row_and_nothing_else(keys):
 
 @given(st.lists(st.tuples(st.builds(NeighKey, st.sampled_from(sorted(INDEX)), IPS), MACS), max_size=5))
 def test_neighbours_read_as_they_were_meant(pairs):
-    for (key, mac), message in zip(pairs, neighbours.put_neigh(pairs, INDEX), strict=True):
+    for (key, mac), message in zip(pairs, neighbours.pack_put_neigh(pairs, INDEX), strict=True):
         row = decode(message)
         assert (row["header"]["type"], row["header"]["flags"]) == (28, 0x1 | 0x400 | 0x100)
         assert (row["family"], row["ifindex"]) == ({4: 2, 16: 10}[len(key.ip)], INDEX[key.dev])
         assert (row["state"], row["flags"]) == (0x80, 0x10)
         assert row.get_attr("NDA_DST") == text(key.ip)
         assert row.get_attr("NDA_LLADDR") == mac.hex(":")
-    for (key, _), message in zip(pairs, neighbours.del_neigh([key for key, _ in pairs], INDEX), strict=True):
+    for (key, _), message in zip(
+        pairs, neighbours.pack_del_neigh([key for key, _ in pairs], INDEX), strict=True
+    ):
         row = decode(message)
         assert row["header"]["type"] == 29
         assert row.get_attr("NDA_DST") == text(key.ip)
@@ -122,7 +126,7 @@ def test_neighbours_read_as_they_were_meant(pairs):
 
 @given(st.builds(Addr, st.just("b"), IPS, st.integers(0, 128)))
 def test_addresses_read_as_they_were_meant(addr):
-    (message,) = addresses.put([addr], INDEX)
+    (message,) = addresses.pack_put([addr], INDEX)
     read = decode(message, ifaddrmsg)
     assert read["header"]["flags"] == 0x1 | 0x400 | 0x100
     assert (read["header"]["type"], read["index"], read["prefixlen"]) == (20, INDEX["b"], addr.prefix)
@@ -134,22 +138,22 @@ def test_addresses_read_as_they_were_meant(addr):
 
 @given(st.lists(st.tuples(KEYS, TARGETS), max_size=20))
 def test_what_is_packed_is_what_is_parsed(pairs):
-    read = list(neighbours.parse(b"".join(neighbours.put_fdb(pairs, INDEX))))
+    read = list(neighbours.parse(b"".join(neighbours.pack_put_fdb(pairs, INDEX))))
     assert [row.mac for row in read] == [key.mac for key, _ in pairs]
     for row, (key, target) in zip(read, pairs, strict=True):
         expected = (target.nhid, target.dst if target.nhid is None else None)
         assert (row.nhid, row.dst or None) == (expected if key.where == "self" else (None, None))
-    only = list(neighbours.parse(b"".join(neighbours.put_fdb(pairs, INDEX)), {INDEX["b"]}))
+    only = list(neighbours.parse(b"".join(neighbours.pack_put_fdb(pairs, INDEX)), {INDEX["b"]}))
     assert [row.mac for row in only] == [key.mac for key, _ in pairs if key.dev == "b"]
 
 
 def dumped(mac, ifindex, marks, where, age, last):
     """Pack a row as the kernel lists it."""
-    ages = frames.attribute(3, age.to_bytes(16, "big"))
-    body = neighbours.NDMSG.pack(neighbours.AF_BRIDGE, ifindex, *marks, 0) + frames.attribute(
+    ages = frames.pack_attribute(3, age.to_bytes(16, "big"))
+    body = neighbours.NDMSG.pack(neighbours.AF_BRIDGE, ifindex, *marks, 0) + frames.pack_attribute(
         neighbours.NDA_LLADDR, mac
     )
-    return frames.request(neighbours.RTM_NEWNEIGH, 0, body + frames.attribute(*where) + ages + last)
+    return frames.pack_request(neighbours.RTM_NEWNEIGH, 0, body + frames.pack_attribute(*where) + ages + last)
 
 
 MARKS = st.tuples(st.sampled_from([0, 0x40, 0x80]), st.sampled_from([0x02, 0x12, 0x10]))
@@ -162,7 +166,7 @@ WHERE = st.sampled_from(
     ]
 )
 SOME_MACS = st.integers(0, 5).map(lambda n: bytes([2 * bool(n), 0, 0, 0, 0, n]))
-LAST = st.sampled_from([b"", b"", frames.attribute(5, b"\x02\0")])  # NDA_VLAN
+LAST = st.sampled_from([b"", b"", frames.pack_attribute(5, b"\x02\0")])  # NDA_VLAN
 
 
 @given(
@@ -173,7 +177,7 @@ LAST = st.sampled_from([b"", b"", frames.attribute(5, b"\x02\0")])  # NDA_VLAN
 def test_a_row_known_by_its_bytes_says_the_same_as_one_that_is_parsed(messages):
     devices = {1: ("mv1", "vxlan"), 2: ("mh1", "veth")}
     parsed = [row for message in messages for row in neighbours.parse(message, devices)]
-    found = list(fdbdump.read([b"".join(messages[:9]), b"".join(messages[9:])], devices))
+    found = list(fdbdump.parse_fdb_entries([b"".join(messages[:9]), b"".join(messages[9:])], devices))
     assert [(key, target) for key, target, _ in found] == [
         (
             neighbours.fdb_key(row, devices[row.ifindex][0]),
@@ -188,15 +192,15 @@ def test_a_row_known_by_its_bytes_says_the_same_as_one_that_is_parsed(messages):
 def test_a_row_for_all_is_told_by_its_host_also_behind_others_that_lead_there(host):
     macs = (b"\2\0\0\0\0\1", b"\2\0\0\0\0\2", BROADCAST)
     listed = b"".join(dumped(mac, 1, (0x80, 0x12), (neighbours.NDA_DST, host), 7, b"") for mac in macs)
-    keys = [key for key, _, _ in fdbdump.read([listed], {1: ("mv1", "vxlan")})]
+    keys = [key for key, _, _ in fdbdump.parse_fdb_entries([listed], {1: ("mv1", "vxlan")})]
     assert [key.to for key in keys] == [b"", b"", host]
 
 
 @given(st.binary(max_size=200))
 def test_rubbish_ends_a_walk_and_never_raises(data):
     assert sum(1 for _ in neighbours.parse(data)) <= len(data)
-    assert sum(1 for _ in frames.split(data)) <= len(data)
-    frames.attributes(data, 0, len(data))
+    assert sum(1 for _ in frames.split_messages(data)) <= len(data)
+    frames.parse_attributes(data, 0, len(data))
 
 
 @pytest.fixture
@@ -218,7 +222,7 @@ def test_iproute2_shows_the_rows_with_our_marks(link, vxlan_bridge):
         (NeighKey("br0", bytes((10, 9, 0, 1))), remote),
         (NeighKey("br0", ipaddress.ip_address("fd00::5").packed), remote),
     ]
-    messages = [*neighbours.put_fdb(fdb, index), *neighbours.put_neigh(neigh, index)]
+    messages = [*neighbours.pack_put_fdb(fdb, index), *neighbours.pack_put_neigh(neigh, index)]
     assert link.transact(messages) == [None] * len(messages)
 
     # With CONFIG_BRIDGE_VLAN_FILTERING the bridge lists each entry again for its default VLAN.
@@ -249,8 +253,8 @@ def test_iproute2_shows_the_rows_with_our_marks(link, vxlan_bridge):
 def test_rows_for_all_are_added_and_deleted_host_by_host(link, vxlan_bridge):
     index = {"vx0": link.index_of("vx0")}
     keys = [FdbKey("vx0", BROADCAST, "self", bytes([192, 0, 2, n])) for n in (1, 2, 3)]
-    messages = neighbours.put_fdb([(key, FdbTarget(dst=key.to)) for key in keys], index, replace=True)
-    assert link.transact(messages + neighbours.del_fdb(keys[1:2], index)) == [None] * 4
+    messages = neighbours.pack_put_fdb([(key, FdbTarget(dst=key.to)) for key in keys], index, replace=True)
+    assert link.transact(messages + neighbours.pack_del_fdb(keys[1:2], index)) == [None] * 4
     shown = vxlan_bridge.json("bridge", "-j", "fdb")
     assert sorted(row["dst"] for row in shown if "dst" in row) == ["192.0.2.1", "192.0.2.3"]
 
@@ -259,10 +263,10 @@ def test_rows_for_all_are_added_and_deleted_host_by_host(link, vxlan_bridge):
 def test_a_request_for_one_row_names_it_in_either_family(ip, family):
     mac = b"\2" * 6
     messages = [
-        *neighbours.del_fdb([FdbKey("a", BROADCAST, "self", ip)], INDEX),
-        *neighbours.del_neigh([NeighKey("a", ip)], INDEX),
+        *neighbours.pack_del_fdb([FdbKey("a", BROADCAST, "self", ip)], INDEX),
+        *neighbours.pack_del_neigh([NeighKey("a", ip)], INDEX),
     ]
-    assert [*neighbours.parse(b"".join(neighbours.get_fdb(3, [mac]) + messages))] == [
+    assert [*neighbours.parse(b"".join(neighbours.pack_get_fdb(3, [mac]) + messages))] == [
         neighbours.NeighbourOrFdbEntry(29, 7, 3, 0, 0x02, BROADCAST, ip, None, 0),
         neighbours.NeighbourOrFdbEntry(29, family, 3, 0, 0, b"", ip, None, 0),
     ]
@@ -273,11 +277,11 @@ def test_a_row_is_packed_the_same_whatever_comes_before_it():
     keys.append(FdbKey("a", BROADCAST, "self", SAME.dst))
     targets = (SAME, FdbTarget(dst=bytes(4)), FdbTarget(), FdbTarget(local=True), FdbTarget(nhid=7))
     for first, second in itertools.permutations(itertools.product(keys, targets), 2):
-        alone = neighbours.put_fdb([first], INDEX) + neighbours.put_fdb([second], INDEX)
-        assert neighbours.put_fdb([first, second], INDEX) == alone
-        alone_deleted = neighbours.del_fdb(first[:1], INDEX) + neighbours.del_fdb(second[:1], INDEX)
-        assert neighbours.del_fdb([first[0], second[0]], INDEX) == alone_deleted
-        run = bulk.put_fdb(*zip(first, second, strict=True), INDEX)
+        alone = neighbours.pack_put_fdb([first], INDEX) + neighbours.pack_put_fdb([second], INDEX)
+        assert neighbours.pack_put_fdb([first, second], INDEX) == alone
+        alone_deleted = neighbours.pack_del_fdb(first[:1], INDEX) + neighbours.pack_del_fdb(second[:1], INDEX)
+        assert neighbours.pack_del_fdb([first[0], second[0]], INDEX) == alone_deleted
+        run = bulk.pack_put_fdb(*zip(first, second, strict=True), INDEX)
         assert run is None or run.data == b"".join(alone)
 
 
@@ -307,7 +311,7 @@ def test_which_mark_makes_a_row_ours_depends_on_its_device(kind, master, state, 
 
 def test_a_row_that_names_a_nexthop_is_read_as_it_was_written():
     (row,) = neighbours.parse(
-        *neighbours.put_fdb([(FdbKey("a", b"\2" * 6, "self"), FdbTarget(nhid=7))], INDEX)
+        *neighbours.pack_put_fdb([(FdbKey("a", b"\2" * 6, "self"), FdbTarget(nhid=7))], INDEX)
     )
     assert (row.flags, neighbours.fdb_target(row, "vxlan")) == (0x12, FdbTarget(nhid=7))
 
@@ -323,7 +327,11 @@ def test_a_neighbour_is_ours_where_it_is_permanent_and_marked():
 def test_a_message_or_an_attribute_without_a_length_ends_the_walk():
     row = dumped(b"\2" * 6, 1, (0x80, 0x12), (neighbours.NDA_DST, SAME.dst), 7, bytes(4))
     chunk = row + bytes(64) + row
-    assert len([*neighbours.parse(chunk)]) == len([*fdbdump.read([chunk], {1: ("mv1", "vxlan")})]) == 1
+    assert (
+        len([*neighbours.parse(chunk)])
+        == len([*fdbdump.parse_fdb_entries([chunk], {1: ("mv1", "vxlan")})])
+        == 1
+    )
 
 
 @pytest.mark.parametrize(("flags", "parsed"), [(0x12, 1), (0x02, 3)])
@@ -332,7 +340,7 @@ def test_of_alike_rows_one_is_parsed_where_they_are_ours_and_each_where_not(flag
     chunk = b"".join(
         dumped(mac, 1, (0x80, flags), (neighbours.NDA_DST, SAME.dst), mac[1], b"") for mac in macs
     )
-    found = [*fdbdump.read([chunk], {1: ("mv1", "vxlan")})]
+    found = [*fdbdump.parse_fdb_entries([chunk], {1: ("mv1", "vxlan")})]
     assert [key.mac for key, _, _ in found] == macs
     assert len({row for _, _, row in found}) == parsed
 
@@ -340,5 +348,6 @@ def test_of_alike_rows_one_is_parsed_where_they_are_ours_and_each_where_not(flag
 def test_rows_that_end_in_something_else_than_their_age_are_not_taken_for_alike():
     pairs = [(FdbKey("a", b"\2" * 6, "self"), FdbTarget(dst=n.to_bytes(16))) for n in (1, 2)]
     assert [
-        found[:2] for found in fdbdump.read(neighbours.put_fdb(pairs, INDEX), {3: ("a", "vxlan")})
+        found[:2]
+        for found in fdbdump.parse_fdb_entries(neighbours.pack_put_fdb(pairs, INDEX), {3: ("a", "vxlan")})
     ] == pairs

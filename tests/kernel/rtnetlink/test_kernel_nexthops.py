@@ -6,7 +6,7 @@ import struct
 import pytest
 
 from meshd.errors import KernelError
-from meshd.system.kernel.netlink.frames import attribute, request
+from meshd.system.kernel.netlink.frames import pack_attribute, pack_request
 from meshd.system.kernel.rtnetlink import nexthops
 from tests.kernel.scripted import Scripted, refusal
 
@@ -26,8 +26,8 @@ def test_each_vxlan_port_has_ids_of_its_own(port, first, last):
 
 def test_ours_has_our_protocol_and_one_of_our_ids_and_serves_the_fdb():
     def listed(n, kind=104, protocol=109, flag=11):
-        return request(
-            kind, 0, struct.pack("=2xB5xHHI", protocol, 8, 1, 0x6D000000 + n) + attribute(flag, b"")
+        return pack_request(
+            kind, 0, struct.pack("=2xB5xHHI", protocol, 8, 1, 0x6D000000 + n) + pack_attribute(flag, b"")
         )
 
     link = Scripted([listed(1, kind=105), listed(2, protocol=3) + listed(3, flag=4) + listed(-1) + listed(5)])

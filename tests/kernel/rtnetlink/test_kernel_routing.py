@@ -6,7 +6,7 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.objects import Addr
-from meshd.core.plan.routing import UDP, Hop, Prefix, RouteSet, RoutingRule, TableRoute
+from meshd.core.plan.routing import UDP, NextHop, Prefix, RouteSet, RoutingRule, TableRoute
 from meshd.core.plan.rulesets import Ruleset
 from meshd.errors import KernelError
 from meshd.system.agent.routing import RouteReconciler
@@ -26,7 +26,7 @@ NOTHING = {"missing": [], "stale": [], "foreign": []}
 
 def way(table, device):
     rules = [RoutingRule(version, table, mark=table, mask=0xFFFF) for version in (4, 6)]
-    return rules + [TableRoute(table, Prefix.default(version), (Hop(device),)) for version in (4, 6)]
+    return rules + [TableRoute(table, Prefix.default(version), (NextHop(device),)) for version in (4, 6)]
 
 
 SHAPES = [
@@ -36,11 +36,11 @@ SHAPES = [
     RoutingRule(4, 1002, source=Prefix(ip("10.1.0.0"), 24), protocol=0),
     RoutingRule(6, 1002, to=Prefix(ip("fd01::"), 64), iif="lo"),
     RoutingRule(6, 1003, iif="lo", ip_protocol=UDP, source_ports=(1, 65534), ports=(4789, 4789)),
-    TableRoute(1001, Prefix.default(4), (Hop(SECOND), Hop(OURS))),
-    TableRoute(1001, Prefix.default(6), (Hop(SECOND, ip("fe80::1")), Hop(OURS, ip("fe80::1")))),
+    TableRoute(1001, Prefix.default(4), (NextHop(SECOND), NextHop(OURS))),
+    TableRoute(1001, Prefix.default(6), (NextHop(SECOND, ip("fe80::1")), NextHop(OURS, ip("fe80::1")))),
     TableRoute(1002, Prefix(ip("fd01::"), 64), metric=4_000_000_000),
-    TableRoute(1003, Prefix.host(ip("10.2.0.1")), (Hop(OURS, ip("10.9.0.1")),), mtu=1300),
-    TableRoute(1003, Prefix.host(ip("10.2.0.2")), (Hop(OURS, ip("fe80::1")),)),
+    TableRoute(1003, Prefix.host(ip("10.2.0.1")), (NextHop(OURS, ip("10.9.0.1")),), mtu=1300),
+    TableRoute(1003, Prefix.host(ip("10.2.0.2")), (NextHop(OURS, ip("fe80::1")),)),
 ]
 
 
@@ -63,7 +63,10 @@ class Daemon:
 
 
 def add_bridge(host, name, cluster=CLUSTER):
-    host.ip(f"link add {name} up type bridge", f"link set {name} alias {names.alias(cluster, bytes(16))}")
+    host.ip(
+        f"link add {name} up type bridge",
+        f"link set {name} alias {names.ownership_alias(cluster, bytes(16))}",
+    )
 
 
 @pytest.fixture
@@ -220,9 +223,11 @@ def test_a_subnet_route_is_restored_beside_another_devices_and_still_goes_with_i
     without = listing(host)
     host.ip(f"address add {own}/{bits} dev {OURS} {nodad}")
     complete = listing(host)
-    assert (subnetroutes.missing(host.link, addrs, index), len(host.link.asked)) == ([], 1), "no dump"
+    assert (subnetroutes.find_missing_routes(host.link, addrs, index), len(host.link.asked)) == ([], 1), (
+        "no dump"
+    )
     host.run("ip", family, "route", "flush", "dev", OURS)
-    assert subnetroutes.restore(host.link, subnetroutes.missing(host.link, addrs, index))
+    assert subnetroutes.restore(host.link, subnetroutes.find_missing_routes(host.link, addrs, index))
     assert listing(host) == complete
     host.ip(f"address delete {own}/{bits} dev {OURS}")
     assert listing(host) == without

@@ -100,7 +100,7 @@ def test_received_packets_get_routes_that_the_hosts_own_packets_do_not_use(netns
 
 @pytest.mark.guest
 def test_the_rules_for_narrow_paths_load_again_from_a_saved_ruleset(netns, make_netns):
-    rules, rebooted = clamp.ruleset(4789), make_netns()
+    rules, rebooted = clamp.create_clamp_ruleset(4789), make_netns()
     for encrypted in (False, True):
         rules.put(
             encrypted,

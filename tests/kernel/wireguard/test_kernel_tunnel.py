@@ -11,11 +11,11 @@ from meshd.core.plan.tunnel import (
     RULE,
     SINK,
     WITHOUT_DEVICE,
+    ActualTunnelState,
+    DesiredPeer,
     Device,
-    Peer,
     Tunnel,
     TunnelChanges,
-    TunnelState,
 )
 from meshd.errors import KernelError
 from meshd.system.kernel.rtnetlink.rules import RTM_GETRULE
@@ -26,7 +26,7 @@ from tests.kernel.scripted import several_buffers
 from tests.support.safety import promise
 
 NAME, SINK_NAME = "mw01234567", "md01234567"
-PEER = Peer(ip("fd6d::2"), ip("192.0.2.2"), 17947)
+PEER = DesiredPeer(ip("fd6d::2"), ip("192.0.2.2"), 17947)
 WANT = Tunnel(
     NAME,
     Device(ALIAS, 1420, b"public of secret", 17948),
@@ -109,7 +109,7 @@ MOVE_LOCAL = ("add pref 32765 lookup local", "del pref 0")
 
 
 def test_removal_leaves_no_device_route_or_rule(here, end):
-    assert end.look(WANT) == TunnelState()
+    assert end.look(WANT) == ActualTunnelState()
     end.apply(WANT, ALL)
     end.remove(NAME, SINK_NAME, WANT.prefix)
     assert (here.devices(), routes(here), rules(here)) == ({}, [], [])
@@ -225,7 +225,7 @@ def test_a_tunnel_is_seen_as_it_was_wanted_and_putting_it_again_repairs_it(here,
     here.ip(f"link set {NAME} down mtu 1300")
     assert end.look(WANT).device == Device(ALIAS, 1300, b"public of secret", 17948, up=False)
     end.apply(WANT, ALL)
-    assert end.look(WANT) == TunnelState(WANT.device, frozenset(ROUTES), WANT.peers)
+    assert end.look(WANT) == ActualTunnelState(WANT.device, frozenset(ROUTES), WANT.peers)
     assert [whose for whose, table in keys.items() if table.key or table.peers[NAME]] == [kind]
     assert here.addresses() == {NAME: ["fd6d::1/128"]}
     assert here.devices()[NAME]["inet6_addr_gen_mode"] == "none"
@@ -250,7 +250,7 @@ def test_the_barrier_is_seen_without_a_device_and_nothing_else_can_be_put(end):
         f"the tunnel, device {NAME}: does not exist",
     )
     end.bar(WANT)
-    assert end.look(WANT) == TunnelState(None, WITHOUT_DEVICE)
+    assert end.look(WANT) == ActualTunnelState(None, WITHOUT_DEVICE)
 
 
 def test_routes_and_addresses_that_only_resemble_ours_do_not_count(here, end, monkeypatch):
@@ -284,7 +284,7 @@ def test_wireguard_gos_device_stays_down_and_without_peers(here, end):
     make(here, "tun")
     end.apply(WANT, ALL)
     end.remove(NAME, SINK_NAME, WANT.prefix)
-    assert end.look(WANT) == TunnelState(Device(ALIAS, 1420, b"public of secret", 17948, up=False))
+    assert end.look(WANT) == ActualTunnelState(Device(ALIAS, 1420, b"public of secret", 17948, up=False))
 
 
 @pytest.mark.parametrize(("kind", "alias"), [("wireguard", "theirs"), ("bridge", ALIAS)])
@@ -349,12 +349,12 @@ def test_whose_wireguard_it_is_follows_the_device_and_then_the_kernel(here, end,
 def test_only_this_clusters_tunnel_devices_of_another_identity_are_former_ones(here, end):
     me, old = b"m" * 16, b"o" * 16
     aliases = {
-        "mw00000001": names.alias(MARK, old),
-        "md00000001": names.alias(MARK, old),
-        "mw00000002": names.alias(MARK, me),
-        "mw00000003": names.alias("01234567", old),
+        "mw00000001": names.ownership_alias(MARK, old),
+        "md00000001": names.ownership_alias(MARK, old),
+        "mw00000002": names.ownership_alias(MARK, me),
+        "mw00000003": names.ownership_alias("01234567", old),
         "mw00000004": "theirs",
-        "mo00000005": names.alias(MARK, old),
+        "mo00000005": names.ownership_alias(MARK, old),
         "mdlan": names.lan_bridge_alias(MARK, old),
     }
     for name, alias in aliases.items():

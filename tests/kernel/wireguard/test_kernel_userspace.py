@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.core.plan.tunnel import Peer, PeerState
+from meshd.core.plan.tunnel import ActualPeerState, DesiredPeer
 from meshd.system.kernel.wireguard import userspace
 from tests.kernel.inplace import refusal
 from tests.kernel.layout import ip
@@ -39,8 +39,8 @@ def test_the_socket_is_where_wireguard_go_puts_it():
 
 
 PEERS = {
-    b"\xaa": Peer(ip("fd6d::1"), ip("192.0.2.1"), 7, 25),
-    b"\xbb": Peer(ip("fd6d::2"), ip("2001:db8::2"), 8),
+    b"\xaa": DesiredPeer(ip("fd6d::1"), ip("192.0.2.1"), 7, 25),
+    b"\xbb": DesiredPeer(ip("fd6d::2"), ip("2001:db8::2"), 8),
 }
 
 
@@ -69,7 +69,7 @@ def test_a_change_is_one_request(answer, method, args, said):
 def test_a_long_answer_is_read_whole_and_what_it_leaves_out_is_empty(answer):
     keys = [number.to_bytes(32) for number in range(1000)]
     request = answer("".join(f"public_key={key.hex()}\n" for key in keys) + "errno=0\n\n")
-    assert GO.read("mw0") == (b"", 0, dict.fromkeys(keys, PeerState(b"", b"", 0, 0, float("inf"))))
+    assert GO.read("mw0") == (b"", 0, dict.fromkeys(keys, ActualPeerState(b"", b"", 0, 0, float("inf"))))
     assert request.result(60) == "get=1\n\n"
 
 
@@ -93,7 +93,7 @@ def test_one_that_is_silent_or_not_there_is_an_error(monkeypatch):
 
 
 def test_a_relay_has_two_allowed_prefixes_and_can_keep_its_endpoint(answer):
-    relay = Peer(ip("fd6d::1"), b"", 7, relayed=frozenset({(ip("fd6e::"), 80)}))
+    relay = DesiredPeer(ip("fd6d::1"), b"", 7, relayed=frozenset({(ip("fd6e::"), 80)}))
     request = answer()
     GO.put_peers("mw0", {b"\xaa": relay})
     said = request.result(60).split()

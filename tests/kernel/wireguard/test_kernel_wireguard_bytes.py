@@ -10,7 +10,7 @@ import pyroute2  # noqa: F401 - its parts import each other, and only this order
 from pyroute2.netlink import ctrlmsg
 from pyroute2.netlink.generic.wireguard import wgmsg
 
-from meshd.core.plan.tunnel import Peer, PeerState
+from meshd.core.plan.tunnel import ActualPeerState, DesiredPeer
 from meshd.system.kernel.netlink import frames
 from meshd.system.kernel.wireguard import messages, userspace
 from tests.kernel.inplace import refusal
@@ -18,8 +18,8 @@ from tests.kernel.inplace import refusal
 FAMILY, NAME, SECRET = 0x1C, "mw01234567", bytes(range(32))
 KEY, OTHER = bytes(range(1, 33)), bytes(range(2, 34))
 INSIDE = ipaddress.ip_address("fd6d:6573:6864::1").packed
-V4 = Peer(INSIDE, bytes((192, 0, 2, 1)), 17947, keepalive=25)
-V6 = Peer(INSIDE, ipaddress.ip_address("2001:db8::7").packed, 17948)
+V4 = DesiredPeer(INSIDE, bytes((192, 0, 2, 1)), 17947, keepalive=25)
+V6 = DesiredPeer(INSIDE, ipaddress.ip_address("2001:db8::7").packed, 17948)
 SET = 1
 
 
@@ -56,18 +56,18 @@ def told(key, peer, handshake=None):
 
 def test_a_device_gets_its_key_and_port():
     wanted = encoded([("WGDEVICE_A_PRIVATE_KEY", text(SECRET)), ("WGDEVICE_A_LISTEN_PORT", 17947)])
-    assert messages.set_device(FAMILY, NAME, SECRET, 17947) == wanted
+    assert messages.pack_set_device(FAMILY, NAME, SECRET, 17947) == wanted
 
 
 def test_a_peer_is_put_over_either_family():
     for peer in (V4, V6):
-        (ours,) = messages.put_peers(FAMILY, NAME, {KEY: peer})
+        (ours,) = messages.pack_put_peers(FAMILY, NAME, {KEY: peer})
         assert ours == encoded([("WGDEVICE_A_PEERS", [told(KEY, peer)])])
 
 
 def test_a_peer_is_removed():
     gone = {"attrs": [("WGPEER_A_PUBLIC_KEY", text(KEY)), ("WGPEER_A_FLAGS", 1)]}
-    assert messages.remove_peers(FAMILY, NAME, [KEY]) == [encoded([("WGDEVICE_A_PEERS", [gone])])]
+    assert messages.pack_remove_peers(FAMILY, NAME, [KEY]) == [encoded([("WGDEVICE_A_PEERS", [gone])])]
 
 
 def test_a_device_is_asked_for():
@@ -76,7 +76,7 @@ def test_a_device_is_asked_for():
 
 def test_a_thousand_peers_fit_their_messages():
     many = {index.to_bytes(32, "big"): V6 for index in range(1000)}
-    sent = messages.put_peers(FAMILY, NAME, many)
+    sent = messages.pack_put_peers(FAMILY, NAME, many)
     assert len(sent) == 4
     assert all(len(one) < 1 << 16 for one in sent), "an attribute's length has 16 bits"
 
@@ -85,12 +85,12 @@ def test_what_the_kernel_tells_is_read():
     head = [("WGDEVICE_A_PUBLIC_KEY", text(OTHER)), ("WGDEVICE_A_LISTEN_PORT", 17947)]
     first = encoded([*head, ("WGDEVICE_A_PEERS", [told(KEY, V4, handshake=1000), told(OTHER, V6)])])
     more = encoded([("WGDEVICE_A_PEERS", [told(SECRET, V6)])])
-    key, port, peers = messages.parse([first + more], now=lambda: 1030.0)
+    key, port, peers = messages.parse_device_dump([first + more], now=lambda: 1030.0)
     assert (key, port) == (OTHER, 17947)
     assert peers == {
-        KEY: PeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
-        OTHER: PeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
-        SECRET: PeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
+        KEY: ActualPeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
+        OTHER: ActualPeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
+        SECRET: ActualPeerState(INSIDE, V6.endpoint, 17948, 0, messages.NEVER),
     }
 
 
@@ -100,9 +100,9 @@ def test_the_family_is_asked_for_by_name():
     message["header"]["type"], message["header"]["flags"] = 0x10, 1
     message["attrs"] = [("CTRL_ATTR_FAMILY_NAME", "wireguard")]
     message.encode()
-    assert messages.family_request() == bytes(message.data)
+    assert messages.pack_family_id_lookup() == bytes(message.data)
     answer = struct.pack("=IHHIIBBH", 28, 0x10, 0, 0, 0, 1, 2, 0) + struct.pack("=HHHxx", 6, 1, 0x1C)
-    assert messages.parse_family(answer) == 0x1C
+    assert messages.parse_family_id(answer) == 0x1C
 
 
 def test_what_wireguard_go_tells_is_read():
@@ -113,11 +113,11 @@ def test_what_wireguard_go_tells_is_read():
         ("public_key", OTHER.hex()), ("endpoint", "[2001:db8::7]:17948"), ("last_handshake_time_sec", "0"),
         ("allowed_ip", "fd6d:6573:6864::1/128"), ("allowed_ip", "10.0.0.0/8"), ("errno", "0"),
     ]  # fmt: skip
-    key, port, peers = userspace.parse(lines, now=lambda: 1030.0)
+    key, port, peers = userspace.parse_device_state(lines, now=lambda: 1030.0)
     assert (key.hex()[:8], port) == ("8f40c5ad", 17947)
     assert peers == {
-        KEY: PeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
-        OTHER: PeerState(
+        KEY: ActualPeerState(INSIDE, V4.endpoint, 17947, 25, 30.0),
+        OTHER: ActualPeerState(
             b"", V6.endpoint, 17948, 0, userspace.NEVER, frozenset({(INSIDE, 128), (b"\n\0\0\0", 8)})
         ),
     }
@@ -125,23 +125,23 @@ def test_what_wireguard_go_tells_is_read():
 
 def test_each_of_many_peers_is_sent_once():
     keys = [b"%032d" % index for index in range(600)]
-    sent = messages.remove_peers(FAMILY, NAME, keys)
-    assert [key for one in sent for key in messages.parse([one])[2]] == keys
+    sent = messages.pack_remove_peers(FAMILY, NAME, keys)
+    assert [key for one in sent for key in messages.parse_device_dump([one])[2]] == keys
 
 
 def test_a_peer_with_no_address_or_with_two_has_none_that_counts():
     two = told(KEY, V4)
     two["attrs"][-1][1].extend(told(KEY, V6)["attrs"][-1][1])
     bare = {"attrs": [("WGPEER_A_PUBLIC_KEY", text(OTHER))]}
-    assert messages.parse([encoded([("WGDEVICE_A_PEERS", [two, bare])])])[2] == {
-        KEY: PeerState(b"", V4.endpoint, 17947, 25, float("inf"), V4.allowed),
-        OTHER: PeerState(b"", b"", 0, 0, float("inf")),
+    assert messages.parse_device_dump([encoded([("WGDEVICE_A_PEERS", [two, bare])])])[2] == {
+        KEY: ActualPeerState(b"", V4.endpoint, 17947, 25, float("inf"), V4.allowed),
+        OTHER: ActualPeerState(b"", b"", 0, 0, float("inf")),
     }
 
 
 def test_a_peer_of_no_length_ends_the_list():
-    broken = frames.request(FAMILY, 0, bytes(4) + frames.nested(8, bytes(8)))
-    assert messages.parse([broken]) == (b"", 0, {})
+    broken = frames.pack_request(FAMILY, 0, bytes(4) + frames.pack_nested(8, bytes(8)))
+    assert messages.parse_device_dump([broken]) == (b"", 0, {})
 
 
 def answer(sequence, kind, body):
@@ -170,10 +170,10 @@ def test_one_socket_asks_for_the_family_once_and_sends_all_under_its_number(sock
     assert kernel.read(NAME) == (OTHER, 7, {})
     kernel.close()
     wanted = [
-        messages.family_request(),
-        messages.set_device(UNUSED, NAME, SECRET, 7),
-        *messages.put_peers(UNUSED, NAME, {KEY: V4}),
-        *messages.remove_peers(UNUSED, NAME, [KEY]),
+        messages.pack_family_id_lookup(),
+        messages.pack_set_device(UNUSED, NAME, SECRET, 7),
+        *messages.pack_put_peers(UNUSED, NAME, {KEY: V4}),
+        *messages.pack_remove_peers(UNUSED, NAME, [KEY]),
         messages.dump_request(UNUSED, NAME),
     ]
     (sock,) = sockets.opened
@@ -210,6 +210,8 @@ def test_a_peer_whose_addresses_go_on_in_the_next_message_is_read_whole():
     for begun, address in (((allowed[0], []), INSIDE), (allowed, b"")):
         parts = ([key, *settings, begun], [key, allowed])
         chunks = [encoded([("WGDEVICE_A_PEERS", [{"attrs": part}])]) for part in parts]
-        assert messages.parse(chunks, now=lambda: 1030.0)[2] == {
-            KEY: PeerState(address, V4.endpoint, 17947, 25, 30.0, frozenset() if address else V4.allowed)
+        assert messages.parse_device_dump(chunks, now=lambda: 1030.0)[2] == {
+            KEY: ActualPeerState(
+                address, V4.endpoint, 17947, 25, 30.0, frozenset() if address else V4.allowed
+            )
         }

@@ -19,7 +19,7 @@ from meshctl.lab.files import ROOT
 from meshctl.lab.host import SETTLE_S, Host, wait_for
 from meshd.core.state.store import Store
 from meshd.model import FIRST_LOCAL_KIND, Item, Key, Kind, Opaque
-from meshd.system.storage.bootcopy import replay
+from meshd.system.storage.bootcopy import build_store_from_entries
 from meshd.system.storage.journal import Journal
 from tests.lab.labtools import Attach, NewNetwork
 
@@ -119,7 +119,7 @@ def kept(host: Host) -> Store:
                 shutil.copy(host.dir / "state" / name, folder)
         journal = Journal(Path(folder))
         try:
-            return replay(journal.load(), b"secret")
+            return build_store_from_entries(journal.load(), b"secret")
         finally:
             journal.close()
 

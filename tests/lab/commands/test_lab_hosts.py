@@ -167,7 +167,7 @@ def test_a_user_sees_of_a_closed_home_what_is_needed_and_at_its_own_path(tmp_pat
         f'{private_paths.SHOW}\nexec "$@"',
         "sh",
     ]
-    assert not private_paths.reachable(program)
+    assert not private_paths.is_world_readable(program)
     assert subprocess.run([*become, str(program)], capture_output=True, check=False).returncode != 0
     shown = private_paths.script_arguments([home / "python", home / "packages"])
     done = subprocess.run(

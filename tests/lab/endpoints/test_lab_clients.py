@@ -239,7 +239,7 @@ def test_apply_adds_a_client_and_prunes_it(own_lab: tuple[Lab, Laptop]) -> None:
     lab, laptop = own_lab
     one, two = lab.hosts
     web, file = container(lab, two, "web"), lab.dir / "mesh.toml"
-    without, (private, public) = one.meshctl("export").stdout, wgquick.new_keys()
+    without, (private, public) = one.meshctl("export").stdout, wgquick.new_key_pair()
     file.write_text(f'{without}[network.blue.client.laptop]\nhost = "host1"\npublic_key = "{public}"\n')
     advice.run(one, "meshctl client serve --background")
     (note,) = one.json("apply", "-f", str(file))["warnings"]

@@ -15,7 +15,7 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.daemon import Manager
 from meshctl.lab.host import Host, wait_for
-from meshctl.namespaces.netns import inside
+from meshctl.namespaces.netns import call_in_namespace
 from meshd.core.plan.names import NAME_PORT, NAME_SERVERS
 from meshd.core.plan.reserved_numbers import NAME_TABLE
 from meshd.model import Address
@@ -66,7 +66,7 @@ def ask(asker: Attached, name: str, kind: str = "A", server: str = SITE, seconds
         return addresses or [dns.rcode.to_text(reply.rcode())]
 
     with open(asker.path) as namespace:
-        return inside(namespace.fileno(), asker.path, query)
+        return call_in_namespace(namespace.fileno(), asker.path, query)
 
 
 @pytest.fixture(scope="module")
@@ -223,7 +223,7 @@ def kept_socket(host: Host) -> socket.socket:
     """Listen as meshd-dns.socket does."""
     path = f"/proc/{host.keeper}/ns/net"
     with open(path) as namespace:
-        return inside(
+        return call_in_namespace(
             namespace.fileno(), path, lambda: bind(Address(NAME_SERVERS[0], NAME_PORT), socket.SOCK_DGRAM)
         )
 

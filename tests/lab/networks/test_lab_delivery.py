@@ -53,7 +53,7 @@ class End(NamedTuple):
 def within(ns, work, *args):
     fd = os.open(f"/run/netns/{ns}", os.O_RDONLY)
     try:
-        return netns.inside(fd, ns, lambda: work(*args))
+        return netns.call_in_namespace(fd, ns, lambda: work(*args))
     finally:
         os.close(fd)
 

@@ -22,7 +22,10 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(3000)]
 def sends_through(host, relay, peer):
     """Return whether WireGuard on ``host`` has the peer's address at this relay as its endpoint."""
     ids = (bytes.fromhex(member(host, each)["id"]) for each in (relay, peer))
-    return text_ip(tunnel.relayed(*ids)) in host.run("wg", "show", wireguard.device(host), "endpoints").stdout
+    return (
+        text_ip(tunnel.address_via_relay(*ids))
+        in host.run("wg", "show", wireguard.device(host), "endpoints").stdout
+    )
 
 
 @pytest.mark.guest

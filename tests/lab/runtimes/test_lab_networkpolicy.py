@@ -14,7 +14,7 @@ import pytest
 from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.host import SETTLE_S, wait_for
-from meshd.core.plan.firewall_elements import link_local
+from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.runtimes.kubernetes import saved
 from meshd.runtimes.kubernetes.protocol import (
@@ -265,7 +265,7 @@ def test_rules_hold_through_a_rollback_in_which_a_nodes_own_address_admits_nothi
 def test_link_local_addresses_do_not_get_around_a_policy(site):
     def reaches(**wait):
         mac = endpoint(site.lab.hosts[0], "near")["mac"]
-        ip = socket.inet_ntop(socket.AF_INET6, link_local(bytes.fromhex(mac.replace(":", ""))))
+        ip = socket.inet_ntop(socket.AF_INET6, link_local_from_mac(bytes.fromhex(mac.replace(":", ""))))
         return passes(site.pods["client"].ns, f"{ip}%eth0", site.pods["near"].ns, kind=UDP, **wait)
 
     site.enforce()

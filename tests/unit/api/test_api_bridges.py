@@ -2,8 +2,8 @@
 
 import json
 
-from meshd.api.dispatch import Api
-from meshd.system.http.credentials import AccessPolicy, Peer
+from meshd.api.dispatch import ApiDispatcher
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.exchange import Request
 from tests.support.bridges import boottime, no_managers, site
 
@@ -11,11 +11,13 @@ __all__ = ["boottime", "no_managers", "site"]
 
 
 async def test_a_bridge_and_its_port_are_made_confirmed_and_taken_away(site, autojump_clock):
-    api = Api(site.cluster.api.served, AccessPolicy(0, None))
+    api = ApiDispatcher(site.cluster.api.served, AccessPolicy(0, None))
 
     async def ask(method, path, body=None, **query):
         raw = b"" if body is None else json.dumps(body).encode()
-        response = await api.handle(Request(Peer(0, 0, 1), method, f"/v1/bridges{path}", query, raw))
+        response = await api.handle(
+            Request(PeerCredentials(0, 0, 1), method, f"/v1/bridges{path}", query, raw)
+        )
         return response.status, json.loads(response.body)
 
     port = {"bridge": "br0", "interface": "eth0"}

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from meshd.api.dispatch import Api
+from meshd.api.dispatch import ApiDispatcher
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.system.http.credentials import AccessPolicy, Peer
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.exchange import Request
 from tests.support.cluster import BOOT
 from tests.support.world import attach
@@ -18,8 +18,10 @@ async def by_http(engine: Engine, _tmp_path) -> None:
     asked = {
         "network": "blue", "netns": {"cookie": 9, "boot_id": BOOT}, "ips": ["10.1.0.9"], "published": ["8080:80"],
     }  # fmt: skip
-    api = Api(engine.cluster.api.served, AccessPolicy(0, None))
-    answer = await api.handle(Request(Peer(0, 0, 1), "POST", "/v1/endpoints", {}, json.dumps(asked).encode()))
+    api = ApiDispatcher(engine.cluster.api.served, AccessPolicy(0, None))
+    answer = await api.handle(
+        Request(PeerCredentials(0, 0, 1), "POST", "/v1/endpoints", {}, json.dumps(asked).encode())
+    )
     assert answer.status == 201
 
 

@@ -14,7 +14,7 @@ from meshd.features.endpoints import routes as endpoint_routes
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import routes as host_routes
 from meshd.model import Bridge, BridgePort, Kind, Rank
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.http.errors import error_response
 from tests.support.api_site import BLUE, WEB, Site
 from tests.support.cluster import BOOT
@@ -233,7 +233,7 @@ def test_an_error_brings_the_commands_that_its_hint_speaks_of():
 )
 async def test_a_refusal_is_logged_with_what_was_asked_for(asked, body, verb, about):
     site = Site()
-    await site.ask(*asked.split(), body, Peer(7, 7, 1))
+    await site.ask(*asked.split(), body, PeerCredentials(7, 7, 1))
     (line,) = site.log.lines
     assert (line["verb"], line["object"], line["error"]) == (verb, about, "uid 7 may not use this socket")
 

@@ -1,12 +1,12 @@
 """The table of routes over a cluster in memory (tests/support/world.py): who may do what, what is
-answered, what is logged. Requests enter at Api.handle, behind the HTTP parser."""
+answered, what is logged. Requests enter at ApiDispatcher.handle, behind the HTTP parser."""
 
 import json
 
 import pytest
 
 from meshd import __version__, errors
-from meshd.api.dispatch import Api, find_route
+from meshd.api.dispatch import ApiDispatcher, find_route
 from meshd.core.plan.objects import Finding
 from meshd.errors import Forbidden, MeshdError
 from meshd.features.endpoints.detach import detach
@@ -16,7 +16,7 @@ from meshd.features.hosts.reload import Changed, Reloaded
 from meshd.features.networks.networks import ensure_default_bridge
 from meshd.model import Forgotten, Rank
 from meshd.system.http import errors as api_errors
-from meshd.system.http.credentials import AccessPolicy, Peer
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.errors import error_response
 from meshd.system.http.exchange import Request
 from meshd.system.kernel.host.offload import Device
@@ -26,11 +26,11 @@ from tests.support.kernel import REFUSED_BY_KERNEL
 from tests.support.preload import ROUTES
 
 PEERS = {
-    "root": (Peer(0, 0, 1), True, True),
-    "the daemon's own user": (Peer(OWN, 5, 1), True, True),
-    "a member by primary group": (Peer(1000, GROUP, 1, (GROUP,)), True, False),
-    "a member by supplementary group": (Peer(1000, 1000, 1, (1000, 3, GROUP)), True, False),
-    "anybody else": (Peer(1000, 1000, 1, (1000, 3)), False, False),
+    "root": (PeerCredentials(0, 0, 1), True, True),
+    "the daemon's own user": (PeerCredentials(OWN, 5, 1), True, True),
+    "a member by primary group": (PeerCredentials(1000, GROUP, 1, (GROUP,)), True, False),
+    "a member by supplementary group": (PeerCredentials(1000, 1000, 1, (1000, 3, GROUP)), True, False),
+    "anybody else": (PeerCredentials(1000, 1000, 1, (1000, 3)), False, False),
 }
 
 
@@ -82,7 +82,7 @@ def test_every_route_that_changes_or_shows_a_secret_needs_root_and_is_logged():
 async def test_without_a_group_only_root_reads():
     site = Site()
     site.api.access = AccessPolicy(OWN, None)
-    assert (await site.ask("GET", "/v1/members", peer=Peer(1000, GROUP, 1, (GROUP,))))[0] == 403
+    assert (await site.ask("GET", "/v1/members", peer=PeerCredentials(1000, GROUP, 1, (GROUP,))))[0] == 403
     assert (await site.ask("GET", "/v1/members"))[0] == 200
 
 
@@ -343,7 +343,7 @@ async def test_endpoints_are_filtered_and_stale_while_their_host_is_failed():
     await site.ask("POST", "/v1/networks", {"name": "red"})
     await site.ask("POST", "/v1/endpoints", WEB)
     await site.ask("POST", "/v1/endpoints", WEB | {"network": "red", "name": "db", "ifname": "eth1"})
-    api_two = Api(two.api.served, AccessPolicy(OWN, GROUP), log=Log())
+    api_two = ApiDispatcher(two.api.served, AccessPolicy(OWN, GROUP), log=Log())
     body = json.dumps(WEB | {"name": "far"}).encode()
     await api_two.handle(Request(ROOT, "POST", "/v1/endpoints", {}, body))
 
@@ -479,7 +479,7 @@ async def test_a_bad_body_is_one_line_that_names_the_field(path, body, line):
 # --- the audit log --------------------------------------------------------------------------------------------
 async def test_every_change_and_every_failed_change_is_one_line_without_the_body():
     site = Site()
-    peer = Peer(0, 0, 4242)
+    peer = PeerCredentials(0, 0, 4242)
     await site.ask("POST", "/v1/networks", BLUE | {"labels": {"password": "hunter2"}}, peer)
     await site.ask("POST", "/v1/networks", BLUE | {"internal": True}, peer)
     await site.ask("POST", "/v1/endpoints", WEB, peer)

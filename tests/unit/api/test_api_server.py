@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from meshd.api.server import open_api
+from meshd.api.server import open_api_server
 from meshd.errors import Conflict
 from meshd.runtimes.docker.server import DockerServer
 from meshd.system.agent.watchdog import Heartbeat
@@ -33,7 +33,7 @@ async def test_curl_makes_a_network_attaches_and_watches_until_the_daemon_stops(
         body, _, status = done.stdout.decode().rpartition("\n")
         return int(status), json.loads(body)
 
-    api = await open_api(host.api.served, tmp_path)
+    api = await open_api_server(host.api.served, tmp_path)
     watched, watching, follow = [], trio.Event(), host.events.follow
 
     def subscribed():
@@ -66,11 +66,11 @@ async def test_curl_makes_a_network_attaches_and_watches_until_the_daemon_stops(
 
 async def test_a_second_daemon_leaves_the_first_ones_socket_alone(tmp_path):
     (host,) = World().hosts
-    api = await open_api(host.api.served, tmp_path)
+    api = await open_api_server(host.api.served, tmp_path)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(api.serve)
         with pytest.raises(Conflict, match="another process is listening"):
-            await open_api(host.api.served, tmp_path)
+            await open_api_server(host.api.served, tmp_path)
         assert (tmp_path / "api.sock").is_socket()
         await api.stop()
 
@@ -138,7 +138,7 @@ async def test_the_socket_is_group_meshds_where_the_daemon_can_give_it_to_that(
     monkeypatch.setattr("grp.getgrnam", {known: SimpleNamespace(gr_gid=4711)}.__getitem__)
     monkeypatch.setattr(os, "chown", lambda _path, _uid, group: chowned.append(group))
     loop = Heartbeat()
-    api = await open_api(World().hosts[0].api.served, tmp_path, loop=loop)
+    api = await open_api_server(World().hosts[0].api.served, tmp_path, loop=loop)
     async with trio.open_nursery() as nursery:
         await nursery.start(api.serve)
         assert ((tmp_path / "api.sock").stat().st_mode & 0o777, chowned) == (0o660, given)
@@ -152,7 +152,7 @@ async def test_a_member_of_group_meshd_reads_and_a_body_has_a_mebibyte_at_most(t
     monkeypatch.setattr("grp.getgrnam", lambda _: SimpleNamespace(gr_gid=os.getegid()))
     monkeypatch.setattr("meshd.api.server.AccessPolicy.may_change", lambda *_: False)
     api, site = (
-        await open_api(World().hosts[0].api.served, tmp_path),
+        await open_api_server(World().hosts[0].api.served, tmp_path),
         Site(str(tmp_path / "api.sock"), None, None),
     )
     async with trio.open_nursery() as nursery:

@@ -13,7 +13,7 @@ from meshd.alarms import AlarmKind
 from meshd.api import status as api_status
 from meshd.core.plan.host.bridges import Nic
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.core.wire.keys import cluster_secret
+from meshd.core.wire.keys import derive_digest_key
 from meshd.features.bridges import views as bridge_views
 from meshd.features.bridges.bridges import BridgeState
 from meshd.features.bridges.ports import AddedPort
@@ -39,7 +39,7 @@ def test_a_host_that_drains_is_shown_as_such_and_one_that_said_nothing_of_itself
     one, two, three = World(3).hosts
     one.hosts[two.me] = msgspec.structs.replace(one.hosts[two.me], draining=True)
     del one.hosts[three.me]
-    assert [(member.name, member.draining) for member in host_views.members(one)] == [
+    assert [(member.name, member.draining) for member in host_views.list_members(one)] == [
         ("host1", False),
         ("host2", True),
         ("host3", False),
@@ -50,9 +50,9 @@ async def test_a_networks_heirs_are_those_who_are_still_there():
     world = World(3)
     one, two, three = world.hosts
     await create_network(one, NetworkRequest("blue"))
-    assert sorted(network_views.named_network(one, "blue").heirs) == ["host2", "host3"]
+    assert sorted(network_views.network_detail_by_name(one, "blue").heirs) == ["host2", "host3"]
     one.sees(two, Rank.LEFT)
-    assert network_views.named_network(one, "blue").heirs == [three.name]
+    assert network_views.network_detail_by_name(one, "blue").heirs == [three.name]
 
 
 def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
@@ -67,7 +67,7 @@ def test_a_kernel_with_too_much_in_it_is_not_in_sync_either():
 def test_a_bridge_whose_device_is_gone_is_shown_with_the_mac_that_it_will_have_again():
     record, mac = Bridge("br0", bytes((2, 0, 0, 0, 0, 7)), 1500), bytes((2, 0, 0, 0, 0, 8))
     gone, there = (
-        bridge_views.bridge(BridgeState(b"b" * 16, record, nic, ()))
+        bridge_views.describe_bridge(BridgeState(b"b" * 16, record, nic, ()))
         for nic in (Nic("br0", missing=True), Nic("br0", mac=mac, up=True))
     )
     assert (gone.state, gone.mac, gone.created) == ("missing", "02:00:00:00:00:07", 1.5)
@@ -88,7 +88,7 @@ def test_members_are_shown_by_name_with_what_was_measured():
     one.node.paths[three.me], one.forgotten[four.me] = SimpleNamespace(mtu=1400), None
     assert [
         (m.name, m.last_seen_s, m.path_mtu, m.degraded, m.restarting, m.forgotten, m.gone)
-        for m in host_views.members(one)
+        for m in host_views.list_members(one)
     ] == [
         ("host1", 0, None, False, False, False, False),
         ("host2", 60, None, False, False, False, False),
@@ -128,7 +128,9 @@ async def test_a_network_is_shown_with_all_that_its_record_says(flag):
         "labels": {"a": "b"},
         flag: True,
     }
-    found = shown(network_views.network(one, replace(item, body=replace(item.body, removing=True, **said))))
+    found = shown(
+        network_views.network_detail(one, replace(item, body=replace(item.body, removing=True, **said)))
+    )
     assert found == {
         "name": "blue", "id": item.id.hex(), "driver": "overlay", "scope": "global", "vni": 5001, "subnets": ["10.1.0.0/20"],
         "gateways": ["10.1.0.1"], "mtu": 1300, "internal": False, "endpoints": 2, "state": "removing", "creator": "host2",
@@ -144,7 +146,7 @@ async def test_two_networks_of_one_name_are_told_apart_and_none_and_host_can_be_
     world.heal()
     listed = network_views.all_networks(host)
     assert len({each.name for each in listed}) == 4
-    assert [network_views.named_network(host, each.name).internal for each in listed] == [
+    assert [network_views.network_detail_by_name(host, each.name).internal for each in listed] == [
         True,
         False,
         False,
@@ -191,7 +193,7 @@ async def test_its_own_host_knows_most_of_an_endpoint_and_one_without_its_networ
         (World().hosts[0], {"network": blue.id.hex(), "ips": ["10.1.0.2/32", "fd00::2/128"]}),
     ):
         assert (
-            shown(views.EndpointView(host, host.features.dns.resolver).show(made.id, made.endpoint))
+            shown(views.EndpointDescriber(host, host.features.dns.resolver).show(made.id, made.endpoint))
             == usual | differs
         )
         assert json.loads(
@@ -219,7 +221,7 @@ async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
     host.endpoints.pop(made[0].id)
     host.networks.pop(made[1].network.id)
     plumb = (
-        views.EndpointView(host, host.features.dns.resolver)
+        views.EndpointDescriber(host, host.features.dns.resolver)
         .attached(made[-1]._replace(warnings=("mind",)))
         .plumb
     )
@@ -232,7 +234,7 @@ async def test_an_attach_gives_the_ways_out_of_its_namespace_its_own_first():
     host.networks[routed.id] = replace(routed.body, driver="ipvlan", options={"mode": "l3"})
     assert [
         (way.version, way.gateway)
-        for way in views.EndpointView(host, host.features.dns.resolver).attached(made[-1]).plumb.ways[:2]
+        for way in views.EndpointDescriber(host, host.features.dns.resolver).attached(made[-1]).plumb.ways[:2]
     ] == [(4, None), (6, None)]
 
 
@@ -317,7 +319,7 @@ def test_a_new_port_is_answered_with_its_bridge_and_warnings():
 
 def test_a_token_has_the_clusters_secret_only_where_its_key_does_not_give_it():
     (host,) = World().hosts
-    host.secret, host.operator = cluster_secret(RING.primary), b"o" * 32
+    host.secret, host.operator = derive_digest_key(RING.primary), b"o" * 32
     host.settings = replace(host.settings, pools=replace(host.settings.pools, v6=("fd00::/48",)))
     for token, secret in (
         (host_views.shared_join_token(host), ""),
@@ -332,8 +334,8 @@ async def test_a_block_in_quarantine_has_no_owner(monkeypatch):
         await create_network(host, NetworkRequest("blue")),
         {"block": "10.1.0.0/24", "owner": None, "free": 7},
     )
-    monkeypatch.setattr(views.networks, "blocks", lambda *_: [SimpleNamespace(**block)])
-    assert shown(network_views.network(host, blue).blocks) == [block]
+    monkeypatch.setattr(views.networks, "list_address_blocks", lambda *_: [SimpleNamespace(**block)])
+    assert shown(network_views.network_detail(host, blue).blocks) == [block]
 
 
 async def test_networks_are_listed_by_name_with_all_their_subnets():
@@ -350,7 +352,7 @@ async def test_networks_are_listed_by_name_with_all_their_subnets():
 def test_a_host_that_is_only_suspected_has_not_failed():
     one, two = World(2).hosts
     one.members[two.me].suspicion = SimpleNamespace()
-    db = views.EndpointView(one, one.features.dns.resolver).show(
+    db = views.EndpointDescriber(one, one.features.dns.resolver).show(
         b"e" * 16, Endpoint(b"n" * 16, two.me, "db", 2, (), bytes(6), "eth0")
     )
     counts = status_of(one).cluster

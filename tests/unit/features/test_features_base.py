@@ -9,7 +9,7 @@ from meshd.features.base import LazyPart
 from meshd.features.networks.networks import create_network
 from meshd.model import Kind
 from meshd.system.agent import housekeeping
-from meshd.system.agent.hooks import Hooks, Job, Registry
+from meshd.system.agent.hooks import HookRegistry, Hooks, PeriodicJob
 from tests.support.world import World
 
 
@@ -25,14 +25,14 @@ class NetworkNames:
             self.rounds += 1
 
         index = {Kind.NETWORK: lambda change: self.names.append(change.body.name)}
-        yield Hooks(index=index, tasks=[task], jobs=[Job(job, polls=lambda: True)])
+        yield Hooks(index=index, tasks=[task], jobs=[PeriodicJob(job, polls=lambda: True)])
 
 
 @pytest.fixture
 def host(nursery):
     """A host without other features' hooks. Its ``lazy`` is needed by a network called blue."""
     (made,) = World().hosts
-    made.world.nursery, made.hooks, made.built = nursery, Registry(), []
+    made.world.nursery, made.hooks, made.built = nursery, HookRegistry(), []
 
     def build():
         made.built.append(NetworkNames())

@@ -15,7 +15,7 @@ import msgspec
 from meshd import messages, model
 from meshd.core.plan import names, tunnel
 from meshd.core.state.addresses import singles
-from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
+from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_to_record
 from meshd.core.state.store import Store
 from meshd.core.wire import hostkeys, key_exchange, keys, proofs, rolls
 from meshd.core.wire.codec import encode_item, encode_message
@@ -46,27 +46,27 @@ def read(folder: Path, sort: str) -> dict[str, bytes]:
 def singles_root() -> bytes:
     """The id of the grant that a network's single addresses begin with."""
     book = GrantBook()
-    first = grant_item(Grant(material.NET, 0, 4096, material.A, material.A, NO_PARENT, (material.B,)))
+    first = grant_to_record(Grant(material.NET, 0, 4096, material.A, material.A, NO_PARENT, (material.B,)))
     book.add(first)
-    root = singles.root_grant(book, material.NET)
+    root = singles.create_root_grant(book, material.NET)
     return root.id if root is not None else b""
 
 
 def derived() -> dict[str, bytes]:
     """What hosts of all versions must work out alike, or the next version's daemon must recognise in the kernel."""
-    store = Store(keys.cluster_secret(material.KEY))
+    store = Store(keys.derive_digest_key(material.KEY))
     for name in material.AT_LEAST:
         store.merge(material.ITEMS[name])
     hosts, sessions = (material.A, material.B), (material.SESSION, material.SESSION[::-1])
     streams = keys.stream_keys(material.KEY, hosts, sessions, (material.A, material.B))
     return {
-        "cluster-secret": keys.cluster_secret(material.KEY),
-        "data-key": keys.data_key(material.KEY, material.SESSION, material.A),
-        "pair-key": hostkeys.pair_key(
+        "cluster-secret": keys.derive_digest_key(material.KEY),
+        "data-key": keys.derive_datagram_key(material.KEY, material.SESSION, material.A),
+        "pair-key": hostkeys.derive_pairwise_key(
             material.A * 2, hostkeys.public_key(material.B * 2), (material.A, material.B)
         ),
-        "tunnel-key": hostkeys.public_key(hostkeys.tunnel_secret(material.A * 2)),
-        "expulsion": hostkeys.expulsion_text(material.A, material.B, 1),
+        "tunnel-key": hostkeys.public_key(hostkeys.wireguard_private_key(material.A * 2)),
+        "expulsion": hostkeys.expulsion_text_to_sign(material.A, material.B, 1),
         "proof": proofs.Signer(material.A * 2).sign(material.ITEMS["network"], b"stamp 01").body.proof,
         "roll-text": rolls.text_to_sign(material.A, material.END, rolls.roll_id(material.ROLL)),
         "roll-hashes": rolls.roll_id(
@@ -91,9 +91,11 @@ def derived() -> dict[str, bytes]:
         "vxlan-name": names.vxlan(material.NET).encode(),
         "veth-name": names.veth(material.END).encode(),
         "gateway-mac": names.gateway_mac(material.NET),
-        "alias": names.alias(names.cluster_mark(material.A), material.NET, material.END).encode(),
+        "alias": names.ownership_alias(
+            names.cluster_alias_mark(material.A), material.NET, material.END
+        ).encode(),
         "endpoint-mac": names.endpoint_mac(material.END),
-        "tunnel-address": tunnel.address(names.cluster_mark(material.A), material.B),
+        "tunnel-address": tunnel.address(names.cluster_alias_mark(material.A), material.B),
         "tunnel-name": names.tunnel(material.A).encode(),
     }
 

@@ -18,19 +18,19 @@ import pytest
 
 from meshcni import plugin
 from meshctl import __version__
-from meshctl.commands.cni import build, source, write_executable
+from meshctl.commands.cni import build_executable, plugin_source_path, write_executable
 from meshd.runtimes.cni import records as cnirecords
 from meshd.runtimes.cni.config import VERSIONS
 from meshd.runtimes.cni.records import QUEUE
 from meshd.system.http.errors import error_response
-from meshd.system.http.server import _BUSY, _raw_response, _reject
+from meshd.system.http.server import _BUSY, _send_rejection_and_close, _serialize_response
 
 SYSTEM_PYTHON = "/usr/bin/python3"
 
 
 @pytest.fixture(scope="module")
 def compiled():
-    return build(source())
+    return build_executable(plugin_source_path())
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def run(executable, tmp_path):
 
 
 def test_it_is_installed_whole_and_executable_and_again(compiled, tmp_path):
-    for is_new, built in ((True, compiled), (False, build(source()))):
+    for is_new, built in ((True, compiled), (False, build_executable(plugin_source_path()))):
         path, was_new = write_executable(built, tmp_path / "a" / "bin")
         assert was_new == is_new
         assert path.read_bytes() == compiled
@@ -87,7 +87,7 @@ def test_every_kernel_takes_its_first_line(compiled):
 def test_it_imports_only_what_is_written_in_c():
     script = (
         "import sys; before = set(sys.modules); sys.path = [p for p in sys.path if p.endswith('lib-dynload')];"
-        f"code = compile(open({str(source())!r}).read(), 'meshd', 'exec'); exec(code, {{'__name__': 'x'}});"
+        f"code = compile(open({str(plugin_source_path())!r}).read(), 'meshd', 'exec'); exec(code, {{'__name__': 'x'}});"
         "print(sorted(set(sys.modules) - before))"
     )
     done = subprocess.run([SYSTEM_PYTHON, "-IS", "-c", script], capture_output=True, text=True, check=True)
@@ -225,8 +225,8 @@ def test_without_a_daemon_it_says_so(run, command, code):
 @pytest.mark.slow
 def test_a_crowded_socket_is_waited_for_and_then_a_busy_daemon(executable, run, tmp_path):
     impatient = tmp_path / "plugin.py"
-    impatient.write_text(source().read_text().replace("ANSWER_S = 60.0", "ANSWER_S = 1.0"))
-    write_executable(build(impatient), executable.parent)
+    impatient.write_text(plugin_source_path().read_text().replace("ANSWER_S = 60.0", "ANSWER_S = 1.0"))
+    write_executable(build_executable(impatient), executable.parent)
     path = tmp_path / "run" / "cni.sock"
     path.parent.mkdir()
     with contextlib.ExitStack() as stack:
@@ -251,7 +251,7 @@ def test_a_del_without_a_daemon_is_left_for_it_whole_and_only_for_it(run, tmp_pa
     first, second = queue_of(tmp_path)
     assert first.name < second.name
     assert stat.S_IMODE(first.stat().st_mode) == 0o600
-    call = cnirecords.read(first.read_bytes())
+    call = cnirecords.parse_request(first.read_bytes())
     assert call.environment["CNI_COMMAND"] == "DEL"
     assert call.environment["CNI_CONTAINERID"] == "c1"
     assert "CNI_PATH" not in call.environment
@@ -340,7 +340,7 @@ def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
         def refuse() -> None:
             connection, _ = listening.accept()
             connection.recv(1, socket.MSG_PEEK)
-            _reject(connection, _raw_response(error_response(_BUSY)))
+            _send_rejection_and_close(connection, _serialize_response(error_response(_BUSY)))
 
         thread = threading.Thread(target=refuse, daemon=True)
         thread.start()
@@ -352,7 +352,9 @@ def test_one_connection_too_many_is_a_busy_daemon(run, tmp_path):
 
 @pytest.mark.slow
 def test_an_error_of_the_daemon_is_told_as_it_is(run, tmp_path):
-    refused = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.refused(7, 'no network "blüe"\nhere', "create it")
+    refused = b"HTTP/1.1 200 \r\n\r\n" + cnirecords.encode_error_response(
+        7, 'no network "blüe"\nhere', "create it"
+    )
     with served(tmp_path / "run" / "cni.sock", refused):
         status, told, _ = run("DEL")
     assert status == 1
@@ -365,7 +367,7 @@ def test_a_large_list_for_gc_passes(run, tmp_path):
     kept = [{"containerID": f"{number:064x}", "ifname": "eth0"} for number in range(10_000)]
     with served(tmp_path / "run" / "cni.sock", GOOD) as asked:
         assert run("GC", {"cni.dev/valid-attachments": kept})[0] == 0
-    assert len(json.loads(cnirecords.read(asked[0]).config)["cni.dev/valid-attachments"]) == 10_000
+    assert len(json.loads(cnirecords.parse_request(asked[0]).config)["cni.dev/valid-attachments"]) == 10_000
 
 
 @pytest.mark.parametrize("created", [True, False])
@@ -400,7 +402,7 @@ def test_an_add_whose_answer_did_not_come_is_taken_back(monkeypatch, tmp_path, a
             dict(each.split(b"=", 1) for each in dict(records)[b"E"].split(b"\0"))[b"CNI_COMMAND"]
         )
         if commands == [b"ADD"]:
-            raise plugin.NoAnswer("no answer", "", asked)
+            raise plugin.DaemonNotAnswering("no answer", "", asked)
         return plugin.unpack_records(cnirecords.success_response())
 
     monkeypatch.setenv("CNI_COMMAND", "ADD")
@@ -516,7 +518,7 @@ def test_a_daemon_that_hangs_may_have_taken_the_request_and_one_that_is_not_ther
     def silence():
         try:
             plugin.call_daemon(path, [])
-        except plugin.NoAnswer as error:
+        except plugin.DaemonNotAnswering as error:
             return error.msg, error.asked
 
     path = str(tmp_path / "cni.sock")
@@ -613,7 +615,10 @@ def test_a_full_queue_is_told_from_a_daemon_that_died_with_the_request(
 
     monkeypatch.setattr(socket.socket, call, fail)
     path = str(tmp_path / "cni.sock")
-    with socket.create_server(path, family=socket.AF_UNIX), pytest.raises(plugin.NoAnswer) as caught:
+    with (
+        socket.create_server(path, family=socket.AF_UNIX),
+        pytest.raises(plugin.DaemonNotAnswering) as caught,
+    ):
         plugin.call_daemon(path, [])
     assert (caught.value.msg.endswith(said), caught.value.asked) == (True, asked)
 

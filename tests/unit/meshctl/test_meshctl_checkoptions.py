@@ -59,4 +59,4 @@ def test_an_option_that_cannot_take_effect_is_refused(flags):
 
 @pytest.mark.parametrize(("has", "wanted"), [*product(CHECKS, CHECKS)])
 def test_the_flags_that_status_prints_give_a_service_its_labels_check(has, wanted):
-    assert updated(has, *checkspec.update_flags(has, wanted)) == wanted
+    assert updated(has, *checkspec.update_command_flags(has, wanted)) == wanted

@@ -11,7 +11,7 @@ import pytest
 
 from meshctl import progress as module
 from meshctl.progress import ERASED, progress
-from meshctl.setup.token import Token, encode, new_key
+from meshctl.setup.token import Token, encode, new_ring_key_text
 
 
 class Stderr(io.StringIO):
@@ -58,7 +58,7 @@ def test_what_is_done_at_once_says_nothing(monkeypatch):
         ("commands.lifecycle", ["leave"], "leaving the cluster"),
         (
             "setup.join",
-            ["join", encode(Token(("127.0.0.2:1",), new_key(bytes(34))))],
+            ["join", encode(Token(("127.0.0.2:1",), new_ring_key_text(bytes(34))))],
             "waiting for another member",
         ),
         ("setup.systemd", ["dns", "host"], "ip link set moresolved up"),

@@ -8,32 +8,32 @@ from meshd.core.plan.changes import ops, set_operations
 from meshd.core.plan.network_state import (
     DesiredNetworkState,
 )
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 
 
 class ActualState:
     """The last known state of this host's kernel."""
 
     def __init__(self) -> None:
-        self.kernel = Kernel()
-        self.unwanted = Kernel()  # the objects of ``kernel`` that are not desired
+        self.kernel = KernelObjects()
+        self.unwanted = KernelObjects()  # the objects of ``kernel`` that are not desired
         # The keys of the FDB entries on each endpoint's device, by the device's name.
         self._fdb_by_port: dict[str, set[objects.FdbKey]] = {}
 
-    def deduplicate(self, found: Kernel) -> None:
+    def reuse_equal_entries(self, found: KernelObjects) -> None:
         """Free a new dump's FDB and neighbour entries if they equal the known ones, and use those instead.
 
         Call this before recomputing the desired state, which then reuses that memory.
         """
         have = self.kernel
-        read = Kernel()
+        read = KernelObjects()
         if found.fdb == have.fdb:
             read.fdb, found.fdb = found.fdb, have.fdb.copy()
         if found.neigh == have.neigh:
             read.neigh, found.neigh = found.neigh, have.neigh.copy()
         set_operations.clear_gradually(read)
 
-    def replace(self, found: Kernel, wanted: Kernel) -> Kernel:
+    def replace(self, found: KernelObjects, wanted: KernelObjects) -> KernelObjects:
         """Adopt a new dump, and return the previous state. ``wanted`` is the whole desired state."""
         before = self.kernel
         self.kernel = found
@@ -41,14 +41,14 @@ class ActualState:
         self.unwanted = set_operations.difference(found, wanted)
         return before
 
-    def share_entries(self, wanted: Kernel) -> None:
+    def share_entries_with_desired(self, wanted: KernelObjects) -> None:
         """Save memory by sharing the dicts of FDB and neighbour entries with the desired state, if equal.
 
         This saves 30 MB at 100,000 endpoints. Call it only if no pending op concerns an FDB or neighbour
         entry.
         """
         have = self.kernel
-        read = Kernel()
+        read = KernelObjects()
         # Compare the sizes too: a desired FDB entry whose bridge port is missing is absent from the kernel,
         # although no operation is pending for it.
         if not self.unwanted.fdb and len(have.fdb) == len(wanted.fdb):
@@ -57,7 +57,7 @@ class ActualState:
             read.neigh, have.neigh = have.neigh, wanted.neigh
         set_operations.clear_gradually(read)
 
-    def record_entries(self, kind: type, written: Iterable[Any]) -> None:
+    def record_written_entries(self, kind: type, written: Iterable[Any]) -> None:
         """Record written FDB or neighbour entries, whose ops all have the type ``kind``."""
         fdb = self.kernel.fdb
         neigh = self.kernel.neigh
@@ -72,18 +72,18 @@ class ActualState:
     def record(self, op: ops.Op, parts: Iterable[DesiredNetworkState]) -> None:
         """Record the effect of an op other than DelLink. ``parts`` is the desired state."""
         if isinstance(op, (ops.PutFdb, ops.PutNeigh)):
-            self.record_entries(type(op), [op])
+            self.record_written_entries(type(op), [op])
             return
-        set_operations.apply_op(self.kernel, op)
+        set_operations.simulate_op(self.kernel, op)
         if isinstance(op, ops.PutFdbNeighBatch):
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.RenameLink):
             set_operations.rename_devices(self.unwanted, {op.old: op.new})
             for part in parts:
-                set_operations.subtract(self.unwanted, part.kernel)
+                set_operations.subtract_in_place(self.unwanted, part.kernel)
             self._fdb_by_port = _fdb_by_port(self.kernel)
         if isinstance(op, ops.Delete):
-            set_operations.apply_op(self.unwanted, op)
+            set_operations.simulate_op(self.unwanted, op)
         elif isinstance(op, ops.SetFirewall):
             self.unwanted.firewall = ""
             self.unwanted.elements = {}
@@ -113,7 +113,7 @@ class ActualState:
                 kernel.fdb.pop(key, None)
 
 
-def _fdb_by_port(kernel: Kernel) -> dict[str, set[objects.FdbKey]]:
+def _fdb_by_port(kernel: KernelObjects) -> dict[str, set[objects.FdbKey]]:
     by_port: dict[str, set[objects.FdbKey]] = {
         name: set() for name, link in kernel.links.items() if link.kind in objects.ATTACHED_KINDS
     }

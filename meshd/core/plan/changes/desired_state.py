@@ -10,26 +10,26 @@ from meshd.core.plan.changes import set_operations
 from meshd.core.plan.elements import Elements
 from meshd.core.plan.network_state import (
     DesiredNetworkState,
-    add_local,
-    add_remote,
+    add_local_endpoint,
+    add_remote_endpoint,
     add_service,
-    has_conflict,
+    has_mac_or_ip_conflict,
     remote_endpoint_entries,
-    remove_local,
-    remove_remote,
+    remove_local_endpoint,
+    remove_remote_endpoint,
     remove_service,
 )
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 from meshd.core.plan.view import View
-from meshd.core.state.networks.lan import is_routed
+from meshd.core.state.networks.lan import is_ipvlan_l3
 from meshd.model import Endpoint, EndpointId, HostFacts, HostId, NetworkId
 
 
-class Delta(NamedTuple):
+class DesiredStateDelta(NamedTuple):
     """The part of the desired state that an update has recomputed."""
 
-    wanted: Kernel  # the objects that are desired now
-    previous: Kernel  # the objects that were desired before
+    wanted: KernelObjects  # the objects that are desired now
+    previous: KernelObjects  # the objects that were desired before
     networks: set[NetworkId]  # the networks that were recomputed completely
 
 
@@ -38,7 +38,9 @@ class DesiredState:
 
     def __init__(self) -> None:
         self.parts: dict[NetworkId, DesiredNetworkState] = {}
-        self.removed = Kernel()  # unwanted objects whose local record was removed; safe to delete at once
+        self.removed = (
+            KernelObjects()
+        )  # unwanted objects whose local record was removed; safe to delete at once
         # Per network, how many endpoints could not be given FDB and neighbour entries
         # (DesiredNetworkState.omitted).
         self.omitted: dict[NetworkId, int] = {}
@@ -46,7 +48,7 @@ class DesiredState:
         self._members: Elements = {}  # the nftables set elements for the member hosts
         self._hosts: dict[HostId, HostFacts] = {}  # the host records from which ``_members`` was computed
 
-    def recompute(self, view: View, found: Kernel) -> Kernel:
+    def recompute(self, view: View, found: KernelObjects) -> KernelObjects:
         """Recompute all networks, and return the whole desired state. ``found`` is a new dump."""
         parts = desired.desired_state_by_network(view)
         known = self.parts.keys() | {id_ for id_, part in parts.items() if _has_local_state(part)}
@@ -65,13 +67,13 @@ class DesiredState:
         view: View,
         networks: Set[NetworkId],
         endpoints: Mapping[NetworkId, Set[EndpointId]],
-        have: Kernel,
-    ) -> tuple[View, Delta]:
+        have: KernelObjects,
+    ) -> tuple[View, DesiredStateDelta]:
         """Recompute these networks and endpoints. ``have`` is the last known state of the kernel.
 
         Also returns the view that was used, which is the whole one if a network had to be recomputed.
         """
-        delta = Delta(Kernel(), Kernel(), set(networks))
+        delta = DesiredStateDelta(KernelObjects(), KernelObjects(), set(networks))
         for network_id, some in endpoints.items():
             if not (network_id in networks or self._recompute_endpoints(view, network_id, some, have, delta)):
                 delta.networks.add(network_id)
@@ -86,20 +88,22 @@ class DesiredState:
         self._count_omitted_endpoints(delta.networks | endpoints.keys())
         return view, delta
 
-    def objects_to_compare(self, view: View, delta: Delta, have: Kernel) -> tuple[Kernel, Kernel]:
+    def objects_to_compare(
+        self, view: View, delta: DesiredStateDelta, have: KernelObjects
+    ) -> tuple[KernelObjects, KernelObjects]:
         """Return the desired objects that an update affects, and their counterparts in the kernel."""
         wanted = delta.wanted
         actual = set_operations.intersection(have, delta.previous)
         set_operations.merge_into(actual, set_operations.intersection(have, wanted))
         for element in actual.elements.keys() - wanted.elements.keys():
             others = (part.kernel.elements for part in self.parts.values())
-            if not elements.device(element) and any(element in each for each in others):
+            if not elements.device_name_in_key(element) and any(element in each for each in others):
                 del actual.elements[element]  # another network still needs the same nftables set element
         new_hosts = view.hosts != self._hosts
         if new_hosts:
             self._hosts = dict(view.hosts)
         if delta.networks or new_hosts:
-            self._add_firewall(view, have, wanted, actual)
+            self._add_firewall_objects(view, have, wanted, actual)
         return wanted, actual
 
     def _recompute_endpoints(
@@ -107,32 +111,32 @@ class DesiredState:
         view: View,
         network_id: NetworkId,
         endpoints: Iterable[EndpointId],
-        have: Kernel,
-        delta: Delta,
+        have: KernelObjects,
+        delta: DesiredStateDelta,
     ) -> bool:
         """Recompute the kernel objects of only these endpoints and services.
 
         Returns False, leaving ``delta.wanted`` unchanged, if the whole network must be recomputed.
         """
         part = self.parts.get(network_id)
-        rows = Kernel()
-        if part is None and not any(_is_local(view, id_) for id_ in endpoints):
+        rows = KernelObjects()
+        if part is None and not any(_is_local_endpoint(view, id_) for id_ in endpoints):
             return True  # this host has no endpoint of the network, so it needs no entries for remote ones
         if part is None or part.unknown or not (part.local or part.has_services):
             return False
         if network_id not in view.networks or view.me not in view.hosts:
             return False
-        if is_routed(view.networks[network_id]):
+        if is_ipvlan_l3(view.networks[network_id]):
             return False  # in ipvlan l3 modes remote endpoints need routes, which are computed per network
         # On macvlan and ipvlan networks, remote endpoints are reached over the LAN and need no FDB entries.
         if view.networks[network_id].driver in objects.CONTAINER_DEVICE_KINDS:
-            return not any(id_ in part.local or _is_local(view, id_) for id_ in endpoints)
+            return not any(id_ in part.local or _is_local_endpoint(view, id_) for id_ in endpoints)
         local: dict[EndpointId, Endpoint | None] = {}
         for id_ in endpoints:
             endpoint = view.endpoints.get(id_)
             if endpoint is not None and endpoint.network != network_id:
                 endpoint = None
-            if has_conflict(part, id_, endpoint):
+            if has_mac_or_ip_conflict(part, id_, endpoint):
                 return False
             if id_ in part.services or id_ in view.services:
                 set_operations.merge_into(delta.previous, remove_service(part, id_))
@@ -144,9 +148,9 @@ class DesiredState:
             here = endpoint is not None and endpoint.host == view.me
             if here or id_ in part.local:
                 local[id_] = endpoint if here else None
-            set_operations.merge_into(delta.previous, remove_remote(part, id_))
+            set_operations.merge_into(delta.previous, remove_remote_endpoint(part, id_))
             if endpoint is not None and not here:
-                add_remote(part, view, id_, endpoint)
+                add_remote_endpoint(part, view, id_, endpoint)
                 set_operations.merge_into(rows, remote_endpoint_entries(part, id_))
         if local and (
             have.firewall != self._firewall
@@ -161,8 +165,8 @@ class DesiredState:
         view: View,
         part: DesiredNetworkState,
         endpoints: Mapping[EndpointId, Endpoint | None],
-        wanted: Kernel,
-        previous: Kernel,
+        wanted: KernelObjects,
+        previous: KernelObjects,
     ) -> bool:
         """Recompute the objects of local endpoints that were added, changed or removed (None).
 
@@ -173,17 +177,17 @@ class DesiredState:
         if part.local.keys() <= removed:
             return False
         network = view.networks[part.id]
-        before = Kernel()
-        after = Kernel()
+        before = KernelObjects()
+        after = KernelObjects()
         was = bool(part.host_access), bool(part.publishing)
         for id_, endpoint in endpoints.items():
-            set_operations.merge_into(before, part.local_objects.pop(id_, Kernel()))
+            set_operations.merge_into(before, part.local_objects.pop(id_, KernelObjects()))
             if id_ in part.local:
-                remove_local(part, id_)
+                remove_local_endpoint(part, id_)
             if endpoint is not None:
-                if has_conflict(part, id_, endpoint):
+                if has_mac_or_ip_conflict(part, id_, endpoint):
                     return False  # another endpoint in this batch has the same MAC or address
-                add_local(part, id_, endpoint)
+                add_local_endpoint(part, id_, endpoint)
                 set_operations.merge_into(
                     after, desired.add_local_endpoint_objects(part, view, id_, endpoint, network)
                 )
@@ -197,33 +201,37 @@ class DesiredState:
                 return False
         if host in before.links or host in after.links:
             return False
-        set_operations.subtract(part.kernel, before)
+        set_operations.subtract_in_place(part.kernel, before)
         set_operations.merge_into(part.kernel, after)
-        set_operations.merge_into(self.removed, _locally_removed(before, after))
-        set_operations.subtract(self.removed, after)
+        set_operations.merge_into(self.removed, _locally_removed_objects(before, after))
+        set_operations.subtract_in_place(self.removed, after)
         set_operations.merge_into(previous, before)
         set_operations.merge_into(wanted, after)
         return True
 
-    def _replace(self, view: View, network_id: NetworkId, part: DesiredNetworkState, found: Kernel) -> None:
+    def _replace(
+        self, view: View, network_id: NetworkId, part: DesiredNetworkState, found: KernelObjects
+    ) -> None:
         """Replace a network's desired state, and note which old objects may be deleted immediately."""
         if part.unknown:
-            keep_existing(part, found, view.cluster)
+            treat_existing_as_desired(part, found, view.cluster)
         before = self.parts.pop(network_id, DesiredNetworkState(network_id))
         if _has_local_state(part):
             self.parts[network_id] = part
         # If the network's record has only just arrived, its attachments may follow, so delete nothing yet.
         if not (before.unknown and network_id in view.networks):
-            set_operations.merge_into(self.removed, _locally_removed(before.kernel, part.kernel))
-        set_operations.subtract(self.removed, part.kernel)
+            set_operations.merge_into(self.removed, _locally_removed_objects(before.kernel, part.kernel))
+        set_operations.subtract_in_place(self.removed, part.kernel)
         set_operations.clear_gradually(before.kernel)
 
-    def _add_firewall(self, view: View, have: Kernel, wanted: Kernel, actual: Kernel) -> None:
+    def _add_firewall_objects(
+        self, view: View, have: KernelObjects, wanted: KernelObjects, actual: KernelObjects
+    ) -> None:
         """Add the nftables rules, and the set elements for member hosts, to ``wanted`` and ``actual``.
 
         If the nftables tables must be recreated, the set elements of all networks are added too.
         """
-        self._firewall = wanted.firewall = desired.firewall_text(view, self.parts)
+        self._firewall = wanted.firewall = desired.render_firewall_rules(view, self.parts)
         actual.firewall = have.firewall
         before = self._members
         self._members = desired.member_vtep_elements(view) if wanted.firewall else {}
@@ -252,7 +260,7 @@ def _has_local_state(part: DesiredNetworkState) -> bool:
     return bool(part.kernel.links or part.omitted)
 
 
-def keep_existing(part: DesiredNetworkState, found: Kernel, mark: str) -> None:
+def treat_existing_as_desired(part: DesiredNetworkState, found: KernelObjects, mark: str) -> None:
     """Make a network's existing kernel objects its desired state, so that they are left unchanged.
 
     This is for a network that cannot be computed, because its record or this host's is missing.
@@ -268,12 +276,12 @@ def keep_existing(part: DesiredNetworkState, found: Kernel, mark: str) -> None:
     part.kernel.elements |= guards
 
 
-def _is_local(view: View, id_: EndpointId) -> bool:
+def _is_local_endpoint(view: View, id_: EndpointId) -> bool:
     endpoint = view.endpoints.get(id_)
     return endpoint is not None and endpoint.host == view.me
 
 
-def _locally_removed(before: Kernel, after: Kernel) -> Kernel:
+def _locally_removed_objects(before: KernelObjects, after: KernelObjects) -> KernelObjects:
     """Return the objects that are in ``before`` but not in ``after`` because a local record was removed.
 
     If the network has left this host, that is all of ``before``. Otherwise it is the devices, FDB entries,
@@ -282,7 +290,7 @@ def _locally_removed(before: Kernel, after: Kernel) -> Kernel:
     if not after.links:
         return msgspec.structs.replace(before, firewall="")
     gone = set_operations.difference(msgspec.structs.replace(before, fdb={}, neigh={}), after)
-    return Kernel(
+    return KernelObjects(
         routes=gone.routes,
         addrs={addr: None for addr in gone.addrs if addr.dev.startswith(names.SHIM)},
         elements=gone.elements,

@@ -30,7 +30,7 @@ def differing_fields(want: Link, have: Link) -> list[str]:
 
 def describe_differences(want: Link, have: Link) -> str:
     """Describe how a device differs from its desired state, or return "" if it does not."""
-    return _describe_fields(want, have, differing_fields(want, have))
+    return _describe_differing_fields(want, have, differing_fields(want, have))
 
 
 def why_recreate(want: Link, have: Link) -> str:
@@ -40,13 +40,15 @@ def why_recreate(want: Link, have: Link) -> str:
     mode of a --host-access macvlan.
     """
     fixed = ["kind", "parent", "mode"] if want.parent else ["kind"]
-    told = _describe_fields(want, have, [field for field in differing_fields(want, have) if field in fixed])
+    told = _describe_differing_fields(
+        want, have, [field for field in differing_fields(want, have) if field in fixed]
+    )
     if told or want.vxlan is None or have.vxlan is None:
         return told
     fixed = ["vni", "port"]
     if len(want.vxlan.local) != len(have.vxlan.local):
         fixed.append("local")
-    return _describe_fields(want.vxlan, have.vxlan, fixed)
+    return _describe_differing_fields(want.vxlan, have.vxlan, fixed)
 
 
 def describe_mismatch(found: str, desired: str) -> str:
@@ -54,7 +56,7 @@ def describe_mismatch(found: str, desired: str) -> str:
     return f"is {found}, should be {desired}"
 
 
-def _describe_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
+def _describe_differing_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterable[str]) -> str:
     told = []
     for field in fields:
         desired = getattr(want, field)
@@ -62,7 +64,7 @@ def _describe_fields(want: msgspec.Struct, have: msgspec.Struct, fields: Iterabl
         if desired == found:
             continue
         if isinstance(found, msgspec.Struct) and isinstance(desired, msgspec.Struct):
-            told.append(_describe_fields(desired, found, desired.__struct_fields__))
+            told.append(_describe_differing_fields(desired, found, desired.__struct_fields__))
         else:
             told.append(f"{field} {describe_mismatch(_format_value(found), _format_value(desired))}")
     return "; ".join(told)

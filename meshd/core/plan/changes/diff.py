@@ -16,13 +16,13 @@ from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops, set_operations
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
 from meshd.core.plan.changes.ops import Op
-from meshd.core.plan.changes.rowevents import recreate_ops
+from meshd.core.plan.changes.rowevents import fdb_recreation_ops
 from meshd.core.plan.objects import (
     BROADCAST,
     CONTAINER_DEVICE_KINDS,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelObjects,
     made_by_attach,
 )
 
@@ -33,7 +33,12 @@ MANY_ROWS = 10_000  # the fewest FDB entries for which one bulk write is worthwh
 
 
 def diff(
-    desired: Kernel, actual: Kernel, *, deletions: bool, gone: Kernel | None = None, in_bulk: bool = False
+    desired: KernelObjects,
+    actual: KernelObjects,
+    *,
+    deletions: bool,
+    gone: KernelObjects | None = None,
+    in_bulk: bool = False,
 ) -> list[Op]:
     """Return the ops that turn ``actual`` into ``desired``. The list is empty if they are equal.
 
@@ -46,11 +51,11 @@ def diff(
     ``in_bulk`` speeds up filling an empty kernel: if at least MANY_ROWS FDB entries are desired, all FDB and
     neighbour entries become one PutFdbNeighBatch op. That op shares its dicts with ``desired``.
     """
-    renamed = renames(desired, actual)
+    renamed = find_renamed_devices(desired, actual)
     if renamed:
         actual = msgspec.structs.replace(actual)
         set_operations.rename_devices(actual, renamed)
-    loss = _DroppedEntries(desired, actual)
+    loss = _EntryLossPredictor(desired, actual)
     todo: list[Op] = [*_firewall_ops(desired, actual)]
     todo += [ops.RenameLink(old, new) for old, new in renamed.items()]
     todo += [*_link_ops(desired, actual, loss), *_address_and_route_ops(desired, actual, loss)]
@@ -59,13 +64,13 @@ def diff(
     else:
         todo += _fdb_and_neighbour_ops(desired, actual, loss)
     if deletions:
-        todo += _deletions(desired, actual, _without_lan_bridges(actual, gone), loss)
+        todo += _deletion_ops(desired, actual, _without_lan_bridges(actual, gone), loss)
     elif gone is not None:
-        todo += _deletions(desired, actual, set_operations.intersection(actual, gone), loss)
+        todo += _deletion_ops(desired, actual, set_operations.intersection(actual, gone), loss)
     return todo
 
 
-def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
+def _without_lan_bridges(actual: KernelObjects, gone: KernelObjects | None) -> KernelObjects:
     """Return ``actual`` without LAN bridges, which may carry the host's LAN addresses.
 
     Such a bridge is deleted only if it was explicitly removed on this host (``gone``).
@@ -79,7 +84,7 @@ def _without_lan_bridges(actual: Kernel, gone: Kernel | None) -> Kernel:
     return msgspec.structs.replace(actual, links=links)
 
 
-def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
+def find_renamed_devices(desired: KernelObjects, actual: KernelObjects) -> dict[str, str]:
     """Return current name -> correct name for renamed devices, which are recognised by alias and kind.
 
     Recreating them instead would lose their addresses and entries.
@@ -96,13 +101,13 @@ def renames(desired: Kernel, actual: Kernel) -> dict[str, str]:
     return found
 
 
-class _DroppedEntries:
+class _EntryLossPredictor:
     """Predicts which FDB and neighbour entries the kernel will drop when devices are changed.
 
     It also lists the missing devices that the reconciler cannot create.
     """
 
-    def __init__(self, desired: Kernel, actual: Kernel) -> None:
+    def __init__(self, desired: KernelObjects, actual: KernelObjects) -> None:
         self.remade: set[str] = set()
         self.moved: set[str] = set()  # devices that leave their bridge, and so lose their FDB entries in it
         # Devices whose MAC changes, which flushes their neighbour entries (neigh_changeaddr).
@@ -129,7 +134,7 @@ class _DroppedEntries:
         return dev in self.remade or dev in self.renumbered
 
 
-def _firewall_ops(desired: Kernel, actual: Kernel) -> Iterator[Op]:
+def _firewall_ops(desired: KernelObjects, actual: KernelObjects) -> Iterator[Op]:
     if desired.firewall and desired.firewall != actual.firewall:
         yield ops.SetFirewall(desired.firewall, tuple(sorted(desired.elements.items())))
     else:
@@ -138,7 +143,7 @@ def _firewall_ops(desired: Kernel, actual: Kernel) -> Iterator[Op]:
                 yield ops.PutElement(element, data)
 
 
-def _link_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _link_ops(desired: KernelObjects, actual: KernelObjects, loss: _EntryLossPredictor) -> Iterator[Op]:
     for want in sorted(desired.links.values(), key=lambda link: (LINK_ORDER[link.kind], link.name)):
         have = actual.links.get(want.name)
         if have is None:
@@ -154,7 +159,9 @@ def _link_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterato
             yield ops.PutLink(want)
 
 
-def _address_and_route_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _address_and_route_ops(
+    desired: KernelObjects, actual: KernelObjects, loss: _EntryLossPredictor
+) -> Iterator[Op]:
     """Yield the ops that add addresses, and then routes, which may use those addresses as their source."""
     for kind, put in ((kinds.ADDR, ops.PutAddr), (kinds.ROUTE, ops.PutRoute)):
         there = kind.of(actual)
@@ -163,7 +170,9 @@ def _address_and_route_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntrie
                 yield put(key)
 
 
-def _fdb_and_neighbour_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _fdb_and_neighbour_ops(
+    desired: KernelObjects, actual: KernelObjects, loss: _EntryLossPredictor
+) -> Iterator[Op]:
     rows = actual.fdb
     if loss.remade or loss.moved:
         rows = {key: target for key, target in rows.items() if not loss.fdb(key)}
@@ -181,9 +190,9 @@ def _fdb_and_neighbour_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntrie
             if have is not None and have.nhid is not None:
                 by_nexthop[key] = target
             elif where == "master" and not target.local and key.mac in static:
-                yield from recreate_ops(ops.PutFdb(key, target))
+                yield from fdb_recreation_ops(ops.PutFdb(key, target))
             elif have is not None and have.dst is not None and target.dst is not None:
-                yield ops.MoveFdb(key, target)
+                yield ops.RetargetFdb(key, target)
             else:
                 yield ops.PutFdb(key, target)
     yield from _replace_nexthop_entries(desired, by_nexthop)
@@ -193,7 +202,7 @@ def _fdb_and_neighbour_ops(desired: Kernel, actual: Kernel, loss: _DroppedEntrie
             yield ops.PutNeigh(row, mac)
 
 
-def _replace_nexthop_entries(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
+def _replace_nexthop_entries(desired: KernelObjects, rows: Mapping[FdbKey, FdbTarget]) -> Iterator[Op]:
     """Replace FDB entries that use a nexthop (written by earlier versions) with entries that name a VTEP.
 
     The kernel cannot convert one form into the other, so each entry is deleted first. Until it is rewritten,
@@ -212,7 +221,9 @@ def _replace_nexthop_entries(desired: Kernel, rows: Mapping[FdbKey, FdbTarget]) 
             yield ops.DelFdb(for_all)
 
 
-def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _DroppedEntries) -> Iterator[Op]:
+def _deletion_ops(
+    desired: KernelObjects, actual: KernelObjects, doomed: KernelObjects, loss: _EntryLossPredictor
+) -> Iterator[Op]:
     """Yield the operations that delete unwanted objects. Only objects in ``doomed`` may be deleted.
 
     An object needs no operation if the kernel deletes it along with its device.
@@ -245,7 +256,11 @@ def _deletions(desired: Kernel, actual: Kernel, doomed: Kernel, loss: _DroppedEn
 
 
 def _nexthop_deletions(
-    desired: Kernel, actual: Kernel, doomed: Kernel, deleted: Mapping[FdbKey, None], going: set[str]
+    desired: KernelObjects,
+    actual: KernelObjects,
+    doomed: KernelObjects,
+    deleted: Mapping[FdbKey, None],
+    going: set[str],
 ) -> Iterator[Op]:
     """Delete the nexthop objects that earlier versions created, unless a wanted FDB entry still uses one."""
     if not doomed.nexthops or any(target.nhid is not None for target in desired.fdb.values()):

@@ -8,9 +8,9 @@ from meshd import shell
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, set_operations
 from meshd.core.plan.changes.devices import describe_differences, describe_mismatch
-from meshd.core.plan.changes.diff import renames
+from meshd.core.plan.changes.diff import find_renamed_devices
 from meshd.core.plan.changes.kinds import Kind, Named
-from meshd.core.plan.objects import Dump, Finding, Kernel, made_by_attach
+from meshd.core.plan.objects import Finding, KernelDump, KernelObjects, made_by_attach
 
 WHY_ABSENT = "not in the kernel"
 WHY_NO_VETH = (
@@ -22,8 +22,11 @@ WHY_LOST = "a LAN bridge whose record was lost"
 _ABSENT = object()
 
 
-def findings(
-    desired: Kernel, dump: Dump, refused: Mapping[Named, str] | None = None, table: str = names.MARK
+def list_kernel_differences(
+    desired: KernelObjects,
+    dump: KernelDump,
+    refused: Mapping[Named, str] | None = None,
+    table: str = names.MARK,
 ) -> dict[str, list[Finding]]:
     """List how the kernel differs from the desired state, in three categories.
 
@@ -35,7 +38,7 @@ def findings(
     """
     actual = msgspec.structs.replace(dump.ours)
     refused = refused or {}
-    renamed = renames(desired, actual)
+    renamed = find_renamed_devices(desired, actual)
     if renamed:
         set_operations.rename_devices(actual, renamed)
     misnamed = [(kinds.LINK.named(new), f"is named {old}") for old, new in renamed.items()]
@@ -50,7 +53,7 @@ def findings(
     return {"missing": missing, "stale": stale, "foreign": list(dump.foreign)}
 
 
-def _missing_objects(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _missing_objects(desired: KernelObjects, actual: KernelObjects) -> Iterator[tuple[Named, str]]:
     for name, want in desired.links.items():
         have = actual.links.get(name)
         if have is None:
@@ -65,7 +68,9 @@ def _missing_objects(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, s
         yield from _absent_or_different(kinds.ELEMENT, desired, actual)
 
 
-def _absent_or_different(kind: Kind, desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _absent_or_different(
+    kind: Kind, desired: KernelObjects, actual: KernelObjects
+) -> Iterator[tuple[Named, str]]:
     """Remove the desired objects of one kind from ``actual``, and yield those that are absent or differ."""
     take = kind.of(actual).pop
     for key, value in kind.of(desired).items():
@@ -79,7 +84,7 @@ def _absent_or_different(kind: Kind, desired: Kernel, actual: Kernel) -> Iterato
             )
 
 
-def _stale_objects(desired: Kernel, actual: Kernel) -> Iterator[tuple[Named, str]]:
+def _stale_objects(desired: KernelObjects, actual: KernelObjects) -> Iterator[tuple[Named, str]]:
     for name in actual.links.keys() - desired.links.keys():
         lost = f"{WHY_LOST}; to restore it, run: {shell.meshctl('bridge', 'create', name)}"
         yield kinds.LINK.named(name), lost if names.is_lan_bridge(actual.links[name].alias) else WHY_STALE

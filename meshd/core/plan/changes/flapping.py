@@ -24,7 +24,7 @@ from meshd.core.plan.changes.ops import (
     RemakeLink,
     SetFirewall,
 )
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 
 FIGHT_REPAIRS_PER_MIN = 5  # this many repairs of one object suggest that another program is undoing them
 # Repairs are counted for at most this many objects at once; a flushed FDB can need 100,000 repairs.
@@ -53,17 +53,17 @@ class FlapDetector:
         self._entry_devices: dict[Named, str] = {}  # the device of each FDB or neighbour entry in _times
         self.contested: dict[Named, Backoff] = {}  # the objects that another program currently keeps changing
 
-    def note(self, repairs: Sequence[Op], found: Kernel, now: float) -> None:
+    def note(self, repairs: Sequence[Op], found: KernelObjects, now: float) -> None:
         """Count repairs that are about to be applied. ``found`` is the kernel's state before them."""
-        self._reset_entries({op.device for op in repairs if isinstance(op, (PutLink, PutAddr))})
+        self._forget_entry_repairs({op.device for op in repairs if isinstance(op, (PutLink, PutAddr))})
         # An object counts once, even if its repair takes several ops.
-        objects = {op.named: op for op in _direct_repairs(repairs, found)}
+        objects = {op.named: op for op in _without_dependent_repairs(repairs, found)}
         self._count_repairs(objects, {op.named for op in repairs if isinstance(op, _GUARDS)}, now)
         for named, op in itertools.islice(objects.items(), FIGHT_OBJECTS_MAX):
             if isinstance(op, (PutFdb, PutNeigh)):
                 self._entry_devices[named] = op.device
 
-    def _reset_entries(self, devices: Set[str]) -> None:
+    def _forget_entry_repairs(self, devices: Set[str]) -> None:
         """Forget the repairs of the FDB and neighbour entries on these changed devices.
 
         The kernel flushes a device's entries if, for example, its MAC changes or it loses its last address.
@@ -78,7 +78,7 @@ class FlapDetector:
         self._count_repairs(objects, objects, now)
 
     def _count_repairs(self, objects: Collection[Named], guards: Collection[Named], now: float) -> None:
-        self._expire(now)
+        self._expire_old_repairs(now)
         for named in [*objects][:FIGHT_OBJECTS_MAX]:
             times = (*self._times.get(named, ()), now)[-FIGHT_REPAIRS_PER_MIN:]
             self._times[named] = times
@@ -89,7 +89,7 @@ class FlapDetector:
                 wait = min(doubled, FIGHT_BACKOFF_MAX_S) if rounds else 0.0
                 self.contested[named] = Backoff(now + wait, rounds)
 
-    def postponed_ops(self, todo: Sequence[Op], found: Kernel, now: float) -> dict[Op, float]:
+    def postponed_ops(self, todo: Sequence[Op], found: KernelObjects, now: float) -> dict[Op, float]:
         """Return the ops in ``todo`` whose objects meshd has paused repairing, with the seconds left to wait.
 
         If recreating a missing device is postponed, the ops that need that device are postponed too.
@@ -112,7 +112,7 @@ class FlapDetector:
                     absent.setdefault(op.link.name, wait)
         return held
 
-    def _expire(self, now: float) -> None:
+    def _expire_old_repairs(self, now: float) -> None:
         self.contested = {
             named: fight for named, fight in self.contested.items() if now - fight.until < FIGHT_WINDOW_S
         }
@@ -126,7 +126,7 @@ class FlapDetector:
         }
 
 
-def _direct_repairs(repairs: Sequence[Op], found: Kernel) -> list[Op]:
+def _without_dependent_repairs(repairs: Sequence[Op], found: KernelObjects) -> list[Op]:
     """Return ``repairs`` without the ops that are needed only because a device was changed or deleted."""
     links = [op for op in repairs if isinstance(op, PutLink)]
     touched = {op.key for op in links}

@@ -17,15 +17,15 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from meshd.core.plan import desired, names, objects
 from meshd.core.plan.changes import kinds, ops, rowevents, set_operations
 from meshd.core.plan.changes.actual_state import ActualState
-from meshd.core.plan.changes.desired_state import DesiredState, keep_existing
+from meshd.core.plan.changes.desired_state import DesiredState, treat_existing_as_desired
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.changes.flapping import FlapDetector
 from meshd.core.plan.changes.local_devices import LocalDevices
-from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
 from meshd.core.plan.host.orphans import orphans
 from meshd.core.plan.network_state import DesiredNetworkState
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import Attachment, EndpointId, NetworkId
@@ -45,14 +45,14 @@ class KernelCache:
         self.deletions_withheld = False
 
     @property
-    def have(self) -> Kernel:
+    def have(self) -> KernelObjects:
         """The objects that the kernel is believed to have."""
         return self._actual.kernel
 
     def compare(
         self,
         view: View,
-        actual: Kernel,
+        actual: KernelObjects,
         now: float,
         *,
         deletions: bool,
@@ -60,11 +60,11 @@ class KernelCache:
     ) -> tuple[list[ops.Op], list[ops.Op]]:
         """Compare a dump of the kernel's state with the desired state, and return the operations to apply.
 
-        ``actual`` holds meshd's objects and ``devices`` all devices (see objects.Dump). Returns all ops, and
-        the subset that repairs changes made by other programs. Ops that failed earlier are retried, except on
-        objects that another program keeps changing.
+        ``actual`` holds meshd's objects and ``devices`` all devices (see objects.KernelDump). Returns all
+        ops, and the subset that repairs changes made by other programs. Ops that failed earlier are retried,
+        except on objects that another program keeps changing.
         """
-        self._actual.deduplicate(actual)
+        self._actual.reuse_equal_entries(actual)
         wanted = self.desired.recompute(view, actual)
         cached = self._actual.replace(actual, wanted)
         self.local.compare(view, wanted, actual, devices or {}, now)
@@ -75,7 +75,7 @@ class KernelCache:
         needed_ops = [op for op in needed_ops if op not in postponed]
         repairs: list[ops.Op] = []
         # At start-up the cache is empty, so nothing can be recognised as another program's change.
-        if needed_ops and cached != Kernel():
+        if needed_ops and cached != KernelObjects():
             outstanding_ops = set(diff(wanted, cached, deletions=True))
             repairs = [op for op in needed_ops if op not in outstanding_ops]
         self.flapping.note(repairs, actual, now)
@@ -83,7 +83,7 @@ class KernelCache:
         if not any(
             op.kind is kinds.FDB or op.kind is kinds.NEIGH for op in itertools.chain(needed_ops, postponed)
         ):
-            self._actual.share_entries(wanted)
+            self._actual.share_entries_with_desired(wanted)
         return needed_ops, repairs
 
     def unrecorded_devices(self) -> list[str]:
@@ -96,22 +96,22 @@ class KernelCache:
         ]
 
     def handle_entry_events(
-        self, events: Mapping[RowKey, EntryEvent], now: float
+        self, events: Mapping[RowKey, FdbNeighEvent], now: float
     ) -> tuple[list[ops.Op], bool]:
         """Process events about FDB and neighbour entries that another program has changed.
 
         Returns the ops that repair the entries, and a flag. If the flag is false, the ops are not enough and
-        the caller must also run ``compare``. After applying the ops, pass them to ``count_repairs``.
+        the caller must also run ``compare``. After applying the ops, pass them to ``record_entry_repairs``.
         """
         needed_ops: dict[ops.Op, None] = {}
         is_complete = True
         for key, event in events.items():
             key, event = self._as_displaced_entry(key, event)
             op = rowevents.desired_put_op(self.desired.parts.values(), key)
-            cached_op = rowevents.put_op(self.have, key)
+            cached_op = rowevents.put_op_for_entry(self.have, key)
             if op is None and event.gone:
                 if cached_op is not None:
-                    self.done([rowevents.delete_op(key)], ())
+                    self.done([rowevents.delete_op_for_entry(key)], ())
             elif op is None:
                 # meshd does not want this entry. If it looks like one of meshd's, a full comparison is
                 # needed. Otherwise it belongs to another program and is ignored.
@@ -127,21 +127,21 @@ class KernelCache:
         self.failed.update({op: _flapping_error(wait) for op, wait in postponed.items()})
         return [op for op in needed_ops if op not in postponed], is_complete
 
-    def count_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
+    def record_entry_repairs(self, repairs: Sequence[ops.Op], now: float) -> None:
         """Count repairs of single FDB and neighbour entries, to detect entries that keep being changed."""
         self.flapping.note(repairs, self.have, now)
 
-    def _as_displaced_entry(self, key: RowKey, event: EntryEvent) -> tuple[RowKey, EntryEvent]:
+    def _as_displaced_entry(self, key: RowKey, event: FdbNeighEvent) -> tuple[RowKey, FdbNeighEvent]:
         """Translate an event about a MAC that moved to another bridge port into one about meshd's FDB entry.
 
         Any other event is returned unchanged.
         """
         if event.gone:
             return key, event
-        displaced_key = rowevents.displaced_entry(self.desired.parts.values(), key, event.bridge)
+        displaced_key = rowevents.displaced_fdb_entry(self.desired.parts.values(), key, event.bridge)
         if displaced_key is None:
             return key, event
-        return displaced_key, EntryEvent(bridge=event.bridge)
+        return displaced_key, FdbNeighEvent(bridge=event.bridge)
 
     def change(
         self,
@@ -167,10 +167,10 @@ class KernelCache:
                 self._handle_detach(self.local.attachments.pop(id_))
         cached = self._actual.kernel
         view, delta = self.desired.update(view, networks_to_recompute, endpoints, cached)
-        self._presume_attached(view, delta.wanted)
+        self._cache_attached_devices(view, delta.wanted)
         wanted, actual = self.desired.objects_to_compare(view, delta, cached)
         unwanted = set_operations.difference(actual, wanted)
-        set_operations.subtract(self._actual.unwanted, wanted)
+        set_operations.subtract_in_place(self._actual.unwanted, wanted)
         set_operations.merge_into(self._actual.unwanted, unwanted)
         if not deletions and set_operations.count_objects(unwanted) > 0:
             self.deletions_withheld = True
@@ -202,7 +202,7 @@ class KernelCache:
         for op in [op for op in self.failed if op.device == attachment.host_if]:
             del self.failed[op]
 
-    def _presume_attached(self, view: View, wanted: Kernel) -> None:
+    def _cache_attached_devices(self, view: View, wanted: KernelObjects) -> None:
         """Add local endpoints' devices to the cache: an attach creates the device before the record."""
         missing = self.local.missing_names(view)
         for name, link in wanted.links.items():
@@ -216,10 +216,12 @@ class KernelCache:
         failures = dict(refused)
         deleted_devices = set[str]()
         if failures:
-            applied_ops = ops.expand_bulk(applied_ops)
+            applied_ops = ops.expand_batch_ops(applied_ops)
         for kind, group in itertools.groupby(applied_ops, type):
             if kind in (ops.PutFdb, ops.PutNeigh) and not failures:
-                self._actual.record_entries(kind, group)  # fast path, because there may be 300,000 such ops
+                self._actual.record_written_entries(
+                    kind, group
+                )  # fast path, because there may be 300,000 such ops
                 continue
             for op in group:
                 error = failures.get(op) if failures else None
@@ -241,7 +243,7 @@ class KernelCache:
         return set(self.desired.parts)
 
     def inspect(
-        self, view: View, parts: Mapping[NetworkId, DesiredNetworkState], dump: objects.Dump
+        self, view: View, parts: Mapping[NetworkId, DesiredNetworkState], dump: objects.KernelDump
     ) -> dict[str, list[objects.Finding]]:
         """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
 
@@ -250,10 +252,10 @@ class KernelCache:
         """
         for part in parts.values():
             if part.unknown:
-                keep_existing(part, dump.ours, view.cluster)
+                treat_existing_as_desired(part, dump.ours, view.cluster)
         refused = {op.named: _failure_reason(error) for op, error in self.failed.items()}
         wanted = desired.merge_network_states(view, parts)
-        result = findings(wanted, dump, refused, names.table(view.vxlan_port))
+        result = list_kernel_differences(wanted, dump, refused, names.nft_table_name(view.vxlan_port))
         orphaned = orphans(view.attachments, view.attachments, dump.devices)
         reasons = {
             kinds.LINK.named(view.attachments[id_].host_if): reason for id_, reason in orphaned.items()

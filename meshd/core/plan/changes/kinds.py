@@ -1,4 +1,4 @@
-"""The kinds of kernel objects: where a Kernel stores each, how it is displayed, and which device it is on.
+"""The kinds of kernel objects: where each is stored, how it is displayed, and which device it is on.
 
 To add a kind, start here. It also needs ops (ops.py), a place in the order (diff.py) and netlink messages
 (kernel/rtnetlink/messages.py). Display names follow ip(8), bridge(8) and nft(8).
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from meshd.core.plan import elements
 from meshd.core.plan.names import MARK
-from meshd.core.plan.objects import FdbKey, FdbTarget, Kernel, Route
+from meshd.core.plan.objects import FdbKey, FdbTarget, KernelObjects, Route
 from meshd.model import text_ip, text_mac
 
 Named = tuple[str, str]
@@ -23,7 +23,7 @@ FOUGHT_OVER = "another program keeps reverting it, so meshd is leaving it alone 
 class Kind(NamedTuple):
     """One kind of kernel object."""
 
-    table: str  # the field of Kernel that holds these objects
+    table: str  # the field of KernelObjects that holds these objects
     word: str  # starts an object's display name, such as "link" or "fdb"
     text: Callable[[Any], str]  # formats an object's key as the rest of its display name
     device: Callable[[Any], str] = attrgetter("dev")  # maps an object's key to its device's name, or ""
@@ -33,7 +33,7 @@ class Kind(NamedTuple):
         """Return the name of the object with this key."""
         return self.word, self.text(key)
 
-    def of(self, kernel: Kernel) -> dict[Any, Any]:
+    def of(self, kernel: KernelObjects) -> dict[Any, Any]:
         """Return the objects of this kind, key -> value."""
         found: dict[Any, Any] = getattr(kernel, self.table)
         return found
@@ -60,19 +60,19 @@ def _fdb_flags_text(_: FdbKey, target: FdbTarget) -> str:
     return "permanent" if target.local else "extern_learn"
 
 
-def _format_set_element(key: elements.Element) -> str:
+def _format_set_element(key: elements.SetElementKey) -> str:
     where = f"{elements.SETS[key.set].family} {MARK} {elements.PREFIX}{key.set}"
-    return f"element {where} {{ {elements.text(key)} }}"
+    return f"element {where} {{ {elements.format_element(key)} }}"
 
 
-def _no_device(_: object) -> str:
+def _empty_device_name(_: object) -> str:
     return ""
 
 
 LINK = Kind("links", "link", lambda name: f"dev {name}", str)
 ADDR = Kind("addrs", "addr", lambda addr: f"{text_ip(addr.ip)}/{addr.prefix} dev {addr.dev}")
 ROUTE = Kind("routes", "route", _format_route)
-NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _no_device)
+NEXTHOP = Kind("nexthops", "nexthop", lambda number: f"id {number}", _empty_device_name)
 FDB = Kind("fdb", "fdb", _format_fdb_key, describe_value=_fdb_flags_text)
 NEIGH = Kind(
     "neigh",
@@ -80,8 +80,8 @@ NEIGH = Kind(
     lambda key: f"{text_ip(key.ip)} dev {key.dev}",
     describe_value=lambda _, mac: f"lladdr {text_mac(mac)}",
 )
-TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _no_device)
-ELEMENT = Kind("elements", NFT, _format_set_element, elements.device, elements.text)
+TABLES = Kind("firewall", NFT, lambda _: "tables inet meshd and bridge meshd", _empty_device_name)
+ELEMENT = Kind("elements", NFT, _format_set_element, elements.device_name_in_key, elements.format_element)
 
 ON_DEVICES = (ADDR, ROUTE, FDB, NEIGH)
 """The kinds that the kernel deletes along with their device."""
@@ -95,6 +95,6 @@ def with_table_name(named: Named, table: str) -> Named:
     return word, what.replace(f" {MARK}", f" {table}") if word == NFT else what
 
 
-def text(named: Named, table: str = MARK) -> str:
+def format_object_name(named: Named, table: str = MARK) -> str:
     """Format an object's display name as one string, such as ``fdb 02:.. dev mv01234567 self``."""
     return " ".join(with_table_name(named, table))

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from meshd.core.plan import names
 from meshd.core.plan.host.orphans import orphans
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 from meshd.core.plan.view import View
 from meshd.core.state import readiness
 from meshd.model import HOST_NETNS, Attachment, Endpoint, EndpointId
@@ -21,7 +21,7 @@ class LocalDevices:
         self.orphans: dict[EndpointId, str] = {}
 
     def compare(
-        self, view: View, wanted: Kernel, found: Kernel, devices: Mapping[int, str], now: float
+        self, view: View, wanted: KernelObjects, found: KernelObjects, devices: Mapping[int, str], now: float
     ) -> None:
         """Note the devices that are missing from a dump. ``devices`` holds all of the host's devices."""
         self.vanished = {

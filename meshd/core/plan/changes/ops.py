@@ -12,7 +12,7 @@ import msgspec
 
 from meshd.core.plan.changes import kinds
 from meshd.core.plan.changes.kinds import Kind, Named
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.objects import (
     Addr,
     FdbKey,
@@ -143,7 +143,7 @@ class PutFdb(Put, frozen=True, gc=False):
     value: FdbTarget
 
 
-class MoveFdb(PutFdb, frozen=True, gc=False):
+class RetargetFdb(PutFdb, frozen=True, gc=False):
     """Point one of meshd's FDB entries to another VTEP, without first reading the entry from the kernel."""
 
 
@@ -191,7 +191,7 @@ class PutFdbNeighBatch(Op, frozen=True, gc=False):
         yield PutNeigh, [*self.neigh], [*self.neigh.values()]
 
 
-def expand_bulk(todo: Iterable[Op]) -> Iterator[Op]:
+def expand_batch_ops(todo: Iterable[Op]) -> Iterator[Op]:
     """Yield the ops, expanding each PutFdbNeighBatch into one op per entry."""
     for op in todo:
         if isinstance(op, PutFdbNeighBatch):
@@ -206,7 +206,7 @@ class SetFirewall(Op, frozen=True, gc=False):
 
     kind = kinds.TABLES
     text: str
-    elements: tuple[tuple[Element, bytes], ...] = ()
+    elements: tuple[tuple[SetElementKey, bytes], ...] = ()
 
     def __repr__(self) -> str:
         return f"SetFirewall({len(self.text)} characters, {len(self.elements)} elements)"
@@ -216,7 +216,7 @@ class PutElement(Put, frozen=True, gc=False):
     """Add the nftables set element, or replace its data."""
 
     kind = kinds.ELEMENT
-    key: Element
+    key: SetElementKey
     value: bytes
 
 
@@ -224,4 +224,4 @@ class DelElement(Delete, frozen=True, gc=False):
     """Delete the nftables set element."""
 
     kind = kinds.ELEMENT
-    key: Element
+    key: SetElementKey

@@ -122,7 +122,7 @@ class Difference:
         """Judge an entry by its devices. A rule that names none of meshd's has those of its table."""
         if isinstance(entry, TableRoute):
             devices = entry.devices
-        elif names.is_ours(entry.iif):
+        elif names.looks_like_meshd_device(entry.iif):
             devices = {entry.iif}
         else:
             devices = {

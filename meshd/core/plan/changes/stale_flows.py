@@ -17,7 +17,13 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import PROTOCOLS, Element, key_fields, value_fields, virtual_ip_element
+from meshd.core.plan.elements import (
+    PROTOCOLS,
+    SetElementKey,
+    unpack_key_fields,
+    unpack_value_fields,
+    virtual_ip_element,
+)
 
 NAMED, EVERYWHERE = ("publish4", "publish6"), ("everywhere4", "everywhere6")
 PORT_ADDRESSES = ("targets4", "targets6")
@@ -45,7 +51,7 @@ class ConntrackEntry(NamedTuple):
     replied: bool = False  # whether conntrack has seen a reply
 
     @property
-    def is_redirected(self) -> bool:
+    def is_dnat_applied(self) -> bool:
         """Whether DNAT has changed the destination address."""
         return self.dst != self.reply_src
 
@@ -75,7 +81,7 @@ class PublishedPort(NamedTuple):
     port: int  # the port in the container
 
 
-class FlowChanges(NamedTuple):
+class FlowInvalidatingChanges(NamedTuple):
     """The changes that may have made conntrack entries outdated."""
 
     published: tuple[PublishedPort, ...] = ()  # newly published ports
@@ -86,8 +92,8 @@ class FlowChanges(NamedTuple):
 
 
 def flow_changes_for_elements(
-    puts: Mapping[Element, bytes], gone: Iterable[Element], have: Container[Element] = ()
-) -> FlowChanges:
+    puts: Mapping[SetElementKey, bytes], gone: Iterable[SetElementKey], have: Container[SetElementKey] = ()
+) -> FlowInvalidatingChanges:
     """Return the changes that matter to conntrack when nftables set elements are added and deleted.
 
     ``puts`` holds the added elements, ``gone`` the deleted ones, and ``have`` all current ones. A virtual
@@ -96,10 +102,10 @@ def flow_changes_for_elements(
     given_up = _endpoint_addresses(gone)
     if given_up:
         given_up -= {ip for ip in given_up if virtual_ip_element(ip) in have} | _endpoint_addresses(puts)
-    return FlowChanges(tuple(_published_ports(puts)), frozenset(given_up))
+    return FlowInvalidatingChanges(tuple(_published_ports(puts)), frozenset(given_up))
 
 
-def unpublished_udp_ports(deleted: Mapping[Element, bytes]) -> set[tuple[int, bytes, int]]:
+def unpublished_udp_ports(deleted: Mapping[SetElementKey, bytes]) -> set[tuple[int, bytes, int]]:
     """Return the UDP ports that deleting these elements unpublishes while their endpoint keeps its address.
 
     Each is (the host's port, the endpoint's address, the container's port).
@@ -109,42 +115,45 @@ def unpublished_udp_ports(deleted: Mapping[Element, bytes]) -> set[tuple[int, by
     return {(one.dport, one.ip, one.port) for one in udp if one.ip not in given_up}
 
 
-def is_forwarded(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEntry) -> bool:
+def is_dnat_to_ports(ports: Container[tuple[int, bytes, int]], tracked: ConntrackEntry) -> bool:
     """Return whether DNAT sends a connection to one of the ``ports`` from ``unpublished_udp_ports``."""
-    return tracked.is_redirected and (tracked.dport, tracked.reply_src, tracked.from_port) in ports
+    return tracked.is_dnat_applied and (tracked.dport, tracked.reply_src, tracked.from_port) in ports
 
 
-def _published_ports(elements: Mapping[Element, bytes]) -> Iterator[PublishedPort]:
+def _published_ports(elements: Mapping[SetElementKey, bytes]) -> Iterator[PublishedPort]:
     for of, value in elements.items():
         if of.set in EVERYWHERE or of.set in NAMED:
-            *named, protocol, dport = key_fields(of)
-            ip, port = value_fields(of, value)
+            *named, protocol, dport = unpack_key_fields(of)
+            ip, port = unpack_value_fields(of, value)
             address = named[0] if named else None
             yield PublishedPort(address, protocol[0], int.from_bytes(dport), ip, int.from_bytes(port))
 
 
-def bridges(whole: Iterable[Element]) -> list[str]:
+def gateway_device_names(whole: Iterable[SetElementKey]) -> list[str]:
     """Return the names of the devices through which this host routes into meshd's networks."""
     return [of.key.rstrip(b"\0").decode() for of in whole if of.set == BRIDGES]
 
 
-def flow_changes_after_recreation(whole: Mapping[Element, bytes], subnets: Iterable[Subnet]) -> FlowChanges:
+def flow_changes_after_recreation(
+    whole: Mapping[SetElementKey, bytes], subnets: Iterable[Subnet]
+) -> FlowInvalidatingChanges:
     """Return the changes that matter to conntrack after meshd's nftables tables were recreated.
 
-    While the tables were missing, connections may have bypassed NAT. ``subnets`` are those of ``bridges``.
+    While the tables were missing, connections may have bypassed NAT. ``subnets`` are those of
+    ``gateway_device_names``.
     """
-    routed = {key_fields(of)[0] for of in whole if of.set in ROUTED}
+    routed = {unpack_key_fields(of)[0] for of in whole if of.set in ROUTED}
     unmasqueraded = frozenset(_endpoint_addresses(whole) - routed)
-    return FlowChanges(
+    return FlowInvalidatingChanges(
         tuple(_published_ports(whole)), unmasqueraded_ips=unmasqueraded, subnets=tuple(subnets)
     )
 
 
-def _endpoint_addresses(elements: Iterable[Element]) -> set[bytes]:
-    return {key_fields(of)[-1] for of in elements if of.set in PORT_ADDRESSES}
+def _endpoint_addresses(elements: Iterable[SetElementKey]) -> set[bytes]:
+    return {unpack_key_fields(of)[-1] for of in elements if of.set in PORT_ADDRESSES}
 
 
-def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
+def is_stale(tracked: ConntrackEntry, changed: FlowInvalidatingChanges, local: Set[bytes]) -> bool:
     """Return whether a conntrack entry must be deleted. ``local`` holds this host's addresses."""
     if tracked.src in changed.released_ips or tracked.reply_src in changed.released_ips:
         return True
@@ -153,28 +162,30 @@ def is_stale(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -
     )
 
 
-def _lacks_masquerading(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
+def _lacks_masquerading(tracked: ConntrackEntry, changed: FlowInvalidatingChanges, local: Set[bytes]) -> bool:
     """Return whether a container's flow leaves meshd's networks with the container's own address."""
     if tracked.src not in changed.unmasqueraded_ips or tracked.reply_dst != tracked.src:
         return False
-    if tracked.is_redirected and tracked.replied:  # another program's DNAT, which works as it is
+    if tracked.is_dnat_applied and tracked.replied:  # another program's DNAT, which works as it is
         return False
-    stays = is_local(tracked.reply_src, local) or _is_in_subnets(tracked.reply_src, changed.subnets)
+    stays = is_local_address(tracked.reply_src, local) or _is_in_subnets(tracked.reply_src, changed.subnets)
     return not stays and _is_in_subnets(tracked.src, changed.subnets)
 
 
-def _misses_published_port(tracked: ConntrackEntry, changed: FlowChanges, local: Set[bytes]) -> bool:
+def _misses_published_port(
+    tracked: ConntrackEntry, changed: FlowInvalidatingChanges, local: Set[bytes]
+) -> bool:
     """Return whether a flow to a published port does not lead to the port's endpoint."""
     targets = [
         (one.ip, one.port)
         for one in changed.published
         if (tracked.protocol, tracked.dport) == (one.protocol, one.dport)
         and len(tracked.dst) == len(one.ip)
-        and (is_local(tracked.dst, local) if one.address is None else tracked.dst == one.address)
+        and (is_local_address(tracked.dst, local) if one.address is None else tracked.dst == one.address)
     ]
     if not targets or (tracked.reply_src, tracked.from_port) in targets or bypasses_published_ports(tracked):
         return False
-    if changed.subnets and tracked.is_redirected:  # no port is new, so another program's DNAT stays
+    if changed.subnets and tracked.is_dnat_applied:  # no port is new, so another program's DNAT stays
         return _is_in_subnets(tracked.reply_src, changed.subnets)
     return True
 
@@ -186,7 +197,7 @@ def bypasses_published_ports(tracked: ConntrackEntry) -> bool:
     )
 
 
-def is_local(ip: bytes, local: Set[bytes]) -> bool:
+def is_local_address(ip: bytes, local: Set[bytes]) -> bool:
     """Return whether an address is in ``local`` or in 127.0.0.0/8."""
     return ip in local or is_loopback(ip)
 

@@ -68,7 +68,7 @@ def plan_accept_rules(
     places = defaultdrop.insertion_points(base, theirs)
     if base["hook"] == "input":
         exceptions = []
-        accepts = list(_dns_accepts(base["family"]))
+        accepts = list(_dns_accept_rules(base["family"]))
     elif base["hook"] == "output":
         exceptions = [
             [_interface_match("oifname", name), _DROP] for name in names.similar_foreign_names(devices)
@@ -76,7 +76,7 @@ def plan_accept_rules(
         accepts = [_accept_own_packets()]
         places = [place for place in places if not place.shared]
     elif shared := [place.chain for place in places if place.shared]:
-        return ChainRulePlan([], "" if _forwards_bridges(base, theirs) else shared[0])
+        return ChainRulePlan([], "" if _operator_accepts_bridges(base, theirs) else shared[0])
     else:
         exceptions = [
             *_docker_bridge_exceptions(theirs.get(base["name"], ()), devices),
@@ -99,24 +99,26 @@ def installed_rules(rules: Rules, mark: str) -> dict[int, InsertedRule]:
         for index, rule in enumerate(own):
             if rule.get("comment") == mark:
                 before = next((each["handle"] for each in own[index:] if not is_meshd_rule(each)), None)
-                found[rule["handle"]] = InsertedRule(chain, before, verdicts.significant_parts(rule))
+                found[rule["handle"]] = InsertedRule(chain, before, verdicts.significant_rule_parts(rule))
     return found
 
 
 def docker_internal_bridges(rules: Rules) -> set[str]:
     """Return the bridges of the ``--internal`` networks that Docker isolates in a table."""
     dropped = (
-        parts for parts in map(verdicts.significant_parts, rules.get(_DOCKER_ISOLATION, ())) if _DROP in parts
+        parts
+        for parts in map(verdicts.significant_rule_parts, rules.get(_DOCKER_ISOLATION, ()))
+        if _DROP in parts
     )
     return {
         part["match"]["right"]
         for parts in dropped
         for part in parts
-        if verdicts.tested_field(part) == "meta oifname"
+        if verdicts.matched_packet_field(part) == "meta oifname"
     }
 
 
-def needs_exception(device: str) -> bool:
+def needs_device_exception(device: str) -> bool:
     """Return whether meshd's rules have to name another program's device."""
     return bool(_DOCKER_BRIDGE.fullmatch(device) or names.similar_foreign_names([device]))
 
@@ -126,7 +128,7 @@ def is_meshd_rule(rule: Rule) -> bool:
     return COMMENT.fullmatch(rule.get("comment", "")) is not None
 
 
-def _forwards_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
+def _operator_accepts_bridges(base: Mapping[str, Any], rules: Rules) -> bool:
     """Return whether the operator's own rules accept the packets from meshd's bridges."""
     packet = {"meta iifname": names.ANY_BRIDGE, "ct state": "new"}
     return verdicts.predict_verdict(
@@ -139,30 +141,32 @@ def _rules_to_insert_at(
 ) -> list[InsertedRule]:
     only = [] if place.only is None else [place.only]
     for part in only:
-        if (name := str(part["match"]["right"])) == BRIDGES or names.is_ours(name):
+        if (name := str(part["match"]["right"])) == BRIDGES or names.looks_like_meshd_device(name):
             return []  # the operator has put meshd's bridges into this zone
         accepts = [
-            parts for parts in accepts if verdicts.tested_field(parts[0]) != verdicts.tested_field(part)
+            parts
+            for parts in accepts
+            if verdicts.matched_packet_field(parts[0]) != verdicts.matched_packet_field(part)
         ]
     wanted = (*exceptions, *accepts) if accepts else ()
     return [InsertedRule(place.chain, place.before, [*only, *parts]) for parts in wanted]
 
 
-def _dns_accepts(table_family: str) -> Iterator[list[Part]]:
+def _dns_accept_rules(table_family: str) -> Iterator[list[Part]]:
     """Yield the accept rules for DNS queries.
 
     They name no port, because meshd's own table lets nothing else through to the name server's address.
     """
     for family, server in SERVERS.items():
         if table_family in ("inet", family):
-            destination = _match({"payload": {"protocol": family, "field": "daddr"}}, server)
+            destination = _match_expression({"payload": {"protocol": family, "field": "daddr"}}, server)
             yield [_interface_match("iifname", BRIDGES), destination, _ACCEPT]
 
 
 def _accept_own_packets() -> list[Part]:
     """Return the accept rule for health checks, and for replies to clients that another host forwards."""
     mask, value = _OWN_MARK
-    marked = _match({"&": [{"meta": {"key": "mark"}}, mask]}, value)
+    marked = _match_expression({"&": [{"meta": {"key": "mark"}}, mask]}, value)
     return [_interface_match("oifname", BRIDGES), marked, _ACCEPT]
 
 
@@ -173,10 +177,10 @@ def _docker_bridge_exceptions(forward: Sequence[Rule], devices: Iterable[str]) -
     of Docker's at all. A bridge with a name of the operator's choice is known by ``-o BRIDGE -j DOCKER``.
     """
     bridges = set(filter(_DOCKER_BRIDGE.fullmatch, devices))
-    for parts in map(verdicts.significant_parts, forward):
+    for parts in map(verdicts.significant_rule_parts, forward):
         if (
             parts[1:] == [{"jump": {"target": "DOCKER"}}]
-            and verdicts.tested_field(parts[0]) == "meta oifname"
+            and verdicts.matched_packet_field(parts[0]) == "meta oifname"
         ):
             bridges.add(str(parts[0]["match"]["right"]))
     return [
@@ -193,8 +197,8 @@ def _similar_device_exceptions(devices: Iterable[str]) -> Iterator[list[Part]]:
 
 
 def _interface_match(way: str, name: str, op: str = "==") -> Part:
-    return _match({"meta": {"key": way}}, name, op)
+    return _match_expression({"meta": {"key": way}}, name, op)
 
 
-def _match(left: Part, right: str | int, op: str = "==") -> Part:
+def _match_expression(left: Part, right: str | int, op: str = "==") -> Part:
     return {"match": {"op": op, "left": left, "right": right}}

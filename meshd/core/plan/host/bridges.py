@@ -74,7 +74,9 @@ def check_name(name: str) -> None:
             f"bridge: {name[:64]!r} is not a valid interface name",
             "use 1 to 15 bytes without /, :, % or spaces, such as br0",
         )
-    if names.is_ours(name) or name.startswith(names.BRIDGE):  # firewall rules match on this prefix
+    if names.looks_like_meshd_device(name) or name.startswith(
+        names.BRIDGE
+    ):  # firewall rules match on this prefix
         raise BadRequest(
             f"bridge: {name!r} matches the names that meshd reserves for its own devices",
             "choose another name",
@@ -107,10 +109,10 @@ def _port_problems(nic: Nic, above: Sequence[str]) -> Iterator[tuple[str, str]]:
         )
         yield f"is the parent of {', '.join(above)}", hint
     if not nic.up:
-        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', nic.name, 'up')}"
+        yield "is down", f"bring it up with: {shell.quote_command('ip', 'link', 'set', nic.name, 'up')}"
 
 
-def check_port(nic: Nic, bridge: str, above: Sequence[str] = ()) -> None:
+def check_nic_can_be_port(nic: Nic, bridge: str, above: Sequence[str] = ()) -> None:
     """Raise Conflict if an interface cannot be a bridge port. ``above`` lists its macvlans and ipvlans."""
     for words, hint in _port_problems(nic, above):
         raise Conflict(f"{nic.name} cannot be a port of {bridge}: it {words}; nothing was changed", hint)

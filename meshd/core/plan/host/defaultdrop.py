@@ -75,7 +75,7 @@ def _drop_preamble_index(rules: Rules, chain: str, end: int) -> int:
     for index in reversed(range(end)):
         rule = rules[chain][index]
         inert = _has_no_verdict(rules, rule, verdicts.MAX_JUMPS)
-        if _chooses_rejection(rule) or (inert and _logs_packets(rules, rule, verdicts.MAX_JUMPS)):
+        if _only_picks_reject_type(rule) or (inert and _logs_packets(rules, rule, verdicts.MAX_JUMPS)):
             start = index
         elif not inert:
             break
@@ -101,11 +101,11 @@ def _firewalld1_zone_drops(rules: Rules, default_zone: str) -> Iterator[Insertio
 def _firewalld2_zone_drops(rules: Rules, chain: str, end: int) -> Iterator[InsertionPoint]:
     """Yield the default drops of the zones of firewalld 2, which writes one for each interface."""
     for index, rule in enumerate(rules[chain][:end]):
-        parts = verdicts.significant_parts(rule)
+        parts = verdicts.significant_rule_parts(rule)
         if (
             len(parts) == 2
-            and verdicts.is_refusal(parts[1])
-            and verdicts.tested_field(parts[0]) in verdicts.INTERFACES
+            and verdicts.is_drop_or_reject(parts[1])
+            and verdicts.matched_packet_field(parts[0]) in verdicts.INTERFACES
         ):
             yield _insertion_point(rules, chain, _drop_preamble_index(rules, chain, index))._replace(
                 only=parts[0]
@@ -129,12 +129,12 @@ def _has_multiple_callers(rules: Rules, chain: str, base: str) -> bool:
 
 def _unconditional_action(rule: Rule) -> Part:
     """Return the action of a rule that applies to every new connection from a container, or {}."""
-    *conditions, last = verdicts.significant_parts(rule) or [{}]
+    *conditions, last = verdicts.significant_rule_parts(rule) or [{}]
     return last if all(map(_matches_all_new_connections, conditions)) else {}
 
 
 def _matches_all_new_connections(part: Part) -> bool:
-    tested = verdicts.tested_field(part)
+    tested = verdicts.matched_packet_field(part)
     if tested == "meta iifname":
         return bool(part["match"]["op"] == "!=" and part["match"]["right"] == "lo")
     return tested == "ct state" and verdicts.certainly_matches(part["match"], {tested: "new"})
@@ -147,26 +147,29 @@ def _unconditional_refusal(rules: Rules, rule: Rule, jumps: int) -> str:
         called = rules.get(target, ())
         deciding = (each for each in called if not _has_no_verdict(rules, each, jumps - 1))
         for each in deciding:
-            if (found := _unconditional_refusal(rules, each, jumps - 1)) or not _chooses_rejection(each):
+            if (found := _unconditional_refusal(rules, each, jumps - 1)) or not _only_picks_reject_type(each):
                 return found
-    return next(iter(action)) if verdicts.is_refusal(action) else ""
+    return next(iter(action)) if verdicts.is_drop_or_reject(action) else ""
 
 
-def _chooses_rejection(rule: Rule) -> bool:
+def _only_picks_reject_type(rule: Rule) -> bool:
     """Return whether a rule only picks how the default refuses: by protocol, or politely up to a rate."""
-    *conditions, last = verdicts.significant_parts(rule) or [{}]
+    *conditions, last = verdicts.significant_rule_parts(rule) or [{}]
     return "reject" in last and all(
         ("limit" in part and not part["limit"].get("inv"))
         or verdicts.iptables_extension_name(part, "match") in ("limit", "recent")
-        or verdicts.tested_field(part) == "meta pkttype"
-        or (verdicts.tested_field(part) in verdicts.PROTOCOLS and part["match"]["right"] in ("tcp", "udp"))
+        or verdicts.matched_packet_field(part) == "meta pkttype"
+        or (
+            verdicts.matched_packet_field(part) in verdicts.PROTOCOLS
+            and part["match"]["right"] in ("tcp", "udp")
+        )
         for part in conditions
     )
 
 
 def _has_no_verdict(rules: Rules, rule: Rule, jumps: int) -> bool:
     """Return whether a rule can neither accept nor refuse a packet, nor end its chain."""
-    for part in verdicts.significant_parts(rule):
+    for part in verdicts.significant_rule_parts(rule):
         if "jump" in part:
             called = (each for each in rules.get(_jump_target(part), ()) if not _has_return_statement(each))
             return bool(jumps) and all(_has_no_verdict(rules, each, jumps - 1) for each in called)

@@ -40,7 +40,9 @@ class ForwardingSettings(msgspec.Struct, frozen=True):
     limited: frozenset[int] = frozenset()  # the IP versions that meshd's table limits (transit.py)
 
 
-def advice(seen: ForwardingSettings, v4_networks: Iterable[str], v6_networks: Iterable[str]) -> list[Alarm]:
+def forwarding_alarms(
+    seen: ForwardingSettings, v4_networks: Iterable[str], v6_networks: Iterable[str]
+) -> list[Alarm]:
     """Return one alarm per problem, including the command that fixes it.
 
     ``v4_networks`` and ``v6_networks`` name the local networks that need external access. Each is iterated
@@ -60,27 +62,27 @@ def advice(seen: ForwardingSettings, v4_networks: Iterable[str], v6_networks: It
             first = [
                 _accept_ra_sysctl(device)
                 for device in seen.devices
-                if family == "IPv6" and needs_advertisements(device)
+                if family == "IPv6" and forwarding_would_break_ra(device)
             ]
             more = f" and {len(names) - 1} more networks" if len(names) > 1 else ""
             summary = (
                 f"{family} is not forwarded on this host: endpoints of network {names[0]}{more} cannot "
                 "reach external hosts"
             )
-            alarms.append(NOT_FORWARDING(summary, remedy=shell.command("sysctl", "-w", *first, knob)))
+            alarms.append(NOT_FORWARDING(summary, remedy=shell.quote_command("sysctl", "-w", *first, knob)))
     alarms += [
         IGNORES_ADVERTISEMENTS(
             f"{device.name} ignores router advertisements because this host forwards IPv6: the default "
             "route or addresses that it learned from them have expired or will expire",
-            remedy=shell.command("sysctl", "-w", _accept_ra_sysctl(device)),
+            remedy=shell.quote_command("sysctl", "-w", _accept_ra_sysctl(device)),
         )
         for device in seen.devices
-        if device.forwarding and needs_advertisements(device)
+        if device.forwarding and forwarding_would_break_ra(device)
     ]
     return alarms
 
 
-def needs_advertisements(device: Device) -> bool:
+def forwarding_would_break_ra(device: Device) -> bool:
     """Return whether an interface needs router advertisements, but would ignore them with forwarding on."""
     return device.accept_ra == ACCEPT_UNLESS_FORWARDING and (device.ra_route or device.autoconf)
 

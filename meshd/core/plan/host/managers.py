@@ -42,7 +42,7 @@ def _parse_key_values(text: str) -> dict[str, str]:
     return {key.strip(): value.strip() for key, _, value in pairs}
 
 
-def networkd(state: str) -> InterfaceManager | None:
+def parse_networkd_state(state: str) -> InterfaceManager | None:
     """Parse /run/systemd/netif/links/IFINDEX. Returns None if networkd does not manage the interface."""
     said = _parse_key_values(state)
     file = said.get("NETWORK_FILE", "")
@@ -67,7 +67,7 @@ def parse_network_manager_state(state: str) -> InterfaceManager | None:
     return None
 
 
-def ifupdown(text: str, file: str, device: str) -> InterfaceManager | None:
+def parse_ifupdown_config(text: str, file: str, device: str) -> InterfaceManager | None:
     """Parse an interfaces(5) file. Returns None if it does not configure the interface."""
     methods = [
         m[2] for m in re.finditer(r"(?m)^[ \t]*iface[ \t]+(\S+)[ \t]+\S+[ \t]+(\S+)", text) if m[1] == device
@@ -104,7 +104,7 @@ def netdev_creates_bridge(netdev: str, bridge: str) -> bool:
     return said.get("Kind") == "bridge" and said.get("Name") == bridge
 
 
-def describe_owner(owner: InterfaceManager, device: str) -> str:
+def describe_manager(owner: InterfaceManager, device: str) -> str:
     """Return a phrase that says which program manages an interface."""
     where = f"connection {owner.file}" if owner.program == NETWORK_MANAGER else owner.file
     return (
@@ -127,7 +127,7 @@ def create_bridge_instructions(owner: InterfaceManager, bridge: str, nic: str, m
         settings = (f"interfaces=[{nic}]", f"macaddress={mac}")
         return [
             *lines,
-            " && ".join(shell.command("netplan", "set", f"bridges.{key}.{each}") for each in settings),
+            " && ".join(shell.quote_command("netplan", "set", f"bridges.{key}.{each}") for each in settings),
             f"move {moved} of {nic} below bridges: {bridge}: in /etc/netplan",
             "netplan try",
         ]
@@ -176,7 +176,7 @@ def _networkd_port_commands(place: str, bridge: str, nic: str) -> list[str]:
 
 
 def _printf_command(text: str) -> str:
-    return shell.command("printf", text.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n"))
+    return shell.quote_command("printf", text.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n"))
 
 
 def _write_file_command(file: str, text: str) -> str:
@@ -193,7 +193,7 @@ def _earlier_path_prefix(file: str, *names: str) -> str:
 def add_port_instructions(owner: InterfaceManager | None, bridge: str, nic: str) -> list[str]:
     """Return instructions, one per line, for adding a NIC to a bridge that meshd does not manage."""
     if owner is None:
-        add = shell.command("ip", "link", "set", nic, "master", bridge)
+        add = shell.quote_command("ip", "link", "set", nic, "master", bridge)
         return [f"add the port with: {add}; or create another bridge with meshctl bridge create"]
     if owner.program == NETPLAN:
         return [f"add {nic} to bridges: {bridge}: interfaces: in /etc/netplan, then netplan try"]
@@ -209,7 +209,7 @@ def add_port_instructions(owner: InterfaceManager | None, bridge: str, nic: str)
 def remove_port_instructions(owner: InterfaceManager | None, bridge: str, nic: str) -> str:
     """Return instructions for removing a NIC from a bridge that meshd does not manage."""
     if owner is None:
-        return f"remove the port with: {shell.command('ip', 'link', 'set', nic, 'nomaster')}"
+        return f"remove the port with: {shell.quote_command('ip', 'link', 'set', nic, 'nomaster')}"
     return f"remove {nic} from {bridge} in the configuration of {owner.program}"
 
 
@@ -224,7 +224,7 @@ def unmanage_commands(owner: InterfaceManager, bridge: str, nic: str = "") -> li
     return [_write_file_command(f"/etc/systemd/network/00-{bridge}.network", text), "networkctl reload"]
 
 
-def boot_advice(owner: InterfaceManager, bridge: str, nic: str) -> str:
+def ifupdown_boot_advice(owner: InterfaceManager, bridge: str, nic: str) -> str:
     """Explain how ifupdown's configuration of a NIC interacts with meshd's bridge."""
     text = (
         f"{owner.file} still configures {nic} at boot, and {bridge} then takes it over: do not run ifdown "

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.errors import ConfigError
 
 ELSEWHERE = (ipaddress.ip_address("192.0.0.8").packed, ipaddress.ip_address("100::1").packed)
@@ -78,8 +78,8 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
                 f"{SEE}; assign that address to an interface, or {REBIND}",
             )
         return wanted.address
-    family = wanted.family or (version_of(wanted.before) if wanted.before else 0)
-    held = [each for each in held if family in (0, version_of(each.ip)) and not each.loopback]
+    family = wanted.family or (ip_version_of(wanted.before) if wanted.before else 0)
+    held = [each for each in held if family in (0, ip_version_of(each.ip)) and not each.loopback]
     if any(each.ip == wanted.before and (each.here or not wanted.bind) for each in held):
         return _corrected_legacy_address(wanted, held) or wanted.before
     others = (*wanted.seeds, *wanted.peers)
@@ -94,7 +94,7 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
     if not (wanted.before and wanted.nic):
         return _choose_initial(wanted, held, source, kind)
     if wanted.waited:
-        for other, way in _routed_sources(others, held, source):
+        for other, way in _source_per_destination(others, held, source):
             if ipaddress.ip_address(other) in way.network:
                 return way.ip
     raise ConfigError(
@@ -146,7 +146,7 @@ def _choose_initial(
     for seed in wanted.seeds:
         if any(each.ip == seed for each in held):
             return seed
-    for _, way in _routed_sources((*wanted.seeds, *wanted.peers, *ELSEWHERE), held, source):
+    for _, way in _source_per_destination((*wanted.seeds, *wanted.peers, *ELSEWHERE), held, source):
         return way.ip
     offered = [each for each in held if each.lasting and each.outward]
     if len({each.nic for each in offered}) == 1:
@@ -161,12 +161,12 @@ def _choose_initial(
 
 
 def _choose_address_on_nic(others: Iterable[bytes], held: Sequence[LocalAddress], source: Source) -> bytes:
-    for _, way in _routed_sources((*others, *ELSEWHERE), held, source, held[0].nic):
+    for _, way in _source_per_destination((*others, *ELSEWHERE), held, source, held[0].nic):
         return way.ip
     return next((each.ip for each in held if each.lasting), held[0].ip)
 
 
-def _routed_sources(
+def _source_per_destination(
     destinations: Iterable[bytes], held: Sequence[LocalAddress], source: Source, nic: str = ""
 ) -> Iterator[tuple[bytes, LocalAddress]]:
     """Yield each destination that has a route, with the source address to use.

@@ -8,7 +8,7 @@ from meshd import shell
 from meshd.core.plan.host.bridges import Nic
 from meshd.core.plan.kerneloptions import OPTIONS
 from meshd.core.state.families import has_ipv6
-from meshd.core.state.networks.lan import is_routed, mode_of
+from meshd.core.state.networks.lan import is_ipvlan_l3, mode_of
 from meshd.errors import Conflict, Unavailable
 from meshd.model import Network
 
@@ -17,7 +17,7 @@ FEATURES = {"macvlan": "macvlan", "ipvlan": "ipvlan", "vlan": "802.1Q VLAN devic
 """For each device kind, the kernel option that provides it (MODULES) and its display name (FEATURES)."""
 
 
-class Parent(Nic, frozen=True):
+class ParentInterface(Nic, frozen=True):
     """An interface that is to be the parent of endpoints."""
 
     up: bool = True
@@ -54,7 +54,7 @@ class ParentRequest(NamedTuple):
     """A request to put an endpoint of a network on a parent interface."""
 
     network: Network
-    parent: Parent
+    parent: ParentInterface
     others: Sequence[NetworkSharingParent]
     occupied: bool  # the parent interface already has an endpoint of this network
 
@@ -67,12 +67,12 @@ def _other_mode(asked: ParentRequest) -> str:
     return ""
 
 
-def _subnet_mismatch(asked: ParentRequest) -> str:
+def _describe_subnet_mismatch(asked: ParentRequest) -> str:
     """Describe a mismatch between the network's subnets and the parent's LAN, or return "".
 
     A family is not checked if the parent has no address of that family.
     """
-    if asked.network.options.get("check-subnet") == "no" or is_routed(asked.network):
+    if asked.network.options.get("check-subnet") == "no" or is_ipvlan_l3(asked.network):
         return ""
     held = [ipaddress.ip_interface(text) for text in asked.parent.addresses]
     for subnet in asked.network.subnets:
@@ -99,7 +99,7 @@ def parent_problems(asked: ParentRequest) -> Iterator[tuple[str, str]]:
         what = f"is a port of {parent.master_kind or 'device'} {parent.master}"
         yield what, "use the bridge or bond itself as the parent"
     if not parent.up:
-        yield "is down", f"bring it up with: {shell.command('ip', 'link', 'set', parent.name, 'up')}"
+        yield "is down", f"bring it up with: {shell.quote_command('ip', 'link', 'set', parent.name, 'up')}"
     if other := _other_mode(asked):
         yield other, "a parent interface supports only one mode: use the same mode, or another parent"
     if asked.occupied and mode_of(asked.network) == "passthru":
@@ -108,18 +108,18 @@ def parent_problems(asked: ParentRequest) -> Iterator[tuple[str, str]]:
     if mtu > parent.mtu:
         what = f"has an MTU of {parent.mtu} bytes, less than the network's {mtu}"
         yield what, "raise the parent's MTU, or create the network with a smaller --mtu"
-    if elsewhere := _subnet_mismatch(asked):
+    if elsewhere := _describe_subnet_mismatch(asked):
         hint = "use the LAN's own subnet, or pass --opt check-subnet=no if the LAN carries both subnets"
         yield elsewhere, hint
 
 
-def check(asked: ParentRequest) -> None:
+def check_parent_usable(asked: ParentRequest) -> None:
     """Raise Conflict if the parent cannot carry the network."""
     for words, hint in parent_problems(asked):
         raise Conflict(f"parent {asked.parent.name} of network {asked.network.name} {words}", hint)
 
 
-def mode_conflict(parent: str, mode: str, found: StackedDevice | None) -> tuple[str, str] | None:
+def ipvlan_mode_conflict(parent: str, mode: str, found: StackedDevice | None) -> tuple[str, str] | None:
     """Return an error and a hint if a new ipvlan could change the mode of the existing ipvlan ``found``."""
     if found is None or found.mode == mode:
         return None
@@ -130,7 +130,7 @@ def mode_conflict(parent: str, mode: str, found: StackedDevice | None) -> tuple[
     return what, f"all ipvlans of a parent share one mode: use --mode {found.mode}, or another --parent"
 
 
-def warnings(parent: Parent, network: Network) -> list[str]:
+def warnings(parent: ParentInterface, network: Network) -> list[str]:
     """Return one warning for each property of the parent that may cause problems."""
     told = []
     if parent.solicits != "yes" and has_ipv6(network):
@@ -159,7 +159,7 @@ def unsupported_device_error(kind: str) -> Unavailable:
     )
 
 
-def check_vlan_parent(carrier: Parent, network: str, wanted: str) -> None:
+def check_vlan_parent(carrier: ParentInterface, network: str, wanted: str) -> None:
     """Raise Conflict if the VLAN sub-interface ``wanted`` cannot be created on the NIC ``carrier``."""
     if carrier.missing:
         wrong = "does not exist on this host"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from meshd import shell
 from meshd.core.plan.host.verdicts import Rule
 from meshd.core.plan.names import BRIDGE, NAME_PORT, NAME_SERVERS
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 
 FIREWALLD = "firewalld"  # the name of firewalld's nftables table
 RELOAD_FIREWALLD = "firewall-cmd --reload"
@@ -34,14 +34,14 @@ class SuggestedAcceptRule(NamedTuple):
     destination: str = ""
     protocol: str = ""
     ports: range | tuple[int, ...] = ()  # the destination ports
-    # Only ``insert_rule`` supports the next two, because ufw and firewalld have no such options.
+    # Only ``accept_rule_commands`` supports the next two, because ufw and firewalld have no such options.
     dnat: bool = False  # match only connections whose destination was translated
     mark: int = 0  # match only packets with this bit in their mark
     prepend: bool = True  # for ufw: put the rule before the operator's rules
     name_table: bool = False  # for iptables: pass -t, so that it also serves the tables raw and mangle
 
 
-class Remedy(NamedTuple):
+class FirewallFixCommands(NamedTuple):
     """The commands that open one firewall."""
 
     program: str  # firewalld, ufw, iptables, ip6tables or nft
@@ -55,29 +55,29 @@ class Remedy(NamedTuple):
 
 
 def remedy_for_chain(
-    chain: Chain, table_chains: Iterable[str], hook: str, allow: SuggestedAcceptRule
-) -> Remedy:
+    chain: ForeignChain, table_chains: Iterable[str], hook: str, allow: SuggestedAcceptRule
+) -> FirewallFixCommands:
     """Choose the program that manages a base chain, and return its commands for an accept rule.
 
     ``table_chains`` names all chains of the same table, which reveal whether ufw manages it.
     """
     if chain.table == FIREWALLD:
-        return Remedy(FIREWALLD, FIREWALLD, _firewalld_commands(hook, allow))
+        return FirewallFixCommands(FIREWALLD, FIREWALLD, _firewalld_commands(hook, allow))
     if any(name.startswith("ufw") for name in table_chains):
-        return Remedy("ufw", "ufw", _ufw_commands(hook, allow))
-    return insert_rule(chain, allow)
+        return FirewallFixCommands("ufw", "ufw", _ufw_commands(hook, allow))
+    return accept_rule_commands(chain, allow)
 
 
-def insert_rule(chain: Chain, allow: SuggestedAcceptRule) -> Remedy:
+def accept_rule_commands(chain: ForeignChain, allow: SuggestedAcceptRule) -> FirewallFixCommands:
     """Return the iptables or nft commands that insert an accept rule at the start of a chain."""
     tables = ("filter", "raw", "mangle") if allow.name_table else ("filter",)
     if chain.family in ("ip", "ip6") and chain.table in tables and chain.chain.isupper():
         program = f"{chain.family}tables"
-        return Remedy(program, f"chain {chain}", _iptables_commands(program, chain, allow))
-    return Remedy("nft", f"chain {chain}", [_nft_command(chain, allow)])
+        return FirewallFixCommands(program, f"chain {chain}", _iptables_commands(program, chain, allow))
+    return FirewallFixCommands("nft", f"chain {chain}", [_nft_command(chain, allow)])
 
 
-def insert_legacy_rule(chain: Chain, allow: SuggestedAcceptRule) -> str:
+def insert_legacy_rule(chain: ForeignChain, allow: SuggestedAcceptRule) -> str:
     """Return the command for a chain whose ``family`` is iptables-legacy or ip6tables-legacy."""
     return " && ".join(_iptables_commands(chain.family, chain, allow))
 
@@ -95,7 +95,7 @@ def firewalld_trust_commands(*, outranked: bool = False) -> str:
     return f"{first} && firewall-cmd --permanent {trust} && {RELOAD_FIREWALLD}"
 
 
-def is_strict_forwarding(chain: Chain, rule: Rule | None) -> bool:
+def is_strict_forwarding(chain: ForeignChain, rule: Rule | None) -> bool:
     """Return whether a blocking rule comes from firewalld's setting StrictForwardPorts=yes."""
     if chain.table != FIREWALLD or rule is None:
         return False
@@ -110,7 +110,7 @@ def strict_forwarding_exemption(ports: str, protocol: str, *, local: bool = Fals
     """
     to = f"to-port={NAME_PORT}" if local else "to-addr=127.0.0.1"
     rule = f"rule family=ipv4 source address=127.0.0.1 forward-port port={ports} protocol={protocol} {to}"
-    return shell.command("firewall-cmd", "--permanent", "--add-rich-rule", rule)
+    return shell.quote_command("firewall-cmd", "--permanent", "--add-rich-rule", rule)
 
 
 def iptables_accept_forwarded(program: str, number: int, docker_bridges: Iterable[str]) -> str:
@@ -123,7 +123,7 @@ def iptables_accept_forwarded(program: str, number: int, docker_bridges: Iterabl
     return "; ".join(f"{program} -I FORWARD {at} {rule}" for at, rule in enumerate(rules, start=number))
 
 
-def port_range(ports: range, separator: str) -> str:
+def format_port_range(ports: range, separator: str) -> str:
     """Format one port, or the first and the last of several."""
     return separator.join(map(str, dict.fromkeys([*ports[:1], *ports[-1:]])))
 
@@ -141,7 +141,7 @@ def _firewalld_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
 
 
 def _trusted_zone_options(device: str) -> str:
-    return f"--zone=trusted --add-interface={_iptables_pattern(device)}"
+    return f"--zone=trusted --add-interface={_iptables_device_pattern(device)}"
 
 
 def _runtime_and_permanent_command(options: str) -> str:
@@ -155,9 +155,9 @@ def _ufw_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
     if not (allow.in_device or allow.out_device or allow.destination):
         return [f"{command} {ports}/{allow.protocol}" for ports in arguments]
     if allow.in_device:
-        command += f" in on {_iptables_pattern(allow.in_device)}"
+        command += f" in on {_iptables_device_pattern(allow.in_device)}"
     if allow.out_device:
-        command += f" out on {_iptables_pattern(allow.out_device)}"
+        command += f" out on {_iptables_device_pattern(allow.out_device)}"
     if arguments:
         command += f" proto {allow.protocol} to {allow.destination or 'any'}"
         return [f"{command} port {ports}" for ports in arguments]
@@ -166,13 +166,13 @@ def _ufw_commands(hook: str, allow: SuggestedAcceptRule) -> list[str]:
     return [command]
 
 
-def _iptables_commands(program: str, chain: Chain, allow: SuggestedAcceptRule) -> list[str]:
+def _iptables_commands(program: str, chain: ForeignChain, allow: SuggestedAcceptRule) -> list[str]:
     words = [program, "-t", chain.table] if allow.name_table else [program]
     words += ["-I", chain.chain]
     if allow.in_device:
-        words += ["-i", _iptables_pattern(allow.in_device)]
+        words += ["-i", _iptables_device_pattern(allow.in_device)]
     if allow.out_device:
-        words += ["-o", _iptables_pattern(allow.out_device)]
+        words += ["-o", _iptables_device_pattern(allow.out_device)]
     if allow.destination:
         words += ["-d", allow.destination]
     if allow.dnat:
@@ -180,10 +180,10 @@ def _iptables_commands(program: str, chain: Chain, allow: SuggestedAcceptRule) -
     if allow.mark:
         words += ["-m", "mark", "--mark", f"{allow.mark:#x}/{allow.mark:#x}"]
     rules = [[*words, "-p", allow.protocol, "--dport", ports] for ports in _port_arguments(allow, ":")]
-    return [shell.command(*rule, "-j", "ACCEPT") for rule in rules or [words]]
+    return [shell.quote_command(*rule, "-j", "ACCEPT") for rule in rules or [words]]
 
 
-def _nft_command(chain: Chain, allow: SuggestedAcceptRule) -> str:
+def _nft_command(chain: ForeignChain, allow: SuggestedAcceptRule) -> str:
     rule = f"insert rule {chain}"
     if allow.in_device:
         rule += f' iifname "{allow.in_device}"'
@@ -197,18 +197,18 @@ def _nft_command(chain: Chain, allow: SuggestedAcceptRule) -> str:
     if allow.mark:
         rule += f" meta mark & {allow.mark:#x} != 0"
     if isinstance(allow.ports, range):
-        rule += f" {allow.protocol} dport {port_range(allow.ports, '-')}"
+        rule += f" {allow.protocol} dport {format_port_range(allow.ports, '-')}"
     elif allow.ports:
         rule += f" {allow.protocol} dport {{ {', '.join(map(str, allow.ports))} }}"
-    return shell.command("nft", f"{rule} accept")
+    return shell.quote_command("nft", f"{rule} accept")
 
 
 def _port_arguments(allow: SuggestedAcceptRule, separator: str) -> list[str]:
     if isinstance(allow.ports, range):
-        return [port_range(allow.ports, separator)]
+        return [format_port_range(allow.ports, separator)]
     return [str(port) for port in allow.ports]
 
 
-def _iptables_pattern(device: str) -> str:
+def _iptables_device_pattern(device: str) -> str:
     """Write a device's name with the wildcard of iptables, which ufw and firewalld use too."""
     return f"{device[:-1]}+" if device.endswith("*") else device

@@ -67,7 +67,7 @@ def predict_verdict(
             return outcomes[chain]
         if "return" in action:
             return _PossibleChainOutcomes(returns=True)
-        return _PossibleChainOutcomes(accepts=not is_refusal(action), rule=rule)
+        return _PossibleChainOutcomes(accepts=not is_drop_or_reject(action), rule=rule)
 
     def walk(chain: str) -> _PossibleChainOutcomes:
         returns = False
@@ -89,22 +89,22 @@ def predict_verdict(
 
 def denies_by_default(chain: Mapping[str, Any], rules: Sequence[Rule]) -> bool:
     """Return whether a base chain has the policy drop, or a last rule that drops or rejects every packet."""
-    last = significant_parts(rules[-1]) if rules else []
-    return chain.get("policy") == "drop" or (len(last) == 1 and is_refusal(last[0]))
+    last = significant_rule_parts(rules[-1]) if rules else []
+    return chain.get("policy") == "drop" or (len(last) == 1 and is_drop_or_reject(last[0]))
 
 
-def tests_source(rule: Rule) -> bool:
+def has_source_condition(rule: Rule) -> bool:
     """Return whether an nftables rule has a condition on the source address."""
-    return any(tested_field(part).endswith(" saddr") for part in significant_parts(rule))
+    return any(matched_packet_field(part).endswith(" saddr") for part in significant_rule_parts(rule))
 
 
-def tested_field(part: Part) -> str:
+def matched_packet_field(part: Part) -> str:
     """Name the packet field that a part of a rule compares, or return "" if it is no simple match."""
     return _packet_field_name(part["match"]["left"]) if "match" in part else ""
 
 
-def is_refusal(part: Part) -> bool:
-    """Return whether one of a rule's ``significant_parts`` parts drops or rejects the packet."""
+def is_drop_or_reject(part: Part) -> bool:
+    """Return whether one of a rule's ``significant_rule_parts`` parts drops or rejects the packet."""
     return "drop" in part or "reject" in part
 
 
@@ -122,7 +122,7 @@ def iptables_extension_name(part: Part, kind: str) -> str:
     return str(used["name"]) if isinstance(used, dict) and used.get("type") == kind else ""
 
 
-def significant_parts(rule: Rule) -> list[Part]:
+def significant_rule_parts(rule: Rule) -> list[Part]:
     """Return a rule's parts without counters, logging and comments. iptables' REJECT becomes nft's reject."""
     parts: list[Part] = []
     for part in rule.get("expr", ()):
@@ -138,7 +138,7 @@ def significant_parts(rule: Rule) -> list[Part]:
 
 def _verdict_statements(rule: Rule, packet: Packet, *, skip_undecidable: bool) -> Iterable[tuple[Part, bool]]:
     """Return the verdict statements of a rule to follow, and whether each certainly applies."""
-    parts = significant_parts(rule)
+    parts = significant_rule_parts(rule)
     if not skip_undecidable:
         return _possible_actions(parts, packet)
     if parts and "return" in parts[-1]:
@@ -163,7 +163,7 @@ def _possible_actions(parts: Sequence[Part], packet: Packet) -> Iterator[tuple[P
             yield {"accept": None}, False
         elif "vmap" in part:
             yield from _vmap_actions(part["vmap"], packet, is_certain=is_certain)
-        elif _lacks_header(packet, tested_field(part).partition(" ")[0]):
+        elif _lacks_header(packet, matched_packet_field(part).partition(" ")[0]):
             return
         elif "match" not in part or (holds := evaluate_match(part["match"], packet)) is None:
             is_certain = False
@@ -198,7 +198,7 @@ def evaluate_match(condition: Mapping[str, Any], packet: Packet) -> bool | None:
     if isinstance(flags := packet.get("tcp flags"), int):
         match condition["left"]:
             case {"&": [left, mask]} if _packet_field_name(left) == "tcp flags":
-                return _evaluate_flags_match(condition, flags, _flag_bits(mask))
+                return _evaluate_flags_match(condition, flags, _tcp_flag_bits(mask))
             case left if _packet_field_name(left) == "tcp flags":
                 return _evaluate_flags_match(condition, flags, 0xFF)
     value = packet.get(_packet_field_name(condition["left"]))
@@ -211,18 +211,18 @@ def evaluate_match(condition: Mapping[str, Any], packet: Packet) -> bool | None:
 
 
 def _evaluate_flags_match(condition: Mapping[str, Any], flags: int, mask: int | None) -> bool | None:
-    if mask is None or (wanted := _flag_bits(condition["right"])) is None:
+    if mask is None or (wanted := _tcp_flag_bits(condition["right"])) is None:
         return None
     equal = flags & mask == wanted
     any_set = bool(flags & mask & wanted)
     return {"==": equal, "!=": not equal, "in": any_set, "!": not any_set}.get(condition["op"])
 
 
-def _flag_bits(listed: object) -> int | None:
+def _tcp_flag_bits(listed: object) -> int | None:
     """Return the value of a combination of TCP flags, or None for any other expression, such as a set."""
     match listed:
         case {"|": [*members]} | [*members]:
-            bits = {*map(_flag_bits, members)}
+            bits = {*map(_tcp_flag_bits, members)}
             return None if None in bits else sum(filter(None, bits))
         case str():
             return TCP_FLAGS.get(listed)

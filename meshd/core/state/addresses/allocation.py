@@ -3,11 +3,12 @@
 This module knows grants and usage. It does not know how a block is requested or which hosts are alive; the
 caller passes in the hosts that it has tried.
 
-The caller runs this loop, and must not await between a successful ``choose`` and ``Usage.reserve``::
+The caller runs this loop, and must not await between a successful ``choose_address_index`` and
+``IndexUsageTracker.reserve``::
 
     tried = {hosts that are not alive}
     while True:
-        try: index = choose(space, book, usage, me, now, want=want, tried=tried)
+        try: index = choose_address_index(space, book, usage, me, now, want=want, tried=tried)
         except NeedBlock as need: tried.add(need.owners[0]); ask need.owners[0] for need.size, want
 """
 
@@ -22,7 +23,7 @@ from meshd.core.state.addresses.grants import Block, GrantBook
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
 from meshd.core.state.addresses.spans import aligned_blocks, count_in_range
-from meshd.core.state.addresses.usage import NetworkUse, Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker, NetworkIndexUsage
 from meshd.errors import AddressInUse, BadRequest, Unavailable
 from meshd.model import EndpointId, HostId
 
@@ -33,7 +34,7 @@ KEPT_SHARE = 0.25  # the most of a network that all hosts together keep for thei
 OWNERS_NAMED = 3  # the most owners that an error message names
 
 
-def short_id(host: HostId) -> str:
+def short_host_id(host: HostId) -> str:
     """Return a short id to display for a host whose name is unknown."""
     return host.hex()[:8]
 
@@ -71,7 +72,7 @@ class FreeSpace(msgspec.Struct, frozen=True):
     givable: int
 
 
-class BlockView(msgspec.Struct, frozen=True):
+class BlockSummary(msgspec.Struct, frozen=True):
     """One address block in the output of ``network inspect``."""
 
     block: str  # an aligned block in CIDR notation
@@ -80,17 +81,17 @@ class BlockView(msgspec.Struct, frozen=True):
     free: int
 
 
-def choose(
+def choose_address_index(
     space: IndexSpace,
     book: GrantBook,
-    usage: Usage,
+    usage: IndexUsageTracker,
     me: HostId,
     now: float,
     *,
     want: int | None = None,
     mine: Collection[EndpointId] = (),
     tried: Collection[HostId] = (),
-    name_of: Callable[[HostId], str] = short_id,
+    name_of: Callable[[HostId], str] = short_host_id,
 ) -> int:
     """Choose an index from the blocks that this host owns, without changing any state.
 
@@ -113,7 +114,7 @@ def choose(
     """
     use = usage.of(space.network)
     if want is not None:
-        return _choose_requested(space, book, use, me, want, mine, tried, name_of)
+        return _choose_requested_index(space, book, use, me, want, mine, tried, name_of)
     all_blocks = book.owned(space.network, me)
     owned = [block for block in all_blocks if block.grant not in book.provisional]
     if (index := _never_used_index(space, owned, use)) is not None:
@@ -137,10 +138,10 @@ def choose(
     raise _exhausted_error(space, book, [holding for holding in others if holding.free], name_of)
 
 
-def _choose_requested(
+def _choose_requested_index(
     space: IndexSpace,
     book: GrantBook,
-    use: NetworkUse,
+    use: NetworkIndexUsage,
     me: HostId,
     want: int,
     mine: Collection[EndpointId],
@@ -154,7 +155,7 @@ def _choose_requested(
     holders = [holder for holder in use.holders.get(want, ()) if holder not in mine]
     if holders:
         raise AddressInUse(f"{ip} is in use", holders)
-    found = book.block_of(space.network, want)
+    found = book.owner_and_block_at(space.network, want)
     if found is None:
         raise _no_owner_error(ip, space, book, want, name_of)
     owner, leaf = found
@@ -196,7 +197,7 @@ def _no_owner_error(
     )
 
 
-def _never_used_index(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
+def _never_used_index(space: IndexSpace, owned: list[Block], use: NetworkIndexUsage) -> int | None:
     """Return an index in ``owned`` that no endpoint has ever used, or None.
 
     Blocks that were transferred most often are used up first, because a block can be transferred only a
@@ -214,7 +215,7 @@ def _is_allocatable(space: IndexSpace, index: int) -> bool:
     return space.why_reserved(index) is None and not space.ends_in_zero(index)
 
 
-def _least_recently_released(space: IndexSpace, owned: list[Block], use: NetworkUse) -> int | None:
+def _least_recently_released(space: IndexSpace, owned: list[Block], use: NetworkIndexUsage) -> int | None:
     """Find the index in ``owned`` that has been free the longest."""
     parts = [space.clip_to_auto_range(block.start, block.end) for block in owned]
     free = (
@@ -228,7 +229,9 @@ def _least_recently_released(space: IndexSpace, owned: list[Block], use: Network
     return min(free, default=(0.0, None))[1]
 
 
-def _reserved_for_absent_containers(space: IndexSpace, owned: list[Block], use: NetworkUse) -> list[int]:
+def _reserved_for_absent_containers(
+    space: IndexSpace, owned: list[Block], use: NetworkIndexUsage
+) -> list[int]:
     """List the free indices in ``owned`` that are kept for absent containers, lowest rank first."""
     parts = [space.clip_to_auto_range(block.start, block.end) for block in owned]
     free = (
@@ -242,7 +245,7 @@ def _reserved_for_absent_containers(space: IndexSpace, owned: list[Block], use: 
 
 
 def _restore_host_hint(name: str) -> str:
-    return f"{name} back; if it is permanently off: {shell.forget(name)}"
+    return f"{name} back; if it is permanently off: {shell.forget_host_command(name)}"
 
 
 def _exhausted_error(
@@ -265,7 +268,7 @@ def _exhausted_error(
     return AddressesExhausted(space.name, space.usable(*space.auto))
 
 
-def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: Usage) -> list[FreeSpace]:
+def free_space_by_owner(space: IndexSpace, book: GrantBook, usage: IndexUsageTracker) -> list[FreeSpace]:
     """Count each owner's free indices for automatic allocation. Owners that can grant most come first."""
     used = usage.of(space.network).used
     nobody = (pseudo_network_id(space.network), SERVICES)
@@ -286,7 +289,9 @@ def _count_free(space: IndexSpace, used: Sequence[int], start: int, end: int) ->
     return max(0, space.usable(start, end) - count_in_range(used, start, end))
 
 
-def is_running_low(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId, now: float) -> bool:
+def is_running_low(
+    space: IndexSpace, book: GrantBook, usage: IndexUsageTracker, me: HostId, now: float
+) -> bool:
     """Return whether to request a block before it is needed.
 
     A block is needed if this host owns no indices for automatic allocation, or if less than LOW_WATER of them
@@ -302,7 +307,7 @@ def is_running_low(space: IndexSpace, book: GrantBook, usage: Usage, me: HostId,
     return free < usable * LOW_WATER or not usable
 
 
-def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockView]:
+def summarize_blocks(space: IndexSpace, book: GrantBook, usage: IndexUsageTracker) -> list[BlockSummary]:
     """List the address blocks in ``space`` as CIDR prefixes, ascending, with their owners and free counts.
 
     The list omits the indices of services, and those whose IPv4 and IPv6 addresses are owned separately
@@ -318,8 +323,8 @@ def blocks_view(space: IndexSpace, book: GrantBook, usage: Usage) -> list[BlockV
         elif start < end and owner not in nobody:
             runs.append((owner, start, end))
     return [
-        BlockView(
-            space.block_text(start, size),
+        BlockSummary(
+            space.format_block_as_cidr(start, size),
             owner,
             _count_free(space, used, start, start + size) if owner else 0,
         )

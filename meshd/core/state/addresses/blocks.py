@@ -10,7 +10,7 @@ awaits anything, then write them to the journal, and only then send them.
 from collections.abc import Collection, Iterator, Sequence
 
 from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.grants import Block, GrantBook, grant_item
+from meshd.core.state.addresses.grants import Block, GrantBook, grant_to_record
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.spans import floor_power_of_two, gaps, largest_aligned_block
 from meshd.core.state.addresses.successors import choose_successors
@@ -18,7 +18,7 @@ from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
 
 DEAL_SHARE = 0.5  # the share of a new network's addresses that its creator grants to the other live hosts
-BLOCK_MAX_FIRST = 64  # the most indices in the first block that a host requests; see ``block_size``
+BLOCK_MAX_FIRST = 64  # the most indices in the first block that a host requests; see ``next_block_size``
 
 
 def create_root_grant(
@@ -29,7 +29,7 @@ def create_root_grant(
     Up to two other live hosts are named as successors.
     """
     successors = choose_successors(network_id, {*live_hosts} - {creator})
-    return grant_item(Grant(network_id, 0, size, creator, creator, NO_PARENT, successors))
+    return grant_to_record(Grant(network_id, 0, size, creator, creator, NO_PARENT, successors))
 
 
 def distribute_initial_blocks(genesis_item: Item, space: IndexSpace, hosts: Sequence[HostId]) -> list[Item]:
@@ -52,12 +52,12 @@ def distribute_initial_blocks(genesis_item: Item, space: IndexSpace, hosts: Sequ
         return []
     starts = [at for at in range(high - chunk, high - share - 1, -chunk) if space.usable(at, at + chunk)]
     return [
-        grant_item(Grant(grant.network, start, chunk, host, grant.owner, genesis_item.id))
+        grant_to_record(Grant(grant.network, start, chunk, host, grant.owner, genesis_item.id))
         for host, start in zip(others, starts, strict=False)
     ]
 
 
-def block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int:
+def next_block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int:
     """Return the size of the next block for ``to``: a power of two, and at least 1.
 
     The size starts at min(BLOCK_MAX_FIRST, pool / (BLOCK_SHARE * live)) and doubles with every block that the
@@ -69,7 +69,7 @@ def block_size(book: GrantBook, space: IndexSpace, to: HostId, live: int) -> int
     return min(first << min(given, 64), floor_power_of_two(pool))
 
 
-def transfer(
+def create_transfer_grants(
     book: GrantBook,
     space: IndexSpace,
     me: HostId,
@@ -84,9 +84,9 @@ def transfer(
     """Grant some of this host's addresses to the host ``to``.
 
     With ``exact``, the grant covers exactly ``[exact, exact + max(1, size))``. Otherwise it is a block from
-    the range for automatic allocation. Its size is ``block_size``, but at most ``size`` (0: no limit) and
-    half of this host's free addresses. Indices in ``busy``, which are in use or were just released, are never
-    granted. ``live`` is the number of live hosts, and ``alive`` holds those known to be alive.
+    the range for automatic allocation. Its size is ``next_block_size``, but at most ``size`` (0: no limit)
+    and half of this host's free addresses. Indices in ``busy``, which are in use or were just released, are
+    never granted. ``live`` is the number of live hosts, and ``alive`` holds those known to be alive.
 
     Blocks inherited from a forgotten host, or already transferred GRANT_DEPTH_MAX times, are used only if
     this host has no others. If ``exact`` asks for one address that has reached that limit, it is granted back
@@ -105,7 +105,7 @@ def transfer(
         usable = grant.size > 1 and space.usable(*space.clip_to_auto_range(start, end))
         if usable and not any(start <= index < end for index in busy):
             # The requester uses no address of this earlier grant, so it probably never received the grant.
-            return [grant_item(grant)]
+            return [grant_to_record(grant)]
     barriers = sorted({*busy, *space.reserved})
     free: list[tuple[Block, int, int]] = []
     for leaf in book.owned(space.network, me):
@@ -120,14 +120,14 @@ def transfer(
     least = min(reluctance(leaf) for leaf, _, _ in free)
     free = [gap for gap in free if reluctance(gap[0]) == least]
     spare = sum(end - start for _, start, end in free)
-    most = max(1, min(block_size(book, space, to, live), size or spare, spare // 2))
+    most = max(1, min(next_block_size(book, space, to, live), size or spare, spare // 2))
     choices = [
         (Block(*cut, leaf.grant, leaf.depth), end - start)
         for leaf, start, end in free
         if (cut := _choose_block(space, start, end, most)) is not None
     ]
     best, _ = max(choices, key=lambda choice: _block_score(*choice))
-    return [grant_item(Grant(space.network, best.start, best.size, to, me, best.grant))]
+    return [grant_to_record(Grant(space.network, best.start, best.size, to, me, best.grant))]
 
 
 def _block_score(block: Block, gap: int) -> tuple[int, int, int, int]:
@@ -166,7 +166,7 @@ def _grant_exact_range(
     what = space.text(start) if end - start == 1 else f"{space.text(start)} to {space.text(end - 1)}"
     for grant in _resendable_grants(book, space, me, to):
         if (grant.start, grant.start + grant.size) == (start, end):
-            return grant_item(grant)
+            return grant_to_record(grant)
     leaf = next((b for b in book.owned(space.network, me) if b.start <= start and end <= b.end), None)
     if leaf is None:
         raise Unavailable(f"this host cannot transfer {what} of network {space.name}: it is not the owner")
@@ -185,7 +185,7 @@ def _grant_exact_range(
         raise Unavailable(f"{space.text(taken)} of network {space.name} is in use or was just released")
     if space.why_reserved(start) is not None and not space.usable(start, end):
         raise Unavailable(f"{what} of network {space.name} is reserved: {space.why_reserved(start)}")
-    return grant_item(Grant(space.network, start, end - start, to, me, leaf.grant))
+    return grant_to_record(Grant(space.network, start, end - start, to, me, leaf.grant))
 
 
 def _resendable_grants(book: GrantBook, space: IndexSpace, me: HostId, to: HostId) -> Iterator[Grant]:

@@ -72,7 +72,7 @@ def grant_id(grant: Grant) -> GrantId:
     return hashed.digest()
 
 
-def grant_item(grant: Grant) -> Item:
+def grant_to_record(grant: Grant) -> Item:
     """Wrap a grant in the record that is stored and gossiped."""
     return Item(Kind.GRANT, grant_id(grant), Version(0, 0, bytes(ID_BYTES)), grant)
 
@@ -203,7 +203,7 @@ class GrantBook:
             decided.clear()
         for other, grant in grants.items():
             if other != key:
-                self.add(grant_item(grant))
+                self.add(grant_to_record(grant))
 
     def trim(self, keep: Container[NetworkId]) -> None:
         """Free the cached address spaces of all networks but ``keep``. No method's result changes."""
@@ -232,7 +232,7 @@ class GrantBook:
     def _apply_grant_to_space(self, ground: _AddressSpace, key: GrantId) -> None:
         grant = self._grants[key]
         others = [self._grants[root] for root in ground.roots] if grant.opens else []
-        rivals = [other for other in others if added_subnets.overlap(grant, other)]
+        rivals = [other for other in others if added_subnets.grant_subnets_overlap(grant, other)]
         ground.hold(key, grant)
         if grant.successors:
             ground.appointments = sorted(
@@ -276,7 +276,7 @@ class GrantBook:
 
     def held_by(self, network: NetworkId, host: HostId) -> list[tuple[GrantId, Grant]]:
         """Return the effective grants that ``host`` received, even if it has passed their blocks on."""
-        return [(key, self._grants[key]) for key in self._space_of(network).by_owner.get(host, ())]
+        return [(key, self._grants[key]) for key in self._address_space_of(network).by_owner.get(host, ())]
 
     def held(self, key: GrantId) -> bool:
         """Return whether a grant is in force: it is valid, and all grants that it derives from are known."""
@@ -287,7 +287,7 @@ class GrantBook:
         if not self.held(key):
             return False
         grant = self._grants[key]
-        spans = self._space_of(grant.network).spans
+        spans = self._address_space_of(grant.network).spans
         return all(of != QUARANTINE for _, _, of in spans.within(grant.start, grant.start + grant.size))
 
     def chain(self, key: GrantId) -> tuple[HostId, ...]:
@@ -295,19 +295,19 @@ class GrantBook:
 
         Returns () if the grant is invalid, or if a grant that it derives from has not arrived.
         """
-        return self._space_of(self._grants[key].network).chain[key] if self.held(key) else ()
+        return self._address_space_of(self._grants[key].network).chain[key] if self.held(key) else ()
 
     def successors(self, network: NetworkId) -> tuple[HostId, ...]:
         """Return a network's successors: those named in its first grant, then those appointed later."""
-        return self._space_of(network).successors
+        return self._address_space_of(network).successors
 
     def appointments(self, network: NetworkId) -> list[GrantId]:
         """Return the grants that appoint successors, in order."""
-        return list(self._space_of(network).appointments)
+        return list(self._address_space_of(network).appointments)
 
     def uncontested_grants(self, network: NetworkId) -> list[GrantId]:
         """Return a network's grants that are in force and contain no index that was granted twice."""
-        return [key for key in self._space_of(network).chain if self.is_uncontested(key)]
+        return [key for key in self._address_space_of(network).chain if self.is_uncontested(key)]
 
     def opened(self, network: NetworkId) -> list[Grant]:
         """Return the grants that added subnets to a network, oldest first."""
@@ -323,7 +323,7 @@ class GrantBook:
         roots = self._subnet_root_grants(network)
         return roots[-1] if roots else None
 
-    def _space_of(self, network: NetworkId) -> _AddressSpace:
+    def _address_space_of(self, network: NetworkId) -> _AddressSpace:
         if network not in self._spaces and network in self._held_in:
             self._spaces[network] = _AddressSpace()
             for key in self._held_in[network]:
@@ -332,7 +332,7 @@ class GrantBook:
 
     def _subnet_root_grants(self, network: NetworkId) -> list[tuple[GrantId, Grant]]:
         """Return the network's first grant, followed by the grants that added subnets, oldest first."""
-        roots = self._space_of(network).roots
+        roots = self._address_space_of(network).roots
         return [(key, self._grants[key]) for key in sorted(roots, key=lambda key: (roots[key], key))]
 
     def blocks(self, network: NetworkId) -> Iterator[tuple[HostId | None, Block]]:
@@ -340,7 +340,7 @@ class GrantBook:
 
         A block that was granted twice (quarantined) has the owner None, the grant b"" and the depth 0.
         """
-        ground = self._space_of(network)
+        ground = self._address_space_of(network)
         for start, end, key in ground.spans.within(0, SPACE_END):
             if key == QUARANTINE:
                 yield None, Block(start, end - start, key, 0)
@@ -351,7 +351,7 @@ class GrantBook:
         """Return a host's blocks in ascending order."""
         if network not in self._held_in:
             return []
-        ground = self._space_of(network)
+        ground = self._address_space_of(network)
         if host not in ground.owned:
             blocks = [
                 Block(start, end - start, key, len(ground.chain[key]) - 1)
@@ -363,9 +363,9 @@ class GrantBook:
             ground.owned[host] = sorted(blocks, key=lambda block: block.start)
         return list(ground.owned[host])
 
-    def block_of(self, network: NetworkId, index: int) -> tuple[HostId, Block] | None:
+    def owner_and_block_at(self, network: NetworkId, index: int) -> tuple[HostId, Block] | None:
         """Return an index's owner and a Block of just that index, or None if it has no owner."""
-        ground = self._space_of(network)
+        ground = self._address_space_of(network)
         key = ground.spans.at(index)
         if key in (NO_PARENT, QUARANTINE):
             return None
@@ -373,12 +373,12 @@ class GrantBook:
 
     def owner_of(self, network: NetworkId, index: int) -> HostId | None:
         """Return the host that owns an index, or None if no known grant covers it or it was granted twice."""
-        found = self.block_of(network, index)
+        found = self.owner_and_block_at(network, index)
         return found[0] if found else None
 
     def quarantined(self, network: NetworkId) -> list[QuarantinedRange]:
         """Return every pair of conflicting grants. This is cheap if there are none."""
-        ground = self._space_of(network)
+        ground = self._address_space_of(network)
         if not ground.contradicted:
             return []
         families: dict[GrantId, list[GrantId]] = {}
@@ -391,7 +391,7 @@ class GrantBook:
         for first, second in itertools.combinations(opening, 2):
             one = self._grants[first]
             other = self._grants[second]
-            if (first, second) not in shown and added_subnets.overlap(one, other):
+            if (first, second) not in shown and added_subnets.grant_subnets_overlap(one, other):
                 pair = QuarantinedRange(
                     one.start, one.size, one.donor, (first, second), (one.owner, other.owner)
                 )

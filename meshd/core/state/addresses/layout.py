@@ -35,11 +35,11 @@ NETWORKS_KEPT = 4096
 
 T = TypeVar("T")
 
-_built: dict[bytes, tuple[Network, "Layout"]] = {}
+_built: dict[bytes, tuple[Network, "AddressLayout"]] = {}
 _cache_clearers: list[Callable[[], None]] = [_built.clear]
 
 
-def network_cache(function: Callable[..., T], size: int = NETWORKS_KEPT) -> Callable[..., T]:
+def cache_per_network(function: Callable[..., T], size: int = NETWORKS_KEPT) -> Callable[..., T]:
     """Cache a function of a network's id or subnet, until the next ``clear_network_caches``."""
     cached = functools.lru_cache(size)(function)
     _cache_clearers.append(cached.cache_clear)
@@ -74,7 +74,7 @@ class DisjointIpRanges(BadRequest):
     """No index lies in both the IPv4 and the IPv6 ``--ip-range``, so nothing can be allocated."""
 
 
-class PlacedSubnet(msgspec.Struct, frozen=True):
+class IndexedSubnet(msgspec.Struct, frozen=True):
     """A subnet and its position among the network's indices."""
 
     prefix: Prefix
@@ -111,7 +111,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
     network: bytes
     name: str
     # The subnets that these indices stand for: at most one per IP family, IPv4 first.
-    subnets: tuple[PlacedSubnet, ...]
+    subnets: tuple[IndexedSubnet, ...]
     start: int
     size: int
     reserved: tuple[int, ...]  # the indices that are never allocated, sorted
@@ -138,7 +138,7 @@ class IndexSpace(msgspec.Struct, frozen=True):
         """Return an index's address for display: the IPv4 one, if it has both."""
         return str(self.subnets[0].address(index))
 
-    def block_text(self, start: int, size: int) -> str:
+    def format_block_as_cidr(self, start: int, size: int) -> str:
         """Format an aligned block as a CIDR prefix, IPv4 if possible. ``size`` must be a power of two."""
         first = self.subnets[0]
         return f"{first.address(start)}/{first.prefix.max_prefixlen - (size.bit_length() - 1)}"
@@ -178,12 +178,12 @@ class IndexSpace(msgspec.Struct, frozen=True):
         return low, max(low, min(end, self.auto[1]))
 
 
-class Layout(msgspec.Struct, frozen=True):
+class AddressLayout(msgspec.Struct, frozen=True):
     """The mapping between all of a network's indices and addresses."""
 
     network: bytes
     name: str
-    subnets: tuple[PlacedSubnet, ...]
+    subnets: tuple[IndexedSubnet, ...]
     # The network's ranges of indices, in the order in which addresses are allocated from them.
     spaces: tuple[IndexSpace, ...]
     kept: dict[Ip, str]  # addresses that are never allocated, with the reason
@@ -191,7 +191,7 @@ class Layout(msgspec.Struct, frozen=True):
     lengths: dict[int, int]
 
     @classmethod
-    def of(cls, item: Item) -> "Layout":
+    def of(cls, item: Item) -> "AddressLayout":
         """Return the cached layout of a NETWORK or LOCAL_NETWORK record.
 
         Raises BadRequest if the network is removed or its subnets are invalid.
@@ -208,13 +208,13 @@ class Layout(msgspec.Struct, frozen=True):
         return layout
 
     @classmethod
-    def build(cls, network_id: bytes, network: Network) -> "Layout":
+    def build(cls, network_id: bytes, network: Network) -> "AddressLayout":
         """Compute a network's layout.
 
         Raises BadRequest if it has no subnet, a subnet is not in CIDR notation, two subnets share indices, or
         ``--ip-range`` leaves no index to allocate.
         """
-        subnets = tuple(PlacedSubnet(_parse_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
+        subnets = tuple(IndexedSubnet(_parse_prefix(subnet.cidr), subnet.start) for subnet in network.subnets)
         if not subnets:
             raise BadRequest(f"network {network.name} has no subnet")
         kept = _reserved_addresses(network)
@@ -240,11 +240,11 @@ class Layout(msgspec.Struct, frozen=True):
         """The subnets, for display."""
         return ", ".join(str(subnet.prefix) for subnet in self.subnets)
 
-    def space_at(self, index: int) -> IndexSpace | None:
+    def index_space_containing(self, index: int) -> IndexSpace | None:
         """Return the range of indices that contains ``index``, or None."""
         return next((space for space in self.spaces if space.start <= index < space.end), None)
 
-    def _subnet_of(self, address: Ip) -> PlacedSubnet:
+    def _subnet_of(self, address: Ip) -> IndexedSubnet:
         found = next((subnet for subnet in self.subnets if subnet.index(address) is not None), None)
         if found is None:
             raise BadRequest(
@@ -261,7 +261,7 @@ class Layout(msgspec.Struct, frozen=True):
         """
         address = parse_address(ip)
         index = self._subnet_of(address).index(address)
-        return None if index is None or self.space_at(index) is None else index
+        return None if index is None or self.index_space_containing(index) is None else index
 
     def why_reserved(self, ip: str | bytes) -> str | None:
         """Return why an address is never allocated, or None. Raises BadRequest like ``index_of``.
@@ -276,7 +276,7 @@ class Layout(msgspec.Struct, frozen=True):
             return BROADCAST
         return self.kept.get(address)
 
-    def parse_requested(self, ips: Sequence[str | bytes]) -> tuple[bytes, ...]:
+    def parse_requested_ips(self, ips: Sequence[str | bytes]) -> tuple[bytes, ...]:
         """Parse an endpoint's requested addresses, and return them packed, IPv4 first.
 
         Raises BadRequest if one is outside all subnets, or if two are of the same family.
@@ -292,14 +292,14 @@ class Layout(msgspec.Struct, frozen=True):
             )
         return tuple(address.packed for address in found)
 
-    def shared_index(self, ips: Sequence[bytes]) -> int | None:
+    def common_index_of_ips(self, ips: Sequence[bytes]) -> int | None:
         """Return the index that all of ``ips`` share, or None if there is none."""
         indices = {self.index_of(ip) for ip in ips}
         return indices.pop() if len(indices) == 1 else None
 
     def ips(self, index: int) -> tuple[bytes, ...]:
         """Return the packed addresses of an index, IPv4 first, or () if the network has no such index."""
-        space = self.space_at(index)
+        space = self.index_space_containing(index)
         return space.ips(index) if space is not None else ()
 
     def prefix_length_of(self, ip: bytes) -> int:
@@ -336,7 +336,7 @@ def index_count(prefix: Prefix, *, alone: bool) -> int:
     return 1 << (min(bits, V6_INDEX_BITS) if prefix.version == 6 and alone else bits)
 
 
-def _prefix_length_by_family(subnets: Sequence[PlacedSubnet]) -> dict[int, int]:
+def _prefix_length_by_family(subnets: Sequence[IndexedSubnet]) -> dict[int, int]:
     found: dict[int, set[int]] = {}
     for subnet in subnets:
         found.setdefault(subnet.prefix.max_prefixlen // 8, set()).add(subnet.prefix.prefixlen)
@@ -351,8 +351,8 @@ def _parse_prefix(cidr: str) -> Prefix:
 
 
 def _group_subnets_by_space(
-    network: Network, subnets: Sequence[PlacedSubnet]
-) -> list[tuple[PlacedSubnet, ...]]:
+    network: Network, subnets: Sequence[IndexedSubnet]
+) -> list[tuple[IndexedSubnet, ...]]:
     """Group the subnets by the range of indices (space) they share. Raises BadRequest if spaces overlap.
 
     Each IPv4 subnet forms a space with the IPv6 subnet that covers its indices, preferably one with the same
@@ -364,7 +364,7 @@ def _group_subnets_by_space(
     """
     four = [subnet for subnet in subnets if subnet.prefix.version == 4]
     six = [subnet for subnet in subnets if subnet.prefix.version == 6]
-    found: list[tuple[PlacedSubnet, ...]] = []
+    found: list[tuple[IndexedSubnet, ...]] = []
     for subnet in subnets:
         if subnet in four:
             covering = [each for each in six if each.start <= subnet.start and subnet.end <= each.end]
@@ -389,37 +389,37 @@ def _group_subnets_by_space(
 
 
 def _aligned_to_v4_range(
-    network: Network, spaces: Sequence[tuple[PlacedSubnet, ...]]
-) -> dict[PlacedSubnet, PlacedSubnet]:
+    network: Network, spaces: Sequence[tuple[IndexedSubnet, ...]]
+) -> dict[IndexedSubnet, IndexedSubnet]:
     """Map IPv6 subnets to renumbered copies, whose ``--ip-range`` starts at the IPv4 range's first index."""
     four = [text for text in network.ip_range if ":" not in text]
-    turned: dict[PlacedSubnet, PlacedSubnet] = {}
+    turned: dict[IndexedSubnet, IndexedSubnet] = {}
     for text in network.ip_range:
         inner = _parse_prefix(text)
         for of in spaces:
             index = of[-1].index(inner.network_address) if inner.version == 6 else None
             if index is not None and of[-1] not in turned:
-                first = _auto_range(four, of)[0]
+                first = _ip_range_indices(four, of)[0]
                 turn = (index - first) % of[-1].prefix.num_addresses
                 turned[of[-1]] = msgspec.structs.replace(of[-1], turn=turn)
     return turned
 
 
-def _is_nested_subnet(subnet: PlacedSubnet, other: PlacedSubnet) -> bool:
+def _is_nested_subnet(subnet: IndexedSubnet, other: IndexedSubnet) -> bool:
     """Return whether all addresses of ``subnet`` are also in ``other``, with the same indices."""
     return other.index(subnet.prefix.network_address) == subnet.start and subnet.end <= other.end
 
 
-def _index_space_size(of: Sequence[PlacedSubnet]) -> int:
+def _index_space_size(of: Sequence[IndexedSubnet]) -> int:
     return index_count(of[0].prefix, alone=len(of) == 1)
 
 
 def _build_index_space(
     network_id: bytes,
     network: Network,
-    subnets: Sequence[PlacedSubnet],
+    subnets: Sequence[IndexedSubnet],
     kept: Mapping[Ip, str],
-    of: tuple[PlacedSubnet, ...],
+    of: tuple[IndexedSubnet, ...],
 ) -> IndexSpace:
     start = of[0].start
     size = _index_space_size(of)
@@ -434,7 +434,7 @@ def _build_index_space(
     reserved = tuple(sorted(why))
     reasons = tuple(why[index] for index in reserved)
     return IndexSpace(
-        network_id, network.name, of, start, size, reserved, reasons, _auto_range(network.ip_range, of)
+        network_id, network.name, of, start, size, reserved, reasons, _ip_range_indices(network.ip_range, of)
     )
 
 
@@ -451,7 +451,7 @@ def _reserved_addresses(network: Network) -> dict[Ip, str]:
     return kept
 
 
-def _auto_range(ip_range: Sequence[str], of: Sequence[PlacedSubnet]) -> tuple[int, int]:
+def _ip_range_indices(ip_range: Sequence[str], of: Sequence[IndexedSubnet]) -> tuple[int, int]:
     """Return the range [start, end) of indices that lie in both the IPv4 and the IPv6 ``--ip-range``."""
     start = of[0].start
     low = start

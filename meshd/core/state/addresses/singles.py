@@ -14,8 +14,8 @@ import hashlib
 
 import msgspec
 
-from meshd.core.state.addresses.grants import GrantBook, GrantId, grant_item
-from meshd.core.state.addresses.layout import IndexSpace, Layout, network_cache, parse_address
+from meshd.core.state.addresses.grants import GrantBook, GrantId, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout, IndexSpace, cache_per_network, parse_address
 from meshd.model import ID_BYTES, NO_PARENT, Endpoint, Grant, HostId, Item, NetworkId
 
 PLACE_BITS = 62
@@ -45,7 +45,7 @@ class SingleAddressSpace(IndexSpace, frozen=True):
         return self.address_text
 
 
-@network_cache
+@cache_per_network
 def pseudo_network_id(network: NetworkId) -> NetworkId:
     """Return the pseudo network id under which a network's unpaired addresses are granted.
 
@@ -74,7 +74,7 @@ def single_address_space(network: NetworkId, name: str, place: int, told: str) -
     )
 
 
-def index_or_hash(layout: Layout, ip: str | bytes) -> int:
+def index_or_hash(layout: AddressLayout, ip: str | bytes) -> int:
     """Return an address's index. An address without one gets a hash that is above all indices (BEYOND).
 
     Raises BadRequest if the address is outside the network's subnets.
@@ -98,7 +98,7 @@ def occupied_indices(endpoint: Endpoint) -> tuple[tuple[NetworkId, int], ...]:
     )
 
 
-def reuse_index(endpoint: Endpoint | Allocation) -> int:
+def address_reuse_key(endpoint: Endpoint | Allocation) -> int:
     """Return the number by which a detached endpoint is found when a new one requests the same addresses.
 
     This is the endpoint's index. If its IPv4 and IPv6 addresses were allocated separately, another endpoint
@@ -118,7 +118,7 @@ def tombstone_index(network: NetworkId, known: int) -> tuple[NetworkId, int]:
     return (network, known) if known < BEYOND else (pseudo_network_id(network), known - BEYOND)
 
 
-def root_grant(book: GrantBook, network: NetworkId) -> Item | None:
+def create_root_grant(book: GrantBook, network: NetworkId) -> Item | None:
     """Create the grant that makes a network's creator the first owner of all singly allocated addresses.
 
     It is derived from the network's first grant, so all hosts compute the same one. Returns None if the first
@@ -128,14 +128,14 @@ def root_grant(book: GrantBook, network: NetworkId) -> Item | None:
     if first is None:
         return None
     creator = first.owner
-    return grant_item(
+    return grant_to_record(
         Grant(pseudo_network_id(network), 0, BEYOND, creator, creator, NO_PARENT, first.successors)
     )
 
 
 def find_pair_split_grant(book: GrantBook, network: NetworkId, index: int) -> GrantId | None:
     """Return the grant that made an index's IPv4 and IPv6 addresses separately allocatable, or None."""
-    found = book.block_of(network, index)
+    found = book.owner_and_block_at(network, index)
     return found[1].grant if found is not None and found[0] == pseudo_network_id(network) else None
 
 
@@ -145,7 +145,7 @@ def create_pair_split_grant(book: GrantBook, network: NetworkId, index: int, me:
     It transfers the index from its owner ``me`` to a pseudo host (``pseudo_network_id``), which never
     allocates it.
     """
-    owner, leaf = book.block_of(network, index) or (None, None)
+    owner, leaf = book.owner_and_block_at(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only the owner of an index can split it")
-    return grant_item(Grant(network, index, 1, pseudo_network_id(network), me, leaf.grant))
+    return grant_to_record(Grant(network, index, 1, pseudo_network_id(network), me, leaf.grant))

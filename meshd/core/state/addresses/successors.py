@@ -16,7 +16,7 @@ This module must not depend on endpoints, on failure detection or on how grants 
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator
 
-from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
 
 SUCCESSORS = 2  # how many successors a network should have; Grant.successors holds no more
@@ -50,7 +50,7 @@ def appointment_grant(
     there = {*book.successors(network)} - {*gone, me}
     if len(there) >= SUCCESSORS:
         return None
-    owner, first = book.block_of(network, 0) or (None, None)
+    owner, first = book.owner_and_block_at(network, 0) or (None, None)
     if first is None or owner != me:
         return None
     # This function runs for every network every few seconds, so the costly scan of all hosts comes last.
@@ -58,7 +58,7 @@ def appointment_grant(
     if not others:
         return None
     more = choose_successors(network, others, SUCCESSORS - len(there))
-    return grant_item(Grant(network, 0, 1, me, me, first.grant, more))
+    return grant_to_record(Grant(network, 0, 1, me, me, first.grant, more))
 
 
 def line_of_succession(book: GrantBook, key: bytes) -> Iterator[HostId]:
@@ -90,7 +90,7 @@ def transfer_grants(
             successor = to(block.grant)
             if successor is not None and successor != giver:
                 made.append(Grant(network, block.start, block.size, successor, giver, block.grant))
-    return [*map(grant_item, made)]
+    return [*map(grant_to_record, made)]
 
 
 def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:

@@ -19,7 +19,7 @@ INSERTS_SINGLE_MAX = 64
 _KINDS = (Kind.ENDPOINT, Kind.LOCAL_ENDPOINT)
 
 
-class NetworkUse:
+class NetworkIndexUsage:
     """The usage of one network's indices."""
 
     def __init__(self) -> None:
@@ -83,16 +83,16 @@ Place = tuple[NetworkId, int]
 """An index of a network."""
 
 
-class Usage:
+class IndexUsageTracker:
     """The usage of all networks' indices."""
 
     def __init__(self) -> None:
-        self._networks: defaultdict[NetworkId, NetworkUse] = defaultdict(NetworkUse)
+        self._networks: defaultdict[NetworkId, NetworkIndexUsage] = defaultdict(NetworkIndexUsage)
         self._indices: dict[EndpointId, tuple[Place, ...]] = {}
         self._released: dict[EndpointId, Released] = {}  # the tombstones of released endpoints
-        self._empty = NetworkUse()
+        self._empty = NetworkIndexUsage()
 
-    def of(self, network: NetworkId) -> NetworkUse:
+    def of(self, network: NetworkId) -> NetworkIndexUsage:
         """Return one network's usage. The caller must not modify it."""
         return self._networks.get(network, self._empty)
 
@@ -175,7 +175,7 @@ class Usage:
         """Return whether an endpoint uses any index of a network."""
         return any(place[0] == network for place in self._indices.get(endpoint, ()))
 
-    def start_cooldown(self, network: NetworkId, index: int, now: float) -> None:
+    def start_reuse_cooldown(self, network: NetworkId, index: int, now: float) -> None:
         """Record that an endpoint or a service has just released an index, which delays its reuse."""
         self._networks[network].released[index] = now
 
@@ -196,7 +196,7 @@ class Usage:
             return
         for network, index in was:
             if (network, index) not in to and self._networks[network].drop(index, endpoint):
-                self.start_cooldown(network, index, now)
+                self.start_reuse_cooldown(network, index, now)
         for network, index in to:
             self._networks[network].take(index, endpoint)
         if to:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from meshd.config import SUBNETS_MAX
-from meshd.core.state.addresses.layout import Layout, Prefix, index_count
+from meshd.core.state.addresses.layout import AddressLayout, Prefix, index_count
 from meshd.core.state.networks.subnets import choose_gateways
 from meshd.errors import BadRequest
 from meshd.model import Grant, Network, Subnet
@@ -56,9 +56,11 @@ def plan_addition(
             f"subnet {prefixes[1]} has fewer addresses than {prefixes[0]}",
             f"use a /{96 + prefixes[0].prefixlen} or a larger one, such as a /64",
         )
-    layout = Layout.build(network_id, msgspec.structs.replace(network, subnets=network.subnets + opens))
+    layout = AddressLayout.build(
+        network_id, msgspec.structs.replace(network, subnets=network.subnets + opens)
+    )
     has = {prefix.version for prefix in layout.spaces[0].prefixes}
-    space = layout.space_at(start)
+    space = layout.index_space_containing(start)
     lacks = has - {prefix.version for prefix in space.prefixes} if space is not None else has
     if lacks:
         raise BadRequest(
@@ -97,7 +99,7 @@ def _first_index(first: Prefix) -> int:
     return V6_START + (int.from_bytes(drawn, "big") << V6_CHUNK_BITS)
 
 
-def space_size(opens: Sequence[Subnet]) -> int:
+def added_index_count(opens: Sequence[Subnet]) -> int:
     """Return the number of indices in subnets added together. Raises ValueError for an invalid prefix."""
     first = min((ipaddress.ip_network(subnet.cidr) for subnet in opens), key=lambda prefix: prefix.version)
     return index_count(first, alone=all(":" in subnet.cidr for subnet in opens))
@@ -114,7 +116,7 @@ def why_invalid(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     try:
         prefixes = [ipaddress.ip_network(subnet.cidr) for subnet in grant.opens]
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in grant.opens]
-        size = space_size(grant.opens)
+        size = added_index_count(grant.opens)
     except ValueError:
         return "it adds an invalid subnet"
     if any(gateway not in prefix for gateway, prefix in zip(gateways, prefixes, strict=True)):
@@ -125,7 +127,7 @@ def why_invalid(grant: Grant, parent: Grant, *, of_root: bool) -> str:
     return ""
 
 
-def overlap(one: Grant, other: Grant) -> bool:
+def grant_subnets_overlap(one: Grant, other: Grant) -> bool:
     """Return whether two grants add subnets that overlap."""
     mine, theirs = ([ipaddress.ip_network(subnet.cidr) for subnet in grant.opens] for grant in (one, other))
     return any(a.overlaps(b) for a in mine for b in theirs)

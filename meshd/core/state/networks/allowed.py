@@ -22,7 +22,7 @@ KNOWN = (FORWARDING, ADVERTISING, DHCP)
 """
 
 
-def parse(text: str) -> tuple[str, ...]:
+def parse_permissions(text: str) -> tuple[str, ...]:
     """Parse comma-separated permissions, and return them in canonical order. Raises BadRequest."""
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - set(KNOWN))
@@ -31,7 +31,7 @@ def parse(text: str) -> tuple[str, ...]:
     return tuple(word for word in KNOWN if word in asked)
 
 
-def allowed(options: Mapping[str, str], own: Iterable[str] = ()) -> frozenset[str]:
+def effective_permissions(options: Mapping[str, str], own: Iterable[str] = ()) -> frozenset[str]:
     """Return the permissions in a network's ``options``, plus ``own``: those given to the endpoint itself.
 
     Unknown permissions from later versions are ignored.

@@ -4,7 +4,7 @@ from collections.abc import Hashable, Iterable, Iterator
 
 from meshd.core.state.indexed import IndexedDict
 from meshd.core.state.networks.lan import parent_of, subnet_scope_parent
-from meshd.core.state.networks.prefixes import Prefixes, UsedPrefix, parse_used_prefix
+from meshd.core.state.networks.prefixes import UsedPrefix, UsedPrefixSet, parse_used_prefix
 from meshd.model import Network, NetworkId
 
 
@@ -17,9 +17,9 @@ class NetworkResourceIndex(IndexedDict[NetworkId, Network]):
 
     def __init__(self, networks: Iterable[tuple[NetworkId, Network]] = ()) -> None:
         super().__init__()
-        self._routed = Prefixes()
-        self._on_lans = Prefixes()
-        self._on_lan: dict[str, Prefixes] = {}
+        self._routed = UsedPrefixSet()
+        self._on_lans = UsedPrefixSet()
+        self._on_lan: dict[str, UsedPrefixSet] = {}
         for id_, network in networks:
             self[id_] = network
 
@@ -27,7 +27,7 @@ class NetworkResourceIndex(IndexedDict[NetworkId, Network]):
         """Yield the networks with this name."""
         return self._networks("name", name)
 
-    def with_vni(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
+    def networks_with_vni(self, vni: int) -> Iterator[tuple[NetworkId, Network]]:
         """Yield the networks with this VNI."""
         return self._networks("vni", vni)
 
@@ -35,16 +35,16 @@ class NetworkResourceIndex(IndexedDict[NetworkId, Network]):
         """Yield the macvlan and ipvlan networks that were created with this parent interface."""
         return self._networks("parent", parent)
 
-    def prefixes(self, lan: str | None = None) -> list[Prefixes]:
+    def prefixes(self, lan: str | None = None) -> list[UsedPrefixSet]:
         """Return the subnets that a new subnet must not overlap.
 
         Normally these are the subnets of all networks. If ``lan`` names a parent interface
         (lan.subnet_scope_parent), subnets behind other parents are left out.
         """
-        return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, Prefixes())]
+        return [self._routed, self._on_lans if lan is None else self._on_lan.get(lan, UsedPrefixSet())]
 
     def _networks(self, *label: Hashable) -> Iterator[tuple[NetworkId, Network]]:
-        return ((id_, self[id_]) for id_ in self._keys_for(label))
+        return ((id_, self[id_]) for id_ in self._lookup_by_secondary_key(label))
 
     def _add_to_index(self, key: NetworkId, value: Network) -> None:
         super()._add_to_index(key, value)
@@ -59,10 +59,12 @@ class NetworkResourceIndex(IndexedDict[NetworkId, Network]):
     def _index_keys(self, value: Network) -> list[Hashable]:
         return [("name", value.name), ("vni", value.vni), ("parent", parent_of(value))]
 
-    def _prefix_entries(self, network: Network) -> Iterator[tuple[Prefixes, UsedPrefix]]:
+    def _prefix_entries(self, network: Network) -> Iterator[tuple[UsedPrefixSet, UsedPrefix]]:
         """Yield (collection, subnet) for each subnet of ``network`` and each collection that must list it."""
         lan = subnet_scope_parent(network.driver, parent_of(network), host_access=network.host_access)
-        sets = [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, Prefixes())]
+        sets = (
+            [self._routed] if lan is None else [self._on_lans, self._on_lan.setdefault(lan, UsedPrefixSet())]
+        )
         for subnet in network.subnets:
             if taken := parse_used_prefix(subnet.cidr, f"network {network.name} ({subnet.cidr})"):
                 yield from ((prefixes, taken) for prefixes in sets)

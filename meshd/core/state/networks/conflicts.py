@@ -7,8 +7,8 @@ both sides of a partition, or if --subnet overlaps another host's bridge network
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of, vlan_of
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.networks.lan import LAN_DRIVERS, parent_of, parse_vlan_name
 from meshd.core.state.networks.prefixes import parse_used_prefix
 from meshd.model import Network, NetworkId
 
@@ -43,14 +43,14 @@ def lan_conflicts(networks: Mapping[NetworkId, Network]) -> list[NetworkConflict
         if network.driver in LAN_DRIVERS:
             parent = parent_of(network)
             given = anywhere if parent is None else lans.setdefault(parent, [])
-            given.extend((id_, text) for text in _allocated_ranges(id_, network))
-    together = [given if vlan_of(parent) else [*anywhere, *given] for parent, given in lans.items()]
+            given.extend((id_, text) for text in _auto_allocation_prefixes(id_, network))
+    together = [given if parse_vlan_name(parent) else [*anywhere, *given] for parent, given in lans.items()]
     found = [each for given in (anywhere, *together) for each in _subnet_conflicts(given)]
     return list({frozenset(each[:2]): each for each in found}.values())
 
 
-def _allocated_ranges(id_: NetworkId, network: Network) -> Iterator[str]:
-    for space in Layout.build(id_, network).spaces:
+def _auto_allocation_prefixes(id_: NetworkId, network: Network) -> Iterator[str]:
+    for space in AddressLayout.build(id_, network).spaces:
         start, end = space.auto
         for subnet in space.subnets if start < end else ():
             yield f"{subnet.address(start)}/{subnet.prefix.max_prefixlen - (end - start - 1).bit_length()}"

@@ -86,7 +86,7 @@ def read(wanted: CreateArguments) -> NetworkRequest:
 
 
 def _parse_bool_option(key: str, value: str) -> bool:
-    if (is_on := switches.parse(value)) is None:
+    if (is_on := switches.parse_on_off(value)) is None:
         raise BadRequest(f"option {key} cannot be {value[:80]!r}", "use yes or no")
     return is_on
 
@@ -97,7 +97,7 @@ def _parse_number_option(key: str, value: str) -> int:
     return int(value)
 
 
-def check_matches(facts: Network, wanted: CreateArguments) -> None:
+def check_settings_match(facts: Network, wanted: CreateArguments) -> None:
     """Raise Conflict if a meshd network does not match the settings that Docker has for it.
 
     Containers would otherwise get wrong addresses or routes.
@@ -111,7 +111,7 @@ def check_matches(facts: Network, wanted: CreateArguments) -> None:
             raise Conflict(
                 f"network {facts.name} has subnet {', '.join(there)}, but Docker would use {subnet.cidr}",
                 f"run {shell.meshctl('docker', 'create', facts.name)}, or pass these options to Docker: "
-                f"{shell.command('--ipam-driver', 'meshd', '--ipam-opt', 'network=' + facts.name)}",
+                f"{shell.quote_command('--ipam-driver', 'meshd', '--ipam-opt', 'network=' + facts.name)}",
             )
         if subnet.gateway and subnet.gateway != gateway:
             raise Conflict(
@@ -153,14 +153,14 @@ def check_driver_and_options(facts: Network, asked: NetworkRequest, given: Colle
         if value != there.get(key):
             raise Conflict(
                 f"network {facts.name} already has subnet {facts.subnets[0].cidr}; its {key} is "
-                f"{_value_text(there.get(key))}, not {_value_text(value)}",
+                f"{_format_setting(there.get(key))}, not {_format_setting(value)}",
                 "for another LAN, run meshctl network create with --parent, then meshctl docker create"
                 if key == "parent"
                 else "choose another --subnet, or use the same options as that network",
             )
 
 
-def _value_text(value: object) -> str:
+def _format_setting(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "unset" if value is None else str(value)

@@ -13,7 +13,7 @@ VNI_MIN = 4096
 MTU_MAX = 65535  # the largest MTU that bridge and veth devices support
 
 
-def plan_vni(
+def choose_vni(
     network_id: NetworkId,
     wanted: int | None,
     networks: NetworkResourceIndex,
@@ -30,7 +30,9 @@ def plan_vni(
     others = taken or {}
 
     def used(vni: int) -> str | None:
-        return next((f"network {network.name}" for _, network in networks.with_vni(vni)), others.get(vni))
+        return next(
+            (f"network {network.name}" for _, network in networks.networks_with_vni(vni)), others.get(vni)
+        )
 
     if wanted is not None:
         if not 1 <= wanted <= config.VNI_MAX:
@@ -58,7 +60,7 @@ def _mtu_available(driver: str, facts: HostFacts, *, encrypted: bool) -> tuple[i
     return facts.underlay_mtu - overhead, why
 
 
-def plan_mtu(
+def choose_mtu(
     driver: str,
     wanted: int | None,
     *,

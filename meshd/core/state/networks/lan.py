@@ -36,7 +36,7 @@ VLAN = re.compile(r"(?P<base>.+)\.(?P<number>[0-9]{1,4})")
 VLAN_MAX = 4094
 
 
-def with_article(driver: str) -> str:
+def driver_with_article(driver: str) -> str:
     """Prefix a driver's name with "a" or "an"."""
     return f"an {driver}" if driver[0] in "aeiou" else f"a {driver}"
 
@@ -51,7 +51,7 @@ def shares_parents_mac(network: Network) -> bool:
     return network.driver in LAN_DRIVERS and mode_of(network) not in OWN_MAC_MODES
 
 
-def is_routed(network: Network) -> bool:
+def is_ipvlan_l3(network: Network) -> bool:
     """Return whether a network is an ipvlan network in mode l3 or l3s."""
     return network.driver in LAN_DRIVERS and mode_of(network) in ROUTED_MODES
 
@@ -70,7 +70,7 @@ def subnet_scope_parent(driver: str, parent: str | None, *, host_access: bool) -
     return parent if driver in LAN_DRIVERS and not host_access else None
 
 
-def vlan_of(parent: str) -> tuple[str, int] | None:
+def parse_vlan_name(parent: str) -> tuple[str, int] | None:
     """Parse ``eth0.10`` as (eth0, 10). Returns None if the name is not that of a VLAN sub-interface."""
     found = VLAN.fullmatch(parent)
     if found is None or not 1 <= int(found["number"]) <= VLAN_MAX:
@@ -78,7 +78,7 @@ def vlan_of(parent: str) -> tuple[str, int] | None:
     return found["base"], int(found["number"])
 
 
-def plan_options(
+def build_lan_options(
     driver: str,
     parent: str | None,
     mode: str | None,
@@ -95,7 +95,7 @@ def plan_options(
         for flag, value in (("parent", parent), ("mode", mode)):
             if value is not None:
                 raise BadRequest(
-                    f"{with_article(driver)} network has no {flag}",
+                    f"{driver_with_article(driver)} network has no {flag}",
                     f"omit --{flag}, or use -d macvlan or -d ipvlan",
                 )
         return dict(options)
@@ -113,13 +113,13 @@ def plan_options(
         )
     if not subnets:
         raise BadRequest(
-            f"{with_article(driver)} network needs the LAN's own subnet",
+            f"{driver_with_article(driver)} network needs the LAN's own subnet",
             "pass --subnet, with --gateway for the LAN's router and --ip-range for addresses that nothing "
             "else on the LAN assigns",
         )
     mode = mode or MODES[driver][0]
     if parent is not None:
-        _check_parent(driver, parent, mode, on_parent(parent))
+        _check_parent_mode(driver, parent, mode, on_parent(parent))
     told = {"mode": mode} | ({} if parent is None else {"parent": parent})
     return {**options, **told}
 
@@ -134,7 +134,9 @@ def user_options(network: Network) -> dict[str, str]:
     return {key: value for key, value in network.options.items() if key not in derived}
 
 
-def _check_parent(driver: str, parent: str, mode: str, others: Iterable[tuple[NetworkId, Network]]) -> None:
+def _check_parent_mode(
+    driver: str, parent: str, mode: str, others: Iterable[tuple[NetworkId, Network]]
+) -> None:
     """Raise Conflict if another network uses the parent in a different mode.
 
     Networks without a configured parent are checked on each host instead.

@@ -49,7 +49,7 @@ def differences(network: Network, request: NetworkRequest) -> list[str]:
     for key, value in request.labels.items():
         pairs[f"label {key}"] = network.labels.get(key), value
     return [
-        f"{key} is {_value_text(there)}, not {_value_text(asked)}"
+        f"{key} is {_format_setting(there)}, not {_format_setting(asked)}"
         for key, (there, asked) in pairs.items()
         if there != asked
     ]
@@ -64,7 +64,7 @@ def _sorted_option_texts(options: Mapping[str, str]) -> list[str]:
     return sorted(f"{key}={value}" for key, value in options.items())
 
 
-def _value_text(value: object) -> str:
+def _format_setting(value: object) -> str:
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, Iterable) and not isinstance(value, str):

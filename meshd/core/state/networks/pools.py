@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from meshd.config import BRIDGE_PREFIX_V4, ULA_PREFIX
 from meshd.core.state.addresses.layout import Prefix
-from meshd.core.state.networks.prefixes import Prefixes, next_address_if_taken
+from meshd.core.state.networks.prefixes import UsedPrefixSet, next_address_if_taken
 from meshd.errors import Unavailable
 from meshd.model import NetworkId
 
@@ -33,7 +33,7 @@ class PoolExhausted(Unavailable):
         self.setting = setting
 
 
-def ula48(secret: bytes) -> ipaddress.IPv6Network:
+def cluster_ula_prefix(secret: bytes) -> ipaddress.IPv6Network:
     """Derive the cluster's unique local prefix (RFC 4193, 3.2): fd, and 40 bits of a hash of its secret.
 
     All hosts get the same prefix, and it does not reveal the secret.
@@ -62,7 +62,9 @@ def summarise_routes(routes: Sequence[str], pools: Sequence[Prefix], most: int) 
     return tuple(map(str, [*told, *(each for each in known if each not in within)][:most]))
 
 
-def default_v4(network_id: NetworkId, driver: str, pools: Sequence[str], taken: Sequence[Prefixes]) -> Prefix:
+def choose_ipv4_subnet(
+    network_id: NetworkId, driver: str, pools: Sequence[str], taken: Sequence[UsedPrefixSet]
+) -> Prefix:
     """Choose an IPv4 subnet for ``driver`` from ``pools``. Raises Unavailable if none is free."""
     prefixes = [ipaddress.ip_network(pool) for pool in pools]
     return _first_free_subnet(
@@ -70,11 +72,11 @@ def default_v4(network_id: NetworkId, driver: str, pools: Sequence[str], taken: 
     )
 
 
-def default_v6(
-    network_id: NetworkId, driver: str, pools: Sequence[str], secret: bytes, taken: Sequence[Prefixes]
+def choose_ipv6_subnet(
+    network_id: NetworkId, driver: str, pools: Sequence[str], secret: bytes, taken: Sequence[UsedPrefixSet]
 ) -> Prefix:
     """Choose a /64 from ``pools``, or else from the cluster's ULA prefix. Raises Unavailable."""
-    prefixes = [ipaddress.ip_network(pool) for pool in pools] or [ula48(secret)]
+    prefixes = [ipaddress.ip_network(pool) for pool in pools] or [cluster_ula_prefix(secret)]
     return _first_free_subnet(network_id, prefixes, ULA_PREFIX, taken, "pools.v6", driver in UPPER_HALF)
 
 
@@ -82,7 +84,7 @@ def _first_free_subnet(
     network_id: NetworkId,
     pools: Sequence[Prefix],
     length: int,
-    taken: Sequence[Prefixes],
+    taken: Sequence[UsedPrefixSet],
     key: str,
     upper: bool,
 ) -> Prefix:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from meshd.core.state.addresses.layout import Prefix, network_cache
+from meshd.core.state.addresses.layout import Prefix, cache_per_network
 
 
 class UsedPrefix(NamedTuple):
@@ -22,7 +22,7 @@ class UsedPrefix(NamedTuple):
     what: str  # what uses the prefix, such as ``network blue`` or ``route 10.0.0.0/8 of host2``
 
 
-class Prefixes:
+class UsedPrefixSet:
     """A set of used prefixes of both families. A prefix may have several users."""
 
     def __init__(self, taken: Iterable[UsedPrefix] = ()) -> None:
@@ -58,7 +58,7 @@ class Prefixes:
             self._lengths[version] -= Counter([length])
             self._removed.add(version)
 
-    def overlapping(self, prefix: Prefix) -> UsedPrefix | None:
+    def find_overlapping_prefix(self, prefix: Prefix) -> UsedPrefix | None:
         """Return a used prefix that overlaps ``prefix``, or None.
 
         That is the largest used prefix that contains ``prefix`` or, if there is none, the first one inside
@@ -78,7 +78,7 @@ class Prefixes:
             return self._users[version, *firsts[at]][0]
         return None
 
-    def free_from(self, taken: UsedPrefix) -> int:
+    def first_free_address_after(self, taken: UsedPrefix) -> int:
         """Return the first unused address after ``taken``, which must be in this set."""
         version = taken.prefix.version
         first = int(taken.prefix.network_address)
@@ -106,18 +106,18 @@ def _merge_range(stretches: list[tuple[int, int]], start: int, end: int) -> None
     stretches[low:high] = [(start, end)]
 
 
-def next_address_if_taken(prefix: Prefix, taken: Iterable[Prefixes]) -> int | None:
+def next_address_if_taken(prefix: Prefix, taken: Iterable[UsedPrefixSet]) -> int | None:
     """Return the next address to try if ``prefix`` is taken, or None if it is free.
 
     The next address is the end of the contiguous used range that ``prefix`` overlaps.
     """
-    met = [(some, found) for some in taken if (found := some.overlapping(prefix)) is not None]
-    return max((some.free_from(found) for some, found in met), default=None)
+    met = [(some, found) for some in taken if (found := some.find_overlapping_prefix(prefix)) is not None]
+    return max((some.first_free_address_after(found) for some, found in met), default=None)
 
 
-def find_overlap(prefix: Prefix, taken: Iterable[Prefixes]) -> UsedPrefix | None:
+def find_overlap(prefix: Prefix, taken: Iterable[UsedPrefixSet]) -> UsedPrefix | None:
     """Return a prefix from any of these sets that overlaps ``prefix``, or None."""
-    return next(filter(None, (some.overlapping(prefix) for some in taken)), None)
+    return next(filter(None, (some.find_overlapping_prefix(prefix) for some in taken)), None)
 
 
 def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
@@ -129,7 +129,7 @@ def parse_used_prefix(text: str, what: str) -> UsedPrefix | None:
     return UsedPrefix(prefix, what) if prefix is not None and prefix.prefixlen else None
 
 
-@functools.partial(network_cache, size=1 << 14)  # each new network needs all hosts' routes parsed
+@functools.partial(cache_per_network, size=1 << 14)  # each new network needs all hosts' routes parsed
 def _parse_prefix_or_none(text: str) -> Prefix | None:
     try:
         return ipaddress.ip_network(text, strict=False)

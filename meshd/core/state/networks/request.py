@@ -7,23 +7,23 @@ from typing import NamedTuple
 import msgspec
 
 from meshd import config
-from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, Layout, Prefix
+from meshd.core.state.addresses.layout import QUOTED_MAX_CHARS, AddressLayout, Prefix
 from meshd.core.state.networks import allowed, encrypted, kubernetes, routed, switches, vips
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.encap import plan_mtu, plan_vni
+from meshd.core.state.networks.encap import choose_mtu, choose_vni
 from meshd.core.state.networks.lan import (
     IPVLAN_HOST_ACCESS,
     LAN_DRIVERS,
     MODES,
     SHIM_MODES,
+    build_lan_options,
+    driver_with_article,
     parent_of,
-    plan_options,
     subnet_scope_parent,
     user_options,
-    with_article,
 )
-from meshd.core.state.networks.pools import default_v4, default_v6
-from meshd.core.state.networks.prefixes import Prefixes, parse_used_prefix
+from meshd.core.state.networks.pools import choose_ipv4_subnet, choose_ipv6_subnet
+from meshd.core.state.networks.prefixes import UsedPrefixSet, parse_used_prefix
 from meshd.core.state.networks.subnets import check_no_overlap, parse_subnets, with_address_plan
 from meshd.errors import BadRequest, Conflict
 from meshd.model import ID_BYTES, HostFacts, HostId, Kind, Network, NetworkId
@@ -131,7 +131,9 @@ def normalise_bool_options(options: Mapping[str, str]) -> dict[str, str]:
     found = dict(options)
     for key, value in options.items():
         values = OPTIONS[key].values if key in OPTIONS else ()
-        is_on = (key, value) == (encrypted.OPTION, "") or switches.parse(value)  # Docker's --opt encrypted
+        is_on = (key, value) == (encrypted.OPTION, "") or switches.parse_on_off(
+            value
+        )  # Docker's --opt encrypted
         if "yes" in values and is_on is not None:
             found[key] = "yes" if is_on else "no"
             if found[key] not in values:  # such an option is off by its absence
@@ -166,14 +168,14 @@ def plan_network(
     _check_name(request.name, networks, builtin=builtin)
     _check_kubernetes(request)
     _check_options(request.options, request.driver)
-    options = plan_options(
+    options = build_lan_options(
         request.driver, request.parent, request.mode, request.subnets, request.options, networks.on_parent
     )
     if request.driver == "ipvlan" and request.host_access:
         options[IPVLAN_HOST_ACCESS] = "yes"
     check_labels(request.labels)
-    _check_flags(request)
-    routed.check(request.options, request.subnets, internal=request.internal)
+    _check_flags_fit_driver(request)
+    routed.check_routed_option(request.options, request.subnets, internal=request.internal)
     prefixes = _choose_subnets(request, network_id, creator, networks, hosts, pools, secret)
     ipv6 = any(prefix.version == 6 for prefix in prefixes)
     tunnel = encrypted.OPTION in options
@@ -181,8 +183,10 @@ def plan_network(
         name=request.name,
         driver=request.driver,
         subnets=(),
-        vni=plan_vni(network_id, request.vni, networks, vnis) if request.driver == "overlay" else 0,
-        mtu=plan_mtu(request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel),
+        vni=choose_vni(network_id, request.vni, networks, vnis) if request.driver == "overlay" else 0,
+        mtu=choose_mtu(
+            request.driver, request.mtu, ipv6=ipv6, creator=creator, hosts=hosts, encrypted=tunnel
+        ),
         internal=request.internal,
         creator=creator,
         created_ms=created_ms,
@@ -198,18 +202,18 @@ def plan_network(
 
 def needs_broadcast(options: Mapping[str, str]) -> bool:
     """Return whether the options need --broadcast, as virtual addresses and router advertisements do."""
-    return vips.OPTION in options or allowed.ADVERTISING in allowed.allowed(options)
+    return vips.OPTION in options or allowed.ADVERTISING in allowed.effective_permissions(options)
 
 
 def taken_prefixes(
     networks: NetworkResourceIndex, hosts: Iterable[HostFacts], lan: str | None = None
-) -> list[Prefixes]:
+) -> list[UsedPrefixSet]:
     """Return the prefixes that a new subnet must not overlap: networks' subnets and hosts' routes.
 
     If ``lan`` names a parent interface, the subnets of networks on other parent interfaces are left out.
     """
     routes = (parse_used_prefix(to, f"route {to} of {facts.name}") for facts in hosts for to in facts.routes)
-    return [*networks.prefixes(lan), Prefixes(filter(None, routes))]
+    return [*networks.prefixes(lan), UsedPrefixSet(filter(None, routes))]
 
 
 def _choose_subnets(
@@ -227,7 +231,7 @@ def _choose_subnets(
     on its own host.
     """
     prefixes = parse_subnets(request.subnets)
-    concerned = _relevant_hosts(request.driver, request.options, prefixes, creator, hosts)
+    concerned = _hosts_with_routes_to_avoid(request.driver, request.options, prefixes, creator, hosts)
     if request.driver in LAN_DRIVERS:
         lan = subnet_scope_parent(request.driver, request.parent, host_access=request.host_access)
         check_no_overlap(prefixes, taken_prefixes(networks, concerned, lan), ONE_LAN)
@@ -235,13 +239,13 @@ def _choose_subnets(
         check_no_overlap(prefixes, taken_prefixes(networks, concerned))
     taken = taken_prefixes(networks, hosts.values())
     if not prefixes or (request.ipv4 and all(prefix.version == 6 for prefix in prefixes)):
-        prefixes.insert(0, default_v4(network_id, request.driver, pools.v4, taken))
+        prefixes.insert(0, choose_ipv4_subnet(network_id, request.driver, pools.v4, taken))
     if request.ipv6 and all(prefix.version == 4 for prefix in prefixes):
-        prefixes.append(default_v6(network_id, request.driver, pools.v6, secret, taken))
+        prefixes.append(choose_ipv6_subnet(network_id, request.driver, pools.v6, secret, taken))
     return prefixes
 
 
-def _relevant_hosts(
+def _hosts_with_routes_to_avoid(
     driver: str,
     options: Mapping[str, str],
     prefixes: Sequence[Prefix],
@@ -257,7 +261,7 @@ def _relevant_hosts(
         concerned = list(hosts.values())
     else:
         concerned = [hosts[me]] if driver == "bridge" and me in hosts else []
-    asked = routed.families(options)
+    asked = routed.routed_address_lengths(options)
     return [routed.part_of_a_lan(facts, prefixes, asked) for facts in concerned] if asked else concerned
 
 
@@ -280,7 +284,7 @@ def check_added_subnets(
             "add only the IPv4 subnet; for IPv6, create another network on an underlay with a larger MTU",
         )
     lan = subnet_scope_parent(network.driver, parent_of(network), host_access=network.host_access)
-    concerned = _relevant_hosts(network.driver, network.options, prefixes, me, hosts)
+    concerned = _hosts_with_routes_to_avoid(network.driver, network.options, prefixes, me, hosts)
     check_no_overlap(prefixes, taken_prefixes(networks, concerned, lan), "choose another")
 
 
@@ -295,7 +299,7 @@ def why_unusable(network_id: NetworkId, network: Network) -> str:
     try:
         _check_driver(network.driver)
         _check_options(user_options(network), network.driver)
-        Layout.build(network_id, network)
+        AddressLayout.build(network_id, network)
     except BadRequest as error:
         return error.what
     return ""
@@ -313,7 +317,7 @@ def _check_kubernetes(request: NetworkRequest) -> None:
         return
     if request.driver not in kubernetes.DRIVERS:
         raise BadRequest(
-            f"a Kubernetes pod network must be an overlay, not {with_article(request.driver)} network",
+            f"a Kubernetes pod network must be an overlay, not {driver_with_article(request.driver)} network",
             "leave out --driver or --kubernetes",
         )
     if request.internal:
@@ -323,17 +327,18 @@ def _check_kubernetes(request: NetworkRequest) -> None:
         )
 
 
-def _check_flags(request: NetworkRequest) -> None:
+def _check_flags_fit_driver(request: NetworkRequest) -> None:
     if request.driver != "overlay" and request.vni is not None:
         raise BadRequest(
-            f"{with_article(request.driver)} network has no vni", "omit --vni, or use -d overlay"
+            f"{driver_with_article(request.driver)} network has no vni", "omit --vni, or use -d overlay"
         )
     shim = request.driver in LAN_DRIVERS and (request.mode or MODES[request.driver][0]) in SHIM_MODES
     if request.driver != "overlay" and ((request.host_access and not shim) or request.broadcast):
         asked = "host access" if request.host_access and not shim else "broadcast"
         why = WHY_NOT_ASKED[asked][request.driver in LAN_DRIVERS]
         raise BadRequest(
-            f"{asked} does not apply to {with_article(request.driver)} network: {why}", "omit the option"
+            f"{asked} does not apply to {driver_with_article(request.driver)} network: {why}",
+            "omit the option",
         )
     if request.internal and request.host_access:
         raise BadRequest(
@@ -367,7 +372,7 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
     for key, value in options.items():
         if key not in known:
             raise BadRequest(
-                f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {with_article(driver)} network",
+                f"unknown option {key[:QUOTED_MAX_CHARS]!r} of {driver_with_article(driver)} network",
                 f"known: {', '.join(known)}; --mtu, --vni, --internal, --parent and --mode are separate "
                 "flags",
                 choices=[*known],
@@ -375,9 +380,9 @@ def _check_options(options: Mapping[str, str], driver: str) -> None:
         if known[key] and value not in known[key]:
             raise BadRequest(f"option {key} cannot be {value[:QUOTED_MAX_CHARS]!r}", " or ".join(known[key]))
         if key == allowed.OPTION:
-            allowed.parse(value)
+            allowed.parse_permissions(value)
         if key == routed.OPTION:
-            routed.parse(value)
+            routed.parse_routed_families(value)
 
 
 def check_labels(labels: Mapping[str, str]) -> None:

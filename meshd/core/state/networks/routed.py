@@ -21,7 +21,7 @@ BYTES = {"ipv4": 4, "ipv6": 16}
 """The address length of each family, by its name."""
 
 
-def parse(text: str) -> frozenset[int]:
+def parse_routed_families(text: str) -> frozenset[int]:
     """Parse a value such as "ipv4,ipv6" into address lengths in bytes: {4, 16}. Raises BadRequest."""
     asked = {word.strip() for word in text.split(",")}
     unknown = sorted(asked - BYTES.keys())
@@ -30,17 +30,17 @@ def parse(text: str) -> frozenset[int]:
     return frozenset(BYTES[word] for word in asked)
 
 
-def families(options: Mapping[str, str]) -> frozenset[int]:
+def routed_address_lengths(options: Mapping[str, str]) -> frozenset[int]:
     """Return the IP families that are not masqueraded, as address lengths in bytes (4, 16)."""
-    return parse(options[OPTION]) if OPTION in options else frozenset()
+    return parse_routed_families(options[OPTION]) if OPTION in options else frozenset()
 
 
-def check(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool) -> None:
+def check_routed_option(options: Mapping[str, str], subnets: Iterable[str], *, internal: bool) -> None:
     """Raise BadRequest if the network is internal, or a routed family has no explicit subnet.
 
     External routers would have no route to an automatically chosen subnet.
     """
-    asked = families(options)
+    asked = routed_address_lengths(options)
     if asked and internal:
         raise BadRequest(
             f"{OPTION} does not apply to an internal network, because no traffic leaves it",

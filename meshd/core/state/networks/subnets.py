@@ -10,16 +10,16 @@ from meshd.config import SUBNETS_MAX, UNUSABLE
 from meshd.core.state.addresses.layout import (
     QUOTED_MAX_CHARS,
     RANGE_FIRST,
+    AddressLayout,
     DisjointIpRanges,
+    IndexedSubnet,
     Ip,
-    Layout,
-    PlacedSubnet,
     Prefix,
     index_count,
     parse_address,
 )
 from meshd.core.state.networks import vips
-from meshd.core.state.networks.prefixes import Prefixes, find_overlap
+from meshd.core.state.networks.prefixes import UsedPrefixSet, find_overlap
 from meshd.errors import BadRequest, Conflict
 from meshd.model import Network, Subnet
 
@@ -88,7 +88,7 @@ def _parse_subnet(text: str, what: str) -> Prefix:
 
 def check_no_overlap(
     prefixes: Sequence[Prefix],
-    taken: Sequence[Prefixes],
+    taken: Sequence[UsedPrefixSet],
     hint: str = "choose another subnet, or omit --subnet",
 ) -> None:
     """Raise Conflict, with ``hint``, if a subnet overlaps a network or a route."""
@@ -117,10 +117,10 @@ def with_address_plan(
     )
     _check_vips(planned, chosen)
     try:
-        layout = Layout.build(network_id, planned)
+        layout = AddressLayout.build(network_id, planned)
     except DisjointIpRanges:
         planned = msgspec.structs.replace(planned, options={**planned.options, RANGE_FIRST: "yes"})
-        layout = Layout.build(network_id, planned)
+        layout = AddressLayout.build(network_id, planned)
     if not any(space.usable(*space.auto) for space in layout.spaces):
         raise BadRequest(
             f"no address is left to allocate in {', '.join(planned.ip_range) or layout.text}",
@@ -150,7 +150,7 @@ def _describe_special_address(address: Ip, prefix: Prefix) -> str:
     return ""
 
 
-def _assign_start_indices(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
+def _assign_start_indices(prefixes: Sequence[Prefix]) -> list[IndexedSubnet]:
     """Choose the first index of each subnet of a new network. Raises BadRequest.
 
     The subnets get consecutive index ranges, each aligned to its size. The n-th IPv6 subnet is paired with
@@ -164,15 +164,15 @@ def _assign_start_indices(prefixes: Sequence[Prefix]) -> list[PlacedSubnet]:
             "IP family",
             "specify as many IPv4 subnets as IPv6 subnets, or fewer IPv6 subnets",
         )
-    placed: list[PlacedSubnet] = []
+    placed: list[IndexedSubnet] = []
     end = 0
     for number, first in enumerate(four or six):
         size = index_count(first, alone=not (four and six))
         start = -(-end // size) * size
         end = start + size
-        placed.append(PlacedSubnet(first, start))
+        placed.append(IndexedSubnet(first, start))
         if four and number < len(six):
-            placed.append(PlacedSubnet(six[number], start))
+            placed.append(IndexedSubnet(six[number], start))
         if four and six:
             last = next(of for of in reversed(placed) if of.prefix.version == 6)
             if last.end < end:

@@ -9,14 +9,14 @@ import trio
 
 from meshd.core.state.labels import Labels
 from meshd.features.hosts import queries
-from meshd.features.policy.audit.history import End, Flow, Seen
-from meshd.features.policy.audit.recorder import AT_ONCE, Recorder
-from meshd.features.policy.audit.suggest import Suggester
+from meshd.features.policy.audit.history import DeniedFlowKey, End, Seen
+from meshd.features.policy.audit.recorder import AT_ONCE, DeniedFlowRecorder
+from meshd.features.policy.audit.suggest import SelectorSuggester
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.enforce import propagation
 from meshd.features.policy.model import requests
-from meshd.features.policy.model.peers import PeerRole, endpoint_peer
-from meshd.features.policy.model.selectors import OUTSIDE, Ports
+from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
+from meshd.features.policy.model.selectors import OUTSIDE, ProtocolPortRange
 from meshd.model import NetworkId, text_ip
 from meshd.system.agent.query import Query
 
@@ -70,7 +70,7 @@ class Denials(msgspec.Struct, frozen=True):
 QUERY = Query("policy-denied", cast("type[NetworkId | None]", NetworkId | None), Denials)
 
 
-async def collect(ctx: PolicyContext, network: NetworkId | None) -> Denials:
+async def collect_denied_flows(ctx: PolicyContext, network: NetworkId | None) -> Denials:
     """Collect the denied flows of ``network``, or of all isolated networks.
 
     All hosts are asked, because a host keeps the flows of endpoints that have ended.
@@ -79,10 +79,10 @@ async def collect(ctx: PolicyContext, network: NetworkId | None) -> Denials:
     policies = ctx.policies
     isolated = any(policy.isolations and network in (None, id_) for id_, policy in policies.networks.items())
     isolated |= any(ctx.other.covers(id_) and network in (None, id_) for id_ in cluster.networks)
-    hosts = propagation.policy_hosts(cluster) if isolated else set()
+    hosts = propagation.enforcing_hosts(cluster) if isolated else set()
     if network is not None and cluster.networks[network].driver == "bridge":
         hosts &= {cluster.me}
-    answers, silent = await queries.ask_live(cluster, hosts, QUERY, network)
+    answers, silent = await queries.query_live_hosts(cluster, hosts, QUERY, network)
     flows = [flow for each in answers.values() for flow in each.flows]
     warnings = sorted(warning for each in answers.values() for warning in each.warnings)
     if silent:
@@ -94,13 +94,13 @@ def _flow_sort_key(flow: DeniedFlow) -> tuple[object, ...]:
     return -flow.packets, flow.network, flow.source, flow.destination, flow.port, flow.direction, flow.host
 
 
-async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | None) -> Denials:
+async def answer(ctx: PolicyContext, recorder: DeniedFlowRecorder, wanted: NetworkId | None) -> Denials:
     """Report this host's denied flows, except those that the policy allows by now."""
     tables = ctx.cluster
     # The IPv4 and IPv6 flows between the same two names compare equal, so their counts are added.
     shown: dict[DeniedFlow, Seen] = {}
 
-    def add(_: Flow, each: DeniedFlow, seen: Seen) -> None:
+    def add(_: DeniedFlowKey, each: DeniedFlow, seen: Seen) -> None:
         shown[each] = seen.merged_with(shown.get(each))
 
     gaps = await _visit_denied_flows(ctx, recorder, lambda flow, _: wanted in (None, flow.network), add)
@@ -121,13 +121,13 @@ async def answer(ctx: PolicyContext, recorder: Recorder, wanted: NetworkId | Non
 
 
 async def recent_denied_flows(
-    ctx: PolicyContext, recorder: Recorder, within_s: float
-) -> list[tuple[Flow, DeniedFlow]]:
+    ctx: PolicyContext, recorder: DeniedFlowRecorder, within_s: float
+) -> list[tuple[DeniedFlowKey, DeniedFlow]]:
     """Return the flows that this host has denied lately and would still deny, each with its description."""
     since = ctx.cluster.clock.wall_ms() / 1000 - within_s
     found = []
 
-    def add(flow: Flow, each: DeniedFlow, seen: Seen) -> None:
+    def add(flow: DeniedFlowKey, each: DeniedFlow, seen: Seen) -> None:
         found.append((flow, msgspec.structs.replace(each, packets=seen.packets)))
 
     if recorder.in_use:
@@ -137,16 +137,16 @@ async def recent_denied_flows(
 
 async def _visit_denied_flows(
     ctx: PolicyContext,
-    recorder: Recorder,
-    wanted: Callable[[Flow, Seen], bool],
-    add: Callable[[Flow, DeniedFlow, Seen], None],
+    recorder: DeniedFlowRecorder,
+    wanted: Callable[[DeniedFlowKey, Seen], bool],
+    add: Callable[[DeniedFlowKey, DeniedFlow, Seen], None],
 ) -> dict[NetworkId, float]:
     """Call ``add`` for each wanted flow that is still denied. Return the history's gaps."""
     await recorder.read()
     async with recorder.lock:
         kept = [*recorder.history.flows.items(), *recorder.waiting]
         gaps = dict(recorder.history.gaps)
-    by_network: dict[NetworkId, list[tuple[Flow, Seen]]] = {}
+    by_network: dict[NetworkId, list[tuple[DeniedFlowKey, Seen]]] = {}
     for flow, seen in kept:
         if wanted(flow, seen):
             by_network.setdefault(flow.network, []).append((flow, seen))
@@ -161,14 +161,17 @@ async def _visit_denied_flows(
 
 
 def _still_denied_flows(
-    ctx: PolicyContext, recorder: Recorder, network: NetworkId, flows: Sequence[tuple[Flow, Seen]]
+    ctx: PolicyContext,
+    recorder: DeniedFlowRecorder,
+    network: NetworkId,
+    flows: Sequence[tuple[DeniedFlowKey, Seen]],
 ) -> Iterator[DeniedFlow | None]:
     """Describe each of a network's flows, or yield None for it if the policy no longer denies it."""
     tables = ctx.cluster
-    running = (endpoint_peer(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
+    running = (peer_from_endpoint(tables.endpoints[id_]) for id_ in tables.endpoints.on(network))
     ended = [end.peer() for on, end, _ in recorder.history.ended.values() if on == network]
     ended += map(End.peer, {end for flow, _ in flows for end in (flow.source, flow.destination)})
-    suggester = Suggester(ctx.policies.of(network), [*running, *ended])
+    suggester = SelectorSuggester(ctx.policies.of(network), [*running, *ended])
     ends = recorder.ends()
     callers: dict[Hashable, set[Labels]] = {}
     outsiders: dict[Hashable, set[bytes | None]] = {}
@@ -180,7 +183,7 @@ def _still_denied_flows(
     shown = tables.networks.display_name(network) or ""
     host = tables.host_name(tables.me)
     for flow, seen in flows:
-        if not ends.is_denied(flow, ctx.cluster.clock.wall_ms() / 1000 - seen.last):
+        if not ends.is_still_denied(flow, ctx.cluster.clock.wall_ms() / 1000 - seen.last):
             yield None
             continue
         source = flow.source
@@ -199,23 +202,25 @@ def _still_denied_flows(
             str(OUTSIDE) if many and end.role is PeerRole.OUTSIDE else selector
             for end, selector in zip((source, destination), exact, strict=True)
         )
-        ports = [str(Ports(flow.protocol, flow.target, flow.target))]
+        ports = [str(ProtocolPortRange(flow.protocol, flow.target, flow.target))]
         yield DeniedFlow(
-            shown, source.name, group or destination.name, str(Ports(flow.protocol, flow.port, flow.port)), 0,
+            shown, source.name, group or destination.name,
+            str(ProtocolPortRange(flow.protocol, flow.port, flow.port)), 0,
             "audit" if flow.audit else "dropped", flow.direction, host, wide[0], wide[1],
-            requests.allow_command(shown, *exact, ports) if all(exact) else "",
-            requests.allow_command(shown, wide[0], wide[1], ports) if all(wide) and wide != exact else "",
+            requests.format_allow_command(shown, *exact, ports) if all(exact) else "",
+            requests.format_allow_command(shown, wide[0], wide[1], ports)
+            if all(wide) and wide != exact else "",
             source.labels, () if group else destination.labels, network_policies=flow.network_policies,
         )  # fmt: skip
 
 
-def _called_address(flow: Flow) -> Hashable:
+def _called_address(flow: DeniedFlowKey) -> Hashable:
     """Return what a flow's source has called."""
     end = flow.destination
     return flow.group or (end.role, end.name, end.labels), flow.protocol, flow.target
 
 
-def _isolated_port_key(flow: Flow) -> Hashable:
+def _isolated_port_key(flow: DeniedFlowKey) -> Hashable:
     """Return the isolated endpoint of a flow, with the flow's direction and port."""
     own = flow.source if flow.direction == "egress" else flow.destination
     return own.name, flow.direction, flow.protocol, flow.port

@@ -3,11 +3,11 @@
 import sys
 from typing import NamedTuple
 
-from meshd.core.plan.elements import DynamicElementStats, Element, key_fields
+from meshd.core.plan.elements import DynamicElementStats, SetElementKey, unpack_key_fields
 from meshd.features.policy.model.decide import INGRESS
 from meshd.features.policy.model.selectors import protocol_name
 from meshd.features.policy.nftables.chains import DENIED_S, OUTCOMES, SETS
-from meshd.features.policy.nftables.tables import DIRECTIONS, port_of
+from meshd.features.policy.nftables.tables import DIRECTIONS, bridge_port_of_element
 
 _KINDS = ("denied", "denied_portless", "audited_group", "dropped_group")
 DENIED_SETS = tuple(f"{kind}{version}" for kind in _KINDS for version in (4, 6))
@@ -29,9 +29,9 @@ class KernelDeniedFlow(NamedTuple):
     by_other: bool = False  # another policy has denied the flow (otherpolicy.py)
 
 
-def parse_denied(element: Element, usage: DynamicElementStats) -> KernelDeniedFlow:
+def parse_denied_element(element: SetElementKey, usage: DynamicElementStats) -> KernelDeniedFlow:
     """Decode an element of one of DENIED_SETS."""
-    _, second, ip, (number,), *port = key_fields(element, SETS)
+    _, second, ip, (number,), *port = unpack_key_fields(element, SETS)
     if "_group" in element.set:
         sender = second
         direction = INGRESS
@@ -40,6 +40,7 @@ def parse_denied(element: Element, usage: DynamicElementStats) -> KernelDeniedFl
         sender = b""
         (direction, audit) = _OUTCOME_OF[int.from_bytes(second, sys.byteorder)]
     return KernelDeniedFlow(
-        port_of(element), direction, ip, protocol_name(number), int.from_bytes(b"".join(port), "big"),
+        bridge_port_of_element(element), direction, ip, protocol_name(number),
+        int.from_bytes(b"".join(port), "big"),
         audit, usage.packets, max(DENIED_S - usage.expires_s, 0), sender,
     )  # fmt: skip

@@ -7,13 +7,13 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.state.internet import host_addresses, is_public
+from meshd.core.state.internet import is_public, public_host_addresses
 from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
-from meshd.features.policy.audit.history import End, Flow
+from meshd.features.policy.audit.history import DeniedFlowKey, End
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.domains.replies import DomainRules
-from meshd.features.policy.model.decide import EGRESS, decide
-from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
+from meshd.features.policy.domains.replies import DomainRuleEnforcer
+from meshd.features.policy.model.decide import EGRESS, decide_flow_verdict
+from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.nftables import groups
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip, text_mac
 
@@ -35,7 +35,7 @@ class FlowEndResolver:
     """The endpoints at one moment, together with the ``former`` ones that have just ended, oldest first."""
 
     def __init__(
-        self, ctx: PolicyContext, domain_rules: DomainRules, former: Iterable[KnownEndpoint] = ()
+        self, ctx: PolicyContext, domain_rules: DomainRuleEnforcer, former: Iterable[KnownEndpoint] = ()
     ) -> None:
         self._tables = ctx.cluster
         self._lan_ports = cache(ctx.publishing.lan_ports)
@@ -45,7 +45,7 @@ class FlowEndResolver:
         self._other = ctx.other
         self._networks: dict[NetworkId, _Holders] = {}
 
-    def flow(self, denied: KernelDeniedFlow, at: float) -> Flow | None:
+    def flow(self, denied: KernelDeniedFlow, at: float) -> DeniedFlowKey | None:
         """Describe a flow whose last packet came at the time ``at``.
 
         Return None if its network is gone, or if another policy has denied it and now allows it.
@@ -56,7 +56,7 @@ class FlowEndResolver:
         egress = denied.direction == EGRESS
         size = len(denied.ip)
         group = None
-        near = _endpoint_end(own.endpoint, size)
+        near = _endpoint_to_flow_end(own.endpoint, size)
         if denied.sender:
             far = self._sender(network, denied.sender, size, at)
         else:
@@ -76,8 +76,8 @@ class FlowEndResolver:
             called = (ip, ports.protocol) == (denied.ip, denied.protocol) and denied.port in ports.ports
             if called and (service := self._policies.of(network).services.get(name)):
                 destination = End.of(name, service.peer_for(ip))
-                target = ports.target_of(denied.port)
-        flow = Flow(
+                target = ports.target_port_of(denied.port)
+        flow = DeniedFlowKey(
             network, "egress" if egress else "ingress", denied.audit, source, destination,
             denied.protocol, denied.port, target, group,
         )  # fmt: skip
@@ -86,7 +86,7 @@ class FlowEndResolver:
         policies = self._other.denying(flow)
         return None if policies is None else msgspec.structs.replace(flow, network_policies=policies)
 
-    def is_denied(self, flow: Flow, idle_s: float) -> bool:
+    def is_still_denied(self, flow: DeniedFlowKey, idle_s: float) -> bool:
         """Return whether today's policy would still drop or audit a flow, last seen ``idle_s`` ago."""
         if flow.network not in self._tables.networks:
             return False
@@ -98,14 +98,14 @@ class FlowEndResolver:
         if flow.group and groups.may_send_to_group(policy, source, flow.group, flow.protocol, flow.target):
             return False
         if policy.selectors.domains and destination.role is PeerRole.OUTSIDE:
-            caller = _endpoint_at_time(self._endpoints_on(flow.network), source.ip, float("inf"))
+            caller = _endpoint_at_time(self._endpoints_by_ip_and_mac(flow.network), source.ip, float("inf"))
             if caller and caller.endpoint.name == flow.source.name:
                 resolved = self._domains.names(caller.id, destination.ip)
                 destination = destination._replace(domains=destination.domains + resolved)
-        verdict = decide(policy, source, destination, flow.protocol, flow.target)
+        verdict = decide_flow_verdict(policy, source, destination, flow.protocol, flow.target)
         return flow.direction in verdict.dropped + verdict.audited
 
-    def _end_as_peer(self, end: End) -> Peer:
+    def _end_as_peer(self, end: End) -> FlowPeer:
         peer = end.peer()
         if peer.role is not PeerRole.OUTSIDE:
             return peer
@@ -116,23 +116,23 @@ class FlowEndResolver:
         for name, service in self._policies.of(network).services.items():
             if ip in service.ips:
                 return End.of(name, service.peer(ip))
-        if holder := _endpoint_at_time(self._endpoints_on(network), ip, at):
-            return End.of(holder.endpoint.name, endpoint_peer(holder.endpoint, ip))
-        peer = address_peer(self._tables.networks[network], ip)
+        if holder := _endpoint_at_time(self._endpoints_by_ip_and_mac(network), ip, at):
+            return End.of(holder.endpoint.name, peer_from_endpoint(holder.endpoint, ip))
+        peer = peer_from_address(self._tables.networks[network], ip)
         if not any(ip):  # a NodePort's client (nftables/kubeproxy.py)
             return End.of(peer.role.value, peer)
         return End.of(peer.role.value if peer.role is PeerRole.HOST else text_ip(ip), peer)
 
     def _sender(self, network: NetworkId, mac: bytes, size: int, at: float) -> End:
-        if holder := _endpoint_at_time(self._endpoints_on(network), mac, at):
-            return _endpoint_end(holder.endpoint, size)
+        if holder := _endpoint_at_time(self._endpoints_by_ip_and_mac(network), mac, at):
+            return _endpoint_to_flow_end(holder.endpoint, size)
         if mac == names.gateway_mac(network):
             return End(PeerRole.HOST.value, PeerRole.HOST)
         return End(text_mac(mac), PeerRole.UNKNOWN)
 
     @cached_property
     def _hosts(self) -> frozenset[bytes]:
-        return frozenset(host_addresses(self._tables.hosts.values()))
+        return frozenset(public_host_addresses(self._tables.hosts.values()))
 
     @cached_property
     def _devices(self) -> _Holders:
@@ -141,7 +141,7 @@ class FlowEndResolver:
             found.setdefault(names.veth(each.id), []).append(each)
         return found
 
-    def _endpoints_on(self, network: NetworkId) -> _Holders:
+    def _endpoints_by_ip_and_mac(self, network: NetworkId) -> _Holders:
         """Return a network's endpoints by address and by MAC."""
         if network not in self._networks:
             found = self._networks[network] = {}
@@ -161,7 +161,7 @@ def _endpoint_at_time(holders: _Holders, key: bytes | str, at: float) -> KnownEn
     return next((each for each in found if at <= each.ended), found[-1] if found else None)
 
 
-def _endpoint_end(endpoint: Endpoint, size: int) -> End:
+def _endpoint_to_flow_end(endpoint: Endpoint, size: int) -> End:
     """Describe an endpoint with its address of ``size`` bytes, if it has one."""
     ip = next((each for each in endpoint.ips if len(each) == size), b"")
-    return End.of(endpoint.name, endpoint_peer(endpoint, ip))
+    return End.of(endpoint.name, peer_from_endpoint(endpoint, ip))

@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from meshd.features.policy.audit.suggest import workload_labels
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.model import NetworkId, PackedIp
 
 FLOWS_MAX = 10_000
@@ -29,16 +29,18 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     domains: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, name: str, peer: Peer) -> "End":
+    def of(cls, name: str, peer: FlowPeer) -> "End":
         """Record one end of a flow."""
         return cls(name, peer.role, peer.ip or None, peer.names, peer.labels, peer.pending, peer.domains)
 
-    def peer(self) -> Peer:
+    def peer(self) -> FlowPeer:
         """Describe this end in the terms that selectors match."""
-        return Peer(self.role, self.ip or b"", self.names, self.labels, self.pending, domains=self.domains)
+        return FlowPeer(
+            self.role, self.ip or b"", self.names, self.labels, self.pending, domains=self.domains
+        )
 
 
-class Flow(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
+class DeniedFlowKey(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What was denied."""
 
     network: NetworkId
@@ -72,16 +74,16 @@ class SavedHistory(msgspec.Struct, frozen=True):
     """A history as it is stored."""
 
     version: Literal[1]
-    flows: list[tuple[Flow, Seen]]
+    flows: list[tuple[DeniedFlowKey, Seen]]
     gaps: dict[NetworkId, float]
     ended: list[tuple[NetworkId, End, float]]
 
 
-class History:
+class DeniedFlowHistory:
     """The denied flows of one host."""
 
     def __init__(self) -> None:
-        self.flows: dict[Flow, Seen] = {}
+        self.flows: dict[DeniedFlowKey, Seen] = {}
         self.gaps: dict[NetworkId, float] = {}  # for each network, when a flow was last lost for lack of room
         # The endpoints of any host that have ended, oldest first. They may run again, so a suggested rule
         # must not cover them by accident.
@@ -96,7 +98,7 @@ class History:
         if len(self.ended) > ENDED_MAX:
             del self.ended[next(iter(self.ended))]
 
-    def add(self, flow: Flow, seen: Seen) -> bool:
+    def add(self, flow: DeniedFlowKey, seen: Seen) -> bool:
         """Count packets of a flow, and return whether the flow is new."""
         before = self.flows.get(flow)
         self.flows[flow] = seen.merged_with(before)
@@ -104,7 +106,7 @@ class History:
             self._bytes += _stored_flow_bytes(flow)
         return before is None
 
-    def remove(self, flows: Iterable[Flow]) -> None:
+    def remove(self, flows: Iterable[DeniedFlowKey]) -> None:
         """Forget flows."""
         for flow in flows:
             del self.flows[flow]
@@ -116,7 +118,7 @@ class History:
         self.gaps = {network: at for network, at in self.gaps.items() if now - at <= KEPT_S}
         self.ended = {key: each for key, each in self.ended.items() if now - each[2] <= KEPT_S}
 
-    def is_full(self, share: float = 1.0) -> bool:
+    def exceeds_share_of_limit(self, share: float = 1.0) -> bool:
         """Return whether the flows exceed ``share`` of a limit."""
         return len(self.flows) > FLOWS_MAX * share or self._bytes > BYTES_MAX * share
 
@@ -126,8 +128,8 @@ class History:
         If that is not enough, the pairs of workloads with the most flows lose their oldest. So a port scan
         displaces only its own flows.
         """
-        self._merge_replicas()
-        pairs: dict[Hashable, list[Flow]] = {}
+        self._merge_replica_flows()
+        pairs: dict[Hashable, list[DeniedFlowKey]] = {}
         for flow in sorted(self.flows, key=lambda each: -self.flows[each].last):
             pairs.setdefault(
                 (flow.network, _quota_key(flow.source), _quota_key(flow.destination)), []
@@ -135,15 +137,15 @@ class History:
         lists = [*pairs.values()]
         largest = [(-len(flows), -number) for number, flows in enumerate(lists)]
         heapq.heapify(largest)
-        while self.is_full(TRIMMED):
+        while self.exceeds_share_of_limit(TRIMMED):
             count, number = largest[0]
             heapq.heapreplace(largest, (count + 1, number))
             self.remove([flow := lists[-number].pop()])
             self.gaps[flow.network] = now
 
-    def _merge_replicas(self) -> None:
+    def _merge_replica_flows(self) -> None:
         """Fold each flow into the latest one between the same workloads, such as the last run of a job."""
-        latest: dict[Hashable, Flow] = {}
+        latest: dict[Hashable, DeniedFlowKey] = {}
         for flow in sorted(self.flows, key=lambda each: -self.flows[each].last):
             ends = (workload_labels(end.labels) or end for end in (flow.source, flow.destination))
             key = (flow.network, flow.direction, flow.audit, flow.protocol, flow.port, flow.group, *ends)
@@ -166,7 +168,7 @@ class History:
             self.add_ended_endpoint(*each)
 
 
-def _stored_flow_bytes(flow: Flow) -> int:
+def _stored_flow_bytes(flow: DeniedFlowKey) -> int:
     return len(msgspec.json.encode(flow)) + 64  # and its Seen
 
 

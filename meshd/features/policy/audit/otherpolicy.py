@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.audit.deniedsets import KernelDeniedFlow
-from meshd.features.policy.audit.history import Flow
-from meshd.features.policy.model.selectors import Ports
+from meshd.features.policy.audit.history import DeniedFlowKey
+from meshd.features.policy.model.selectors import ProtocolPortRange
 from meshd.model import NetworkId
 
 
@@ -16,7 +16,7 @@ class Flows(NamedTuple):
 
     sources: Sequence[str]
     destinations: Sequence[str]
-    ports: Ports
+    ports: ProtocolPortRange
     directions: tuple[str, ...] = ("egress", "ingress")  # only one, if NAT lies between the two ends
     masqueraded: bool = False  # the sources are nodes' addresses, but the calls are their clients'
 
@@ -30,7 +30,7 @@ class OtherPolicyVerdict(NamedTuple):
     remedy: str = ""  # how to allow a denied flow, in words
 
 
-class OtherPolicy(Protocol):
+class AdditionalPolicy(Protocol):
     """A policy that is enforced in addition to meshd's own. A connection must pass both."""
 
     @property
@@ -46,11 +46,11 @@ class OtherPolicy(Protocol):
     async def test(self, network: NetworkId, flows: Sequence[Flows]) -> OtherPolicyVerdict | None:
         """Judge flows, or return None if the policy isolates none of their ends. Raises Unavailable."""
 
-    async def denied(self) -> Mapping[Element, KernelDeniedFlow | None]:
+    async def denied(self) -> Mapping[SetElementKey, KernelDeniedFlow | None]:
         """Read the denied flows from the kernel. None stands for one to discard. Raises KernelError."""
 
-    def denying(self, flow: Flow) -> tuple[str, ...] | None:
+    def denying(self, flow: DeniedFlowKey) -> tuple[str, ...] | None:
         """Return the policies that deny a flow now, or None if it is allowed."""
 
-    def has_ended(self, flow: Flow) -> bool:
+    def has_ended(self, flow: DeniedFlowKey) -> bool:
         """Return whether an end of a flow is gone, so that the flow cannot be judged again."""

@@ -12,16 +12,16 @@ import msgspec
 import structlog
 import trio
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.state.store import Change
 from meshd.errors import KernelError, StateError
-from meshd.features.policy.audit.deniedsets import DENIED_SETS, KernelDeniedFlow, parse_denied
+from meshd.features.policy.audit.deniedsets import DENIED_SETS, KernelDeniedFlow, parse_denied_element
 from meshd.features.policy.audit.flowends import FlowEndResolver, KnownEndpoint
-from meshd.features.policy.audit.history import End, Flow, History, SavedHistory, Seen
+from meshd.features.policy.audit.history import DeniedFlowHistory, DeniedFlowKey, End, SavedHistory, Seen
 from meshd.features.policy.context import PolicyContext
-from meshd.features.policy.domains.replies import DomainRules
+from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.features.policy.enforce.enforcer import Enforcer
-from meshd.features.policy.model.peers import PeerRole, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.nftables.chains import DENIED_MAX
 from meshd.model import Endpoint
 from meshd.system.storage import files
@@ -38,18 +38,18 @@ PAUSE_S = 0.5  # the minimum interval between the readings that ending endpoints
 AT_ONCE = 250  # flows per turn of the event loop
 
 
-class Recorder:
+class DeniedFlowRecorder:
     """Keeps this host's denied flows."""
 
-    def __init__(self, ctx: PolicyContext, enforcer: Enforcer, domain_rules: DomainRules) -> None:
+    def __init__(self, ctx: PolicyContext, enforcer: Enforcer, domain_rules: DomainRuleEnforcer) -> None:
         self._ctx = ctx
         self._enforcer = enforcer
         self._domain_rules = domain_rules
-        self.history = History()
-        self.waiting: list[tuple[Flow, Seen]] = []
+        self.history = DeniedFlowHistory()
+        self.waiting: list[tuple[DeniedFlowKey, Seen]] = []
         """The flows that the last reading left in the kernel, because one end is not fully known yet."""
         self.lock = trio.Lock()
-        self._waiting_since: dict[Element, float] = {}
+        self._waiting_since: dict[SetElementKey, float] = {}
         self._former: list[KnownEndpoint] = []
         self._ended = trio.Event()
         self._path: Path | None = None  # set once the file has been read
@@ -72,11 +72,11 @@ class Recorder:
             return
         if not before.labels_pending:
             self.history.add_ended_endpoint(
-                before.network, End.of(before.name, endpoint_peer(before)), self._now()
+                before.network, End.of(before.name, peer_from_endpoint(before)), self._unix_time()
             )
             self._changed = True
         if before.host == cluster.me or cluster.endpoints.at(before.network, cluster.me):
-            self._former.append(KnownEndpoint(change.key.id, before, self._now()))
+            self._former.append(KnownEndpoint(change.key.id, before, self._unix_time()))
             self._ended.set()
 
     async def run(self) -> None:
@@ -95,7 +95,7 @@ class Recorder:
                 self._ended = trio.Event()
         finally:
             with trio.CancelScope(shield=True):
-                await self._save()
+                await self._save_history()
 
     def ends(self, former: Iterable[KnownEndpoint] = ()) -> FlowEndResolver:
         """Return an object that identifies and judges flows as of now."""
@@ -106,37 +106,41 @@ class Recorder:
         cluster = self._ctx.cluster
         tables = self._enforcer.tables
         async with self.lock:
-            began = self._now()
-            found = dict[Element, tuple[KernelDeniedFlow, float]]()
+            began = self._unix_time()
+            found = dict[SetElementKey, tuple[KernelDeniedFlow, float]]()
             in_use = any(policy.isolations for policy in self._ctx.policies.networks.values())
             overflowed = False
             for name in DENIED_SETS if in_use and (tables.ports or self._former) else ():
                 learned = await cluster.reconciler.learned(tables, name)
                 overflowed |= len(learned) >= DENIED_MAX
-                now = self._now()
+                now = self._unix_time()
                 found |= {
-                    each: (parse_denied(each, use), now) for each, use in learned.items() if use.packets
+                    each: (parse_denied_element(each, use), now)
+                    for each, use in learned.items()
+                    if use.packets
                 }
                 await trio.lowlevel.checkpoint()
             if overflowed:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
             others = await self._ctx.other.denied()
-            now = self._now()
+            now = self._unix_time()
             found |= {each: (denied, now) for each, denied in others.items() if denied}
             if len(others) >= DENIED_MAX:
                 self.history.gaps |= dict.fromkeys(filter(self._ctx.other.covers, cluster.networks), began)
             with trio.CancelScope(shield=True):  # or the next reading would count these packets again
-                is_urgent = await self._record(found, began)
+                is_urgent = await self._add_to_history(found, began)
                 pause = max(0, len(self.history.flows) - SMALL) * PER_FLOW_S + (0 if is_urgent else SAVE_S)
                 if abs(began - self._saved_at) >= pause:
-                    await self._save()
+                    await self._save_history()
                 if done := found.keys() - others.keys() - self._waiting_since.keys():
                     await cluster.reconciler.unlearn(tables, done)
                 if done := others.keys() - self._waiting_since.keys():
                     await cluster.reconciler.unlearn(self._ctx.other.tables, done)
             self._former = [each for each in self._former if began - each.ended < FORMER_S]
 
-    async def _record(self, found: dict[Element, tuple[KernelDeniedFlow, float]], now: float) -> bool:
+    async def _add_to_history(
+        self, found: dict[SetElementKey, tuple[KernelDeniedFlow, float]], now: float
+    ) -> bool:
         """Add flows, each with the time of its reading, to the history. Return whether to save at once."""
         history = self.history
         ends = self.ends(self._former)
@@ -157,21 +161,21 @@ class Recorder:
             else:
                 is_new |= history.add(flow, seen)
                 self._changed = True
-        if not history.is_full():
+        if not history.exceeds_share_of_limit():
             return is_new
         needless = []
         for number, flow in enumerate([*history.flows], 1):
             if not number % AT_ONCE:
                 await trio.lowlevel.checkpoint()
-            if not ends.is_denied(flow, now - history.flows[flow].last):
+            if not ends.is_still_denied(flow, now - history.flows[flow].last):
                 needless.append(flow)
         history.remove(needless)
         await trio.to_thread.run_sync(history.trim, now)  # readers hold the lock
         return False  # a port scan must not keep the disk busy
 
-    async def _save(self) -> None:
+    async def _save_history(self) -> None:
         count = len(self.history.flows)
-        self._saved_at = self._now()
+        self._saved_at = self._unix_time()
         self.history.expire(self._saved_at)
         if self._path is None or not (self._changed or len(self.history.flows) < count):
             return
@@ -182,11 +186,11 @@ class Recorder:
             why = error.cause
             log.warning("cannot save the denied flows", error=why, seldom=True)
 
-    def _now(self) -> float:
+    def _unix_time(self) -> float:
         return self._ctx.cluster.clock.wall_ms() / 1000
 
 
-def _has_unidentified_end(flow: Flow) -> bool:
+def _has_unidentified_end(flow: DeniedFlowKey) -> bool:
     ends = (flow.source, flow.destination) if flow.group is None else (flow.source,)
     return any(end.pending or end.role is PeerRole.UNKNOWN for end in ends)
 

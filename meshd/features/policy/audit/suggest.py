@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator
 from meshd.core.state import compose
 from meshd.core.state.labels import Labels
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.selectors import (
     HOST,
     INTERNET_WORD,
@@ -18,7 +18,7 @@ from meshd.features.policy.model.selectors import (
     SELECTOR_MAX_CHARS,
     Selector,
     SelectorKind,
-    is_name,
+    is_valid_endpoint_name,
     matches,
 )
 from meshd.model import text_ip
@@ -40,17 +40,17 @@ def _app_labels(labels: Labels) -> list[str]:
     return [each for each in labels if each.partition("=")[0] in APP_LABELS]
 
 
-class Suggester:
+class SelectorSuggester:
     """Chooses selectors on one network. ``known`` are its endpoints, whether they run or have ended."""
 
-    def __init__(self, policy: Policy, known: Iterable[Peer]) -> None:
+    def __init__(self, policy: Policy, known: Iterable[FlowPeer]) -> None:
         self._policy = policy
         self._holders: dict[str, set[Labels]] = {}  # by name or label: the labels of the endpoints with it
         for peer in known:
             for term in (*peer.names, *peer.labels) if peer.role is PeerRole.ENDPOINT else ():
                 self._holders.setdefault(term, set()).add(peer.labels)
 
-    def caller(self, peer: Peer, alike: Collection[Labels] = ()) -> str:
+    def caller(self, peer: FlowPeer, alike: Collection[Labels] = ()) -> str:
         """Return a selector for the end that opens a flow, or "" if none is safe.
 
         It may also match endpoints whose labels are in ``alike``, because those have opened the same flow.
@@ -72,7 +72,7 @@ class Suggester:
         found = (self._narrow_selector(each, peer.labels, alike) for each in self._candidates(peer))
         return next(filter(None, found), "")
 
-    def called(self, peer: Peer, protocol: str, port: int) -> str:
+    def called(self, peer: FlowPeer, protocol: str, port: int) -> str:
         """Return a selector for the end that accepts a flow, or "" if none is safe."""
         if peer.role is PeerRole.ENDPOINT and not (peer.pending or _compose_labels(peer.labels)):
             # The call may have come through a service, which can send the next one to any other backend.
@@ -85,11 +85,11 @@ class Suggester:
                 return self._selector_text(backends)
         return self.caller(peer)
 
-    def _candidates(self, peer: Peer) -> Iterator[Selector]:
+    def _candidates(self, peer: FlowPeer) -> Iterator[Selector]:
         """Yield selectors that match an endpoint, best first."""
         yield from _matching_selectors((each.backends for each in self._policy.services.values()), peer)
         yield from (Selector(SelectorKind.LABELS, each) for each in _app_labels(peer.labels))
-        yield from (Selector(SelectorKind.NAME, each) for each in peer.names if is_name(each))
+        yield from (Selector(SelectorKind.NAME, each) for each in peer.names if is_valid_endpoint_name(each))
         if peer.labels:
             yield Selector(SelectorKind.LABELS, ",".join(peer.labels))
 
@@ -119,7 +119,7 @@ class Suggester:
         return str(selector) if differs or name in (*KEYWORDS, INTERNET_WORD) or name[0].isdigit() else name
 
 
-def _matching_selectors(selectors: Iterable[Selector], peer: Peer) -> list[Selector]:
+def _matching_selectors(selectors: Iterable[Selector], peer: FlowPeer) -> list[Selector]:
     """Return the selectors that match an endpoint, the most specific first."""
     found = (each for each in selectors if matches(each, peer))
     return sorted(found, key=lambda each: (len(each.value), each), reverse=True)

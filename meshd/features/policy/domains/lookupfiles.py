@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import structlog
 
-from meshd.features.policy.domains.lookups import GRACE_S, LAPSED, TTL_MAX_S, Lookups
+from meshd.features.policy.domains.lookups import GRACE_S, LAPSED, TTL_MAX_S, EndpointDnsAnswers
 from meshd.model import EndpointId, PackedIp
 
 log = structlog.get_logger("meshd.policy")
@@ -21,7 +21,7 @@ Clocks = Callable[[], tuple[float, float]]  # returns the monotonic time and the
 _Saved = list[tuple[PackedIp, str, float]]  # address, name, and the Unix time at which the answer lapses
 
 
-def save(folder: Path, id_: EndpointId, lookups: Lookups | None, clocks: Clocks) -> None:
+def save(folder: Path, id_: EndpointId, lookups: EndpointDnsAnswers | None, clocks: Clocks) -> None:
     """Replace or delete an endpoint's file. Raises OSError."""
     path = folder / id_.hex()
     if lookups is None or not lookups.expiry:
@@ -35,14 +35,14 @@ def save(folder: Path, id_: EndpointId, lookups: Lookups | None, clocks: Clocks)
     temporary.replace(path)
 
 
-def load(folder: Path, clocks: Clocks) -> dict[EndpointId, Lookups]:
+def load(folder: Path, clocks: Clocks) -> dict[EndpointId, EndpointDnsAnswers]:
     """Read all endpoints' files. A damaged file is skipped, so its endpoint must look its names up again."""
-    found: dict[EndpointId, Lookups] = {}
+    found: dict[EndpointId, EndpointDnsAnswers] = {}
     paths = []
     with contextlib.suppress(OSError):
         paths = [*folder.glob("[0-9a-f]" * 32)]
     for path in paths:
-        lookups = found[bytes.fromhex(path.name)] = Lookups()
+        lookups = found[bytes.fromhex(path.name)] = EndpointDnsAnswers()
         try:
             saved = msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
         except (OSError, ValueError, msgspec.DecodeError) as error:

@@ -30,7 +30,7 @@ class ResolvedNames(NamedTuple):
     lapsed: tuple[str, ...] = ()
 
 
-class Lookups:
+class EndpointDnsAnswers:
     """The answers that one endpoint has received. Methods that change them return the affected addresses."""
 
     def __init__(self) -> None:
@@ -85,7 +85,7 @@ class Lookups:
             changed.add(ip)
         return changed
 
-    def add_alias(self, target: str, name: str, until: float) -> None:
+    def add_cname(self, target: str, name: str, until: float) -> None:
         """Record that ``name`` leads to ``target``, for a client that looks the target up separately."""
         names = self._aliases.pop(target, {})
         names.pop(name, None)
@@ -98,6 +98,6 @@ class Lookups:
         return [name for name, until in self._aliases.get(target, {}).items() if until > now]
 
 
-def expiry_of(ttl: int, now: float) -> float:
+def expiry_from_ttl(ttl: int, now: float) -> float:
     """Return until when a record that is received now allows new connections."""
     return now + min(ttl, TTL_MAX_S) + GRACE_S

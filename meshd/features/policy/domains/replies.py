@@ -18,10 +18,10 @@ from meshd.features.dns.records import StaticNames
 from meshd.features.dns.server import Resolver
 from meshd.features.dns.watch import LookupWatcher
 from meshd.features.policy.domains import lookupfiles
-from meshd.features.policy.domains.lookups import ANSWERS_MAX, Lookups, expiry_of
-from meshd.features.policy.model.peers import PeerRole, address_peer
-from meshd.features.policy.model.records import Policies, PolicyUpdate
-from meshd.features.policy.model.selectors import SelectorKind, domain_patterns
+from meshd.features.policy.domains.lookups import ANSWERS_MAX, EndpointDnsAnswers, expiry_from_ttl
+from meshd.features.policy.model.peers import PeerRole, peer_from_address
+from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
+from meshd.features.policy.model.selectors import SelectorKind, matching_domain_selectors
 from meshd.model import EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -36,17 +36,19 @@ PRUNE_S = 60.0  # how often lapsed answers are compared with the open connection
 CONNECTIONS_FRESH_S = 5.0
 
 
-class DomainRules:
+class DomainRuleEnforcer:
     """The answers that this host's endpoints have received for the names in domain rules."""
 
     def __init__(
-        self, cluster: Cluster, resolver: Resolver, static_names: StaticNames, policies: Policies
+        self, cluster: Cluster, resolver: Resolver, static_names: StaticNames, policies: PoliciesByNetwork
     ) -> None:
         self._resolver = resolver
         self._static_names = static_names
         self._cluster = cluster
         self._policies = policies
-        self.lookups: dict[EndpointId, Lookups] = lookupfiles.load(self._folder(), self._clocks)
+        self.lookups: dict[EndpointId, EndpointDnsAnswers] = lookupfiles.load(
+            self._lookup_files_dir(), self._monotonic_and_wall_time
+        )
         self.on_change: Callable[[EndpointId, Set[bytes]], None] = lambda *_: None
         """Called with an endpoint and the addresses whose names have changed."""
         self._networks: set[NetworkId] | None = None  # the networks that have a domain rule
@@ -87,7 +89,7 @@ class DomainRules:
         """Stop allowing new connections to the addresses whose time is up, and save what has changed."""
         for id_, lookups in self.lookups.items():
             self._on_addresses_changed(id_, lookups.expire(self._cluster.clock.now()))
-        self._save()
+        self._save_lookups()
 
     async def prune(self) -> None:
         """Forget the lapsed answers that no connection uses, and those of former endpoints.
@@ -99,13 +101,13 @@ class DomainRules:
         # An answer that lapses during the dump may have a connection that the dump missed.
         lapsed = {id_: found for id_, lookups in self.lookups.items() if (found := lookups.lapsed())}
         if lapsed:
-            await self._read_connections(0.0)
+            await self._refresh_connected_ips(0.0)
         for id_ in lapsed.keys() & self.lookups.keys():
             lookups = self.lookups[id_]
             unused = [each for each in lapsed[id_] & lookups.lapsed() if each[0] not in lookups.in_use]
             self._on_addresses_changed(id_, lookups.forget(unused))
 
-    def matching_names(self, id_: EndpointId, asked: str) -> dict[str, Set[bytes] | None]:
+    def rule_names_for_query(self, id_: EndpointId, asked: str) -> dict[str, Set[bytes] | None]:
         """Return the names in domain rules that an endpoint's query stands for.
 
         Each name comes with the only addresses that it may allow, or None if it may allow any.
@@ -124,40 +126,42 @@ class DomainRules:
         found |= dict.fromkeys((asked, *aliases))
         ruled = self._policies.of(endpoint.network).selectors.domains
         return {
-            name: only for name, only in found.items() if any(each in ruled for each in domain_patterns(name))
+            name: only
+            for name, only in found.items()
+            if any(each in ruled for each in matching_domain_selectors(name))
         }
 
-    async def admit(self, ids: Iterable[EndpointId], found: answers.Resolution) -> None:
+    async def admit(self, ids: Iterable[EndpointId], found: answers.ResolvedName) -> None:
         """Record a reply to a container with the endpoints ``ids``, and wait until the kernel has it."""
-        meant = {id_: names for id_ in ids if (names := self.matching_names(id_, found.name))}
+        meant = {id_: names for id_ in ids if (names := self.rule_names_for_query(id_, found.name))}
         if not meant:
             return
         sizes = (len(self.lookups[id_].expiry) for id_ in meant.keys() & self.lookups.keys())
         if max(sizes, default=0) + len(found.addresses) > ANSWERS_MAX:
             with contextlib.suppress(KernelError):
-                await self._read_connections(CONNECTIONS_FRESH_S)
+                await self._refresh_connected_ips(CONNECTIONS_FRESH_S)
         changed = [self._record_dns_answer(id_, names, found) for id_, names in meant.items()]
         # Wait even if nothing has changed: an earlier reply may have added the same addresses just now.
         await self._cluster.reconciler.settled()
         if any(changed):
-            self._save()
+            self._save_lookups()
 
     def _record_dns_answer(
-        self, id_: EndpointId, names: dict[str, Set[bytes] | None], found: answers.Resolution
+        self, id_: EndpointId, names: dict[str, Set[bytes] | None], found: answers.ResolvedName
     ) -> bool:
         endpoint = self._cluster.endpoints.get(id_)
         now = self._cluster.clock.now()
         network = None if endpoint is None else self._cluster.networks.get(endpoint.network)
         if network is None:
             return False
-        lookups = self.lookups.setdefault(id_, Lookups())
+        lookups = self.lookups.setdefault(id_, EndpointDnsAnswers())
         changed = set[bytes]()
-        outside = [ip for ip in found.addresses if address_peer(network, ip).role is PeerRole.OUTSIDE]
+        outside = [ip for ip in found.addresses if peer_from_address(network, ip).role is PeerRole.OUTSIDE]
         for name, only in names.items():
             for target, ttl in found.aliases.items() if only is None else ():
-                lookups.add_alias(target, name, expiry_of(ttl, now))
+                lookups.add_cname(target, name, expiry_from_ttl(ttl, now))
             for ip in (each for each in outside if only is None or each in only):
-                changed |= lookups.add(ip, name, expiry_of(found.addresses[ip], now))
+                changed |= lookups.add(ip, name, expiry_from_ttl(found.addresses[ip], now))
         self._unsaved.add(id_)
         self._on_addresses_changed(id_, changed)
         return bool(changed)
@@ -167,7 +171,7 @@ class DomainRules:
             self._unsaved.add(id_)
             self.on_change(id_, ips)
 
-    async def _read_connections(self, fresh_s: float) -> None:
+    async def _refresh_connected_ips(self, fresh_s: float) -> None:
         """Find the addresses to which the endpoints have connections, unless that was done just now."""
         cluster = self._cluster
         async with self._reading:
@@ -175,18 +179,20 @@ class DomainRules:
                 return
             ips = {id_: cluster.endpoints[id_].ips for id_ in self.lookups if id_ in cluster.endpoints}
             sources = {ip for own in ips.values() for ip in own}
-            called = await cluster.reconciler.in_kernel_thread(open_connections, sources)
+            called = await cluster.reconciler.in_kernel_thread(read_open_connections, sources)
             for id_ in ips.keys() & self.lookups.keys():
                 lookups = self.lookups[id_]
                 lookups.in_use = {ip for ip in lookups if any((own, ip) in called for own in ips[id_])}
             self._read_at = cluster.clock.now()
 
-    def _save(self) -> None:
+    def _save_lookups(self) -> None:
         unsaved = self._unsaved
         self._unsaved = set()
         for id_ in unsaved:
             try:
-                lookupfiles.save(self._folder(), id_, self.lookups.get(id_), self._clocks)
+                lookupfiles.save(
+                    self._lookup_files_dir(), id_, self.lookups.get(id_), self._monotonic_and_wall_time
+                )
             except OSError as error:
                 log.warning(
                     "a restart will forget the addresses of domain rules", error=str(error), seldom=True
@@ -227,24 +233,24 @@ class DomainRules:
             }
         return self._by_address
 
-    def _folder(self) -> Path:
+    def _lookup_files_dir(self) -> Path:
         return Path(self._cluster.settings.host.run_dir) / lookupfiles.FOLDER
 
-    def _clocks(self) -> tuple[float, float]:
+    def _monotonic_and_wall_time(self) -> tuple[float, float]:
         return self._cluster.clock.now(), self._cluster.clock.wall_ms() / 1000
 
 
 class _LookupWatch:
     """Watches the lookups of the container that has these endpoints."""
 
-    def __init__(self, rules: DomainRules, ids: list[EndpointId]) -> None:
+    def __init__(self, rules: DomainRuleEnforcer, ids: list[EndpointId]) -> None:
         self._rules = rules
         self._ids = ids
 
     def wants(self, request: bytes) -> bool:
         question = message.read(request)
         return question is not None and any(
-            self._rules.matching_names(id_, question.name) for id_ in self._ids
+            self._rules.rule_names_for_query(id_, question.name) for id_ in self._ids
         )
 
     async def admit(self, reply: bytes) -> None:
@@ -252,7 +258,7 @@ class _LookupWatch:
             await self._rules.admit(self._ids, found)
 
 
-def open_connections(sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
+def read_open_connections(sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
     """Return the source and destination of each connection from these addresses. Raises KernelError."""
     with contextlib.closing(Conntrack()) as table:
         return table.connections_from_sources(sources)

@@ -24,7 +24,7 @@ def update_alarm(cluster: Cluster) -> None:
     )
     if error.errno == errno.EINVAL:
         hint = "another program's qdisc or filter is in the way; if you can do without it, delete it"
-        commands = (shell.command("tc", "qdisc", "del", "dev", name, "ingress") for name in refused)
+        commands = (shell.quote_command("tc", "qdisc", "del", "dev", name, "ingress") for name in refused)
         alarm = NO_BARRIER(summary, hint, remedy="; ".join([*commands][:NAMED_MAX]))
     else:
         alarm = NO_BARRIER(summary, "use a kernel that has the modules sch_ingress and cls_bpf")

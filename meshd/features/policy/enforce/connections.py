@@ -19,12 +19,12 @@ import msgspec
 import structlog
 
 from meshd.core.plan import elements, names
-from meshd.core.plan.elements import PREFIX, DynamicElementStats, Element, Elements, Value
+from meshd.core.plan.elements import PREFIX, DynamicElementStats, Elements, SetElementKey, Value
 from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP
 from meshd.errors import KernelError
 from meshd.features.policy.nftables.chains import SETS
-from meshd.features.policy.nftables.reusedports import is_lingering
-from meshd.features.policy.nftables.tables import port_of
+from meshd.features.policy.nftables.reusedports import is_ended_tcp_entry
+from meshd.features.policy.nftables.tables import bridge_port_of_element
 from meshd.features.policy.nftables.templates import FAMILY, IN
 from meshd.features.policy.nftables.tracking import LASTING
 from meshd.system.kernel import failures, interfaces
@@ -66,7 +66,7 @@ class DumpWithLog(msgspec.Struct, array_like=True):
         if parts:
             self.compressed.append(b"".join([*parts, compressor.flush()]))
 
-    def whole_log(self) -> Iterator[bytes]:
+    def iter_log_buffers(self) -> Iterator[bytes]:
         """Yield the log's buffers, oldest first."""
         yield from self.log
         for block in self.compressed:
@@ -85,7 +85,7 @@ class Connections:
         self._periods = [DumpWithLog()]
 
     @property
-    def is_behind(self) -> bool:
+    def has_unread_log(self) -> bool:
         """Whether ``listen`` has anything to do. Does not block."""
         return self._log is None or not self._log.is_empty()
 
@@ -124,7 +124,7 @@ class Connections:
         with self._lock, contextlib.suppress(OSError):
             periods = self._periods
             if not compressed:
-                periods = [DumpWithLog(each.dump, [*each.whole_log()]) for each in periods]
+                periods = [DumpWithLog(each.dump, [*each.iter_log_buffers()]) for each in periods]
             draft = self._path.with_suffix(".new")
             draft.touch(0o600)
             draft.write_bytes(msgspec.msgpack.encode(periods))
@@ -138,7 +138,7 @@ class Connections:
             self._log, self._periods = None, [DumpWithLog()]
 
     def dump(self, sets: Iterable[str]) -> dict[str, list[bytes]]:
-        """Dump nftables sets, for ``entries``. Missing sets are left out. Raises KernelError."""
+        """Dump sets, for ``parse_dumped_elements``. Missing sets are left out. Raises KernelError."""
         found: dict[str, list[bytes]] = {}
         with failures.as_kernel_error("the tracked connections"):
             link = netlink.Netlink(netlink.NETLINK_NETFILTER)
@@ -164,49 +164,55 @@ class Connections:
         self.listen()
         if read("tracking"):
             return {}
-        ports = {*bridge_ports().values()}
-        found = {Element("legacy", each.key): b"" for each in read("watched")}
-        found |= {Element("unsure", elements.encode(("ifname",), [name])): b"" for name in ports}
+        ports = {*bridge_port_names_by_index().values()}
+        found = {SetElementKey("legacy", each.key): b"" for each in read("watched")}
+        found |= {SetElementKey("unsure", elements.encode(("ifname",), [name])): b"" for name in ports}
         with self._lock:
             periods = [*self._periods]
         room = RESTORED_OPEN_MAX
         for entry in reversed(_replay_connection_log(periods) if ports else {}):
-            if (name := port_of(entry)) in isolated:
+            if (name := bridge_port_of_element(entry)) in isolated:
                 found[entry] = b""
             elif name in ports and room:
                 found[entry], room = b"", room - 1
         return found
 
 
-def bridge_ports() -> dict[int, str]:
+def bridge_port_names_by_index() -> dict[int, str]:
     """Return the names of the endpoints' bridge ports that exist in the kernel, by interface index."""
-    return {index: name for index, name in interfaces.names().items() if name.startswith(names.VETH)}
+    return {
+        index: name for index, name in interfaces.names_by_ifindex().items() if name.startswith(names.VETH)
+    }
 
 
-def entries(dump: Mapping[str, Iterable[bytes]]) -> Iterator[tuple[Element, DynamicElementStats]]:
+def parse_dumped_elements(
+    dump: Mapping[str, Iterable[bytes]],
+) -> Iterator[tuple[SetElementKey, DynamicElementStats]]:
     """Yield the elements in a dump of sets, with their remaining lifetime."""
     for name, chunks in dump.items():
         for chunk in chunks:
-            yield from nftelements.parse_usage(name, chunk)
+            yield from nftelements.parse_counters_and_expiry(name, chunk)
 
 
-def _replay_connection_log(periods: Iterable[DumpWithLog]) -> dict[Element, None]:
+def _replay_connection_log(periods: Iterable[DumpWithLog]) -> dict[SetElementKey, None]:
     """Return the entries that the sets held last, oldest first."""
-    found: dict[Element, None] = {}
+    found: dict[SetElementKey, None] = {}
 
-    def add(entry: Element) -> None:
+    def add(entry: SetElementKey) -> None:
         kind, _, rest = entry.set.partition("_")
         back = f"out{rest[-1]}" if rest.startswith(IN) else f"{IN}{rest[-1]}"
         if kind != "others":  # pings may run in both directions at once
-            found.pop(Element(f"{kind}_{back}", entry.key), None)
+            found.pop(SetElementKey(f"{kind}_{back}", entry.key), None)
         found[entry] = None
 
-    devices = bridge_ports()
+    devices = bridge_port_names_by_index()
     for period in periods:
-        for entry, usage in entries({name: period.dump.get(name, ()) for name in LASTING}):
-            if elements.fits(SETS[entry.set], entry.key, b"") and not is_lingering(entry, usage):
+        for entry, usage in parse_dumped_elements({name: period.dump.get(name, ()) for name in LASTING}):
+            if elements.has_declared_sizes(SETS[entry.set], entry.key, b"") and not is_ended_tcp_entry(
+                entry, usage
+            ):
                 add(entry)
-        for logged in nflog.parse(period.whole_log()):
+        for logged in nflog.parse(period.iter_log_buffers()):
             if (change := _parse_logged_change(logged, devices)) is None:
                 continue
             if change[0] == "+":
@@ -218,7 +224,7 @@ def _replay_connection_log(periods: Iterable[DumpWithLog]) -> dict[Element, None
 
 def _parse_logged_change(
     logged: nflog.LoggedPacket, devices: Mapping[int, str]
-) -> tuple[str, Element] | None:
+) -> tuple[str, SetElementKey] | None:
     """Return "+" or "-" and the entry that a logged packet has added or deleted. None if it is not ours."""
     words = logged.prefix.split()
     packet = logged.packet
@@ -240,4 +246,4 @@ def _parse_logged_change(
     fields: list[Value] = [device, ends[peer], ports[own], ports[peer]]
     if name.startswith("others"):
         fields.insert(2, protocol)
-    return sign, Element(name, elements.encode(SETS[name].key, fields))
+    return sign, SetElementKey(name, elements.encode(SETS[name].key, fields))

@@ -6,7 +6,7 @@ from meshd.core.state.networks.allowed import FORWARDING
 from meshd.errors import Conflict
 from meshd.features.hosts import queries
 from meshd.features.policy.model import requests
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.model.requests import POSES
 from meshd.model import EndpointId, Network, NetworkId, text_first, text_id
 from meshd.system.agent import minimum_version
@@ -20,19 +20,19 @@ NAMED_MAX = 5
 FORWARDER = AlarmKind("policy-forwarding", check="policy", fatal=True)
 
 
-def check_versions(tables: Tables, network: Network) -> None:
+def check_member_versions(tables: Tables, network: Network) -> None:
     """Raise OldVersion if a member might ignore an addition to a network's policy."""
     if network.driver != "bridge":  # such a network exists only on this host
-        minimum_version.require(tables, f"change the policy of {network.name}")
+        minimum_version.require_minimum_version(tables, f"change the policy of {network.name}")
 
 
-async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Network) -> None:
+async def check_isolation_enforceable(cluster: Cluster, network_id: NetworkId, network: Network) -> None:
     """Raise Conflict or OldVersion if an isolation on a network could not be enforced."""
     requests.check_enforceable(network)
     action = f"isolate endpoints on {network.name}"
-    check_versions(cluster, network)
-    hosts = cluster.endpoints.hosts_on(network_id) & cluster.members.keys()
-    answers, _ = await queries.ask_live(cluster, hosts, QUERY, network_id)
+    check_member_versions(cluster, network)
+    hosts = cluster.endpoints.hosts_on_network(network_id) & cluster.members.keys()
+    answers, _ = await queries.query_live_hosts(cluster, hosts, QUERY, network_id)
     found = sorted(f"{name} on {cluster.host_name(host)}" for host in answers for name in answers[host])
     if found:
         raise Conflict(
@@ -43,7 +43,7 @@ async def check_isolation(cluster: Cluster, network_id: NetworkId, network: Netw
         )
 
 
-async def answer(tables: Tables, network: NetworkId) -> list[str]:
+async def local_forwarding_endpoints(tables: Tables, network: NetworkId) -> list[str]:
     """Tell another host which local endpoints of a network could evade policy (--allow forwarding)."""
     return [tables.endpoints[id_].name for id_ in _forwarding_endpoints(tables, network)]
 
@@ -53,7 +53,7 @@ def _forwarding_endpoints(tables: Tables, network: NetworkId) -> list[EndpointId
     return sorted(id_ for id_ in here if FORWARDING in tables.attachments[id_].allow)
 
 
-def update_alarms(cluster: Cluster, policies: Policies) -> None:
+def update_evasion_alarms(cluster: Cluster, policies: PoliciesByNetwork) -> None:
     """Raise an alarm if a local endpoint that forwards packets undermines isolation."""
     isolated = [
         id_ for id_, policy in policies.networks.items() if policy.isolations and id_ in cluster.networks

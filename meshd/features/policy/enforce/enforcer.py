@@ -9,7 +9,7 @@ from meshd.alarms import AlarmKind
 from meshd.core.plan import names
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.errors import KernelError
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.nftables.chains import OUTCOMES, OVERFLOW
 from meshd.features.policy.nftables.tables import DIRECTIONS, PolicyTables
 from meshd.model import text_id
@@ -27,7 +27,7 @@ FULL_SHOWN_S = 300.0
 class Enforcer:
     """This host's enforcement of all networks' policies."""
 
-    def __init__(self, cluster: Cluster, policies: Policies) -> None:
+    def __init__(self, cluster: Cluster, policies: PoliciesByNetwork) -> None:
         self._cluster = cluster
         self.tables = PolicyTables(
             cluster.me, policies, cluster.networks, cluster.endpoints, cluster.attachments
@@ -40,11 +40,11 @@ class Enforcer:
     def denied_packet_totals(self) -> dict[tuple[str, bool], int]:
         """Return the number of denied packets since the daemon started, by (direction, audit mode).
 
-        The kernel's counters are read periodically (``maintain``), so the numbers lag behind.
+        The kernel's counters are read periodically (``run_periodic_maintenance``), so the numbers lag behind.
         """
         return {(DIRECTIONS[way], audit): self._totals[number] for (way, audit), number in OUTCOMES.items()}
 
-    async def maintain(self) -> None:
+    async def run_periodic_maintenance(self) -> None:
         """Remove deleted bridge ports and unneeded rules, read the drop counters, and update the alarms.
 
         Raises KernelError.
@@ -58,15 +58,17 @@ class Enforcer:
             existing = await cluster.reconciler.in_kernel_thread(cluster.kernel.links_exist, leaving)
             for name in leaving - existing:
                 tables.port_deleted(name)
-        await self._read_counters()
+        await self._read_drop_counters()
 
     async def start(self) -> None:
         """Report lost records at once, and read the kernel's counters as the baseline for the totals."""
         self._update_alarms()
-        with contextlib.suppress(KernelError):  # the periodic job ``maintain`` reads them again
-            await self._read_counters()
+        with contextlib.suppress(
+            KernelError
+        ):  # the periodic job ``run_periodic_maintenance`` reads them again
+            await self._read_drop_counters()
 
-    async def _read_counters(self) -> None:
+    async def _read_drop_counters(self) -> None:
         cluster = self._cluster
         tables = self.tables
         in_use = bool(tables.ports or any(tables.lost.values()))
@@ -111,7 +113,7 @@ class Enforcer:
                 "because no rule for a name or label matches them",
             )
         if cluster.clock.now() - self._full_at < FULL_SHOWN_S:
-            table = f"{names.table(cluster.settings.vxlan.port)}_{self.tables.name}"
+            table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{self.tables.name}"
             full = FULL(
                 "isolated endpoints have more flows than this host can remember, so some are forgotten early "
                 "or dropped",

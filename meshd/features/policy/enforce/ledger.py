@@ -9,7 +9,7 @@ from collections.abc import Container, Mapping
 
 import structlog
 
-from meshd.core.plan.elements import Element, SetSpec, key_fields
+from meshd.core.plan.elements import SetElementKey, SetSpec, unpack_key_fields
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.store import Change, Store
 from meshd.features.policy.enforce.enforcer import Enforcer
@@ -25,7 +25,7 @@ SETS = {"removed": _ENTRY, "isolations": _ENTRY}
 _KINDS = {"removed": (Kind.RULE, Kind.LOCAL_RULE), "isolations": (Kind.ISOLATION, Kind.LOCAL_ISOLATION)}
 
 
-class Ledger(Ruleset):
+class EnforcedChangeLedger(Ruleset):
     """The nftables table ``inet meshd_ledger``. ``lost`` holds the networks whose policy records are lost."""
 
     def __init__(self, store: Store, networks: Container[NetworkId], lost: Container[NetworkId]) -> None:
@@ -33,7 +33,7 @@ class Ledger(Ruleset):
         self._store = store
         self._networks = networks
         self._lost = lost
-        self._entries: dict[NetworkId, dict[bytes, Element]] = {}
+        self._entries: dict[NetworkId, dict[bytes, SetElementKey]] = {}
         self._stale: set[tuple[NetworkId, bytes]] = set()
 
     def follow(self, change: Change) -> None:
@@ -65,21 +65,21 @@ class Ledger(Ruleset):
             self._note(change.key.id, [*self._entries.get(change.key.id, ())])
             self.put(("lost", change.key.id), {})
 
-    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+    def keep_inherited(self, inherited: Mapping[SetElementKey, bytes]) -> None:
         """Keep listing the isolations whose records are lost, so that another restart notices that too."""
-        kept: dict[NetworkId, dict[Element, bytes]] = {}
+        kept: dict[NetworkId, dict[SetElementKey, bytes]] = {}
         for element in inherited:
-            if element.set == "isolations" and (network := key_fields(element, SETS)[0]) in self._lost:
+            if element.set == "isolations" and (network := unpack_key_fields(element, SETS)[0]) in self._lost:
                 kept.setdefault(network, {})[element] = b""
         for network, elements in kept.items():
             self.put(("lost", network), elements)
 
-    def compare(self, held: Mapping[Element, bytes]) -> tuple[list[Item], set[NetworkId]]:
+    def compare(self, held: Mapping[SetElementKey, bytes]) -> tuple[list[Item], set[NetworkId]]:
         """Return the live rules that ``held`` lists as removed, and the networks that lack an isolation."""
         revived = []
         incomplete = set()
         for element in held:
-            network, id_, counter = key_fields(element, SETS)
+            network, id_, counter = unpack_key_fields(element, SETS)
             item = next(filter(None, (self._store.get(kind, id_) for kind in _KINDS[element.set])), None)
             if item is not None and item.version.counter >= int.from_bytes(counter, "big"):
                 continue
@@ -92,7 +92,7 @@ class Ledger(Ruleset):
     def _note(self, network: NetworkId, ids: list[bytes]) -> None:
         if ids:
             self._stale.update((network, id_) for id_ in ids)
-            self.defer(self._flush)
+            self.defer_until_next_write(self._flush)
 
     def _flush(self) -> None:
         stale = self._stale
@@ -102,7 +102,7 @@ class Ledger(Ruleset):
             self.put(id_, {} if element is None else {element: b""})
 
 
-async def remove_restored_rules(cluster: Cluster, enforcer: Enforcer, ledger: Ledger) -> None:
+async def remove_restored_rules(cluster: Cluster, enforcer: Enforcer, ledger: EnforcedChangeLedger) -> None:
     """Remove the rules that a restore has brought back. Call this before the first write to the kernel.
 
     If the restore has dropped an isolation, the network's policy counts as lost, so running endpoints keep
@@ -115,4 +115,4 @@ async def remove_restored_rules(cluster: Cluster, enforcer: Enforcer, ledger: Le
             rule = requests.describe_entry(item.body)
             log.warning("the stored state has a rule that was removed", id=text_id(item.id), rule=rule)
     if revived:
-        await cluster.writer.commit([records.tombstone(item, cluster.me) for item in revived])
+        await cluster.writer.commit([records.build_tombstone(item, cluster.me) for item in revived])

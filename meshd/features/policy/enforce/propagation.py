@@ -22,7 +22,7 @@ _Stamps = list[tuple[int, bytes, int, int]]  # per record: kind, id, version.inc
 QUERY = Query("policy-has", _Stamps, str)
 
 
-def policy_hosts(tables: Tables) -> set[HostId]:
+def enforcing_hosts(tables: Tables) -> set[HostId]:
     """Return the hosts that must enforce network policy, including unreachable ones."""
     return (tables.members.keys() - tables.gone()) | {tables.me}
 
@@ -50,8 +50,8 @@ class Rollout:
         for start in range(0, len(items), RECORDS_AT_ONCE):
             some = items[start : start + RECORDS_AT_ONCE]
             stamps = [(one.kind, one.id, *one.version[:2]) for one in some if one.kind < FIRST_LOCAL_KIND]
-            hosts = (policy_hosts(cluster) if stamps else {cluster.me}) - self._silent
-            answers, errors = await queries.ask_live(cluster, hosts, QUERY, stamps)
+            hosts = (enforcing_hosts(cluster) if stamps else {cluster.me}) - self._silent
+            answers, errors = await queries.query_live_hosts(cluster, hosts, QUERY, stamps)
             self._silent |= errors.keys()
             self._errors |= answers
 

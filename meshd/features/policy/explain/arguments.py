@@ -10,14 +10,14 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.explain.examine import (
     PolicySnapshot,
 )
-from meshd.features.policy.explain.snapshots import snapshot_of
+from meshd.features.policy.explain.snapshots import build_policy_snapshot
 from meshd.features.policy.explain.summary import Judgement
 from meshd.features.policy.model import requests
-from meshd.features.policy.model.peers import endpoint_peer
-from meshd.features.policy.model.records import Entry, Policies
+from meshd.features.policy.model.peers import peer_from_endpoint
+from meshd.features.policy.model.records import Entry, PoliciesByNetwork
 from meshd.features.policy.model.selectors import (
     ALL_PORTS,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
     matches,
@@ -27,7 +27,7 @@ from meshd.features.policy.model.selectors import (
     prefix_of,
 )
 from meshd.features.policy.model.unmatched import (
-    keyword_note,
+    internet_name_clash_note,
     no_match_message,
     selector_mistake_hint,
     unmatched_selectors,
@@ -40,14 +40,14 @@ BY_NAME = (SelectorKind.NAME, SelectorKind.NAME_OR_SERVICE)
 
 def parse_test_arguments(
     ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool
-) -> tuple[NetworkId, PolicySnapshot, tuple[Selector, Selector], Ports] | Judgement:
+) -> tuple[NetworkId, PolicySnapshot, tuple[Selector, Selector], ProtocolPortRange] | Judgement:
     """Parse the arguments of `policy test`, and find their network. Without one, return the verdict."""
     cluster = ctx.cluster
     ends = parse_operator_selector(source), parse_operator_selector(destination)
     requests.check_source_selector(ends[0])
     ports = parse_port(port) if port else ALL_PORTS
-    network_ids = [networks.resolve(cluster, network).id] if network else list(cluster.networks)
-    snapshots = {id_: snapshot_of(ctx, id_) for id_ in network_ids}
+    network_ids = [networks.find_by_name_or_id(cluster, network).id] if network else list(cluster.networks)
+    snapshots = {id_: build_policy_snapshot(ctx, id_) for id_ in network_ids}
     ends = (
         _resolve_node_selector(ends[0], snapshots.values()),
         _resolve_node_selector(ends[1], snapshots.values()),
@@ -80,7 +80,9 @@ def parse_test_arguments(
     return id_, snapshots[id_], ends, ports
 
 
-def unmatched_selector_notes(tables: Tables, policies: Policies, entries: Sequence[Entry]) -> list[str]:
+def unmatched_selector_notes(
+    tables: Tables, policies: PoliciesByNetwork, entries: Sequence[Entry]
+) -> list[str]:
     """Return a note for each selector in the rule or the isolations of one command that matches nothing."""
     first = entries[0]
     network = entries[0].network
@@ -91,7 +93,7 @@ def unmatched_selector_notes(tables: Tables, policies: Policies, entries: Sequen
     endpoints = [tables.endpoints[id_] for id_ in tables.endpoints.on(network)]
     if isinstance(first, Rule):
         ends = [*map(parse_selector, (first.source, first.destination))]
-        return keyword_note(ends, endpoints, services) + [
+        return internet_name_clash_note(ends, endpoints, services) + [
             f"{no_match_message(network_name, [each])}, so this allows only endpoints "
             f"that start later{selector_mistake_hint(each)}"
             for each in unmatched_selectors(ends, endpoints, services)
@@ -129,5 +131,5 @@ def _is_selector_on_network(selector: Selector, snapshot: PolicySnapshot) -> boo
     return (
         (selector.form is SelectorKind.NAME_OR_SERVICE and selector.value in snapshot.policy.services)
         or in_rules in snapshot.policy.selectors
-        or any(matches(selector, endpoint_peer(endpoint)) for endpoint in snapshot.endpoints)
+        or any(matches(selector, peer_from_endpoint(endpoint)) for endpoint in snapshot.endpoints)
     )

@@ -7,20 +7,20 @@ from typing import NamedTuple
 from meshd.core.plan import portranges
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.errors import BadRequest
-from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, Verdict, decide
-from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
+from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, Verdict, decide_flow_verdict
+from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
     ICMP,
     INTERNET,
     INTERNET_WORD,
     TCP,
     UDP,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
-    domain_patterns,
-    exceptions_of,
+    excluded_cidrs,
     matches,
+    matching_domain_selectors,
     prefix_of,
 )
 from meshd.model import Endpoint, Network, text_ip
@@ -33,7 +33,7 @@ class FlowEnd(NamedTuple):
     """One end of a flow, with the name that messages show for it."""
 
     name: str
-    peer: Peer
+    peer: FlowPeer
     service: str = ""  # if this party is a backend that is reached through a service, that service's name
     # True if no endpoint matched the selector. This end of the flow is then a stand-in, which has only the
     # name or the labels that the selector asks for.
@@ -45,7 +45,7 @@ class FlowOutcome(NamedTuple):
 
     source: FlowEnd
     destination: FlowEnd
-    ports: Ports  # the protocol and destination port; for a call to a service, the backend's port
+    ports: ProtocolPortRange  # the protocol and destination port; for a call to a service, the backend's port
     verdict: Verdict
 
 
@@ -62,7 +62,7 @@ class PolicySnapshot(NamedTuple):
     resolved: Mapping[tuple[bytes, bytes], tuple[str, ...]] = {}
 
     def examine(
-        self, source: Selector, destination: Selector, ports: Ports, *, direct: bool = False
+        self, source: Selector, destination: Selector, ports: ProtocolPortRange, *, direct: bool = False
     ) -> list[FlowOutcome]:
         """Judge the flows from ``source`` to ``ports`` of ``destination``. Raises BadRequest.
 
@@ -78,32 +78,34 @@ class PolicySnapshot(NamedTuple):
             if len({len(caller.peer.ip), len(each.peer.ip)} - {0}) < 2
             and PeerRole.ENDPOINT in (caller.peer.role, each.peer.role)
             for port in self._ports(caller, each, self._to_service_port(caller, each, ports))
-            for outcome in self.outcomes(caller, each, port, direct=direct)
+            for outcome in self.evaluate_flows(caller, each, port, direct=direct)
         ]
         if not outcomes:
             what = f"no flow from {source} to {destination} involves an endpoint and a single address family"
             raise BadRequest(what, "the policy applies only to the traffic of endpoints")
         return outcomes
 
-    def outcomes(
-        self, source: FlowEnd, destination: FlowEnd, port: Ports, *, direct: bool = False
+    def evaluate_flows(
+        self, source: FlowEnd, destination: FlowEnd, port: ProtocolPortRange, *, direct: bool = False
     ) -> Iterator[FlowOutcome]:
         """Judge the flows between two ends.
 
         If the destination is a service's backend, ``direct`` also judges flows that bypass the service.
         """
-        yield (usual := self._outcome(source, destination, port))
+        yield (usual := self._evaluate_flow(source, destination, port))
         if not usual.destination.service:
             return
         if source.peer == destination.peer and usual.verdict.allowed:
             service = self.policy.services[destination.service]
             name = f"{source.name} (arriving from the service's address)"
             itself = FlowEnd(name, service.peer_for(source.peer.ip))
-            yield self._outcome(itself, destination, port)
+            yield self._evaluate_flow(itself, destination, port)
         for each in dict.fromkeys((port, usual.ports)) if direct else ():
-            yield self._outcome(source, destination._replace(service=""), each)
+            yield self._evaluate_flow(source, destination._replace(service=""), each)
 
-    def _to_service_port(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> Ports:
+    def _to_service_port(
+        self, source: FlowEnd, destination: FlowEnd, asked: ProtocolPortRange
+    ) -> ProtocolPortRange:
         """Translate a host port that the destination's service publishes into the service's port.
 
         ``asked`` is returned unchanged if it is no such port, if the service or its backends use the same
@@ -120,28 +122,34 @@ class PolicySnapshot(NamedTuple):
             key[0] == asked.protocol and asked.first in (key[1], to) for key, to in service.targets.items()
         ):
             return asked
-        for each in portranges.parse_known(self.published.get(destination.service, ())):
+        for each in portranges.parse_skipping_unknown(self.published.get(destination.service, ())):
             in_family = not source.peer.ip or each.has_family(4 if len(source.peer.ip) == 4 else 6)
             if each.protocol == asked.protocol and asked.first in each.ports and in_family:
-                return Ports(each.protocol, each.target_of(asked.first), each.target_of(asked.first))
+                return ProtocolPortRange(
+                    each.protocol, each.target_port_of(asked.first), each.target_port_of(asked.first)
+                )
         return asked
 
-    def _outcome(self, source: FlowEnd, destination: FlowEnd, port: Ports) -> FlowOutcome:
+    def _evaluate_flow(self, source: FlowEnd, destination: FlowEnd, port: ProtocolPortRange) -> FlowOutcome:
         """Judge one flow. If the destination's service has this port, judge it as a call to the service."""
         if names := self.resolved.get((source.peer.ip, destination.peer.ip)):
             destination = destination._replace(peer=destination.peer._replace(domains=names))
         service = self.policy.services.get(destination.service)
         target = None if service is None else service.targets.get((port.protocol, port.first))
-        verdict = decide(self.policy, source.peer, destination.peer, port.protocol, target or port.first)
+        verdict = decide_flow_verdict(
+            self.policy, source.peer, destination.peer, port.protocol, target or port.first
+        )
         if service is None or target is None:
             return FlowOutcome(source, destination._replace(service=""), port, verdict)
-        first = decide(self.policy, source.peer, service.peer_for(source.peer.ip), port.protocol, target)
+        first = decide_flow_verdict(
+            self.policy, source.peer, service.peer_for(source.peer.ip), port.protocol, target
+        )
         both = Verdict(
             dropped=first.dropped + tuple(each for each in verdict.dropped if each == INGRESS),
             audited=first.audited + tuple(each for each in verdict.audited if each == INGRESS),
             rules=tuple(sorted({*first.rules, *verdict.rules})),
         )
-        return FlowOutcome(source, destination, Ports(port.protocol, target, target), both)
+        return FlowOutcome(source, destination, ProtocolPortRange(port.protocol, target, target), both)
 
     def parties(self, selector: Selector) -> list[FlowEnd]:
         """Return the matching endpoints and addresses, but only one from each group with equal rights."""
@@ -165,7 +173,9 @@ class PolicySnapshot(NamedTuple):
             yield from [*self._endpoints(selector)] or [_hypothetical_endpoint(selector)]
         elif selector.form is SelectorKind.DOMAIN:
             below = (
-                each for each in self.policy.selectors.domains if selector in domain_patterns(each.value)
+                each
+                for each in self.policy.selectors.domains
+                if selector in matching_domain_selectors(each.value)
             )
             yield from self._domains([selector, *below])
         else:
@@ -174,13 +184,13 @@ class PolicySnapshot(NamedTuple):
             if selector.form in (SelectorKind.ANY, SelectorKind.OUTSIDE, SelectorKind.INTERNET):
                 yield from self._domains([*self.policy.selectors.domains])
             if selector.form is SelectorKind.ANY:
-                yield FlowEnd("a new endpoint", Peer(PeerRole.ENDPOINT), imagined=True)
+                yield FlowEnd("a new endpoint", FlowPeer(PeerRole.ENDPOINT), imagined=True)
 
     def _domains(self, selectors: Sequence[Selector]) -> Iterator[FlowEnd]:
         """Yield each DNS name at a public address of each family, one that rules do not single out."""
         ruled = self.policy.selectors
 
-        def mentions(peer: Peer) -> int:
+        def mentions(peer: FlowPeer) -> int:
             ranges = sum(each.form is SelectorKind.PREFIX for each in ruled.matching(peer))
             return ranges + sum(not matches(each, peer) for each in ruled.internet)
 
@@ -197,7 +207,7 @@ class PolicySnapshot(NamedTuple):
     def _endpoints(self, selector: Selector) -> Iterator[FlowEnd]:
         for endpoint in self.endpoints:
             for ip in endpoint.ips:
-                if matches(selector, peer := endpoint_peer(endpoint, ip)):
+                if matches(selector, peer := peer_from_endpoint(endpoint, ip)):
                     yield FlowEnd(endpoint.name, peer)
 
     def _addresses(self, selector: Selector) -> Iterator[FlowEnd]:
@@ -215,7 +225,7 @@ class PolicySnapshot(NamedTuple):
             each for each in (selector, *self.policy.selectors) if each.form is SelectorKind.INTERNET
         ]:
             holes = [*NOT_PUBLIC, *map(ipaddress.ip_network, sorted(self.hosts))]
-            holes += (hole for each in internet for hole in exceptions_of(each))
+            holes += (hole for each in internet for hole in excluded_cidrs(each))
             prefixes += (each for each in holes if each.version in {subnet.version for subnet in subnets})
         ips = [ipaddress.ip_address(subnet.gateway).packed for subnet in self.network.subnets]
         for prefix in prefixes:
@@ -225,7 +235,7 @@ class PolicySnapshot(NamedTuple):
         taken = {ip for endpoint in self.endpoints for ip in endpoint.ips}
         services = {ip: name for name, each in self.policy.services.items() for ip in each.ips}
         for ip in dict.fromkeys(ips):
-            peer = address_peer(self.network, ip, self.hosts)
+            peer = peer_from_address(self.network, ip, self.hosts)
             if ip in taken or not matches(selector, peer):
                 continue
             if ip in services:
@@ -235,7 +245,9 @@ class PolicySnapshot(NamedTuple):
             elif peer.role is not PeerRole.UNKNOWN:
                 yield FlowEnd(_sample_address_label(peer, selector) if internet else peer.role.value, peer)
 
-    def _ports(self, source: FlowEnd, destination: FlowEnd, asked: Ports) -> list[Ports]:
+    def _ports(
+        self, source: FlowEnd, destination: FlowEnd, asked: ProtocolPortRange
+    ) -> list[ProtocolPortRange]:
         """Return sample ports from the range ``asked``: one for each part that has a uniform verdict."""
         policy = self.policy
         service = self.policy.services.get(destination.service)
@@ -245,17 +257,19 @@ class PolicySnapshot(NamedTuple):
         }
         for caller in policy.selectors.matching(source.peer):
             for called in policy.selectors.matching(destination.peer):
-                for each in policy.ports_between(caller, called):
+                for each in policy.allowed_ports_between(caller, called):
                     if each.first:
                         flows |= {(each.protocol, each.first), (each.protocol, min(each.last + 1, 65535))}
                     elif each.protocol:
                         flows.add((each.protocol, 0))
         return [
-            Ports(protocol, port, port) for protocol, port in sorted(flows) if asked.covers(protocol, port)
+            ProtocolPortRange(protocol, port, port)
+            for protocol, port in sorted(flows)
+            if asked.covers(protocol, port)
         ]
 
 
-def _sample_address_label(peer: Peer, asked: Selector) -> str:
+def _sample_address_label(peer: FlowPeer, asked: Selector) -> str:
     """Name a sample address where rules tell the internet from the rest of ``outside``."""
     if peer.role is not PeerRole.OUTSIDE:
         return str(peer.role.value)
@@ -264,13 +278,13 @@ def _sample_address_label(peer: Peer, asked: Selector) -> str:
 
 def _hypothetical_endpoint(selector: Selector) -> FlowEnd:
     if selector.form is SelectorKind.LABELS:
-        peer = Peer(PeerRole.ENDPOINT, labels=tuple(selector.value.split(",")))
+        peer = FlowPeer(PeerRole.ENDPOINT, labels=tuple(selector.value.split(",")))
     else:
-        peer = Peer(PeerRole.ENDPOINT, names=(selector.value,))
+        peer = FlowPeer(PeerRole.ENDPOINT, names=(selector.value,))
     return FlowEnd(selector.value, peer, imagined=True)
 
 
-def explain(outcome: FlowOutcome) -> str:
+def describe_flow_outcome(outcome: FlowOutcome) -> str:
     """Say in one sentence what happens to a flow, and why."""
     source, destination, ports, verdict = outcome
     through = f" through service {destination.service}" if destination.service else ""
@@ -288,7 +302,7 @@ def explain(outcome: FlowOutcome) -> str:
     return f"{flow}: neither end is isolated in that direction"
 
 
-def unmatched_note(outcomes: Iterable[FlowOutcome]) -> str:
+def unmatched_selectors_note(outcomes: Iterable[FlowOutcome]) -> str:
     """Return a note that names the selectors which matched no running endpoint, or "" if all matched."""
     names = {
         party.name

@@ -21,15 +21,19 @@ from meshd.features.policy.explain.examine import (
     PolicySnapshot,
 )
 from meshd.features.policy.explain.kubeservices import ServiceCall, Way
-from meshd.features.policy.explain.snapshots import fetch_resolved_names, single_address, snapshot_of
+from meshd.features.policy.explain.snapshots import (
+    build_policy_snapshot,
+    fetch_resolved_names,
+    selector_single_address,
+)
 from meshd.features.policy.explain.summary import Judgement, combine_policy_verdicts, summarize_outcomes
-from meshd.features.policy.model.peers import PeerRole, address_peer, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
     ICMP,
     OUTSIDE,
     TCP,
     UDP,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
     matches,
@@ -37,7 +41,7 @@ from meshd.features.policy.model.selectors import (
     prefix_of,
 )
 from meshd.features.policy.model.unmatched import (
-    service_advice,
+    kubernetes_service_hint,
     unmatched_selectors,
 )
 from meshd.model import Endpoint, NetworkId, text_first, text_ip
@@ -46,7 +50,7 @@ from meshd.system.agent.cluster import Cluster
 COUNTED_MAX = 32  # the backends of a larger Service are judged only as a whole
 
 
-def judge(
+def run_policy_test(
     ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
     """Answer `policy test`. ``port`` and ``network`` may be "". Raises BadRequest, NotFound, Conflict.
@@ -63,12 +67,14 @@ def judge(
 async def judge_with_lookups(
     ctx: PolicyContext, source: str, destination: str, port: str, network: str, *, future: bool = False
 ) -> Judgement:
-    """Like ``judge``, but with callers' DNS lookups and the other policy. Also raises Unavailable."""
+    """Like ``run_policy_test``, with callers' DNS lookups and the other policy. Also raises Unavailable."""
     arguments = parse_test_arguments(ctx, source, destination, port, network, future=future)
     if isinstance(arguments, Judgement):
         return arguments
     id_, snapshot, ends, ports = arguments
-    if ctx.other.covers(id_) and (call := await _service_call(ctx.cluster, id_, snapshot, ends, ports)):
+    if ctx.other.covers(id_) and (
+        call := await _resolve_kube_service_call(ctx.cluster, id_, snapshot, ends, ports)
+    ):
         return (await judge_call(ctx, call, source))[0]
     service = (
         snapshot.policy.services.get(ends[0].value) if ends[0].form is SelectorKind.NAME_OR_SERVICE else None
@@ -77,12 +83,14 @@ async def judge_with_lookups(
     callers = [
         each
         for each in snapshot.endpoints
-        if any(matches(one, endpoint_peer(each, ip)) for one in selectors for ip in each.ips)
+        if any(matches(one, peer_from_endpoint(each, ip)) for one in selectors for ip in each.ips)
     ]
     snapshot = snapshot._replace(resolved=await fetch_resolved_names(ctx, id_, callers, ends[1]))
     own = summarize_outcomes(ctx.cluster, id_, snapshot, snapshot.examine(*ends, ports), ends, ports)
     if not ctx.other.covers(id_):
-        return await _judge_published_ports(ctx, own, snapshot, callers, single_address(ends[1]), ports)
+        return await _judge_published_ports(
+            ctx, own, snapshot, callers, selector_single_address(ends[1]), ports
+        )
     judgement = combine_policy_verdicts(
         own,
         await ctx.other.test(id_, _address_flows(snapshot, ends, ports)),
@@ -91,7 +99,7 @@ async def judge_with_lookups(
     if not judgement.allowed:
         return judgement
     unknown = "the NetworkPolicy verdict is not known"
-    address = single_address(ends[1])
+    address = selector_single_address(ends[1])
     if ctx.other.is_active() and (
         absent := unmatched_selectors(ends, snapshot.endpoints, snapshot.policy.services)
     ):
@@ -101,7 +109,7 @@ async def judge_with_lookups(
         raise Conflict(f"{unknown}, because that is a hostPort of {pod}", "test it with meshctl trace")
     if (
         address
-        and (peer := address_peer(snapshot.network, address)).role is PeerRole.OUTSIDE
+        and (peer := peer_from_address(snapshot.network, address)).role is PeerRole.OUTSIDE
         and not peer.internet
     ):
         note = "judged as an outside address, because kube-proxy's rules have no Service for it"
@@ -115,10 +123,10 @@ async def _judge_published_ports(
     snapshot: PolicySnapshot,
     callers: Sequence[Endpoint],
     ip: bytes,
-    ports: Ports,
+    ports: ProtocolPortRange,
 ) -> Judgement:
     """Follow calls to an address that may have published ports, or say that they were not followed."""
-    if not ip or (peer := address_peer(snapshot.network, ip)).role is not PeerRole.OUTSIDE:
+    if not ip or (peer := peer_from_address(snapshot.network, ip)).role is not PeerRole.OUTSIDE:
         return own
     if arrivals := await published.published_port_calls(ctx, callers, ip, ports):
         return await _combine_published_verdicts(ctx, own, arrivals, ports)
@@ -131,13 +139,16 @@ async def _judge_published_ports(
 
 
 async def _combine_published_verdicts(
-    ctx: PolicyContext, leaving: Judgement, arrivals: Sequence[published.PublishedPortCall], ports: Ports
+    ctx: PolicyContext,
+    leaving: Judgement,
+    arrivals: Sequence[published.PublishedPortCall],
+    ports: ProtocolPortRange,
 ) -> Judgement:
     """Combine the verdict on calls to an outside address with those behind its published ports."""
     judgements = []
     for arrival in arrivals:
         source = parse_selector(text_ip(arrival.source)) if arrival.source else OUTSIDE
-        snapshot = snapshot_of(ctx, arrival.network)
+        snapshot = build_policy_snapshot(ctx, arrival.network)
         ends = (source, parse_selector(text_ip(arrival.destination)))
         judgement = summarize_outcomes(
             ctx.cluster,
@@ -162,22 +173,26 @@ async def _combine_published_verdicts(
     return min(judgements, key=lambda arrival: (arrival.allowed, not arrival.audit))
 
 
-async def _service_call(
-    cluster: Cluster, network: NetworkId, snapshot: PolicySnapshot, ends: Sequence[Selector], ports: Ports
+async def _resolve_kube_service_call(
+    cluster: Cluster,
+    network: NetworkId,
+    snapshot: PolicySnapshot,
+    ends: Sequence[Selector],
+    ports: ProtocolPortRange,
 ) -> ServiceCall | None:
     """Return the call, if the destination is a Kubernetes Service. Raises NotFound, Unavailable."""
     source, called = ends
-    if called.form is SelectorKind.DOMAIN and (hint := service_advice(called.value)):
+    if called.form is SelectorKind.DOMAIN and (hint := kubernetes_service_hint(called.value)):
         raise NotFound(
             f"{called.value} is the name of a Kubernetes Service, which meshd does not resolve", hint
         )
-    if not (address := single_address(called)):
+    if not (address := selector_single_address(called)):
         return None
     # A gateway's address stands for the hosts, which call Services from their own endpoints.
     gateways = {ipaddress.ip_address(each.gateway).packed for each in snapshot.network.subnets}
     sources = [each.peer.ip for each in snapshot.matching_flow_ends(source) if each.peer.ip not in gateways]
     call = await kubeservices.find_service_call(cluster, network, sources, address, ports)
-    if call and source.form is SelectorKind.PREFIX and not single_address(source):
+    if call and source.form is SelectorKind.PREFIX and not selector_single_address(source):
         return call._replace(source_range=str(prefix_of(source)))
     return call
 
@@ -185,12 +200,12 @@ async def _service_call(
 async def judge_call(ctx: PolicyContext, call: ServiceCall, source: str) -> tuple[Judgement, str]:
     """Judge a call to a Kubernetes Service by both policies, and say how to allow it. Raises Unavailable."""
     cluster = ctx.cluster
-    snapshot = snapshot_of(ctx, networks.by_id(ctx.cluster, call.network).id)
+    snapshot = build_policy_snapshot(ctx, networks.get_live_network(ctx.cluster, call.network).id)
     if call.problem:
         network = cluster.networks.display_name(call.network) or ""
         return Judgement(False, f"{call.problem}; {call.remedy}", network), call.remedy
     parties = {
-        text_ip(ip): FlowEnd(each.name, endpoint_peer(each, ip))
+        text_ip(ip): FlowEnd(each.name, peer_from_endpoint(each, ip))
         for each in snapshot.endpoints
         for ip in each.ips
     }
@@ -227,15 +242,20 @@ async def judge_call(ctx: PolicyContext, call: ServiceCall, source: str) -> tupl
     return msgspec.structs.replace(judgement, reason=f"{judgement.reason} ({note})"), remedy
 
 
-def _address_flows(snapshot: PolicySnapshot, ends: Sequence[Selector], ports: Ports) -> list[Flows]:
+def _address_flows(
+    snapshot: PolicySnapshot, ends: Sequence[Selector], ports: ProtocolPortRange
+) -> list[Flows]:
     """Spell out the flows between two selectors as addresses, with a service's backends in its place."""
 
-    def addresses(end: Selector) -> Iterator[tuple[str, Ports]]:
+    def addresses(end: Selector) -> Iterator[tuple[str, ProtocolPortRange]]:
         for party in snapshot.matching_flow_ends(end):
             service = snapshot.policy.services.get(party.service) if end is ends[1] else None
             target = service.targets.get((ports.protocol, ports.first)) if service else None
             if party.peer.ip:
-                yield text_ip(party.peer.ip), Ports(ports.protocol, target, target) if target else ports
+                yield (
+                    text_ip(party.peer.ip),
+                    ProtocolPortRange(ports.protocol, target, target) if target else ports,
+                )
         if end.form is SelectorKind.PREFIX:
             yield str(prefix_of(end)), ports
 
@@ -247,7 +267,7 @@ def _address_flows(snapshot: PolicySnapshot, ends: Sequence[Selector], ports: Po
     ]
 
 
-async def judge_flow(ctx: PolicyContext, flow: Flow) -> PolicyVerdict | None:
+async def judge_traced_flow(ctx: PolicyContext, flow: Flow) -> PolicyVerdict | None:
     """Judge the flow that `meshctl trace` probes.
 
     Returns None if the network has no isolation, if the target is a service without backends, or if the
@@ -259,9 +279,9 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> PolicyVerdict | None:
     if (end := source or target) is None or not ctx.policies.of(end.network).isolations:
         return None
     if source is None:
-        judgement = judge(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
+        judgement = run_policy_test(ctx, flow.source_ip, ip, str(flow.port), end.network.hex())
         return PolicyVerdict(judgement.allowed, judgement.reason, judgement.remedy)
-    snapshot = snapshot_of(ctx, source.network, None if target is None else [target])
+    snapshot = build_policy_snapshot(ctx, source.network, None if target is None else [target])
     with contextlib.suppress(Unavailable):  # the trace itself reports a host that does not answer
         snapshot = snapshot._replace(
             resolved=await fetch_resolved_names(ctx, source.network, [source], parse_selector(ip))
@@ -270,9 +290,13 @@ async def judge_flow(ctx: PolicyContext, flow: Flow) -> PolicyVerdict | None:
     if any(each.imagined for each in called):
         return None
     own = next((each for each in source.ips if (len(each) == 16) == (":" in ip)), b"")
-    caller = FlowEnd(source.name, endpoint_peer(source, own))
-    ports = Ports(UDP if flow.udp else TCP, flow.port, flow.port) if flow.port else Ports(ICMP)
-    outcomes = [outcome for each in called for outcome in snapshot.outcomes(caller, each, ports)]
+    caller = FlowEnd(source.name, peer_from_endpoint(source, own))
+    ports = (
+        ProtocolPortRange(UDP if flow.udp else TCP, flow.port, flow.port)
+        if flow.port
+        else ProtocolPortRange(ICMP)
+    )
+    outcomes = [outcome for each in called for outcome in snapshot.evaluate_flows(caller, each, ports)]
     judgement = summarize_outcomes(ctx.cluster, source.network, snapshot, outcomes, (None, None), ports)
     try:
         arrivals = await published.published_port_calls(ctx, [source], ipaddress.ip_address(ip).packed, ports)

@@ -7,13 +7,13 @@ from meshd.features.policy.audit.otherpolicy import Flows
 from meshd.features.policy.explain.examine import FlowEnd, FlowOutcome, PolicySnapshot
 from meshd.features.policy.explain.kubeservices import ServiceCall, Way
 from meshd.features.policy.model.decide import EGRESS, INGRESS
-from meshd.features.policy.model.peers import Peer, PeerRole, address_peer
-from meshd.features.policy.model.selectors import Ports
+from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address
+from meshd.features.policy.model.selectors import ProtocolPortRange
 
 
 def network_policy_flows(call: ServiceCall, ways: Sequence[Way]) -> list[Flows]:
     """Return the flows that NetworkPolicy judges."""
-    destinations: dict[tuple[tuple[str, ...], Ports, str, bool], set[str]] = {}
+    destinations: dict[tuple[tuple[str, ...], ProtocolPortRange, str, bool], set[str]] = {}
     for way in ways:
         address, ports = (call.address, way.called) if way.relayed else (way.backend, way.ports)
         destinations.setdefault(((*way.sources,), ports, "egress", False), set()).add(address)
@@ -31,10 +31,12 @@ def own_policy_outcomes(
     """Yield the verdicts of meshd's own policy (nftables/kubeproxy.py). ``parties`` are by address."""
 
     def party(ip: str) -> FlowEnd:
-        return parties.get(ip) or FlowEnd(ip, address_peer(scene.network, ip_address(ip).packed, scene.hosts))
+        return parties.get(ip) or FlowEnd(
+            ip, peer_from_address(scene.network, ip_address(ip).packed, scene.hosts)
+        )
 
-    def judge(source: FlowEnd, destination: str, ports: Ports, side: str) -> FlowOutcome:
-        found = next(scene.outcomes(source, party(destination), ports))
+    def judge(source: FlowEnd, destination: str, ports: ProtocolPortRange, side: str) -> FlowOutcome:
+        found = next(scene.evaluate_flows(source, party(destination), ports))
         dropped, audited = ((side,) * (side in each) for each in found.verdict[:2])
         return found._replace(verdict=found.verdict._replace(dropped=dropped, audited=audited))
 
@@ -42,7 +44,7 @@ def own_policy_outcomes(
         seen = party(way.seen_as or source)
         if way.masqueraded:
             own = source == way.backend or (party(source).peer.role is PeerRole.HOST and not way.relayed)
-            anyone = Peer(PeerRole.OUTSIDE, bytes(len(seen.peer.ip)))
+            anyone = FlowPeer(PeerRole.OUTSIDE, bytes(len(seen.peer.ip)))
             seen = party(source) if own else FlowEnd(f"{party(source).name} (masqueraded)", anyone)
         arrived = judge(seen, way.backend, way.ports, INGRESS)
         sent = judge(party(source), call.address, way.called, EGRESS)

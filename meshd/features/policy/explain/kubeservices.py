@@ -11,14 +11,14 @@ import msgspec
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.publish import Publication, parse_known
+from meshd.core.plan.publish import PublishedPortRange, parse_skipping_unknown
 from meshd.core.state.kubeservices import KubeProxyForwarding, ServicePortBackend
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.pods import is_pod
 from meshd.errors import BadRequest, Unavailable
 from meshd.features.hosts import queries
-from meshd.features.policy.model.peers import PeerRole, address_peer
-from meshd.features.policy.model.selectors import Ports, protocol_name
+from meshd.features.policy.model.peers import PeerRole, peer_from_address
+from meshd.features.policy.model.selectors import ProtocolPortRange, protocol_name
 from meshd.model import HostId, NetworkId, text_first, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -44,9 +44,9 @@ class Way(NamedTuple):
     """How some callers reach one backend."""
 
     sources: Sequence[str]
-    called: Ports  # the Service's port
+    called: ProtocolPortRange  # the Service's port
     backend: str
-    ports: Ports  # the backend's port
+    ports: ProtocolPortRange  # the backend's port
     relayed: bool  # another node translates the call, so egress rules see the called address
     seen_as: str  # the source that NetworkPolicy sees at the backend, if that is not the caller
     masqueraded: bool
@@ -81,7 +81,7 @@ class ServiceCall(NamedTuple):
         return text_first(sorted(listed), NAMED_MAX)
 
 
-async def answer(kernel: Namespace, asked: FirstPacket) -> KubeProxyForwarding:
+async def read_kube_proxy_rules(kernel: Namespace, asked: FirstPacket) -> KubeProxyForwarding:
     """Read this node's rules, in a thread of their own so that no attach waits. Raises MeshdError."""
     if (len(asked.source), len(asked.destination)) not in ((4, 4), (16, 16)):
         raise BadRequest("the question is not understood")
@@ -89,11 +89,15 @@ async def answer(kernel: Namespace, asked: FirstPacket) -> KubeProxyForwarding:
 
 
 async def find_service_call(
-    cluster: Cluster, network: NetworkId, sources: Iterable[bytes], address: bytes, ports: Ports
+    cluster: Cluster, network: NetworkId, sources: Iterable[bytes], address: bytes, ports: ProtocolPortRange
 ) -> ServiceCall | None:
     """Return the call from ``sources``, or None if the address is no Service's. Raises Unavailable."""
     facts = cluster.networks.get(network)
-    if facts is None or not is_kubernetes(facts) or address_peer(facts, address).role is not PeerRole.OUTSIDE:
+    if (
+        facts is None
+        or not is_kubernetes(facts)
+        or peer_from_address(facts, address).role is not PeerRole.OUTSIDE
+    ):
         return None
     endpoints = [cluster.endpoints[id_] for id_ in cluster.endpoints.on(network)]
     homes = {text_ip(ip): each.host for each in endpoints for ip in each.ips}
@@ -101,7 +105,9 @@ async def find_service_call(
     node_ips = {each.host: text_ip(ip) for each in nodes for ip in each.ips if len(ip) == len(address)}
     callers: dict[HostId | None, list[str]] = {}  # by their node, which is None outside the cluster
     for ip in (text_ip(each) for each in sources if len(each) == len(address)):
-        own = None if ip in homes else next(_nodes_at(cluster, ip), None)  # the caller is a node itself
+        own = (
+            None if ip in homes else next(_nodes_with_address(cluster, ip), None)
+        )  # the caller is a node itself
         callers.setdefault(own or homes.get(ip), []).append(node_ips.get(own or b"", ip))
 
     entries = await _BackendSearch(cluster, address, ports, homes).entries(callers)
@@ -115,7 +121,7 @@ async def find_service_call(
             if not each.backend:
                 call = _explain_missing_backends(call, called, cluster.host_name(node))
                 continue
-            target = Ports(called.protocol, port, port) if (port := each.backend_port) else called
+            target = ProtocolPortRange(called.protocol, port, port) if (port := each.backend_port) else called
             # The backend's own node judges a call before it masquerades it.
             hidden = each.masqueraded and homes.get(each.backend) != node
             seen_as = node_ips.get(node, client) if hidden else client
@@ -123,7 +129,9 @@ async def find_service_call(
             call.ways.append(way)
     if call.ways or call.problem:
         return call
-    offered = sorted({Ports(protocol_name(each.protocol), each.port, each.port) for each in forwards})
+    offered = sorted(
+        {ProtocolPortRange(protocol_name(each.protocol), each.port, each.port) for each in forwards}
+    )
     problem = f"{call.title} does not serve {ports}, only {text_first(offered, NAMED_MAX, str)}"
     return call._replace(problem=problem, remedy="call one of the Service's ports")
 
@@ -139,7 +147,7 @@ class _EntryNode(NamedTuple):
 class _BackendSearch(NamedTuple):
     cluster: Cluster
     address: bytes
-    ports: Ports
+    ports: ProtocolPortRange
     homes: Mapping[str, HostId]  # the node of each endpoint's address
 
     @property
@@ -149,7 +157,7 @@ class _BackendSearch(NamedTuple):
     async def entries(self, callers: Mapping[HostId | None, list[str]]) -> dict[HostId | None, _EntryNode]:
         """Find the translating node for the callers of each node."""
         cluster = self.cluster
-        owners = [*_nodes_at(self.cluster, text_ip(self.address))]
+        owners = [*_nodes_with_address(self.cluster, text_ip(self.address))]
         if owners and not self._port:
             return {}
         own = await self._ask({home: ips[0] for home, ips in callers.items() if home})
@@ -194,23 +202,25 @@ class _BackendSearch(NamedTuple):
         return answers
 
 
-def host_port_pod(tables: Tables, network: NetworkId, address: bytes, ports: Ports) -> str:
+def host_port_pod(tables: Tables, network: NetworkId, address: bytes, ports: ProtocolPortRange) -> str:
     """Return the name of the pod that has one of ``ports`` as a hostPort at a node's address, or ""."""
     if not ports.first:
         return ""
     count = ports.last - ports.first + 1
     version = ip_address(address).version
-    wanted = Publication(version, address, ports.first, ports.first, count, ports.protocol_number(version))
-    for node in _nodes_at(tables, text_ip(address)):
+    wanted = PublishedPortRange(
+        version, address, ports.first, ports.first, count, ports.protocol_number(version)
+    )
+    for node in _nodes_with_address(tables, text_ip(address)):
         for endpoint in (tables.endpoints[id_] for id_ in tables.endpoints.at(network, node)):
             if is_pod(endpoint) and any(
-                each.clash(wanted) is not None for each in parse_known(endpoint.published)
+                each.clash(wanted) is not None for each in parse_skipping_unknown(endpoint.published)
             ):
                 return endpoint.name
     return ""
 
 
-def _nodes_at(tables: Tables, ip: str) -> Iterator[HostId]:
+def _nodes_with_address(tables: Tables, ip: str) -> Iterator[HostId]:
     for id_, member in tables.members.items():
         facts = tables.hosts.get(id_)
         own = (facts.vtep, *facts.nic_addresses) if facts else ()
@@ -218,17 +228,21 @@ def _nodes_at(tables: Tables, ip: str) -> Iterator[HostId]:
             yield id_
 
 
-def _ports_matching_rule(forward: ServicePortBackend, asked: Ports) -> Ports | None:
+def _ports_matching_rule(forward: ServicePortBackend, asked: ProtocolPortRange) -> ProtocolPortRange | None:
     """Return those of the ports that a rule applies to."""
     protocol = protocol_name(forward.protocol) if forward.protocol else asked.protocol
     if forward.port:
-        return Ports(protocol, forward.port, forward.port) if asked.covers(protocol, forward.port) else None
+        return (
+            ProtocolPortRange(protocol, forward.port, forward.port)
+            if asked.covers(protocol, forward.port)
+            else None
+        )
     if protocol == asked.protocol:
         return asked
-    return None if asked.protocol else Ports(protocol, 1, 65535)
+    return None if asked.protocol else ProtocolPortRange(protocol, 1, 65535)
 
 
-def _explain_missing_backends(call: ServiceCall, port: Ports, node: str) -> ServiceCall:
+def _explain_missing_backends(call: ServiceCall, port: ProtocolPortRange, node: str) -> ServiceCall:
     if not call.service:
         problem = f"kube-proxy on {node} knows no Service with a backend at {call.address}"
         return call._replace(problem=problem, remedy="check the address: kubectl get services -A")

@@ -6,13 +6,13 @@ from typing import NamedTuple
 from meshd.core.plan import portranges, publish
 from meshd.core.plan.desired import BRIDGED_DRIVERS
 from meshd.core.plan.elements import PROTOCOL_NAMES
-from meshd.core.plan.portranges import PortRange
-from meshd.core.state.families import version_of
+from meshd.core.plan.portranges import PortRangeMapping
+from meshd.core.state.families import ip_version_of
 from meshd.errors import Unavailable
 from meshd.features.hosts import queries
 from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.model.decide import DNS_PORT
-from meshd.features.policy.model.selectors import Ports
+from meshd.features.policy.model.selectors import ProtocolPortRange
 from meshd.features.services import lancheck
 from meshd.features.services.model import lanholders
 from meshd.model import Endpoint, HostId, NetworkId, Service, text_ip
@@ -24,12 +24,12 @@ class PublishedPortCall(NamedTuple):
     network: NetworkId
     source: bytes  # b"" if the address is not known
     destination: bytes  # the own address of the service or endpoint that publishes the port
-    ports: Ports  # the ports at that address
+    ports: ProtocolPortRange  # the ports at that address
     note: str  # how the call differs from one to ``destination``; "" if it does not
 
 
 async def published_port_calls(
-    ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, ports: Ports
+    ctx: PolicyContext, callers: Sequence[Endpoint], ip: bytes, ports: ProtocolPortRange
 ) -> list[PublishedPortCall]:
     """Return the calls that reach a published port, if they meet a policy there. Raises Unavailable."""
     cluster = ctx.cluster
@@ -40,7 +40,7 @@ async def published_port_calls(
     callers = [each for each in callers if each.network in routed and _same_family_address(ip, each.ips)]
     owners = [id_ for id_, each in cluster.hosts.items() if ip in (each.vtep, *each.addresses)]
     if is_lan := text_ip(ip) in lancheck.lan_addresses_in_use(ctx.service_table.values()):
-        owners = [lanholders.holder(cluster, lanholders.all_claims(cluster).get(ip, {})) or b""]
+        owners = [lanholders.current_holder(cluster, lanholders.all_claims(cluster).get(ip, {})) or b""]
         if ports.first == ports.last == DNS_PORT and text_ip(ip) in ctx.resolver.redirected:
             return []  # meshd answers these queries itself
     for publisher, public in _published_ports(ctx, owners, ip) if owners else ():
@@ -55,12 +55,14 @@ async def published_port_calls(
         if is_lan and isinstance(publisher, Service):
             entries = await _translating_hosts(ctx, callers, (ip, public.protocol, called[0]))
             is_own = text_ip(ip) in publisher.lan_addresses
-        inner = Ports(public.protocol, public.target_of(called[0]), public.target_of(called[-1]))
+        inner = ProtocolPortRange(
+            public.protocol, public.target_port_of(called[0]), public.target_port_of(called[-1])
+        )
         for caller in callers:
             source = _same_family_address(ip, caller.ips)
             note = "" if is_own else "through a published port"
             if caller.host not in entries:
-                source = _host_address(ctx, caller.host, owners[0], ip)
+                source = _likely_host_source_ip(ctx, caller.host, owners[0], ip)
                 note = (
                     f"{cluster.host_name(caller.host)} masquerades calls to {text_ip(ip)}, so rules for "
                     f"{caller.name} do not apply; the host's source address is assumed"
@@ -75,7 +77,7 @@ async def published_port_calls(
     return found
 
 
-def may_meet_policy(ctx: PolicyContext, ip: bytes, ports: Ports) -> bool:
+def may_meet_policy(ctx: PolicyContext, ip: bytes, ports: ProtocolPortRange) -> bool:
     """Return whether a call would meet a policy at a published port, if some host had the address."""
     return any(
         ctx.policies.of(publisher.network).isolations and ports.covers(public.protocol, port)
@@ -86,23 +88,28 @@ def may_meet_policy(ctx: PolicyContext, ip: bytes, ports: Ports) -> bool:
 
 def _published_ports(
     ctx: PolicyContext, hosts: Container[HostId], ip: bytes
-) -> Iterator[tuple[Service | Endpoint, PortRange]]:
+) -> Iterator[tuple[Service | Endpoint, PortRangeMapping]]:
     """Yield the ports that are published on an address of these hosts."""
     for service in [*ctx.service_table.values()]:
         yield from (
-            (service, each) for each in portranges.parse_known(service.published) if each.has_address(ip)
+            (service, each)
+            for each in portranges.parse_skipping_unknown(service.published)
+            if each.has_address(ip)
         )
     for endpoint in [each for each in ctx.cluster.endpoints.values() if each.host in hosts]:
-        for one in publish.parse_known(endpoint.published):
-            if one.address in (None, ip) and version_of(ip) in one.families():
-                yield endpoint, PortRange(one.first, one.inner, PROTOCOL_NAMES[one.protocol], one.count)
+        for one in publish.parse_skipping_unknown(endpoint.published):
+            if one.address in (None, ip) and ip_version_of(ip) in one.families():
+                yield (
+                    endpoint,
+                    PortRangeMapping(one.first, one.inner, PROTOCOL_NAMES[one.protocol], one.count),
+                )
 
 
 async def _translating_hosts(
     ctx: PolicyContext, callers: Sequence[Endpoint], port: lancheck.Port
 ) -> list[HostId]:
     hosts = {each.host for each in callers}
-    answers, silent = await queries.ask_live(ctx.cluster, hosts, lancheck.TRANSLATES, port)
+    answers, silent = await queries.query_live_hosts(ctx.cluster, hosts, lancheck.TRANSLATES, port)
     if silent:
         raise Unavailable(
             f"the verdict depends on {ctx.cluster.host_names(silent)}, which did not answer",
@@ -111,7 +118,7 @@ async def _translating_hosts(
     return [host for host in answers if answers[host]]
 
 
-def _host_address(ctx: PolicyContext, host: HostId, called: HostId, ip: bytes) -> bytes:
+def _likely_host_source_ip(ctx: PolicyContext, host: HostId, called: HostId, ip: bytes) -> bytes:
     """Return the address from which a host probably calls another's address ``ip``, or b""."""
     members = ctx.cluster.members
     facts = ctx.cluster.hosts.get(host)

@@ -3,7 +3,7 @@
 import ipaddress
 from collections.abc import Iterable, Mapping
 
-from meshd.core.state.internet import host_addresses
+from meshd.core.state.internet import public_host_addresses
 from meshd.errors import Unavailable
 from meshd.features.dns.server import Resolver
 from meshd.features.hosts import queries
@@ -12,7 +12,7 @@ from meshd.features.policy.domains import replies
 from meshd.features.policy.explain.examine import (
     PolicySnapshot,
 )
-from meshd.features.policy.model.peers import PeerRole, address_peer
+from meshd.features.policy.model.peers import PeerRole, peer_from_address
 from meshd.features.policy.model.selectors import (
     Selector,
     SelectorKind,
@@ -21,7 +21,7 @@ from meshd.features.policy.model.selectors import (
 from meshd.model import Endpoint, NetworkId
 
 
-def snapshot_of(
+def build_policy_snapshot(
     ctx: PolicyContext, network: NetworkId, endpoints: Iterable[Endpoint] | None = None
 ) -> PolicySnapshot:
     """Collect a network's policy, services and ``endpoints`` (by default all), for judging flows."""
@@ -30,9 +30,9 @@ def snapshot_of(
         endpoints = (cluster.endpoints[id_] for id_ in cluster.endpoints.on(network))
     ports = {each.name: each.published for each in ctx.service_table.on(network).values()}
     policy = ctx.policies.of(network)
-    hosts = host_addresses(cluster.hosts.values())
+    hosts = public_host_addresses(cluster.hosts.values())
     return PolicySnapshot(
-        cluster.networks[network], policy, [*endpoints], resolvers(ctx.resolver), ports, hosts
+        cluster.networks[network], policy, [*endpoints], always_allowed_resolvers(ctx.resolver), ports, hosts
     )
 
 
@@ -41,12 +41,12 @@ async def fetch_resolved_names(
 ) -> Mapping[tuple[bytes, bytes], tuple[str, ...]]:
     """Ask the callers' hosts which names they have resolved to a single address. Raises Unavailable."""
     cluster = ctx.cluster
-    if not ctx.policies.of(network).selectors.domains or not (ip := single_address(called)):
+    if not ctx.policies.of(network).selectors.domains or not (ip := selector_single_address(called)):
         return {}
-    if address_peer(cluster.networks[network], ip).role is not PeerRole.OUTSIDE:
+    if peer_from_address(cluster.networks[network], ip).role is not PeerRole.OUTSIDE:
         return {}
     hosts = {each.host for each in callers} & cluster.members.keys()
-    answers, silent = await queries.ask_live(cluster, hosts, replies.QUERY, (network, ip))
+    answers, silent = await queries.query_live_hosts(cluster, hosts, replies.QUERY, (network, ip))
     if silent:
         raise Unavailable(
             f"the verdict depends on DNS lookups, and {cluster.host_names(silent)} did not answer",
@@ -55,12 +55,12 @@ async def fetch_resolved_names(
     return {(own, ip): names for answer in answers.values() for own, names in answer}
 
 
-def resolvers(resolver: Resolver) -> list[bytes]:
+def always_allowed_resolvers(resolver: Resolver) -> list[bytes]:
     """Return the DNS servers that this host's containers may always query."""
     return [ipaddress.ip_address(each).packed for each in resolver.redirected]
 
 
-def single_address(end: Selector) -> bytes:
+def selector_single_address(end: Selector) -> bytes:
     """Return the packed address if the selector is exactly one address, and otherwise b""."""
     if end.form is SelectorKind.PREFIX and prefix_of(end).num_addresses == 1:
         return prefix_of(end)[0].packed

@@ -7,20 +7,20 @@ import msgspec
 from meshd.core.plan.firewall_elements import isolates_ports
 from meshd.core.state import labels
 from meshd.features.policy.audit.otherpolicy import OtherPolicyVerdict
-from meshd.features.policy.audit.suggest import Suggester
+from meshd.features.policy.audit.suggest import SelectorSuggester
 from meshd.features.policy.explain.examine import (
     FlowOutcome,
     PolicySnapshot,
-    explain,
+    describe_flow_outcome,
     short_id,
-    unmatched_note,
+    unmatched_selectors_note,
 )
 from meshd.features.policy.model import requests, spelling
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.peers import PeerRole, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.selectors import (
     DOMAIN_PREFIX,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
 )
@@ -72,7 +72,7 @@ def summarize_outcomes(
     snapshot: PolicySnapshot,
     outcomes: list[FlowOutcome],
     selectors: Sequence[Selector | None],
-    ports: Ports,
+    ports: ProtocolPortRange,
 ) -> Judgement:
     """Combine the verdicts on sample flows into one judgement, which reports the flow that fares worst."""
     network = tables.networks.display_name(id_) or ""
@@ -82,7 +82,7 @@ def summarize_outcomes(
         return Judgement(False, f"network {network} keeps its endpoints apart (isolate-ports)", network)
     worst = max(outcomes, key=lambda each: [*map(bool, each.verdict[:3])])
     verdict = worst.verdict
-    reason = explain(worst)
+    reason = describe_flow_outcome(worst)
     remedy = ""
     if verdict.dropped or verdict.audited:
         reason += _describe_near_miss(
@@ -93,11 +93,11 @@ def summarize_outcomes(
     by_name = any(snapshot.policy.rules[each].destination.startswith(DOMAIN_PREFIX) for each in verdict.rules)
     if verdict.rules and worst.destination.name.startswith(DOMAIN_PREFIX) and not by_name:
         reason += ", if the name has a public address"
-    if note := unmatched_note([worst]):
+    if note := unmatched_selectors_note([worst]):
         reason += f" ({note})"
     # The suggested rule covers the whole address or port range that was asked about, not just the sample.
-    known = (endpoint_peer(tables.endpoints[each]) for each in tables.endpoints.on(id_))
-    suggester = Suggester(snapshot.policy, known if verdict.dropped or verdict.audited else ())
+    known = (peer_from_endpoint(tables.endpoints[each]) for each in tables.endpoints.on(id_))
+    suggester = SelectorSuggester(snapshot.policy, known if verdict.dropped or verdict.audited else ())
     chosen = suggester.caller(worst.source.peer), suggester.called(worst.destination.peer, *worst.ports[:2])
     ends = [
         spelling.selector_text(end) if party.peer.role is PeerRole.OUTSIDE and end else selector
@@ -105,7 +105,9 @@ def summarize_outcomes(
     ]
     port = worst.ports if ports.protocol and ports.first == ports.last else ports
     if (verdict.dropped or verdict.audited) and all(ends):
-        remedy = requests.allow_command(network, ends[0], ends[1], [str(port)] if port.protocol else [])
+        remedy = requests.format_allow_command(
+            network, ends[0], ends[1], [str(port)] if port.protocol else []
+        )
     rules = sorted({rule.hex() for each in outcomes for rule in each.verdict.rules})
     return Judgement(
         verdict.allowed, reason, network, verdict.allowed and bool(verdict.audited), rules, remedy
@@ -131,11 +133,15 @@ def _describe_near_miss(policy: Policy, denied: FlowOutcome, endpoints: Sequence
                     and selector.value not in policy.services
                     and permit.ports.covers(ports.protocol, ports.first)
                 ):
-                    similar = labels.mistyped(selector.value.split(","), party.peer.names + party.peer.labels)
+                    similar = labels.find_typo_matches(
+                        selector.value.split(","), party.peer.names + party.peer.labels
+                    )
                     misses.append((similar, selector, party.name, permit))
     if not misses:
         return ""
-    used = {each for endpoint in endpoints for each in policy.selectors.matching(endpoint_peer(endpoint))}
+    used = {
+        each for endpoint in endpoints for each in policy.selectors.matching(peer_from_endpoint(endpoint))
+    }
     for similar, selector, name, permit in sorted(
         misses, key=lambda each: (not each[0], each[1] in used, each)
     ):
@@ -150,7 +156,7 @@ def _describe_near_miss(policy: Policy, denied: FlowOutcome, endpoints: Sequence
             has = f", and {name} has {prefix}{','.join(similar)}"
             in_docker = any(each.name == name and each.ifname == labels.DOCKER_IFNAME for each in endpoints)
             if in_docker and not similar and selector.form is SelectorKind.LABELS:
-                options = labels.docker_options(selector.value.split(","))
+                options = labels.docker_run_label_options(selector.value.split(","))
                 why += (
                     f"; if {name} should match, recreate it with {options} (Docker labels need that prefix)"
                 )

@@ -7,19 +7,23 @@ import msgspec
 
 from meshd.errors import Conflict
 from meshd.features.apply.tables import UNCHANGED, SourceFile
-from meshd.features.policy.explain.examine import PolicySnapshot, explain, unmatched_note
+from meshd.features.policy.explain.examine import (
+    PolicySnapshot,
+    describe_flow_outcome,
+    unmatched_selectors_note,
+)
 from meshd.features.policy.manifest.document import DeclaredPolicy, FlowExpectation
 from meshd.features.policy.model import spelling
 from meshd.features.policy.model.order import State
 from meshd.features.policy.model.selectors import Selector
 from meshd.features.policy.model.unmatched import (
     has_containers,
-    keyword_note,
+    internet_name_clash_note,
     no_match_message,
     selector_mistake_hint,
     unmatched_selectors,
 )
-from meshd.features.services.manifest import ServiceChange
+from meshd.features.services.manifest import NetworkServiceChanges
 from meshd.model import text_first
 
 SHOWN = 20  # the most failed tests, and the most warnings for each network, that are listed
@@ -33,9 +37,9 @@ class CheckResult(NamedTuple):
     warnings: list[str]
 
 
-def check(
+def run_policy_tests(
     source: SourceFile,
-    networks: Sequence[tuple[DeclaredPolicy, ServiceChange, State]],
+    networks: Sequence[tuple[DeclaredPolicy, NetworkServiceChanges, State]],
     resolvers: Sequence[bytes],
     hosts: Set[bytes],
 ) -> CheckResult:
@@ -67,10 +71,10 @@ def check(
             listed = text_first([*map(str, unused)], NAMED)
             warnings.append(f"network {name} has no endpoints yet, so nothing matches {listed}")
         for rule in (msgspec.structs.replace(each, network=target.id) for each in wanted.rules):
-            warnings += spelling.keyword_warning(
+            warnings += spelling.keyword_as_name_warning(
                 rule, spelling.resolve_requested_rule(rule, policy.rules, services)
             )
-        warnings += keyword_note(wanted.selectors, endpoints, services)
+        warnings += internet_name_clash_note(wanted.selectors, endpoints, services)
         if not wanted.tests:
             continue
         published = {service: settings.published for service, settings in services.items()}
@@ -106,8 +110,8 @@ def _test_failure_reasons(
             with source.at(*test.place):
                 outcomes = scene.examine(caller, called, test.ports, direct=not test.allow)
             for wrong in (each for each in outcomes if each.verdict.allowed != test.allow):
-                note = unmatched_note([wrong])
-                found = f"expected {'allow' if test.allow else 'deny'}, but {explain(wrong)}"
+                note = unmatched_selectors_note([wrong])
+                found = f"expected {'allow' if test.allow else 'deny'}, but {describe_flow_outcome(wrong)}"
                 yield f"{found} ({note})" if note else found
     if absent:
         yield (

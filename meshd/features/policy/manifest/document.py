@@ -3,12 +3,17 @@
 from typing import NamedTuple
 
 from meshd.features.apply.lines import Place
-from meshd.features.apply.tables import Table
-from meshd.features.policy.model.requests import RULES_MAX, build_rule, check_counts, check_source_selector
+from meshd.features.apply.tables import TomlTable
+from meshd.features.policy.model.requests import (
+    RULES_MAX,
+    build_rule,
+    check_policy_limits,
+    check_source_selector,
+)
 from meshd.features.policy.model.selectors import (
     ALL_PORTS,
     INTERNET,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
     parse_operator_selector,
@@ -38,7 +43,7 @@ class FlowExpectation(NamedTuple):
     place: Place
     sources: tuple[Selector, ...]
     destinations: tuple[Selector, ...]
-    ports: Ports
+    ports: ProtocolPortRange
     allow: bool  # True if every matching flow must be allowed, False if every one must be dropped
     future: bool  # the selectors may stand for endpoints that are not running
 
@@ -56,7 +61,7 @@ class DeclaredPolicy(NamedTuple):
     selectors: dict[Selector, Place]  # where each selector of a service, isolation or rule first appears
 
 
-def read(name: str, table: Table, services: Services) -> DeclaredPolicy:
+def read(name: str, table: TomlTable, services: Services) -> DeclaredPolicy:
     """Parse the policy in a network's table, which also has ``services``. Raises BadRequest."""
     isolate = [*map(_parse_isolation, table.tables("isolate"))]
     selectors = {
@@ -75,11 +80,11 @@ def read(name: str, table: Table, services: Services) -> DeclaredPolicy:
     for entry in table.tables("allow"):
         rules |= dict.fromkeys(_parse_rules(entry, selectors))
         with table.source.at(*entry.place):  # check after each entry, because lists multiply
-            check_counts(name, len(rules), 0)
+            check_policy_limits(name, len(rules), 0)
     return DeclaredPolicy(isolate, [*rules], [*map(_parse_test, table.tables("test"))], selectors)
 
 
-def _parse_isolation(table: Table) -> IsolateOptions:
+def _parse_isolation(table: TomlTable) -> IsolateOptions:
     table.check_keys("select", "ingress", "egress", "audit", "reject")
     ingress = table.read_bool("ingress")
     egress = table.read_bool("egress")
@@ -91,7 +96,7 @@ def _parse_isolation(table: Table) -> IsolateOptions:
     )
 
 
-def _parse_rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
+def _parse_rules(table: TomlTable, selectors: dict[Selector, Place]) -> list[Rule]:
     """Return a rule for each pair of ``from`` and ``to``, and add their places to ``selectors``."""
     table.check_keys("from", "to", "except", "ports", required=("from", "to"))
     (sources, destinations), ports = _parse_from_and_to(table), table.texts("ports")
@@ -109,7 +114,7 @@ def _parse_rules(table: Table, selectors: dict[Selector, Place]) -> list[Rule]:
         return [build_rule(b"", source, to, ports, exceptions) for source in sources for to in destinations]
 
 
-def _parse_test(table: Table) -> FlowExpectation:
+def _parse_test(table: TomlTable) -> FlowExpectation:
     table.check_keys("from", "to", "port", "expect", "future", required=("from", "to", "expect"))
     port = table.text("port")
     expect = table.text("expect").lower()
@@ -123,7 +128,7 @@ def _parse_test(table: Table) -> FlowExpectation:
     )
 
 
-def _parse_from_and_to(table: Table) -> tuple[dict[str, Selector], dict[str, Selector]]:
+def _parse_from_and_to(table: TomlTable) -> tuple[dict[str, Selector], dict[str, Selector]]:
     """Return the selectors under ``from`` and under ``to``, each by its text in the file."""
     found: tuple[dict[str, Selector], dict[str, Selector]] = {}, {}
     for key, ends in zip(("from", "to"), found, strict=True):
@@ -141,7 +146,7 @@ def _parse_from_and_to(table: Table) -> tuple[dict[str, Selector], dict[str, Sel
     return found
 
 
-def _read_selector(table: Table, key: str) -> Selector:
+def _read_selector(table: TomlTable, key: str) -> Selector:
     text = table.text(key)
     with table.source.at(*table.place, key):
         return parse_selector(text)

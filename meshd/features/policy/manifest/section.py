@@ -7,11 +7,11 @@ from operator import attrgetter
 import msgspec
 import trio
 
-from meshd.core.state.internet import host_addresses
+from meshd.core.state.internet import public_host_addresses
 from meshd.errors import BadRequest
 from meshd.features.apply.output import TomlWriter
-from meshd.features.apply.section import Action, ManifestRunState, Section, Stage, Steps
-from meshd.features.apply.tables import SourceFile, Table
+from meshd.features.apply.section import Action, ApplyStage, ManifestRunState, Section, Steps
+from meshd.features.apply.tables import SourceFile, TomlTable
 from meshd.features.networks.manifest import NetworkSection, NetworkTarget
 from meshd.features.policy import twins
 from meshd.features.policy.context import PolicyContext
@@ -21,10 +21,17 @@ from meshd.features.policy.explain import snapshots
 from meshd.features.policy.manifest import checks, document
 from meshd.features.policy.manifest.document import DeclaredPolicy
 from meshd.features.policy.model import records, requests, spelling
-from meshd.features.policy.model.order import PolicyChangeOrder, State, Step, entries_to_write, missing, order
+from meshd.features.policy.model.order import (
+    PolicyChangeOrder,
+    State,
+    Step,
+    entries_to_write,
+    missing_entries,
+    order,
+)
 from meshd.features.policy.model.selectors import NAME_PREFIX, Selector, SelectorKind
 from meshd.features.policy.model.servicepeers import policy_service
-from meshd.features.services.manifest import ServiceChange, ServiceSection
+from meshd.features.services.manifest import NetworkServiceChanges, ServiceSection
 from meshd.model import Isolation, NetworkId
 
 
@@ -45,7 +52,7 @@ class PolicySection(Section):
         self._after: dict[str, State] = {}
         self._orders: list[tuple[NetworkTarget, PolicyChangeOrder]] = []  # for the networks that stay
 
-    def read(self, top: Table) -> None:
+    def read(self, top: TomlTable) -> None:
         for name, table in top.named("network"):
             self._wanted[name] = document.read(name, table, self._services.wanted[name])
 
@@ -77,9 +84,9 @@ class PolicySection(Section):
                 action, records.entry_type_name(entry), name, requests.describe_entry(entry), group=name
             )
 
-        for entry in entries_to_write(new.isolations, old.isolations) + missing(new.rules, old.rules):
-            report("change" if records.id_of(entry) in old.isolations else "add", entry)
-        for entry in missing(old.isolations, new.isolations) + missing(old.rules, new.rules):
+        for entry in entries_to_write(new.isolations, old.isolations) + missing_entries(new.rules, old.rules):
+            report("change" if records.record_id_of(entry) in old.isolations else "add", entry)
+        for entry in missing_entries(old.isolations, new.isolations) + missing_entries(old.rules, new.rules):
             report("remove", entry)
 
     async def check(self, source: SourceFile) -> None:
@@ -87,26 +94,26 @@ class PolicySection(Section):
         cluster = self._ctx.cluster
         changes = self._services.changes
         networks = [(wanted, changes[name], self._after[name]) for name, wanted in self._wanted.items()]
-        resolvers = snapshots.resolvers(self._ctx.resolver)
-        hosts = host_addresses(cluster.hosts.values())
-        checked = await trio.to_thread.run_sync(checks.check, source, networks, resolvers, hosts)
+        resolvers = snapshots.always_allowed_resolvers(self._ctx.resolver)
+        hosts = public_host_addresses(cluster.hosts.values())
+        checked = await trio.to_thread.run_sync(checks.run_policy_tests, source, networks, resolvers, hosts)
         self._run.tests_passed += checked.passed
         self._run.warnings += checked.warnings
         for _, change, new in networks:
             network = change.target.network
             old = self._before[change.target.id]
-            if missing(new.isolations, old.isolations):
+            if missing_entries(new.isolations, old.isolations):
                 with source.at("network", network.name, "isolate"):
-                    await enforceable.check_isolation(cluster, change.target.id, network)
-            if entries_to_write(new.isolations, old.isolations) or missing(new.rules, old.rules):
+                    await enforceable.check_isolation_enforceable(cluster, change.target.id, network)
+            if entries_to_write(new.isolations, old.isolations) or missing_entries(new.rules, old.rules):
                 with source.at("network", network.name):
-                    enforceable.check_versions(cluster, network)
+                    enforceable.check_member_versions(cluster, network)
 
     def steps(self) -> Steps:
         now_ms = self._ctx.cluster.clock.wall_ms()
         return {
-            Stage.PROTECT: partial(self._commit, [each.before for _, each in self._orders], now_ms),
-            Stage.TIGHTEN: partial(self._commit, [each.after for _, each in self._orders], now_ms),
+            ApplyStage.PROTECT: partial(self._commit, [each.before for _, each in self._orders], now_ms),
+            ApplyStage.TIGHTEN: partial(self._commit, [each.after for _, each in self._orders], now_ms),
         }
 
     async def _commit(self, by_network: Sequence[Sequence[Step]], now_ms: int) -> None:
@@ -114,7 +121,9 @@ class PolicySection(Section):
         for steps in zip(*by_network, strict=True):
             items = []
             for (target, _), step in zip(self._orders, steps, strict=True):
-                items += self._editor.records_of(step, local=target.network.driver == "bridge", now_ms=now_ms)
+                items += self._editor.build_step_records(
+                    step, local=target.network.driver == "bridge", now_ms=now_ms
+                )
             await self._run.rollout.commit(items)
 
     def export(self, output: TomlWriter) -> None:
@@ -136,10 +145,12 @@ class PolicySection(Section):
                 )
 
     def omissions(self) -> Iterable[str]:
-        return twins.warnings(self._ctx.cluster, self._ctx.service_table, self._ctx.policies)
+        return twins.duplicate_name_warnings(self._ctx.cluster, self._ctx.service_table, self._ctx.policies)
 
 
-def _desired_policy(source: SourceFile, wanted: DeclaredPolicy, change: ServiceChange, old: State) -> State:
+def _desired_policy(
+    source: SourceFile, wanted: DeclaredPolicy, change: NetworkServiceChanges, old: State
+) -> State:
     """Return the policy of a network that the file describes. Raises BadRequest, Conflict."""
     target = change.target
     network = change.target.network
@@ -158,21 +169,23 @@ def _desired_policy(source: SourceFile, wanted: DeclaredPolicy, change: ServiceC
             for each in requests.build_isolations(
                 target.id, select, meanings, ingress=ingress, egress=egress, audit=audit, reject=reject
             ):
-                if isolations.setdefault(records.id_of(each), each) != each:
+                if isolations.setdefault(records.record_id_of(each), each) != each:
                     what = f"{each.selector} is isolated twice, with and without reject"
                     raise BadRequest(what, "delete one of the two entries")
     isolations |= {
         id_: each
         for id_, each in kept.isolations.items()
-        if id_ not in isolations and records.id_of(requests.with_audit_toggled(each)) not in isolations
+        if id_ not in isolations and records.record_id_of(requests.with_audit_toggled(each)) not in isolations
     }
     asked = (msgspec.structs.replace(rule, network=target.id) for rule in wanted.rules)
     rules = [spelling.resolve_requested_rule(rule, old.rules, services) for rule in asked]
-    policy = State(isolations, {**kept.rules, **{records.id_of(rule): rule for rule in rules}}, meanings)
+    policy = State(
+        isolations, {**kept.rules, **{records.record_id_of(rule): rule for rule in rules}}, meanings
+    )
     with source.at("network", network.name, "allow"):
         if rules:
             requests.check_enforceable(network)
-        requests.check_counts(network.name, len(policy.rules), len(isolations))
+        requests.check_policy_limits(network.name, len(policy.rules), len(isolations))
     return policy
 
 

@@ -1,6 +1,7 @@
-"""One network's policy, and ``decide``, the function that defines which flows it allows. No I/O.
+"""One network's policy, and ``decide_flow_verdict``, the function that defines which flows it allows. No I/O.
 
-The kernel's rules, `policy test`, `trace` and the tests of `apply` must all agree with ``decide``.
+The kernel's rules, `policy test`, `trace` and the tests of `apply` must all agree with
+``decide_flow_verdict``.
 """
 
 import enum
@@ -9,13 +10,13 @@ from typing import NamedTuple
 
 from meshd.core.state.indexed import discard_nested
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.rules import Permit, PolicyService, expand
 from meshd.features.policy.model.selectors import (
     ANY,
     TCP,
     UDP,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorIndex,
     SelectorKind,
@@ -62,7 +63,7 @@ class Policy:
         self._mentions: dict[str, set[bytes]] = {}  # selector text -> ids of the rules that use it
         self._from: dict[Selector, set[Permit]] = {}
         self._to: dict[Selector, set[Permit]] = {}
-        self._between: dict[tuple[Selector, Selector], set[Ports]] = {}
+        self._between: dict[tuple[Selector, Selector], set[ProtocolPortRange]] = {}
 
     @classmethod
     def of(
@@ -134,7 +135,7 @@ class Policy:
         return PermitDelta(added, removed)
 
     # --- look-ups -------------------------------------------------------------------------------------------
-    def mode(self, peer: Peer, direction: str) -> EnforcementMode:
+    def mode(self, peer: FlowPeer, direction: str) -> EnforcementMode:
         """Return the isolation mode of one end of a flow, for INGRESS or EGRESS.
 
         While the container runtime has not yet reported an endpoint's labels, every isolation applies to it.
@@ -149,7 +150,7 @@ class Policy:
         )
         return max(modes, default=EnforcementMode.OPEN)
 
-    def rejects(self, peer: Peer, direction: str) -> bool:
+    def rejects_instead_of_drops(self, peer: FlowPeer, direction: str) -> bool:
         """Return whether an endpoint's denied packets are answered with an error instead of being dropped.
 
         That is never so while its labels are awaited, so that a call which they will allow is tried again.
@@ -167,7 +168,7 @@ class Policy:
         """Return the permits (expanded rules) that have this destination selector."""
         return self._to.get(destination, frozenset())
 
-    def ports_between(self, source: Selector, destination: Selector) -> Set[Ports]:
+    def allowed_ports_between(self, source: Selector, destination: Selector) -> Set[ProtocolPortRange]:
         """Return the protocols and port ranges that rules with exactly these two selectors allow."""
         return self._between.get((source, destination), frozenset())
 
@@ -196,7 +197,9 @@ class Verdict(NamedTuple):
         return not self.dropped
 
 
-def decide(policy: Policy, source: Peer, destination: Peer, protocol: str, port: int) -> Verdict:
+def decide_flow_verdict(
+    policy: Policy, source: FlowPeer, destination: FlowPeer, protocol: str, port: int
+) -> Verdict:
     """Decide whether ``source`` may open a flow to a port of ``destination``. Replies always pass.
 
     ``port`` is 0 for ICMP. A connection through a service needs two decisions, both with the backend's port.
@@ -211,7 +214,7 @@ def decide(policy: Policy, source: Peer, destination: Peer, protocol: str, port:
         id_
         for caller in policy.selectors.matching(source)
         for called in destinations
-        for ports in policy.ports_between(caller, called)
+        for ports in policy.allowed_ports_between(caller, called)
         if ports.covers(protocol, port)
         for id_ in policy.permits[Permit(caller, called, ports)]
     }

@@ -14,7 +14,7 @@ from meshd.features.policy.model import records
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.model.records import Entry
 from meshd.features.policy.model.rules import PolicyService, expand
-from meshd.features.policy.model.selectors import ALL_PORTS, PORTS_MAX, Ports
+from meshd.features.policy.model.selectors import ALL_PORTS, PORTS_MAX, ProtocolPortRange
 from meshd.model import Isolation, Rule
 
 
@@ -57,21 +57,22 @@ def order(old: State, new: State) -> PolicyChangeOrder:
         for id_, rule in state.rules.items():
             if changing & {rule.source, rule.destination}:
                 interim |= {
-                    records.id_of(each): each for each in _without_service_names(rule, state.services)
+                    records.record_id_of(each): each for each in _without_service_names(rule, state.services)
                 }
             else:
                 interim[id_] = rule
     before = (
-        Step(add=missing(interim, old.rules)),
+        Step(add=missing_entries(interim, old.rules)),
         Step(add=entries_to_write(new.isolations, old.isolations)),
-        Step(remove=missing(old.isolations, new.isolations) + missing(old.rules, interim)),
+        Step(remove=missing_entries(old.isolations, new.isolations) + missing_entries(old.rules, interim)),
     )
     return PolicyChangeOrder(
-        before, (Step(add=missing(new.rules, interim)), Step(remove=missing(interim, new.rules)))
+        before,
+        (Step(add=missing_entries(new.rules, interim)), Step(remove=missing_entries(interim, new.rules))),
     )
 
 
-def missing(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
+def missing_entries(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]) -> tuple[Entry, ...]:
     """Return the rules or isolations of ``wanted`` whose ids are not in ``there``."""
     return tuple(entry for id_, entry in wanted.items() if id_ not in there)
 
@@ -85,7 +86,7 @@ def entries_to_write(wanted: Mapping[bytes, Entry], there: Mapping[bytes, Entry]
 
 def _without_service_names(rule: Rule, services: Mapping[str, PolicyService]) -> Iterable[Rule]:
     """Yield rules that allow the same flows as ``rule``, but name no service."""
-    ends: dict[tuple[str, str], list[Ports]] = {}
+    ends: dict[tuple[str, str], list[ProtocolPortRange]] = {}
     for permit in sorted(expand(rule, services)):
         ends.setdefault((str(permit.source), str(permit.destination)), []).append(permit.ports)
     for (source, destination), ports in ends.items():

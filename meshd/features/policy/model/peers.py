@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.state.internet import is_public
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.model import Endpoint, Network
 
 BROADCAST = bytes([255] * 4)
@@ -25,7 +25,7 @@ class PeerRole(enum.Enum):
     UNKNOWN = "unknown"
 
 
-class Peer(NamedTuple):
+class FlowPeer(NamedTuple):
     """One end of a flow."""
 
     role: PeerRole
@@ -38,22 +38,24 @@ class Peer(NamedTuple):
     domains: tuple[str, ...] = ()  # the DNS names that the caller has resolved to this outside address
 
 
-def endpoint_peer(endpoint: Endpoint, ip: bytes = b"") -> Peer:
+def peer_from_endpoint(endpoint: Endpoint, ip: bytes = b"") -> FlowPeer:
     """Describe an endpoint as one end of a flow that uses its address ``ip``."""
     if endpoint.ifname == names.host(endpoint.network):
-        return Peer(PeerRole.HOST, ip)
-    return Peer(PeerRole.ENDPOINT, ip, tuple(names_of(endpoint)), endpoint.labels, endpoint.labels_pending)
+        return FlowPeer(PeerRole.HOST, ip)
+    return FlowPeer(
+        PeerRole.ENDPOINT, ip, tuple(name_and_aliases(endpoint)), endpoint.labels, endpoint.labels_pending
+    )
 
 
-def address_peer(network: Network, ip: bytes, hosts: Collection[bytes] = ()) -> Peer:
+def peer_from_address(network: Network, ip: bytes, hosts: Collection[bytes] = ()) -> FlowPeer:
     """Describe an address that belongs to no endpoint or service. ``hosts`` are the hosts' own addresses."""
     address = ipaddress.ip_address(ip)
     if str(address) in names.NAME_SERVERS:
-        return Peer(PeerRole.DAEMON, ip)
+        return FlowPeer(PeerRole.DAEMON, ip)
     if any(str(address) == subnet.gateway for subnet in network.subnets):
-        return Peer(PeerRole.HOST, ip)
+        return FlowPeer(PeerRole.HOST, ip)
     inside = any(address in ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
     inside |= address.is_multicast or ip == BROADCAST or (address.version == 6 and address.is_link_local)
     if inside:
-        return Peer(PeerRole.UNKNOWN, ip)
-    return Peer(PeerRole.OUTSIDE, ip, internet=is_public(ip) and ip not in hosts)
+        return FlowPeer(PeerRole.UNKNOWN, ip)
+    return FlowPeer(PeerRole.OUTSIDE, ip, internet=is_public(ip) and ip not in hosts)

@@ -31,7 +31,7 @@ def entry_type_name(entry: Entry) -> str:
     return "rule" if isinstance(entry, Rule) else "isolation"
 
 
-def id_of(entry: Entry) -> bytes:
+def record_id_of(entry: Entry) -> bytes:
     """Return the id of a rule's or an isolation's record."""
     if isinstance(entry, Rule):
         text = " ".join(("rule", entry.source, entry.destination, *entry.ports))
@@ -44,23 +44,27 @@ def id_of(entry: Entry) -> bytes:
 
 def id_on_network(entry: Entry, network: NetworkId) -> bytes:
     """Return the id that a rule or an isolation would have on another network."""
-    return id_of(msgspec.structs.replace(entry, network=network))
+    return record_id_of(msgspec.structs.replace(entry, network=network))
 
 
-def kind_of(entry: Entry, *, local: bool) -> Kind:
+def record_kind_of(entry: Entry, *, local: bool) -> Kind:
     """Return the record kind of a rule or an isolation. ``local`` means that its network is host-local."""
     if isinstance(entry, Rule):
         return Kind.LOCAL_RULE if local else Kind.RULE
     return Kind.LOCAL_ISOLATION if local else Kind.ISOLATION
 
 
-def entry_record(entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0) -> Item:
+def build_policy_record(
+    entry: Entry, before: Item | None, writer: HostId, *, local: bool, now_ms: int = 0
+) -> Item:
     """Build the record that adds a rule or an isolation. ``before`` is its earlier record or tombstone."""
     version = edits.edit_version(before, writer, now_ms)
-    return edits.with_ancestry(before, Item(kind_of(entry, local=local), id_of(entry), version, entry))
+    return edits.with_version_history(
+        before, Item(record_kind_of(entry, local=local), record_id_of(entry), version, entry)
+    )
 
 
-def tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
+def build_tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_ms: int = 0) -> Item:
     """Return the tombstone of a record. ``staying`` are the isolations that remain on its network.
 
     Without ``now_ms``, the tombstone outranks only this version of the record, and no later addition.
@@ -70,7 +74,7 @@ def tombstone(item: Item, writer: HostId, staying: Iterable[Item] = (), *, now_m
         after = tuple(sorted((each.id, each.version.counter) for each in staying))
         body = msgspec.structs.replace(body, after=after)
     version = edits.edit_version(item, writer, now_ms)
-    return edits.with_ancestry(item, Item(item.kind, item.id, version, body, dead=True))
+    return edits.with_version_history(item, Item(item.kind, item.id, version, body, dead=True))
 
 
 class PolicyUpdate(NamedTuple):
@@ -82,7 +86,7 @@ class PolicyUpdate(NamedTuple):
     service: str = ""  # the name of a service that has changed
 
 
-class Policies:
+class PoliciesByNetwork:
     """The policies of all networks."""
 
     def __init__(self) -> None:
@@ -110,7 +114,7 @@ class Policies:
         if isinstance(body, Rule):
             live = item is not None and not item.dead
             delta = self._get_or_create_policy(body.network).put_rule(id_, body if live else None)
-            self._notify(PolicyUpdate(body.network, delta))
+            self._notify_listeners(PolicyUpdate(body.network, delta))
         elif isinstance(body, Isolation):
             items = self._isolations.setdefault(body.network, {})
             if item is None:
@@ -121,7 +125,7 @@ class Policies:
             now = _isolations_in_force(items)
             changed = _reject_flags(now) != _reject_flags(policy.isolations)
             policy.set_isolations(now)
-            self._notify(PolicyUpdate(body.network, isolations=changed))
+            self._notify_listeners(PolicyUpdate(body.network, isolations=changed))
             if not items:
                 del self._isolations[body.network]
         if isinstance(body, Entry):
@@ -131,7 +135,7 @@ class Policies:
         """Apply a change of a service. ``service`` is None if it was removed."""
         policy = self._get_or_create_policy(network)
         if policy.services.get(name) != service:
-            self._notify(PolicyUpdate(network, policy.put_service(name, service), service=name))
+            self._notify_listeners(PolicyUpdate(network, policy.put_service(name, service), service=name))
         self._drop_if_empty(network)
 
     def _drop_if_empty(self, network: NetworkId) -> None:
@@ -144,7 +148,7 @@ class Policies:
             self.networks[network] = self._referenced.setdefault(network, Policy())
         return self.networks[network]
 
-    def _notify(self, update: PolicyUpdate) -> None:
+    def _notify_listeners(self, update: PolicyUpdate) -> None:
         if update != PolicyUpdate(update.network):
             for listener in self.listeners:
                 listener(update)

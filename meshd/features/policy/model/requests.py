@@ -118,7 +118,7 @@ def check_enforceable(network: Network) -> None:
             "use an overlay or bridge network",
             code="unenforceable",
         )
-    if allowed.FORWARDING in allowed.allowed(network.options):
+    if allowed.FORWARDING in allowed.effective_permissions(network.options):
         raise Conflict(
             f"network {network.name} cannot have a policy: with allow={allowed.FORWARDING}, its endpoints "
             "can send from each other's addresses; nothing was changed",
@@ -127,7 +127,7 @@ def check_enforceable(network: Network) -> None:
         )
 
 
-def check_attach(policy: Policy, endpoint: Endpoint, attachment: Attachment) -> None:
+def refuse_policy_evasion(policy: Policy, endpoint: Endpoint, attachment: Attachment) -> None:
     """Refuse a new endpoint that could evade its network's policy. Raises Conflict, BadRequest."""
     if endpoint.ifname == names.host(endpoint.network) and attachment.netns_cookie != HOST_NETNS:
         raise BadRequest(f"the interface name {endpoint.ifname} is reserved for the host", "choose another")
@@ -140,7 +140,7 @@ def check_attach(policy: Policy, endpoint: Endpoint, attachment: Attachment) -> 
         )
 
 
-def check_counts(name: str, rules: int, isolations: int) -> None:
+def check_policy_limits(name: str, rules: int, isolations: int) -> None:
     """Raise Conflict if a network would have too many rules or isolations."""
     for what, count, limit in (("rules", rules, RULES_MAX), ("isolations", isolations, ISOLATIONS_MAX)):
         if count > limit:
@@ -169,7 +169,7 @@ def describe_entry(entry: Entry) -> str:
     return f"{entry.selector}, {direction_of(entry)}{', audit' * entry.audit}{', reject' * entry.reject}"
 
 
-def allow_command(network: str, source: str, destination: str, ports: Iterable[str]) -> str:
+def format_allow_command(network: str, source: str, destination: str, ports: Iterable[str]) -> str:
     """Return the command that adds a rule."""
     options = [word for port in ports for word in ("--port", port.removesuffix("/tcp"))]
     return shell.meshctl("policy", "allow", network, "--from", source, "--to", destination, *options)

@@ -20,7 +20,7 @@ def history_and_edit_records(edit: Item) -> list[Item]:
     return [Item(Kind.RULE_HISTORY, edit.id, edit.version, history), edits.without_metadata(edit)]
 
 
-def with_history(tables: Tables, edit: Item) -> Item:
+def with_version_history(tables: Tables, edit: Item) -> Item:
     """Return a stored edit with the list of the versions that it builds on, if that is known."""
     if not edits.is_live_rule(edit):
         return edit

@@ -4,10 +4,10 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.selectors import (
     ALL_PORTS,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
     parse_ports,
@@ -21,7 +21,7 @@ class Permit(NamedTuple):
 
     source: Selector
     destination: Selector
-    ports: Ports
+    ports: ProtocolPortRange
 
 
 class PolicyService(NamedTuple):
@@ -34,13 +34,13 @@ class PolicyService(NamedTuple):
     # covers the service's addresses too, so it needs no name, which other projects may have as an alias.
     owner: tuple[str, ...] = ()
 
-    def peer(self, ip: bytes = b"") -> Peer:
+    def peer(self, ip: bytes = b"") -> FlowPeer:
         """Describe the service's address as one end of a flow, with the name or labels of its backends."""
         if self.backends.form is SelectorKind.LABELS:
-            return Peer(PeerRole.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
-        return Peer(PeerRole.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
+            return FlowPeer(PeerRole.SERVICE, ip, labels=tuple(self.backends.value.split(",")))
+        return FlowPeer(PeerRole.SERVICE, ip, names=(self.backends.value,), labels=self.owner)
 
-    def peer_for(self, ip: bytes) -> Peer:
+    def peer_for(self, ip: bytes) -> FlowPeer:
         """Return ``peer`` for the service's address in the same family as ``ip``."""
         return self.peer(next((each for each in self.ips if len(each) == len(ip)), b""))
 
@@ -83,10 +83,10 @@ def _service_for_selector(selector: Selector, services: Mapping[str, PolicyServi
     return services.get(selector.value) if selector.form is SelectorKind.NAME_OR_SERVICE else None
 
 
-def _backend_ports(service: PolicyService, ports: Ports) -> list[Ports]:
+def _backend_ports(service: PolicyService, ports: ProtocolPortRange) -> list[ProtocolPortRange]:
     """Translate the ``ports`` of a rule whose destination is a service into the backends' ports."""
     mapped = [
-        Ports(protocol, target, target)
+        ProtocolPortRange(protocol, target, target)
         for (protocol, port), target in service.targets.items()
         if ports.protocol and ports.covers(protocol, port)
     ]

@@ -17,7 +17,7 @@ from meshd.core.plan import portadvice
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS
 from meshd.core.state import labels
 from meshd.errors import BadRequest
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 
 K = TypeVar("K")
 
@@ -115,10 +115,10 @@ def _selector_syntax_hint(text: str) -> str:
         return f"for a DNS name, write {DOMAIN_PREFIX}{found[1]}"
     if re.fullmatch(r"[\w.-]+:[0-9]+", text):
         return f"give the port separately; {FORMS}"
-    return labels.selector_advice(text) or FORMS
+    return labels.selector_syntax_hint(text) or FORMS
 
 
-def is_name(text: str) -> bool:
+def is_valid_endpoint_name(text: str) -> bool:
     """Return whether a selector can hold this name of an endpoint."""
     return bool(_NAME.fullmatch(text))
 
@@ -141,7 +141,7 @@ def _parse_domain(text: str) -> str:
     raise BadRequest(f"{text[:80]!r} is not a domain name", hint)
 
 
-def domain_patterns(name: str) -> Iterator[Selector]:
+def matching_domain_selectors(name: str) -> Iterator[Selector]:
     """Yield every DOMAIN selector that matches a DNS name: the name, and a wildcard for each parent."""
     yield Selector(SelectorKind.DOMAIN, name)
     while name := name.partition(".")[2]:
@@ -151,7 +151,7 @@ def domain_patterns(name: str) -> Iterator[Selector]:
 def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
     """Return an INTERNET selector with further addresses or CIDRs left out. Raises BadRequest."""
     added = (_parse_prefix(each, "an exception is an address or a CIDR") for each in texts)
-    prefixes = {*exceptions_of(selector), *map(ipaddress.ip_network, added)}
+    prefixes = {*excluded_cidrs(selector), *map(ipaddress.ip_network, added)}
     ordered = sorted(prefixes, key=lambda each: (each.version, each))
     value = "-".join([INTERNET.value, *(str(each) for each in ordered)])
     if len(value) > SELECTOR_MAX_CHARS:
@@ -164,7 +164,7 @@ def with_exceptions(selector: Selector, texts: Sequence[str]) -> Selector:
 
 
 @functools.lru_cache(4096)
-def exceptions_of(selector: Selector) -> tuple[_Prefix, ...]:
+def excluded_cidrs(selector: Selector) -> tuple[_Prefix, ...]:
     """Return the CIDRs that an INTERNET selector leaves out. Other selectors have none."""
     texts = selector.value.split("-")[1:] if selector.form is SelectorKind.INTERNET else []
     return tuple(map(ipaddress.ip_network, texts))
@@ -189,7 +189,7 @@ def prefix_of(selector: Selector) -> _Prefix:
     return ipaddress.ip_network(selector.value)
 
 
-def matches(selector: Selector, peer: Peer) -> bool:
+def matches(selector: Selector, peer: FlowPeer) -> bool:
     """Return whether a selector matches one end of a flow. Service names are not resolved to backends."""
     match selector.form:
         case SelectorKind.ANY:
@@ -201,12 +201,12 @@ def matches(selector: Selector, peer: Peer) -> bool:
         case SelectorKind.PREFIX:
             return bool(peer.ip) and ipaddress.ip_address(peer.ip) in prefix_of(selector)
         case SelectorKind.LABELS:
-            return labels.matches(peer.labels, selector.value.split(","))
+            return labels.matches_selector(peer.labels, selector.value.split(","))
         case SelectorKind.INTERNET:
-            left_out = exceptions_of(selector) if peer.ip else ()
+            left_out = excluded_cidrs(selector) if peer.ip else ()
             return peer.internet and not any(ipaddress.ip_address(peer.ip) in each for each in left_out)
         case SelectorKind.DOMAIN:
-            return any(selector in domain_patterns(name) for name in peer.domains)
+            return any(selector in matching_domain_selectors(name) for name in peer.domains)
         case _:
             return selector.value in peer.names
 
@@ -248,14 +248,14 @@ class SelectorIndex:
             for end in range(1, len(parts) + 1):
                 _adjust_count(self._label_paths, ",".join(parts[:end]), change)
 
-    def matching(self, peer: Peer) -> frozenset[Selector]:
+    def matching(self, peer: FlowPeer) -> frozenset[Selector]:
         """Return the selectors that match one end of a flow. They alone determine which rules apply to it."""
         found = [keyword for keyword in KEYWORDS.values() if matches(keyword, peer)]
         found += (Selector(SelectorKind.NAME, name) for name in peer.names)
         found += (Selector(SelectorKind.LABELS, path) for path in self._matching_label_paths("", peer.labels))
         if peer.role is PeerRole.OUTSIDE:
             found += (each for each in self.internet if matches(each, peer))
-            found += (each for name in peer.domains for each in domain_patterns(name))
+            found += (each for name in peer.domains for each in matching_domain_selectors(name))
         if peer.ip and self._lengths:
             ip = ipaddress.ip_address(peer.ip)
             found += (
@@ -283,11 +283,11 @@ _PROTOCOL_NAMES = {**PROTOCOL_NAMES, 1: ICMP, 58: ICMP}
 
 
 def protocol_name(number: int) -> str:
-    """Return an IP protocol as ``Ports`` holds it."""
+    """Return an IP protocol as ``ProtocolPortRange`` holds it."""
     return _PROTOCOL_NAMES.get(number, str(number))
 
 
-class Ports(NamedTuple):
+class ProtocolPortRange(NamedTuple):
     """A protocol and a range of destination ports. ``str()`` gives the canonical text."""
 
     # TCP, UDP, SCTP, ICMP (echo requests, in both families), another IP protocol's number, or "" for all.
@@ -311,13 +311,13 @@ class Ports(NamedTuple):
         return not self.protocol or (protocol == self.protocol and self.first <= port <= self.last)
 
 
-ALL_PORTS = Ports("")
+ALL_PORTS = ProtocolPortRange("")
 
 
-def parse_port(text: str) -> Ports:
+def parse_port(text: str) -> ProtocolPortRange:
     """Parse PORT[-PORT][/tcp|/udp|/sctp], icmp or PROTOCOL/ip. Raises BadRequest."""
     if text.lower() == ICMP:
-        return Ports(ICMP)
+        return ProtocolPortRange(ICMP)
     if found := _PROTOCOL.fullmatch(text.lower()):
         if int(found[1]) > 255:
             raise BadRequest(
@@ -326,12 +326,12 @@ def parse_port(text: str) -> Ports:
         if not (name := protocol_name(int(found[1]))).isdecimal():
             example = ICMP if name == ICMP else f"1-65535/{name}"
             raise BadRequest(f"{text} is {name.upper()}, which is written by name", f"write {example}")
-        return Ports(name)
+        return ProtocolPortRange(name)
     if found := _PORTS.fullmatch(text.lower()):
         first = int(found[1])
         last = int(found[2] or found[1])
         if 1 <= first <= last <= 65535:
-            return Ports(found[3] or TCP, first, last)
+            return ProtocolPortRange(found[3] or TCP, first, last)
     hint = "write it as 5432, 53/udp, 3868/sctp, 8000-8100 or icmp, with numbers from 1 to 65535"
     if text.lower() in (TCP, UDP, SCTP):
         hint = f"for all of its ports, write 1-65535/{text.lower()}"
@@ -343,7 +343,7 @@ def parse_port(text: str) -> Ports:
     )
 
 
-def parse_ports(texts: Iterable[str]) -> tuple[Ports, ...]:
+def parse_ports(texts: Iterable[str]) -> tuple[ProtocolPortRange, ...]:
     """Parse a rule's ports, and return them sorted and without duplicates. Raises BadRequest."""
     found = sorted(set(map(parse_port, texts)))
     if len(found) > PORTS_MAX:

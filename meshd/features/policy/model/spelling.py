@@ -65,14 +65,18 @@ def resolve_requested_rule(rule: Rule, rules: Container[bytes], services: Contai
         return rule
     source, destination = (INTERNET_WORD if end in meant else end for end in (rule.source, rule.destination))
     earlier = msgspec.structs.replace(rule, source=source, destination=destination)
-    return earlier if records.id_of(earlier) in rules and records.id_of(rule) not in rules else rule
+    return (
+        earlier
+        if records.record_id_of(earlier) in rules and records.record_id_of(rule) not in rules
+        else rule
+    )
 
 
-def keyword_warning(asked: Rule, rule: Rule) -> list[str]:
+def keyword_as_name_warning(asked: Rule, rule: Rule) -> list[str]:
     """Return a warning if ``resolve_requested_rule`` has taken the keyword in ``asked`` for a name."""
     if rule == asked or INTERNET.value not in (asked.source, asked.destination):
         return []
-    id_ = records.id_of(rule).hex()[:8]
+    id_ = records.record_id_of(rule).hex()[:8]
     warning = (
         f"rule {id_} is about the endpoint or service called {INTERNET_WORD}, and keeps that meaning; "
         f"to allow the real internet, first run: {shell.meshctl('policy', 'rm', id_)}"

@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterable, Mapping
 
-from meshd.features.policy.model.peers import PeerRole, endpoint_peer
+from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
     DOMAIN_PREFIX,
@@ -27,7 +27,9 @@ def unmatched_selectors(
     index = SelectorIndex()
     for each in {each for found in meanings.values() for each in found}:
         index.count(each, 1)
-    used = {each for endpoint in endpoints if meanings for each in index.matching(endpoint_peer(endpoint))}
+    used = {
+        each for endpoint in endpoints if meanings for each in index.matching(peer_from_endpoint(endpoint))
+    }
     return [selector for selector, found in meanings.items() if used.isdisjoint(found)]
 
 
@@ -38,7 +40,7 @@ def _expand_name_or_service(selector: Selector, services: Mapping[str, PolicySer
     return [Selector(SelectorKind.NAME, selector.value), *([service.backends] if service else [])]
 
 
-def keyword_note(
+def internet_name_clash_note(
     selectors: Iterable[Selector], endpoints: Iterable[Endpoint], services: Container[str]
 ) -> list[str]:
     """Return a note if the keyword ``internet`` is used where an endpoint or a service has that name."""
@@ -46,14 +48,14 @@ def keyword_note(
         return []
     if INTERNET_WORD in services:
         return [f"{INTERNET_WORD} means all public addresses; for the service, write {SERVICE_INTERNET}"]
-    if any(INTERNET_WORD in endpoint_peer(each).names for each in endpoints):
+    if any(INTERNET_WORD in peer_from_endpoint(each).names for each in endpoints):
         return [f"{INTERNET_WORD} means all public addresses; for the endpoint, write name:internet"]
     return []
 
 
 def has_containers(endpoints: Iterable[Endpoint]) -> bool:
     """Return whether there is an endpoint that a selector could match. The hosts' own do not count."""
-    return any(endpoint_peer(each).role is PeerRole.ENDPOINT for each in endpoints)
+    return any(peer_from_endpoint(each).role is PeerRole.ENDPOINT for each in endpoints)
 
 
 def no_match_message(network: str, selectors: Iterable[Selector]) -> str:
@@ -61,7 +63,7 @@ def no_match_message(network: str, selectors: Iterable[Selector]) -> str:
     return f"no endpoint on {network} matches {' or '.join(map(str, selectors))}"
 
 
-def service_advice(name: str) -> str:
+def kubernetes_service_hint(name: str) -> str:
     """Say what to write in place of a Kubernetes Service's DNS name. Return "" for any other name."""
     match name.split("."):
         case [service, namespace, "svc"] | [service, namespace, "svc", *_, "local"]:
@@ -75,7 +77,7 @@ def selector_mistake_hint(selector: Selector) -> str:
         return ""
     if selector.value in ("all", "any"):
         return "; to select everything, write *"
-    if hint := service_advice(selector.value):
+    if hint := kubernetes_service_hint(selector.value):
         return f"; {hint}"
     if "." in selector.value:
         return (

@@ -87,7 +87,7 @@ def _set_spec(*key: str) -> SetSpec:
     return SetSpec(FAMILY, key)
 
 
-def _sets() -> dict[str, SetSpec]:
+def _set_specs() -> dict[str, SetSpec]:
     sets = {
         "tracking": _set_spec(
             CLASS
@@ -141,7 +141,7 @@ def _sets() -> dict[str, SetSpec]:
     return sets | tracking.SETS | refusal.SETS | portroles.SETS | masqueraded.SETS | barrier.SETS
 
 
-SETS = _sets()
+SETS = _set_specs()
 TO_SERVICES = declare_dynamic_set(
     "to_services", f"type {PORT} . {PROTOCOL} . {NUMBER}", 1, tracking.BRIEF_MAX
 )
@@ -338,7 +338,11 @@ def _connection_role_chains(way: str, version: int, opened: str) -> str:
 
 def _bridge_chains() -> str:
     text = (
-        tracking.chains() + refusal.chains() + portroles.chains() + masqueraded.chains() + kubeproxy.chains()
+        tracking.render_chains()
+        + refusal.render_chains()
+        + portroles.render_chains()
+        + masqueraded.render_chains()
+        + kubeproxy.render_chains()
     )
     text += TO_SERVICES + _HOOKS.substitute(
         vxlans=names.VXLAN,

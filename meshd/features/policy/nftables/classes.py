@@ -13,24 +13,24 @@ import struct
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Set
 from typing import Generic, NamedTuple, TypeVar
 
-from meshd.core.plan.elements import Element, Elements
+from meshd.core.plan.elements import Elements, SetElementKey
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.features.policy.domains.lookups import ResolvedNames
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.rules import Permit
 from meshd.features.policy.model.selectors import (
     ANY,
     HOST,
     ICMP,
     OUTSIDE,
-    Ports,
+    ProtocolPortRange,
     Selector,
     SelectorKind,
-    domain_patterns,
-    exceptions_of,
+    excluded_cidrs,
+    matching_domain_selectors,
     prefix_of,
 )
 from meshd.features.policy.nftables.chains import ALL_PEERS, BLOCK_PORTS, FIRST_CLASS, IN, OUT
@@ -65,7 +65,7 @@ class IsolatedAddress(NamedTuple):
 
     port: str  # the name of the endpoint's bridge port
     way: str  # IN or OUT
-    peer: Peer
+    peer: FlowPeer
 
 
 class AllowedTraffic(NamedTuple):
@@ -98,7 +98,7 @@ class SetMultimap(Generic[K, V]):
                 del self._sets[key]
 
 
-class ClassNumbers:
+class PeerClassNumbers:
     """Numbers the classes of peers (remote ends that the policy treats alike), uniquely across networks.
 
     The nftables sets refer to a class by its number. The number is a hash of the class, so a restarted daemon
@@ -130,13 +130,13 @@ class NetworkElements:
     Report changes with the ``put_*`` methods, then call ``flush``.
     """
 
-    def __init__(self, ruleset: Ruleset, numbers: ClassNumbers, id_: NetworkId, policy: Policy) -> None:
+    def __init__(self, ruleset: Ruleset, numbers: PeerClassNumbers, id_: NetworkId, policy: Policy) -> None:
         self._ruleset = ruleset
         self._numbers = numbers
         self._id = id_
         self._policy = policy
         self._subnets: tuple[Subnet, ...] = ()
-        self._peers: dict[Hashable, tuple[tuple[Peer, ...], Targets | None]] = {}
+        self._peers: dict[Hashable, tuple[tuple[FlowPeer, ...], Targets | None]] = {}
         self._by_term: SetMultimap[str, Hashable] = (
             SetMultimap()
         )  # finds endpoints and services by name or label
@@ -161,7 +161,7 @@ class NetworkElements:
         self._new_classes: list[PeerClass] = []
         self._set_peer_classes(ANY, [PeerClass(version, frozenset([ANY])) for version in ALL_PEERS])
 
-    def put_network(self, network: Network | None) -> bool:
+    def set_subnets(self, network: Network | None) -> bool:
         """Store the network's subnets, and return whether they have changed.
 
         The subnets determine which addresses the selectors ``host`` and ``outside`` match.
@@ -172,10 +172,10 @@ class NetworkElements:
         self._subnets = subnets
         self._stale_ranges = True
         gateways = [ipaddress.ip_address(subnet.gateway) for subnet in subnets if subnet.gateway]
-        self.put_peer(HOST, [Peer(PeerRole.HOST, each.packed) for each in gateways])
+        self.put_peer(HOST, [FlowPeer(PeerRole.HOST, each.packed) for each in gateways])
         return True
 
-    def put_hosts(self, addresses: Set[bytes]) -> None:
+    def set_host_addresses(self, addresses: Set[bytes]) -> None:
         """Store the hosts' own addresses, which the selector ``internet`` does not match."""
         self._stale_ranges |= addresses != self._hosts and bool(self._policy.selectors.internet)
         self._hosts = addresses
@@ -188,7 +188,7 @@ class NetworkElements:
             return
         self._stale_resolved.add((port, ip))
 
-    def put_peer(self, key: Hashable, peers: Iterable[Peer], targets: Targets | None = None) -> None:
+    def put_peer(self, key: Hashable, peers: Iterable[FlowPeer], targets: Targets | None = None) -> None:
         """Add, update or remove an endpoint or a service as a possible remote end of flows.
 
         ``key`` identifies the endpoint or service, and ``peers`` describes each of its addresses. If
@@ -205,7 +205,7 @@ class NetworkElements:
                 self._services.add(key)
         self._stale_peers.add(key)
 
-    def put_permits(self, permits: Iterable[Permit]) -> None:
+    def permits_changed(self, permits: Iterable[Permit]) -> None:
         """Note that these permits (model/rules.py) were added to the policy or removed."""
         self._stale_permits.update(permits)
 
@@ -231,13 +231,13 @@ class NetworkElements:
         peers = self._stale_peers
         self._stale_peers = set()
         for key in peers:
-            self._classify(key)
+            self._assign_peer_classes(key)
         resolved = self._stale_resolved
         self._stale_resolved = set()
         for port, ip in resolved:
             self._classify_resolved(port, ip)
         if self._stale_ranges:
-            self._put_ranges()
+            self._update_address_range_map()
         sides = self._new_sides
         self._new_sides = set()
         classes = self._new_classes
@@ -248,7 +248,7 @@ class NetworkElements:
             *self._traffic_for_classes(classes),
         }:
             self._openings.add(opening, opening)
-            self._ruleset.put(opening, self._elements(opening))
+            self._ruleset.put(opening, self._allowed_traffic_elements(opening))
 
     def clear(self) -> None:
         """Remove all of the network's nftables set elements. This object cannot be used afterwards."""
@@ -284,14 +284,14 @@ class NetworkElements:
         self._sides_with.remove(((side.way, each) for each in before - selectors), side)
         self._sides_with.add(((side.way, each) for each in selectors - before), side)
 
-    def _classify(self, key: Hashable) -> None:
+    def _assign_peer_classes(self, key: Hashable) -> None:
         """Put each address of an endpoint or service into its class: the group with the same rights."""
         addresses, targets = self._peers.get(key, ((), None))
         classes: dict[bytes, PeerClass] = {}
         wanted: Elements = {}
         for peer in addresses:
             selectors = self._policy.selectors.matching(peer)
-            version = version_of(peer.ip)
+            version = ip_version_of(peer.ip)
             if targets is None:
                 selectors = frozenset(each for each in selectors if each.form not in _BY_ADDRESS)
             # A service's class also includes "*" and CIDRs, as the shared classes cannot translate its ports.
@@ -313,13 +313,17 @@ class NetworkElements:
 
     def _classify_resolved(self, port: str, ip: bytes) -> None:
         """Put an address that an endpoint has resolved into the classes of its current and lapsed names."""
-        version = version_of(ip)
+        version = ip_version_of(ip)
         names = self._resolved.get((port, ip), ResolvedNames())
         ruled = self._policy.selectors.domains
         classes = {
             f"{name}{version}": PeerClass(version, selectors)
             for name, some in (("resolved", names.current), ("lapsed", names.lapsed))
-            if (selectors := frozenset(s for each in some for s in domain_patterns(each) if s in ruled))
+            if (
+                selectors := frozenset(
+                    s for each in some for s in matching_domain_selectors(each) if s in ruled
+                )
+            )
         }
         self._set_peer_classes((port, ip), classes.values())
         key = self._ruleset.key
@@ -327,7 +331,7 @@ class NetworkElements:
         wanted = {key(name, port, ip): value(name, self._number_of[each]) for name, each in classes.items()}
         self._ruleset.put((self._id, (port, ip)), wanted)
 
-    def _put_ranges(self) -> None:
+    def _update_address_range_map(self) -> None:
         """Update the nftables map from remote address ranges to class numbers.
 
         The ranges come from the rules' CIDR selectors and from the selectors ``outside`` and ``internet``.
@@ -336,7 +340,9 @@ class NetworkElements:
         subnets = [ipaddress.ip_network(each.cidr) for each in self._subnets]
         selectors = [each for each in self._selectors if each.form in _BY_ADDRESS and each != ANY]
         ranges = [
-            each for version in ALL_PEERS for each in address_ranges(version, selectors, subnets, self._hosts)
+            each
+            for version in ALL_PEERS
+            for each in disjoint_address_ranges(version, selectors, subnets, self._hosts)
         ]
         self._set_peer_classes(OUTSIDE, [peers for _, _, peers in ranges])
         wanted: Elements = {}
@@ -396,14 +402,14 @@ class NetworkElements:
             for way, permits_of in ((IN, self._policy.permits_from), (OUT, self._policy.permits_to)):
                 for permit in itertools.chain.from_iterable(map(permits_of, peers.selectors)):
                     for side in self._sides_with[way, _local_and_remote_selectors(permit, way)[0]]:
-                        if version_of(side.peer.ip) == peers.version:
+                        if ip_version_of(side.peer.ip) == peers.version:
                             yield AllowedTraffic(side, peers, permit)
 
     def _classes_for(self, side: IsolatedAddress, selector: Selector) -> Iterator[PeerClass]:
-        version = version_of(side.peer.ip)
+        version = ip_version_of(side.peer.ip)
         return (peers for peers in self._classes_with[selector] if peers.version == version)
 
-    def _elements(self, opening: AllowedTraffic) -> Mapping[Element, bytes]:
+    def _allowed_traffic_elements(self, opening: AllowedTraffic) -> Mapping[SetElementKey, bytes]:
         (port, way, _), peers, (_, _, ports) = opening
         key = self._ruleset.key
         number = self._number_of[peers]
@@ -416,8 +422,8 @@ class NetworkElements:
             start = key(f"ports_{way}", port, number, ports.protocol_number(peers.version), 0).key[
                 : -_NUMBER.size
             ]
-            for name, first in port_keys(ports, peers.targets if way == OUT else None):
-                found.append(Element(f"{name}_{way}", start + _NUMBER.pack(first)))
+            for name, first in port_range_set_keys(ports, peers.targets if way == OUT else None):
+                found.append(SetElementKey(f"{name}_{way}", start + _NUMBER.pack(first)))
         return dict.fromkeys(found, b"")
 
 
@@ -426,13 +432,13 @@ def _local_and_remote_selectors(permit: Permit, way: str) -> tuple[Selector, Sel
     return (permit.destination, permit.source) if way == IN else (permit.source, permit.destination)
 
 
-def _names_and_labels(peers: tuple[Peer, ...]) -> set[str]:
+def _names_and_labels(peers: tuple[FlowPeer, ...]) -> set[str]:
     """Return the names and labels (or "host") by which a selector can match an endpoint, service or host."""
     first = peers[0]
     return {HOST.value} if first.role is PeerRole.HOST else {*first.names, *first.labels}
 
 
-def port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]]:
+def port_range_set_keys(ports: ProtocolPortRange, targets: Targets | None) -> Iterator[tuple[str, int]]:
     """Yield (set name, port number) for each nftables set element needed to allow a TCP or UDP port range.
 
     If the destination is a service, ``targets`` maps the service's ports to its backends' ports. ``ports``
@@ -448,7 +454,7 @@ def port_keys(ports: Ports, targets: Targets | None) -> Iterator[tuple[str, int]
         port += BLOCK_PORTS if whole_block else 1
 
 
-def address_ranges(
+def disjoint_address_ranges(
     version: int,
     selectors: Iterable[Selector],
     subnets: Iterable[ipaddress.IPv4Network | ipaddress.IPv6Network],
@@ -469,7 +475,7 @@ def address_ranges(
             continue
         holes = inside
         if selector.form is SelectorKind.INTERNET:
-            holes = [*inside, *NOT_PUBLIC, *map(ipaddress.ip_network, hosts), *exceptions_of(selector)]
+            holes = [*inside, *NOT_PUBLIC, *map(ipaddress.ip_network, hosts), *excluded_cidrs(selector)]
         spans.append((0, 1 << 8 * size, selector, False))
         spans += ((int(p[0]), int(p[-1]) + 1, selector, True) for p in holes if p.version == version)
     # Address -> positions in ``spans`` of the ranges that start or end there.

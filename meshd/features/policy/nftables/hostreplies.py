@@ -10,7 +10,7 @@ if their text differed, and lose the connections that open meanwhile. They apply
 have an ``bridge_port_element``, which that release deletes.
 """
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.reserved_numbers import MASQUERADED_TTL
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.policy.nftables.chains import ALL_PEERS, ASK_BY_ADDRESS, EXACT_REPLIES, PORTED
@@ -56,7 +56,7 @@ $cls set 0:$exact $peer @m_nodes$v $device . $cls @m_all_in jump m_recognise_$he
 """
 
 
-def bridge_port_element(ruleset: Ruleset, port: str) -> Element:
+def bridge_port_element(ruleset: Ruleset, port: str) -> SetElementKey:
     """Return the set element that turns the rules on for a bridge port."""
     return ruleset.key("all_in", port, EXACT_REPLIES)
 

@@ -34,7 +34,7 @@ from meshd.core.plan.reserved_numbers import (
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.policy.nftables.templates import (
     ADDRESSES,
     BACK,
@@ -196,7 +196,7 @@ def caller_match_expressions(way: str, version: int) -> dict[str, str]:
     }
 
 
-def chains() -> str:
+def render_chains() -> str:
     """Return the chains of the policy's bridge table."""
     text = _LATE
     for version in VERSIONS:
@@ -210,13 +210,13 @@ def chains() -> str:
     return text
 
 
-class KubeProxy(Ruleset):
+class KubeProxyRuleset(Ruleset):
     """The tables ``meshd_kubeproxy``."""
 
     def __init__(
         self,
         me: HostId,
-        policies: Policies,
+        policies: PoliciesByNetwork,
         networks: Mapping[NetworkId, Network],
         endpoints: EndpointIndex,
     ) -> None:

@@ -9,10 +9,10 @@ of groups.py, under a MAC that no sender can have.
 
 from collections.abc import Collection, Iterator
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.portranges import PROTOCOLS
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.nftables.classes import IsolatedAddress
 from meshd.features.policy.nftables.templates import BACK, FAMILY, OUT, VERSIONS, render, template_vars
@@ -36,7 +36,7 @@ def nft_script(table: str) -> str:
 
 def verdict_elements(
     ruleset: Ruleset, policy: Policy, side: IsolatedAddress, lan: Collection[LanPorts]
-) -> Iterator[Element]:
+) -> Iterator[SetElementKey]:
     """Yield the verdicts for one address of an endpoint that is isolated for egress."""
     for name, ip, ports in lan:
         if len(ip) != len(side.peer.ip) or (service := policy.services.get(name)) is None:
@@ -45,9 +45,9 @@ def verdict_elements(
             each
             for caller in policy.selectors.matching(side.peer)
             for called in policy.selectors.matching(service.peer_for(ip))
-            for each in policy.ports_between(caller, called)
+            for each in policy.allowed_ports_between(caller, called)
         ]
         for port in ports.ports:
-            passes = any(each.covers(ports.protocol, ports.target_of(port)) for each in allowed)
-            verdict = f"{_ALLOWED if passes else _DENIED}{version_of(ip)}"
+            passes = any(each.covers(ports.protocol, ports.target_port_of(port)) for each in allowed)
+            verdict = f"{_ALLOWED if passes else _DENIED}{ip_version_of(ip)}"
             yield ruleset.key(verdict, side.port, _NO_MAC, ip, PROTOCOLS[ports.protocol], port)

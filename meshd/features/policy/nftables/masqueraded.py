@@ -105,7 +105,7 @@ def caller_match_expressions(way: str, version: int) -> dict[str, str]:
     return {"masqueraded": f"meta pkttype host {peer} {known}"}
 
 
-def chains() -> str:
+def render_chains() -> str:
     """Return the chains of the bridge table, and the maps that only they use."""
     text = ""
     for version, address in ADDRESSES.items():

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import ReducedTables, Ruleset
-from meshd.core.state.networks.allowed import FORWARDING, allowed
+from meshd.core.state.networks.allowed import FORWARDING, effective_permissions
 from meshd.features.policy.nftables import trackingonly
 from meshd.features.policy.nftables.templates import FAMILY
 from meshd.model import Attachment, Endpoint, Network, NetworkId
@@ -23,8 +23,8 @@ def rulesets_without_verdicts(ruleset: Ruleset) -> list[ReducedTables]:
     return [
         ReducedTables(
             frozenset(ruleset.key("tracking", need) for need in needs),
-            trackingonly.sets(versions),
-            {FAMILY: trackingonly.chains(versions)},
+            trackingonly.required_set_specs(versions),
+            {FAMILY: trackingonly.render_chains(versions)},
         )
         for needs, versions in (([TRACKING], [4]), ([TRACKING, IPV6], [4, 6]))
     ]
@@ -60,7 +60,11 @@ class Needs:
 
     def network_changed(self, id_: NetworkId) -> None:
         """Track IPv6 if the network's endpoints may now send from any address."""
-        if id_ in self._of and id_ in self._networks and FORWARDING in allowed(self._networks[id_].options):
+        if (
+            id_ in self._of
+            and id_ in self._networks
+            and FORWARDING in effective_permissions(self._networks[id_].options)
+        ):
             self.add(id_, IPV6)
 
     def add(self, network: NetworkId, *needs: int) -> None:

@@ -59,7 +59,7 @@ _ADOPTED = """
 """
 
 
-def chains() -> str:
+def render_chains() -> str:
     """Return the chains."""
     text = _ROLES
     for way in BACK:

@@ -119,7 +119,7 @@ INET_CHAINS = f"""
 """
 
 
-def chains() -> str:
+def render_chains() -> str:
     """Return the chains of the bridge table, and the sets that only they use."""
     # The quoted port is a plain integer to nft, so the map for UDP must be filled from an untyped field too.
     text = declare_dynamic_set("refused_tcp", f"type {CLASS} : {NUMBER}", _PENDING_S, _PENDING_MAX, "map")

@@ -18,7 +18,7 @@ The rules are an extension (plan/rulesets.py), for the same reason as those of h
 
 from collections.abc import Iterable
 
-from meshd.core.plan.elements import DynamicElementStats, Element
+from meshd.core.plan.elements import DynamicElementStats, SetElementKey
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK
 from meshd.features.policy.nftables.templates import (
     ADDRESSES,
@@ -72,7 +72,7 @@ m_end_$role tcp flags & rst == rst update @m_closed_$opened$v { $flow }
 """
 
 
-def is_lingering(entry: Element, usage: DynamicElementStats) -> bool:
+def is_ended_tcp_entry(entry: SetElementKey, usage: DynamicElementStats) -> bool:
     """Return whether an entry belongs to a TCP connection that has ended."""
     return entry.set.startswith("open") and usage.expires_s <= LINGER_S
 
@@ -88,7 +88,7 @@ def linger_template_vars(way: str) -> dict[str, str]:
     }
 
 
-def sets(versions: Iterable[int]) -> str:
+def render_set_declarations(versions: Iterable[int]) -> str:
     """Declare the rules' own sets."""
     keys = {f"reused{v}": f"type {PORT} . {ADDRESSES[v]} . {NUMBER} . {NUMBER}" for v in versions}
     keys |= {f"fins_{way}": f"typeof {linger_template_vars(way)['acknowledged']}" for way in BACK}
@@ -115,4 +115,4 @@ def nft_script(table: str) -> str:
                 )
                 for rule in reversed(render(_FIRST_RULES, said, health=HEALTH_CHECK).splitlines()):
                     entries += f"insert rule {FAMILY} {table} {rule}\n"
-    return f"table {FAMILY} {table} {{\n{sets(ADDRESSES)}{chains}}}\n{entries}"
+    return f"table {FAMILY} {table} {{\n{render_set_declarations(ADDRESSES)}{chains}}}\n{entries}"

@@ -6,19 +6,24 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import NamedTuple
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import Element, Elements, device_name, key_fields
+from meshd.core.plan.elements import Elements, SetElementKey, decode_device_name, unpack_key_fields
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.endpoints import EndpointIndex
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.policy.domains.lookups import Lookups, ResolvedNames
+from meshd.features.policy.domains.lookups import EndpointDnsAnswers, ResolvedNames
 from meshd.features.policy.model.decide import EGRESS, INGRESS, EnforcementMode
-from meshd.features.policy.model.peers import endpoint_peer
-from meshd.features.policy.model.records import Policies, PolicyUpdate
-from meshd.features.policy.model.requests import check_attach
+from meshd.features.policy.model.peers import peer_from_endpoint
+from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
+from meshd.features.policy.model.requests import refuse_policy_evasion
 from meshd.features.policy.nftables import groups, hostreplies, lanports, masqueraded, reusedports
 from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
-from meshd.features.policy.nftables.classes import ClassNumbers, IsolatedAddress, NetworkElements, SetMultimap
+from meshd.features.policy.nftables.classes import (
+    IsolatedAddress,
+    NetworkElements,
+    PeerClassNumbers,
+    SetMultimap,
+)
 from meshd.features.policy.nftables.needs import UNKNOWN_NETWORK, VERDICTS, Needs, rulesets_without_verdicts
 from meshd.features.services.balancing.publishing import LanPorts
 from meshd.model import Attachment, Endpoint, EndpointId, HostId, Network, NetworkId
@@ -46,7 +51,7 @@ class PolicyTables(Ruleset):
     def __init__(
         self,
         me: HostId,
-        policies: Policies,
+        policies: PoliciesByNetwork,
         networks: Mapping[NetworkId, Network],
         endpoints: EndpointIndex,
         attachments: Mapping[EndpointId, Attachment],
@@ -65,7 +70,7 @@ class PolicyTables(Ruleset):
         """Returns the bridge ports that run on a network of which no host has a record."""
         self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
         """Returns the tracked connections that new tables start with (Connections.starting)."""
-        self.lookups: Mapping[EndpointId, Lookups] = {}
+        self.lookups: Mapping[EndpointId, EndpointDnsAnswers] = {}
         """The answers that local endpoints have received for the names in domain rules."""
         self.host_addresses: Callable[[], Set[bytes]] = frozenset
         """Returns the hosts' own public addresses."""
@@ -77,7 +82,7 @@ class PolicyTables(Ruleset):
         self._attachments = attachments
         self._coming: dict[EndpointId, tuple[Endpoint, Attachment]] = {}
         self._needs = Needs(self, networks)
-        self._numbers = ClassNumbers()
+        self._numbers = PeerClassNumbers()
         # The nftables set elements of each network that has an isolated endpoint on this host.
         self._elements: dict[NetworkId, NetworkElements] = {}
         self._ports_on: SetMultimap[NetworkId, EndpointId] = SetMultimap()
@@ -88,7 +93,7 @@ class PolicyTables(Ruleset):
         self._resolvers: tuple[str, ...] = ()
         self._put_resolvers: tuple[str, ...] = ()
         policies.listeners.append(self._policy_changed)
-        self.defer(self._track_running_endpoints)
+        self.defer_until_next_write(self._track_running_endpoints)
 
     @property
     def tracked(self) -> bool:
@@ -108,43 +113,43 @@ class PolicyTables(Ruleset):
         endpoint = self._endpoint(id_)
         if network in self._elements:
             self._put_peer(network, id_, endpoint if endpoint and endpoint.network == network else None)
-            self._flush_soon(network)
+            self._schedule_network_update(network)
         local = endpoint is not None and endpoint.host == self._me
         if local and (attachment := self._attachment(id_)):
             self._needs.add_endpoint(endpoint, attachment)
         if id_ in self.ports or (local and endpoint and self._policies.of(endpoint.network).isolations):
             self._stale_ports.add(id_)
-            self.defer(self._flush)
+            self.defer_until_next_write(self._flush)
 
     def network_changed(self, network: NetworkId) -> None:
         """Note that a network's record or subnets have changed."""
         self._needs.network_changed(network)
         if self._needs and network not in self._networks:
-            self.defer(self.remove_unneeded_parts)
-        if network in self._elements and self._elements[network].put_network(self._networks.get(network)):
-            self._flush_soon(network)
+            self.defer_until_next_write(self.remove_unneeded_parts)
+        if network in self._elements and self._elements[network].set_subnets(self._networks.get(network)):
+            self._schedule_network_update(network)
 
     def hosts_changed(self) -> None:
         """Note that the hosts' own addresses may have changed."""
         if self._elements:
-            self.defer(self._put_hosts)
+            self.defer_until_next_write(self._update_host_addresses)
 
     def lan_ports_changed(self) -> None:
         """Note that the ports on LAN addresses, or the verdicts on them, may have changed."""
         if self.ports:
-            self.defer(self._put_all_lan_ports)
+            self.defer_until_next_write(self._put_all_lan_ports)
 
-    def lookups_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
+    def resolved_names_changed(self, id_: EndpointId, ips: Iterable[bytes]) -> None:
         """Note that a local endpoint's names for these addresses have changed."""
         if (port := self.ports.get(id_)) is not None:
             self._put_resolved_names(port, ips, self.lookups.get(id_))
-            self._flush_soon(port.network)
+            self._schedule_network_update(port.network)
 
     def set_resolvers(self, resolvers: Iterable[str]) -> None:
         """Set the DNS servers of this host, which every endpoint may query."""
         self._resolvers = tuple(resolvers)
         if self._elements:
-            self.defer(self._flush)
+            self.defer_until_next_write(self._flush)
 
     def port_deleted(self, name: str) -> None:
         """Remove a detached endpoint's bridge port from the nftables sets, now that the device is deleted."""
@@ -152,7 +157,7 @@ class PolicyTables(Ruleset):
             self.leaving.remove(name)
             self.put(name, {})
 
-    def keep_inherited(self, inherited: Mapping[Element, bytes]) -> None:
+    def keep_inherited(self, inherited: Mapping[SetElementKey, bytes]) -> None:
         """After start-up, keep enforcing the previous policy on networks whose policy records were lost.
 
         ``inherited`` holds the nftables set elements that the previous daemon left in the kernel. Removing an
@@ -161,7 +166,7 @@ class PolicyTables(Ruleset):
         """
         if self.unadopted():
             self._needs.track_unrecorded_container()
-        watched = {port_of(element) for element in inherited if element.set in _ISOLATING}
+        watched = {bridge_port_of_element(element) for element in inherited if element.set in _ISOLATING}
         found = {
             port: on for port, on in self._running().items() if port in watched and on not in self.recorded
         }
@@ -209,15 +214,15 @@ class PolicyTables(Ruleset):
         known = ((at.host_if, self._endpoints.get(id_)) for id_, at in self._attachments.items())
         return {**self.unadopted(), **{port: endpoint.network for port, endpoint in known if endpoint}}
 
-    def _is_lost_policy_element(self, element: Element, network: NetworkId) -> bool:
+    def _is_lost_policy_element(self, element: SetElementKey, network: NetworkId) -> bool:
         """Return whether an nftables set element found at start-up is part of ``network``'s lost policy."""
-        if port := port_of(element):
+        if port := bridge_port_of_element(element):
             return port in self.lost[network]
         if element.set in ("macs", "tracking") or element.set.startswith(
             ("resolvers", "checkers", "callers")
         ):
             return True
-        ip = ipaddress.ip_address(key_fields(element, SETS)[0])
+        ip = ipaddress.ip_address(unpack_key_fields(element, SETS)[0])
 
         def is_on(each: Network) -> bool:
             return any(ip in ipaddress.ip_network(subnet.cidr) for subnet in each.subnets)
@@ -229,18 +234,18 @@ class PolicyTables(Ruleset):
     def _policy_changed(self, update: PolicyUpdate) -> None:
         if update.isolations:
             self._stale_isolations.add(update.network)
-            self.defer(self._flush)
+            self.defer_until_next_write(self._flush)
         if (elements := self._elements.get(update.network)) is not None:
-            elements.put_permits((*update.permits.added, *update.permits.removed))
+            elements.permits_changed((*update.permits.added, *update.permits.removed))
             if update.service:
                 self._put_service(update.network, update.service)
-            self._flush_soon(update.network)
+            self._schedule_network_update(update.network)
             if self.addition:
                 self.lan_ports_changed()
 
     @contextlib.contextmanager
     def _attaching(self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment) -> Iterator[None]:
-        check_attach(self._policies.of(endpoint.network), endpoint, attachment)
+        refuse_policy_evasion(self._policies.of(endpoint.network), endpoint, attachment)
         self._coming[id_] = endpoint, attachment
         self.endpoint_changed(id_, endpoint.network)
         try:
@@ -250,9 +255,9 @@ class PolicyTables(Ruleset):
             if id_ not in self._endpoints:
                 self.endpoint_changed(id_, endpoint.network)
 
-    def _flush_soon(self, network: NetworkId) -> None:
+    def _schedule_network_update(self, network: NetworkId) -> None:
         self._stale_networks.add(network)
-        self.defer(self._flush)
+        self.defer_until_next_write(self._flush)
 
     def _endpoint(self, id_: EndpointId) -> Endpoint | None:
         return self._coming[id_][0] if id_ in self._coming else self._endpoints.get(id_)
@@ -288,13 +293,15 @@ class PolicyTables(Ruleset):
             self._put_resolvers = resolvers
             self.put("resolvers", self._resolver_elements(resolvers))
 
-    def _put_hosts(self) -> None:
+    def _update_host_addresses(self) -> None:
         addresses = self.host_addresses()
         for network, elements in self._elements.items():
-            elements.put_hosts(addresses)
-            self._flush_soon(network)
+            elements.set_host_addresses(addresses)
+            self._schedule_network_update(network)
 
-    def _put_resolved_names(self, port: IsolatedPort, ips: Iterable[bytes], lookups: Lookups | None) -> None:
+    def _put_resolved_names(
+        self, port: IsolatedPort, ips: Iterable[bytes], lookups: EndpointDnsAnswers | None
+    ) -> None:
         restricted = any(side.way == OUT for side in port.sides)
         for ip in ips if restricted else ():
             self._elements[port.network].put_resolved_names(
@@ -307,7 +314,7 @@ class PolicyTables(Ruleset):
 
     def _put_lan_ports(self, port: IsolatedPort) -> None:
         policy = self._policies.of(port.network)
-        wanted = list[Element]()
+        wanted = list[SetElementKey]()
         for side in (each for each in port.sides if each.way == OUT):
             wanted += lanports.verdict_elements(self, policy, side, self.lan_ports(port.network))
         if wanted:
@@ -316,11 +323,13 @@ class PolicyTables(Ruleset):
 
     def _put_multicast_rules(self, id_: NetworkId) -> None:
         """Update the nftables set elements for a network's rules to multicast and broadcast addresses."""
-        wanted: Iterable[Element] = ()
+        wanted: Iterable[SetElementKey] = ()
         if id_ in self._elements and id_ in self._networks:
             endpoints = filter(None, map(self._endpoint, self._network_endpoint_ids(id_)))
             ports = (self.ports[each].name for each in self._ports_on[id_])
-            wanted = groups.elements(self, self._policies.of(id_), id_, self._networks[id_], endpoints, ports)
+            wanted = groups.multicast_rule_elements(
+                self, self._policies.of(id_), id_, self._networks[id_], endpoints, ports
+            )
         self.put(("groups", id_), dict.fromkeys(wanted, b""))
 
     def _network_endpoint_ids(self, network: NetworkId) -> Iterator[EndpointId]:
@@ -343,7 +352,7 @@ class PolicyTables(Ruleset):
         if endpoint is None or attachment is None or endpoint.host != self._me:
             self.leaving.update([before.name] if before else [])
         elif attachment.host_if.startswith(names.VETH):
-            port = self._isolate(endpoint, attachment.host_if)
+            port = self._update_isolation_sets(endpoint, attachment.host_if)
         if before is not None:
             self._ports_on.remove([before.network], id_)
             staying = port.sides if port and port.network == before.network else frozenset()
@@ -356,18 +365,20 @@ class PolicyTables(Ruleset):
             self._needs.add(port.network, VERDICTS)
             self._ports_on.add([port.network], id_)
             stayed = before.sides if before and before.network == port.network else frozenset()
-            self._elements_of(port.network).put_isolated_addresses(stayed & port.sides, port.sides)
+            self._network_elements_builder(port.network).put_isolated_addresses(
+                stayed & port.sides, port.sides
+            )
             self._put_resolved_names(port, self.lookups.get(id_, ()), self.lookups.get(id_))
             self._put_lan_ports(port)
             self._stale_networks.add(port.network)
 
-    def _isolate(self, endpoint: Endpoint, name: str) -> IsolatedPort | None:
+    def _update_isolation_sets(self, endpoint: Endpoint, name: str) -> IsolatedPort | None:
         """Update the nftables sets that say in which directions the endpoint's bridge port is isolated.
 
         ``name`` is the bridge port's name. Returns a description of the port, or None if it is not isolated.
         """
         policy = self._policies.of(endpoint.network)
-        modes = {way: policy.mode(endpoint_peer(endpoint), each) for way, each in DIRECTIONS.items()}
+        modes = {way: policy.mode(peer_from_endpoint(endpoint), each) for way, each in DIRECTIONS.items()}
         isolated = [way for way, mode in modes.items() if mode is not EnforcementMode.OPEN]
         enforced = [way for way, mode in modes.items() if mode is EnforcementMode.ENFORCE]
         wanted = [self.key("watched", name)] if isolated else []
@@ -384,27 +395,33 @@ class PolicyTables(Ruleset):
             wanted.append(self.key("barred_out", name, names.bridge(endpoint.network), endpoint.mac))
         if enforced:
             wanted.append(self.key("macs", endpoint.mac))
-            wanted += (self.key(f"addresses{version_of(ip)}", ip) for ip in endpoint.ips)
-        rejecting = (way for way in enforced if policy.rejects(endpoint_peer(endpoint), DIRECTIONS[way]))
+            wanted += (self.key(f"addresses{ip_version_of(ip)}", ip) for ip in endpoint.ips)
+        rejecting = (
+            way
+            for way in enforced
+            if policy.rejects_instead_of_drops(peer_from_endpoint(endpoint), DIRECTIONS[way])
+        )
         wanted += (self.key(f"rejecting_{way}", name) for way in rejecting)
         if isolated:
-            wanted += (self.key(f"callees{version_of(ip)}", ip) for ip in endpoint.ips)
-            wanted += (self.key(f"selves{version_of(ip)}", name, ip) for ip in endpoint.ips)
+            wanted += (self.key(f"callees{ip_version_of(ip)}", ip) for ip in endpoint.ips)
+            wanted += (self.key(f"selves{ip_version_of(ip)}", name, ip) for ip in endpoint.ips)
         gateway = {self.key("gateways", name): names.gateway_mac(endpoint.network)} if enforced else {}
         self.leaving.discard(name)
         self.put(name, dict.fromkeys(wanted, b"") | gateway)
         sides = (
-            IsolatedAddress(name, way, endpoint_peer(endpoint, ip)) for way in isolated for ip in endpoint.ips
+            IsolatedAddress(name, way, peer_from_endpoint(endpoint, ip))
+            for way in isolated
+            for ip in endpoint.ips
         )
         return IsolatedPort(name, endpoint.network, frozenset(sides)) if isolated else None
 
-    def _elements_of(self, network: NetworkId) -> NetworkElements:
+    def _network_elements_builder(self, network: NetworkId) -> NetworkElements:
         """Return the object that computes a network's nftables set elements, creating it on first use."""
         if network not in self._elements:
             policy = self._policies.of(network)
             self._elements[network] = NetworkElements(self, self._numbers, network, policy)
-            self._elements[network].put_network(self._networks.get(network))
-            self._elements[network].put_hosts(self.host_addresses())
+            self._elements[network].set_subnets(self._networks.get(network))
+            self._elements[network].set_host_addresses(self.host_addresses())
             for id_ in self._network_endpoint_ids(network):
                 self._put_peer(network, id_, self._endpoint(id_))
             for name in policy.services:
@@ -412,7 +429,7 @@ class PolicyTables(Ruleset):
         return self._elements[network]
 
     def _put_peer(self, network: NetworkId, id_: EndpointId, endpoint: Endpoint | None) -> None:
-        peers = [endpoint_peer(endpoint, ip) for ip in endpoint.ips] if endpoint else []
+        peers = [peer_from_endpoint(endpoint, ip) for ip in endpoint.ips] if endpoint else []
         self._elements[network].put_peer(id_, peers)
         callers = endpoint.ips if endpoint and endpoint.host == self._me else ()
         self._put_masqueraded_caller(network, id_, callers)
@@ -433,8 +450,8 @@ class PolicyTables(Ruleset):
             self._elements[network].put_peer(name, map(service.peer, service.ips), targets)
 
 
-def port_of(element: Element) -> str:
+def bridge_port_of_element(element: SetElementKey) -> str:
     """Return the bridge port's name in the key of an nftables set element, or "" if the key has none."""
     if SETS[element.set].key[0] != "ifname":
         return ""
-    return device_name(key_fields(element, SETS)[0])
+    return decode_device_name(unpack_key_fields(element, SETS)[0])

@@ -78,7 +78,7 @@ peer's port.
 HALF_CLOSED = tuple(f"half_{way}{v}" for way in BACK for v in VERSIONS)
 
 
-def _sets() -> dict[str, SetSpec]:
+def _set_specs() -> dict[str, SetSpec]:
     def learned(key: tuple[str, ...], timeout_s: int, size: int) -> SetSpec:
         return SetSpec(FAMILY, key, learned=True, timeout_s=timeout_s, size=size)
 
@@ -101,7 +101,7 @@ def _sets() -> dict[str, SetSpec]:
     return sets
 
 
-SETS = _sets()
+SETS = _set_specs()
 
 _PACKET = """
 	chain m_$here {
@@ -392,7 +392,7 @@ def _render_direction_chains(way: str, version: int) -> str:
     return text
 
 
-def rate_sets(versions: Iterable[int]) -> str:
+def render_rate_limit_sets(versions: Iterable[int]) -> str:
     """Declare the sets that hold the openers' rate limits."""
     openers = {str(version): ADDRESSES[version] for version in versions} | {f"_{way}": PORT for way in BACK}
     return "".join(
@@ -402,8 +402,8 @@ def rate_sets(versions: Iterable[int]) -> str:
     )
 
 
-def chains() -> str:
+def render_chains() -> str:
     """Return the chains, and the sets that only they use."""
-    return rate_sets(VERSIONS) + "".join(
+    return render_rate_limit_sets(VERSIONS) + "".join(
         _render_direction_chains(way, version) for way in BACK for version in VERSIONS
     )

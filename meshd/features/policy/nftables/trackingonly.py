@@ -172,16 +172,20 @@ _END = """
 """
 
 
-def sets(versions: Sequence[int]) -> dict[str, SetSpec]:
+def required_set_specs(versions: Sequence[int]) -> dict[str, SetSpec]:
     """Return the policy's declared sets that tracking needs for these IP versions."""
     suffixes = tuple(map(str, versions))
     used = (name for name, spec in tracking.SETS.items() if spec.learned and name.endswith(suffixes))
     return {name: SETS[name] for name in ("tracking", "unsure", *used)}
 
 
-def chains(versions: Sequence[int]) -> str:
+def render_chains(versions: Sequence[int]) -> str:
     """Return the chains for these IP versions, and the sets that only they use."""
-    text = tracking.rate_sets(versions) + reusedports.sets(versions) + TO_SERVICES
+    text = (
+        tracking.render_rate_limit_sets(versions)
+        + reusedports.render_set_declarations(versions)
+        + TO_SERVICES
+    )
     text += _HOOKS.replace("$data", f'{_IS_DATA} {_IS_TCP[max(versions)]} accept comment "TCP data"')
     for way, back in BACK.items():
         text += _render_shared(_PACKET, way, versions)

@@ -37,13 +37,13 @@ class Balancer:
         self._networks = networks
         self._endpoints = endpoints
         self.rules = rules.services(me, self._prepare_attach)
-        self.published = rules.published()
+        self.published = rules.published_reply_ruleset()
         self.return_paths = ReturnPaths(self.published, networks)
         self.rulesets = (self.rules, self.published)
         self._internal_routes = RouteSet(internalroutes.is_internal_routing_rule)
         self.route_sets = (self._internal_routes, self.return_paths.routes)
         self.publishing = PublishedPorts(me, self.rules, served)
-        self.stale_flows = flows.StaleFlows()
+        self.stale_flows = flows.StaleUdpFlowTracker()
         self.ending = resets.PendingResets()
         self._verdicts: dict[ServiceId, dict[bytes, Flows]] = {}
         self.gone: set[bytes] = set()
@@ -77,7 +77,7 @@ class Balancer:
             self._put_service_elements(id_, service, backends)
         self._update_published_ports(id_, backends)
 
-    def review_flows(self, id_: ServiceId) -> None:
+    def schedule_flow_cleanup(self, id_: ServiceId) -> None:
         """Have the next cleanup examine all flows of a service, although its backends have not changed."""
         if verdicts := self._verdicts.get(id_):
             self.ending.note(self._served.services[id_], dict.fromkeys(verdicts, Flows.KEEP), verdicts)
@@ -93,7 +93,7 @@ class Balancer:
         self.gone = set()
         return frozenset(gone.difference(*self._verdicts.values()) if gone else ())
 
-    def ports_checked(self, taken: Mapping[PublishedPortClaim, Set[int]]) -> None:
+    def forward_free_ports(self, taken: Mapping[PublishedPortClaim, Set[int]]) -> None:
         """Forward the published ports that have been found free. ``taken`` has those that are not."""
         for id_ in self.publishing.checked(taken):
             self._update_published_ports(id_, self._backends(id_))
@@ -159,13 +159,15 @@ class Balancer:
 
     def _put_service_elements(self, id_: ServiceId, service: Service, backends: list[Backend]) -> None:
         network = self._networks[service.network]
-        self._internal_routes.put(id_, internalroutes.rules(service.network) if network.internal else ())
+        self._internal_routes.put(
+            id_, internalroutes.hairpin_routing_rules(service.network) if network.internal else ()
+        )
         found = elements.service_elements(self.rules, service, network, backends)
         self.rules.put(id_, found | pools.service_pool_elements(self.rules, service, backends))
         for backend in backends:
             if backend.id not in self._routed.get(id_, ()):
                 self._route_backend(id_, service, backend.id, backend.endpoint)
-        ports = portranges.parse_known(service.ports)
+        ports = portranges.parse_skipping_unknown(service.ports)
         self._record_udp_targets(
             (id_, False), flows.udp_backends_by_port(service, ports, backends, host=False)
         )
@@ -183,7 +185,7 @@ class Balancer:
         self._routed_for.setdefault(endpoint_id, set()).add(id_)
         self.rules.put((id_, endpoint_id), elements.backend_elements(self.rules, service, endpoint, self._me))
         returns = service.published and endpoint.host == self._me and self._is_overlay(service.network)
-        hops = elements.next_hops(self.published, service, endpoint) if returns else {}
+        hops = elements.reply_next_hop_elements(self.published, service, endpoint) if returns else {}
         self._put_next_hops(endpoint.network, (id_, endpoint_id), hops)
 
     def _unroute_backend(self, id_: ServiceId, endpoint_id: EndpointId) -> None:

@@ -10,10 +10,10 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.plan.changes.kinds import NFT
-from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowChanges
+from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowInvalidatingChanges
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.errors import KernelError
 from meshd.features.services.balancing import flows, resets
 from meshd.features.services.balancing.balancer import Balancer
@@ -21,7 +21,7 @@ from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import hostports
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reports import ExtrasRepaired
+from meshd.system.agent.reports import AuxiliaryObjectsRepaired
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
 
 log = structlog.get_logger("meshd.services")
@@ -96,22 +96,22 @@ class DataPlane:
         self._review_all_flows()
         while True:
             self._changed = trio.Event()
-            await self._refresh_all()
+            await self._refresh_dirty_services()
             self._chores.set()
             await self._changed.wait()
 
-    def repaired(self, event: ExtrasRepaired) -> None:
+    def repaired(self, event: AuxiliaryObjectsRepaired) -> None:
         """Find the flows that went astray while another program had flushed or replaced the tables."""
         if any(kind == NFT for kind, _ in event.objects):
             self._review_all_flows()
 
     def _review_all_flows(self) -> None:
         for id_ in self._served.services:
-            self.balancer.review_flows(id_)
+            self.balancer.schedule_flow_cleanup(id_)
         self._bypass_possible = bool(self._served.services)
         self._chores.set()
 
-    async def _refresh_all(self) -> None:
+    async def _refresh_dirty_services(self) -> None:
         while self._dirty:
             for id_ in list(itertools.islice(self._dirty, REFRESHED_AT_ONCE)):
                 del self._dirty[id_]
@@ -126,17 +126,17 @@ class DataPlane:
             self._chores = trio.Event()
             for id_, ip in [key for key, until in self._answering.items() if until <= trio.current_time()]:
                 del self._answering[id_, ip]
-                self.balancer.review_flows(id_)
+                self.balancer.schedule_flow_cleanup(id_)
             try:
-                await self._clean_up()
+                await self._check_ports_and_flows()
             except KernelError as error:
                 log.warning("services not fully programmed", error=error.what, seldom=True)
 
     async def settled(self) -> list[str]:
         """Wait until this host's kernel reflects all changes so far. Return warnings about failures."""
-        await self._refresh_all()
+        await self._refresh_dirty_services()
         try:
-            await self._clean_up()
+            await self._check_ports_and_flows()
         except KernelError as error:
             errors = [error]
         else:
@@ -157,29 +157,29 @@ class DataPlane:
         """Look for new conflicts over published ports. Raises KernelError."""
         self.update_entry_hosts()
         self._ports_due |= bool(self.balancer.publishing.closed)
-        await self._clean_up()
+        await self._check_ports_and_flows()
 
-    async def _clean_up(self) -> None:
+    async def _check_ports_and_flows(self) -> None:
         async with self._tidying:
             if self._ports_due:
                 self._ports_due = False
-                await self._check_ports()
+                await self._forward_free_ports()
             await self._delete_bypassing_flows()
             await self._delete_stale_flows()
             self._refused.expire(self._cluster.clock.now() if self._table else math.inf)
 
-    async def _check_ports(self) -> None:
+    async def _forward_free_ports(self) -> None:
         """Start forwarding the published ports that are free on this host, and report the others."""
         served = self._served
         claims = [*self.balancer.publishing.closed]
         users = await hostports.PortUsers.read(self._cluster)
         holders = {
-            claim: users.holders(claim.ports, map(version_of, served.services[claim.service].ips))
+            claim: users.holders(claim.ports, map(ip_version_of, served.services[claim.service].ips))
             for claim in claims
             if claim in self.balancer.publishing.closed
         }
         served.absent = {claim for claim in holders if not users.has_own_address(claim.ports)}
-        self.balancer.ports_checked({claim: {*ports} for claim, ports in holders.items()})
+        self.balancer.forward_free_ports({claim: {*ports} for claim, ports in holders.items()})
         self._report_port_conflicts(holders)
 
     def _report_port_conflicts(self, holders: dict[PublishedPortClaim, dict[int, str]]) -> None:
@@ -230,7 +230,7 @@ class DataPlane:
             return
         self._bypass_possible = False
         cluster = self._cluster
-        untranslated = FlowChanges(released_ips=self._service_ips())
+        untranslated = FlowInvalidatingChanges(released_ips=self._service_ips())
         try:
             await cluster.reconciler.settled()
             await cluster.reconciler.in_kernel_thread(cluster.kernel.forget_connections, untranslated)
@@ -244,7 +244,7 @@ class DataPlane:
     async def _delete_stale_flows(self) -> None:
         """Wait until nftables no longer chooses former backends, then delete their conntrack entries."""
         await (
-            self._refresh_all()
+            self._refresh_dirty_services()
         )  # or ``take_removed_backend_ips`` would take a detached backend for a present one
         balancer = self.balancer
         if balancer.drained:
@@ -256,7 +256,7 @@ class DataPlane:
         ending = balancer.ending
         balancer.ending = resets.PendingResets()
         stale = balancer.stale_flows
-        balancer.stale_flows = flows.StaleFlows()
+        balancer.stale_flows = flows.StaleUdpFlowTracker()
         gone = balancer.take_removed_backend_ips()
         try:
             await self._delete_conntrack_entries(ending, stale, gone)
@@ -268,7 +268,7 @@ class DataPlane:
             raise
 
     async def _delete_conntrack_entries(
-        self, ending: resets.PendingResets, stale: flows.StaleFlows, gone: frozenset[bytes]
+        self, ending: resets.PendingResets, stale: flows.StaleUdpFlowTracker, gone: frozenset[bytes]
     ) -> None:
         kernel = self._cluster.kernel
         reconciler = self._cluster.reconciler
@@ -281,7 +281,7 @@ class DataPlane:
             return flow.reply_src in answering and not flow.replied
 
         def is_stale(flow: ConntrackEntry, local: Set[bytes]) -> bool:
-            if flow.is_redirected and flow.dst in lan_ips:  # this host may get the address back
+            if flow.is_dnat_applied and flow.dst in lan_ips:  # this host may get the address back
                 local = lan_ips
             elif flow.dst in translated and flow.src not in local:
                 local = translated
@@ -298,6 +298,8 @@ class DataPlane:
                 await reconciler.settled()
                 await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
         if gone:
-            await reconciler.in_kernel_thread(kernel.forget_connections, FlowChanges(released_ips=gone))
+            await reconciler.in_kernel_thread(
+                kernel.forget_connections, FlowInvalidatingChanges(released_ips=gone)
+            )
         if stale:
             await reconciler.in_kernel_thread(kernel.forget_udp_flows, stale.ports(), is_stale)

@@ -4,11 +4,11 @@ from collections.abc import Iterable, Sequence
 
 from meshd.core.plan import names, portranges
 from meshd.core.plan.elements import Elements, Value
-from meshd.core.plan.portranges import PROTOCOLS, PortRange
+from meshd.core.plan.portranges import PROTOCOLS, PortRangeMapping
 from meshd.core.plan.reserved_numbers import DNS_ZONE, ENTRY_ZONES, REFUSAL_ZONE
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.service_devices import SERVICES_MAC, forwarding_source_mac
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.features.services.balancing.rules import EXACT_MAX, WIDE_SLOTS
 from meshd.features.services.model.table import Backend
 from meshd.model import Endpoint, EndpointId, HostId, Network, Service
@@ -16,10 +16,10 @@ from meshd.model import Endpoint, EndpointId, HostId, Network, Service
 
 def address_in_family(endpoint: Endpoint, version: int) -> bytes | None:
     """Return an endpoint's address of one IP version."""
-    return next((ip for ip in endpoint.ips if version_of(ip) == version), None)
+    return next((ip for ip in endpoint.ips if ip_version_of(ip) == version), None)
 
 
-def is_pooled(service: Service, ports: PortRange) -> bool:
+def uses_slot_pool(service: Service, ports: PortRangeMapping) -> bool:
     """Return whether a service's own or published ``ports`` use its pool of slots (pools.py)."""
     return service.affinity or not ports.is_plain_single_port
 
@@ -45,12 +45,14 @@ def service_elements(
 ) -> Elements:
     """Return the nftables set elements that balance connections to a service over its active backends."""
     bridge = names.bridge(service.network)
-    plain = [each for each in portranges.parse_known(service.ports) if not is_pooled(service, each)]
+    plain = [
+        each for each in portranges.parse_skipping_unknown(service.ports) if not uses_slot_pool(service, each)
+    ]
     found = {rules.key("watched", SERVICES_MAC): b""}
     if network.internal:
         found[rules.key("internal", bridge)] = b""
     for ip in service.ips:
-        version = version_of(ip)
+        version = ip_version_of(ip)
         found[rules.key(f"targets{version}", SERVICES_MAC, ip)] = b""
         found[rules.key(f"addresses{version}", ip)] = b""
         found[rules.key(f"reachable{version}", bridge, ip)] = b""
@@ -66,7 +68,7 @@ def service_elements(
 
 
 def host_port_elements(
-    rules: Ruleset, service: Service, port: PortRange, backends: Sequence[Backend], me: HostId
+    rules: Ruleset, service: Service, port: PortRangeMapping, backends: Sequence[Backend], me: HostId
 ) -> Elements:
     """Return the nftables set elements that forward a published host port to a service's backends.
 
@@ -74,7 +76,7 @@ def host_port_elements(
     """
     found: Elements = {}
     key = (PROTOCOLS[port.protocol], port.port)
-    for version in map(version_of, service.ips):
+    for version in map(ip_version_of, service.ips):
         size, ips = published_port_slots(service, backends, version, me)
         found[rules.key(f"ports{version}", *key)] = b""
         found |= _hash_slot_elements(
@@ -96,9 +98,9 @@ def _hash_slot_elements(
 def backend_elements(rules: Ruleset, service: Service, endpoint: Endpoint, me: HostId) -> Elements:
     """Return the nftables set elements that make this host route, not bridge, a backend's packets."""
     found = {rules.key("watched", endpoint.mac): b""}
-    own = {version_of(ip): ip for ip in service.ips}
+    own = {ip_version_of(ip): ip for ip in service.ips}
     for ip in endpoint.ips:
-        version = version_of(ip)
+        version = ip_version_of(ip)
         found[rules.key(f"targets{version}", endpoint.mac, ip)] = b""
         if service.published:
             found[rules.key(f"backends{version}", ip)] = b""
@@ -112,12 +114,12 @@ def backend_elements(rules: Ruleset, service: Service, endpoint: Endpoint, me: H
     return found
 
 
-def next_hops(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
+def reply_next_hop_elements(published: Ruleset, service: Service, endpoint: Endpoint) -> Elements:
     """Return the nftables set elements that return a local backend's replies via the host that was called."""
     return {
-        published.key(f"next_hops{version_of(ip)}", own): ip
+        published.key(f"next_hops{ip_version_of(ip)}", own): ip
         for ip in service.ips
-        if (own := address_in_family(endpoint, version_of(ip))) is not None
+        if (own := address_in_family(endpoint, ip_version_of(ip))) is not None
     }
 
 
@@ -130,9 +132,9 @@ def local_endpoint_elements(rules: Ruleset, endpoint: Endpoint, own: EndpointId 
     devices = [names.vxlan(network), *([names.veth(own)] if own else [])]
     found: Elements = {}
     for ip in endpoint.ips:
-        found[rules.key(f"locals{version_of(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
+        found[rules.key(f"locals{ip_version_of(ip)}", endpoint.mac, ip)] = names.gateway_mac(network)
         for device in devices:
-            found[rules.key(f"macs{version_of(ip)}", device, ip)] = endpoint.mac
+            found[rules.key(f"macs{ip_version_of(ip)}", device, ip)] = endpoint.mac
     if endpoint.ifname == names.host(network):
         found |= {rules.key(name, endpoint.mac): b"" for name in ("watched", "own")}
     return found

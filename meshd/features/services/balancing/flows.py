@@ -11,12 +11,12 @@ from typing import NamedTuple
 from meshd.core.plan.changes.stale_flows import (
     ConntrackEntry,
     bypasses_published_ports,
-    is_local,
+    is_local_address,
     is_loopback,
 )
 from meshd.core.plan.names import NAME_SERVERS
-from meshd.core.plan.portranges import PortRange
-from meshd.core.state.families import version_of
+from meshd.core.plan.portranges import PortRangeMapping
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.readiness import Flows
 from meshd.features.services.balancing.elements import address_in_family
 from meshd.features.services.model.table import Backend
@@ -32,19 +32,21 @@ On an internal network, flows are sent there if their service has no active back
 """
 
 
-class Frontend(NamedTuple):
+class UdpFrontend(NamedTuple):
     """A UDP port or port range that clients send to."""
 
     version: int  # 4 or 6
     ip: bytes | None  # a service's address, or None for this host's addresses
-    ports: PortRange  # its target is 0, because a frontend stays the same if the backends' port changes
+    ports: (
+        PortRangeMapping  # its target is 0, because a frontend stays the same if the backends' port changes
+    )
 
 
-Targets = dict[Frontend, frozenset[Target]]
+Targets = dict[UdpFrontend, frozenset[Target]]
 
 
 def udp_backends_by_port(
-    service: Service, ports: Iterable[PortRange], backends: Sequence[Backend], *, host: bool
+    service: Service, ports: Iterable[PortRangeMapping], backends: Sequence[Backend], *, host: bool
 ) -> Targets:
     """Map each of a service's UDP ports to the backends whose existing flows may continue.
 
@@ -55,28 +57,30 @@ def udp_backends_by_port(
     found: Targets = {}
     for ip in service.ips if udp else ():
         usable = [
-            (each, own) for each in backends if (own := address_in_family(each.endpoint, version_of(ip)))
+            (each, own) for each in backends if (own := address_in_family(each.endpoint, ip_version_of(ip)))
         ]
         staying = [own for each, own in usable if each.existing_flow_action(own) is Flows.KEEP]
-        refused = () if any(each.address(version_of(ip)) for each in backends) else (REFUSED[version_of(ip)],)
-        for port in (each for each in udp if each.has_family(version_of(ip))):
-            frontend = Frontend(version_of(ip), None if host else ip, port._replace(target=0))
+        refused = (
+            () if any(each.address(ip_version_of(ip)) for each in backends) else (REFUSED[ip_version_of(ip)],)
+        )
+        for port in (each for each in udp if each.has_family(ip_version_of(ip))):
+            frontend = UdpFrontend(ip_version_of(ip), None if host else ip, port._replace(target=0))
             found[frontend] = frozenset((*refused, *((own, port.target) for own in staying)))
     return found
 
 
-class StaleFlows:
+class StaleUdpFlowTracker:
     """Collects changes to services' UDP ports, to find the conntrack entries that they have made stale."""
 
     def __init__(self) -> None:
         self._allowed: Targets = {}  # for each UDP port still in use: the backends whose flows are kept
         self._closed: Targets = {}  # for each UDP port that was removed: its former backends
-        self._by_port: dict[tuple[int, bytes | None, int], list[Frontend]] = {}  # built when first needed
+        self._by_port: dict[tuple[int, bytes | None, int], list[UdpFrontend]] = {}  # built when first needed
 
     def __bool__(self) -> bool:
         return bool(self._allowed or self._closed)
 
-    def note(self, before: Mapping[Frontend, frozenset[Target]], after: Targets) -> None:
+    def note(self, before: Mapping[UdpFrontend, frozenset[Target]], after: Targets) -> None:
         """Note that the backends behind a service's UDP ports have changed from ``before`` to ``after``."""
         self._by_port = {}
         for frontend, allowed in after.items():
@@ -87,7 +91,7 @@ class StaleFlows:
             self._allowed.pop(frontend, None)
             self._closed[frontend] = before[frontend]
 
-    def restore(self, earlier: "StaleFlows") -> None:
+    def restore(self, earlier: "StaleUdpFlowTracker") -> None:
         """Take back the changes of a cleanup that has failed. Later changes to a port take precedence."""
         self._by_port = {}
         later = {*self._allowed, *self._closed}
@@ -106,9 +110,9 @@ class StaleFlows:
                     self._by_port.setdefault((each.version, each.ip, port), []).append(each)
         if bypasses_published_ports(flow):
             return False
-        to_host = is_local(flow.dst, local)
+        to_host = is_local_address(flow.dst, local)
         for frontend in self._by_port.get(
-            (version_of(flow.dst), None if to_host else flow.dst, flow.dport), ()
+            (ip_version_of(flow.dst), None if to_host else flow.dst, flow.dport), ()
         ):
             offset = flow.dport - frontend.ports.port if flow.from_port else 0
             target = flow.reply_src, flow.from_port - offset

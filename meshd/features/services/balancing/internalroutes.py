@@ -10,11 +10,15 @@ from meshd.core.plan.routing import Entry, RoutingRule
 from meshd.model import NetworkId
 
 
-def rules(network: NetworkId) -> list[RoutingRule]:
+def hairpin_routing_rules(network: NetworkId) -> list[RoutingRule]:
     """Return the rules for an internal network that has services."""
     return [RoutingRule(version, NAME_TABLE, iif=names.bridge(network)) for version in (4, 6)]
 
 
 def is_internal_routing_rule(entry: Entry) -> bool:
     """Return whether an entry is such a rule."""
-    return isinstance(entry, RoutingRule) and entry.table == NAME_TABLE and names.is_ours(entry.iif)
+    return (
+        isinstance(entry, RoutingRule)
+        and entry.table == NAME_TABLE
+        and names.looks_like_meshd_device(entry.iif)
+    )

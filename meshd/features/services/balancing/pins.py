@@ -16,9 +16,9 @@ import msgspec
 import structlog
 import trio
 
-from meshd.core.plan.elements import Element, key_fields
+from meshd.core.plan.elements import SetElementKey, unpack_key_fields
 from meshd.core.plan.rulesets import ExpiringElement, Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.errors import KernelError
 from meshd.features.hosts import queries
 from meshd.features.services.balancing import poolrules, pools
@@ -57,7 +57,7 @@ Known = Mapping[tuple[int, int], AffinityBackends]
 """The choices of the service that each active backend belongs to, by IP version and the backend's number."""
 
 
-def is_displaced(pin: AffinityPin, known: Known) -> bool:
+def is_pinned_off_default(pin: AffinityPin, known: Known) -> bool:
     """Return whether a pin leads to an active backend, but not to the one that a new caller would get."""
     choices = known.get((pin.version, pin.backend))
     return choices is not None and choices.slots[poolrules.slot_of(pin.caller)] != pin.backend
@@ -71,10 +71,13 @@ def should_adopt_pin(own: AffinityPin | None, theirs: AffinityPin, known: Known)
         return True
     if own.backend == theirs.backend:
         return theirs.left_s > own.left_s + RENEWED_BY_S
-    return not is_displaced(own, known) or (theirs.left_s, theirs.backend) > (own.left_s, own.backend)
+    return not is_pinned_off_default(own, known) or (theirs.left_s, theirs.backend) > (
+        own.left_s,
+        own.backend,
+    )
 
 
-class PinExchange:
+class AffinityPinExchange:
     """Sends this host's displaced pins to the other hosts, and adopts theirs."""
 
     def __init__(self, cluster: Cluster, table: ServiceTable, rules: Ruleset) -> None:
@@ -153,7 +156,8 @@ class PinExchange:
                 service = self._table[id_]
                 backends = self._table.backends(id_)
                 self._choices[id_] = {
-                    v: pools.assign_affinity_slots(service, backends, v) for v in map(version_of, service.ips)
+                    v: pools.assign_affinity_slots(service, backends, v)
+                    for v in map(ip_version_of, service.ips)
                 }
                 for version, after in self._choices[id_].items():
                     grown |= version not in before or bool(after.members.keys() - before[version].members)
@@ -164,7 +168,10 @@ class PinExchange:
         await reconciler.settled()
         for _ in range(TRIES):
             void = [pin for pin in (await self._read()).values() if (pin.version, pin.backend) in lost]
-            parts = (self._elements(void[at : at + PINS_AT_ONCE]) for at in range(0, len(void), PINS_AT_ONCE))
+            parts = (
+                self._elements_from_pins(void[at : at + PINS_AT_ONCE])
+                for at in range(0, len(void), PINS_AT_ONCE)
+            )
             deleted = [await reconciler.relearn(self._rules, each, {}) for each in parts]
             if all(deleted):
                 return
@@ -172,10 +179,10 @@ class PinExchange:
     async def _send_displaced_pins(self, known: Known) -> None:
         cluster = self._cluster
         await cluster.reconciler.settled()
-        displaced = [pin for pin in (await self._read()).values() if is_displaced(pin, known)]
+        displaced = [pin for pin in (await self._read()).values() if is_pinned_off_default(pin, known)]
         for start in range(0, len(displaced), PINS_AT_ONCE):
             some = displaced[start : start + PINS_AT_ONCE]
-            await queries.ask_all(cluster, {*cluster.alive()} - {cluster.me}, QUERY, some)
+            await queries.query_hosts(cluster, {*cluster.alive()} - {cluster.me}, QUERY, some)
 
     async def _adopt_received_pins(self, received: Pins, known: Known) -> None:
         left = [*received.values()]
@@ -185,8 +192,10 @@ class PinExchange:
             left = []
             for start in range(0, len(wanted), PINS_AT_ONCE):
                 some = wanted[start : start + PINS_AT_ONCE]
-                replaced = self._elements(own[key] for key in map(_key, some) if key in own)
-                if not await self._cluster.reconciler.relearn(self._rules, replaced, self._elements(some)):
+                replaced = self._elements_from_pins(own[key] for key in map(_key, some) if key in own)
+                if not await self._cluster.reconciler.relearn(
+                    self._rules, replaced, self._elements_from_pins(some)
+                ):
                     left += some
             if not left:
                 return
@@ -195,20 +204,20 @@ class PinExchange:
         found: Pins = {}
         for name in ("pins4", "pins6"):
             learned = await self._cluster.reconciler.expiring(self._rules, name)
-            for number, pin in enumerate(self._parse(learned), 1):
+            for number, pin in enumerate(self._pins_from_elements(learned), 1):
                 found[_key(pin)] = pin
                 if number % PINS_AT_ONCE == 0:
                     await trio.lowlevel.checkpoint()
         return found
 
-    def _parse(self, learned: Mapping[Element, ExpiringElement]) -> Iterator[AffinityPin]:
+    def _pins_from_elements(self, learned: Mapping[SetElementKey, ExpiringElement]) -> Iterator[AffinityPin]:
         for element, found in learned.items():
-            fields = (*key_fields(element, self._rules.sets), found.data)
+            fields = (*unpack_key_fields(element, self._rules.sets), found.data)
             caller, service, backend = (int.from_bytes(each, sys.byteorder) for each in fields)
             left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
             yield AffinityPin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
 
-    def _elements(self, pins: Iterable[AffinityPin]) -> dict[Element, ExpiringElement]:
+    def _elements_from_pins(self, pins: Iterable[AffinityPin]) -> dict[SetElementKey, ExpiringElement]:
         found = {}
         for pin in pins:
             name = f"pins{pin.version}"

@@ -49,7 +49,7 @@ def slot_of(caller: int) -> int:
     return (caller + 1) * AFFINITY_SLOTS >> 32  # jhash scales its 32 bits to the modulus
 
 
-def _sets(version: int) -> dict[str, SetSpec]:
+def _set_specs(version: int) -> dict[str, SetSpec]:
     ip = f"ipv{version}_addr"
     port = ("inet_proto", "inet_service")
     number = "classid"
@@ -80,6 +80,6 @@ def _sets(version: int) -> dict[str, SetSpec]:
 SETS = {
     # (shift, host port) -> their sum, because a rule cannot add.
     "shifted": SetSpec("inet", ("classid", "inet_service"), ("inet_service",)),
-    **_sets(4),
-    **_sets(6),
+    **_set_specs(4),
+    **_set_specs(6),
 }

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements
-from meshd.core.plan.portranges import PROTOCOLS, PortRange
+from meshd.core.plan.portranges import PROTOCOLS, PortRangeMapping
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.features.services.balancing import elements
-from meshd.features.services.balancing.elements import is_pooled
+from meshd.features.services.balancing.elements import uses_slot_pool
 from meshd.features.services.balancing.poolrules import AFFINITY_SLOTS
 from meshd.features.services.balancing.rules import AFFINITY
 from meshd.features.services.model.table import Backend
@@ -50,11 +50,11 @@ def backend_number(service: Service, endpoint: EndpointId) -> int:
 def port_translation_elements(rules: Ruleset, service: Service) -> Elements:
     """Return the set elements that translate a service's pooled ports. They do not depend on the backends."""
     return {
-        rules.key(name, ip, PROTOCOLS[each.protocol], port): rules.value(name, each.target_of(port))
-        for each in portranges.parse_known(service.ports)
-        if is_pooled(service, each)
+        rules.key(name, ip, PROTOCOLS[each.protocol], port): rules.value(name, each.target_port_of(port))
+        for each in portranges.parse_skipping_unknown(service.ports)
+        if uses_slot_pool(service, each)
         for ip in service.ips
-        for name in (f"pool_ports{version_of(ip)}",)
+        for name in (f"pool_ports{ip_version_of(ip)}",)
         for port in each.ports
     }
 
@@ -62,10 +62,10 @@ def port_translation_elements(rules: Ruleset, service: Service) -> Elements:
 def service_pool_elements(rules: Ruleset, service: Service, backends: Sequence[Backend]) -> Elements:
     """Return the set elements that balance connections to a service's pooled ports."""
     found: Elements = {}
-    if not any(is_pooled(service, each) for each in portranges.parse_known(service.ports)):
+    if not any(uses_slot_pool(service, each) for each in portranges.parse_skipping_unknown(service.ports)):
         return found
     for ip in service.ips:
-        version = version_of(ip)
+        version = ip_version_of(ip)
         if service.affinity:
             members, slots = assign_affinity_slots(service, backends, version)
             values = {number: rules.value(f"choices{version}", number) for number in members}
@@ -78,7 +78,7 @@ def service_pool_elements(rules: Ruleset, service: Service, backends: Sequence[B
     return found
 
 
-def host_port_pool_elements(rules: Ruleset, service: Service, ranges: Iterable[PortRange]) -> Elements:
+def host_port_pool_elements(rules: Ruleset, service: Service, ranges: Iterable[PortRangeMapping]) -> Elements:
     """Return the set elements that lead host ports into a service's pool. They do not depend on the backends.
 
     ``ranges`` map host ports to the backends' ports.
@@ -88,9 +88,9 @@ def host_port_pool_elements(rules: Ruleset, service: Service, ranges: Iterable[P
         protocol = PROTOCOLS[each.protocol]
         shift = (each.target - each.port) % (1 << 16)
         for port in each.ports:
-            found[rules.key("shifted", shift, port)] = rules.value("shifted", each.target_of(port))
+            found[rules.key("shifted", shift, port)] = rules.value("shifted", each.target_port_of(port))
         for ip in service.ips:
-            if each.has_family(version := version_of(ip)):
+            if each.has_family(version := ip_version_of(ip)):
                 key = (each.addresses(version), protocol, (each.ports[0], each.ports[-1]))
                 found[rules.key(f"entries{version}", *key)] = ip
                 found[rules.key(f"entry_shifts{version}", *key)] = rules.value(
@@ -109,17 +109,21 @@ def host_port_slot_elements(
     for ip in service.ips:
         if service.affinity:
             found |= _pool_slot_elements(
-                rules, "entry", ip, AFFINITY, assign_affinity_slots(service, backends, version_of(ip)).members
+                rules,
+                "entry",
+                ip,
+                AFFINITY,
+                assign_affinity_slots(service, backends, ip_version_of(ip)).members,
             )
         else:
-            size, ips = elements.published_port_slots(service, backends, version_of(ip), me)
+            size, ips = elements.published_port_slots(service, backends, ip_version_of(ip), me)
             found |= _pool_slot_elements(rules, "entry", ip, size, dict(enumerate(ips)))
     return found
 
 
 def _pool_slot_elements(rules: Ruleset, kind: str, ip: bytes, size: int, slots: dict[int, bytes]) -> Elements:
-    sizes = f"{kind}_sizes{version_of(ip)}"
-    name = f"{kind}_slots{version_of(ip)}"
+    sizes = f"{kind}_sizes{ip_version_of(ip)}"
+    name = f"{kind}_slots{ip_version_of(ip)}"
     found = {rules.key(name, ip, slot): backend for slot, backend in slots.items()}
     if slots:
         found[rules.key(sizes, ip)] = rules.value(sizes, size)

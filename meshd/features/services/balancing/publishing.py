@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from meshd.core.plan import portranges
 from meshd.core.plan.elements import Elements, set_name_for_ip
-from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex, published_port_claims
 from meshd.features.services.balancing import elements, pools
@@ -23,7 +23,7 @@ class LanPorts(NamedTuple):
 
     service: str
     ip: bytes
-    ports: PortRange  # they lead to the backends' ports
+    ports: PortRangeMapping  # they lead to the backends' ports
 
 
 class PublishedPorts:
@@ -37,7 +37,7 @@ class PublishedPorts:
         """Whether new ports stay closed until ``checked`` finds them free. At start-up, they stay open."""
         self.closed: dict[PublishedPortClaim, Set[int] | None] = {}
         """Each claim's ports that may be in use, or None for an unchecked claim from start-up."""
-        self._open: dict[ServiceId, list[PortRange]] = {}  # host ports -> the backends' ports
+        self._open: dict[ServiceId, list[PortRangeMapping]] = {}  # host ports -> the backends' ports
         self.lan_ips: Set[bytes] = frozenset()
         """The LAN addresses that this host translates for its containers, whichever host holds them."""
         self.on_lan_change: Callable[[], None] = lambda: None  # called when ``lan_ports`` may have changed
@@ -80,7 +80,7 @@ class PublishedPorts:
             (each for each in self._served.conflicting_claims(claim) if age(each) < age(claim)), key=age
         )
 
-    def forwarded(self, id_: ServiceId) -> Sequence[PortRange]:
+    def forwarded(self, id_: ServiceId) -> Sequence[PortRangeMapping]:
         """Return a service's open host ports, mapped to the backends' ports."""
         return self._open.get(id_, ())
 
@@ -106,7 +106,7 @@ class PublishedPorts:
         found: Elements = {}
         if ranges := self.forwarded(id_):
             service = self._served.services[id_]
-            plain = [each for each in ranges if not elements.is_pooled(service, each)]
+            plain = [each for each in ranges if not elements.uses_slot_pool(service, each)]
             for each in plain:
                 found |= elements.host_port_elements(self._rules, service, each, backends, self._me)
             if len(plain) < len(ranges):
@@ -118,15 +118,15 @@ class PublishedPorts:
             self._open.pop(id_, None)
             found: Elements = {}
             if (service := self._served.services.get(id_)) is not None and service.published:
-                self._open[id_] = ranges = [*self._open_ranges(id_, service)]
-                pooled = (each for each in ranges if elements.is_pooled(service, each))
+                self._open[id_] = ranges = [*self._forwarded_port_ranges(id_, service)]
+                pooled = (each for each in ranges if elements.uses_slot_pool(service, each))
                 found = pools.host_port_pool_elements(self._rules, service, pooled)
             self._rules.put(("entries", id_), found)
         if ids and self.lan_ips:
             self.on_lan_change()
         return ids
 
-    def _open_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRange]:
+    def _forwarded_port_ranges(self, id_: ServiceId, service: Service) -> Iterable[PortRangeMapping]:
         for claim in published_port_claims(id_, service):
             lost = {
                 port
@@ -134,10 +134,12 @@ class PublishedPorts:
                 for port in claim.ports.shared(each.ports)
             }
             for part in claim.ports.without(lost.union(self.closed[claim] or ())):
-                yield from portranges.map_to_backend_ports(part, portranges.parse_known(service.ports))
+                yield from portranges.map_to_backend_ports(
+                    part, portranges.parse_skipping_unknown(service.ports)
+                )
 
 
-def _ports_to_check(ports: PortRange, old: Mapping[PublishedPortClaim, Set[int] | None]) -> set[int]:
+def _ports_to_check(ports: PortRangeMapping, old: Mapping[PublishedPortClaim, Set[int] | None]) -> set[int]:
     """Return the ports of a new claim that the service's ``old`` claims did not have open already."""
     found = {*ports.ports}
     for claim, closed in old.items():

@@ -31,7 +31,7 @@ Install = Callable[[str, list[Way]], Awaitable[str]]
 
 
 @dataclass
-class _Interface:
+class _SecondaryInterface:
     """An endpoint that may not have its container's default route."""
 
     namespace: str
@@ -46,7 +46,7 @@ class ReplyRoutes:
         self._cluster = cluster
         self._table = table
         self._install = install
-        self._interfaces: dict[EndpointId, _Interface] = {}
+        self._interfaces: dict[EndpointId, _SecondaryInterface] = {}
         self._changed = trio.Event()
         table.listeners.append(lambda _: self._changed.set())
 
@@ -57,7 +57,7 @@ class ReplyRoutes:
             endpoint = self._cluster.endpoints.get(id_)
             network = self._cluster.networks.get(endpoint.network) if endpoint else None
             if network is not None and (networks > 1 or not has_default_route(network)):
-                self._interfaces[id_] = _Interface(namespace)
+                self._interfaces[id_] = _SecondaryInterface(namespace)
         self._changed.set()
 
     async def run(self) -> None:
@@ -98,8 +98,10 @@ class ReplyRoutes:
         ports = [
             each
             for service in (self._table[selecting] for selecting in self._table.services_with_backend(id_))
-            for published in portranges.parse_known(service.published)
-            for each in portranges.map_to_backend_ports(published, portranges.parse_known(service.ports))
+            for published in portranges.parse_skipping_unknown(service.published)
+            for each in portranges.map_to_backend_ports(
+                published, portranges.parse_skipping_unknown(service.ports)
+            )
         ]
         if not ports:
             return []

@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from meshd.core.plan import portranges
 from meshd.core.plan.changes.stale_flows import ConntrackEntry, TcpConnection
-from meshd.core.plan.elements import Element
-from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.elements import SetElementKey
+from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.readiness import Backend, Flows
-from meshd.features.services.model.spec import port_maps
+from meshd.features.services.model.spec import expand_port_maps
 from meshd.model import Service
 
 # An idle client notices only when it next sends. The sets outlast TCP's default keepalive time of two hours.
@@ -28,13 +28,15 @@ class _Frontends(NamedTuple):
     """The addresses and TCP ports that identify a service's connections."""
 
     ips: tuple[bytes, ...]
-    published: tuple[PortRange, ...]
+    published: tuple[PortRangeMapping, ...]
     targets: frozenset[int]  # the backends' ports
 
     @classmethod
     def of(cls, service: Service) -> "_Frontends":
-        published = (each for each in portranges.parse_known(service.published) if each.protocol == "tcp")
-        targets = (each.target for each in port_maps(service.ports) if each.protocol == "tcp")
+        published = (
+            each for each in portranges.parse_skipping_unknown(service.published) if each.protocol == "tcp"
+        )
+        targets = (each.target for each in expand_port_maps(service.ports) if each.protocol == "tcp")
         return cls(tuple(service.ips), tuple(published), frozenset(targets))
 
     def matches_connection(self, tracked: ConntrackEntry, service_ips: Container[bytes]) -> bool:
@@ -103,14 +105,14 @@ class ResetConnections:
 
     def __init__(self, rules: Ruleset) -> None:
         self._rules = rules
-        self._until: dict[Element, float] = {}  # oldest first
+        self._until: dict[SetElementKey, float] = {}  # oldest first
 
     def add(self, connections: Iterable[TcpConnection], now: float) -> None:
         """Reset the open ones of these connections when their clients next send."""
         for each in connections:
             if each.is_open:
                 _, src, dst, dport, *_ = each.tracked
-                key = self._rules.key(f"ended{version_of(src)}", src, each.sport, dst, dport)
+                key = self._rules.key(f"ended{ip_version_of(src)}", src, each.sport, dst, dport)
                 self._until.pop(key, None)
                 self._until[key] = now + REMEMBERED_S
         self._retain_connections(
@@ -122,6 +124,6 @@ class ResetConnections:
         if self._until and next(iter(self._until.values())) <= now:
             self._retain_connections(key for key, until in self._until.items() if until > now)
 
-    def _retain_connections(self, keys: Iterable[Element]) -> None:
+    def _retain_connections(self, keys: Iterable[SetElementKey]) -> None:
         self._until = {key: self._until[key] for key in keys}
         self._rules.put("ended", dict.fromkeys(self._until, b""))

@@ -16,7 +16,7 @@ from ipaddress import ip_network
 
 from meshd.core.plan import marks, names
 from meshd.core.plan.reserved_numbers import RETURN_TABLES
-from meshd.core.plan.routing import Entry, Hop, Prefix, RouteSet, RoutingRule, TableRoute
+from meshd.core.plan.routing import Entry, NextHop, Prefix, RouteSet, RoutingRule, TableRoute
 from meshd.core.plan.rulesets import Ruleset
 from meshd.features.services.balancing import elements
 from meshd.model import Network, NetworkId
@@ -62,7 +62,7 @@ def subnets(network: Network) -> list[Prefix]:
 
 def default_route_via_bridge(bridge: str, table: int, version: int) -> TableRoute:
     """Return the route ``default dev BRIDGE``."""
-    return TableRoute(table, Prefix.default(version), (Hop(bridge),))
+    return TableRoute(table, Prefix.default(version), (NextHop(bridge),))
 
 
 def _is_return_path_entry(entry: Entry) -> bool:

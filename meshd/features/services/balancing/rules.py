@@ -263,7 +263,7 @@ def services(me: HostId, on_attach: OnAttach | None = None) -> Ruleset:
     return Ruleset("services", sets, {"bridge": bridge, "inet": _render_inet_chains()}, on_attach=on_attach)
 
 
-def published() -> Ruleset:
+def published_reply_ruleset() -> Ruleset:
     """Create the ruleset that returns a published service's replies to the host that the client called."""
     sets = {}
     for version, (family, ip) in _FAMILIES.items():

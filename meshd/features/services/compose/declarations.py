@@ -26,7 +26,7 @@ def is_running(endpoint: Endpoint) -> bool:
     return endpoint.health != Health.STOPPING
 
 
-class Declarations:
+class ServiceDeclarationIndex:
     """The declarations in the endpoint records of all hosts, by the id that the service has or would have."""
 
     def __init__(self, table: ServiceTable) -> None:

@@ -19,7 +19,11 @@ from meshd.core.state import labels
 from meshd.core.state.store import Change
 from meshd.errors import BadRequest, Conflict, MeshdError
 from meshd.features.services import manage
-from meshd.features.services.compose.declarations import Declarations, compose_service_of, is_running
+from meshd.features.services.compose.declarations import (
+    ServiceDeclarationIndex,
+    compose_service_of,
+    is_running,
+)
 from meshd.features.services.context import ServiceContext
 from meshd.features.services.model import labelspec, lanspec, records, spec
 from meshd.features.services.model.labelspec import LABEL
@@ -38,7 +42,7 @@ RETRYING = "remove the cause (meshd keeps trying), or correct the label and recr
 class DeclaredServices:
     """Creates, updates and removes declared services, and reports labels that are not in effect."""
 
-    def __init__(self, ctx: ServiceContext, declarations: Declarations) -> None:
+    def __init__(self, ctx: ServiceContext, declarations: ServiceDeclarationIndex) -> None:
         self._ctx = ctx
         self._cluster = ctx.cluster
         self._table = ctx.service_table
@@ -75,7 +79,7 @@ class DeclaredServices:
                 if await self._apply_labels(id_):
                     self._retry.discard(id_)
                 await trio.lowlevel.checkpoint()
-            self._cluster.alarms.update(NOT_APPLIED, self._alarm())
+            self._cluster.alarms.update(NOT_APPLIED, self._unapplied_label_alarm())
 
     async def _apply_labels(self, id_: ServiceId) -> bool:
         """Apply one service's labels, and note any problem. Return False if it must be tried again."""
@@ -91,7 +95,7 @@ class DeclaredServices:
             self._problems[id_] = name, alarm
         return alarm is None
 
-    def _alarm(self) -> Alarm | None:
+    def _unapplied_label_alarm(self) -> Alarm | None:
         if not self._problems:
             return None
         (_, first), *others = sorted(self._problems.values(), key=lambda each: each[0])
@@ -130,13 +134,15 @@ class DeclaredServices:
         if (
             service is None
             or labelspec.label_for_service(service) in wanted
-            or not (why := self._why_locked(id_))
+            or not (why := self._why_labels_cannot_update(id_))
         ):
             return None  # the label is in effect, or a container's host applies it or reports why it cannot
-        remedy = shell.meshctl("service", "update", name, *labelspec.update_flags(service, *wanted.values()))
+        remedy = shell.meshctl(
+            "service", "update", name, *labelspec.update_command_flags(service, *wanted.values())
+        )
         return NOT_APPLIED(f"{where} differs from service {name}, {why}", "to apply the label", remedy=remedy)
 
-    def _why_locked(self, id_: ServiceId) -> str:
+    def _why_labels_cannot_update(self, id_: ServiceId) -> str:
         """Say why labels may not change an existing service, or return "" if they may."""
         service = self._table[id_]
         if not service.label:
@@ -166,22 +172,22 @@ class DeclaredServices:
         owner = compose_service_of(newest)
         # If the labels disagree, a missing service gets the newest, but opens only what all of them open.
         settings = _with_common_ports(wanted[newest.declares or ""], *wanted.values())
-        source = SettingsSource(labelspec.text(name, settings), owner)
+        source = SettingsSource(labelspec.format_label(name, settings), owner)
         service = self._table.get(id_)
         if service is None:
-            await self._free_ports(settings, owner)
+            await self._reclaim_project_ports(settings, owner)
             request = ServiceRequest(text_id(newest.network), name, **settings._asdict())
             await manage.create(self._ctx, request, source)
         elif (current := labelspec.label_for_service(service)) in wanted:
             is_marked = service.label == current and service.owner in map(compose_service_of, declarers)
             if not is_marked and (agreed if service.label else self._is_adoptable(id_)):
-                await manage.apply_label(
+                await manage.update_from_label(
                     self._ctx, service, spec.settings_of(service), SettingsSource(current, owner)
                 )
-        elif agreed and not self._why_locked(id_):
-            await self._free_ports(settings, owner)
+        elif agreed and not self._why_labels_cannot_update(id_):
+            await self._reclaim_project_ports(settings, owner)
             try:
-                await manage.apply_label(self._ctx, service, settings, source)
+                await manage.update_from_label(self._ctx, service, settings, source)
             except lanspec.AddressConflict:
                 raise  # a mistyped address must not take the working one away
             except Conflict:
@@ -204,35 +210,39 @@ class DeclaredServices:
 
         The service could never get a backend again, and its name would hide the containers' own.
         """
-        if self._any_local(self._declarations.unlabelled_endpoints(id_)) and not self._why_locked(id_):
+        if self._any_local(
+            self._declarations.unlabelled_endpoints(id_)
+        ) and not self._why_labels_cannot_update(id_):
             try:
                 await manage.remove(self._ctx, text_id(id_))
             except MeshdError:  # meanwhile, the alarm no-backends reports the service
                 return False
         return True
 
-    async def _free_ports(self, settings: Settings, owner: str) -> None:
+    async def _reclaim_project_ports(self, settings: Settings, owner: str) -> None:
         """Take the host ports in ``settings`` from services that the same Compose project no longer declares.
 
         Renaming a service, or moving it to another network, leaves such a service behind.
         """
         project = owner.partition("/")[0]
-        ports = portranges.parse_known(settings.published)
+        ports = portranges.parse_skipping_unknown(settings.published)
         for id_, other in [*self._table.items()] if project and ports else ():
             if other.owner.partition("/")[0] != project or id_ not in self._table:
                 continue
-            theirs = portranges.parse_known(other.published)
+            theirs = portranges.parse_skipping_unknown(other.published)
             kept = tuple(str(each) for each in theirs if not any(map(each.shared, ports)))
             if len(kept) < len(theirs) and not (
-                self._declarations.declaring_endpoints(id_) or self._why_locked(id_)
+                self._declarations.declaring_endpoints(id_) or self._why_labels_cannot_update(id_)
             ):
                 await self._close_undeclared_ports(other, spec.settings_of(other)._replace(published=kept))
 
     async def _close_undeclared_ports(self, service: Service, allowed: Settings) -> None:
         """Close the published ports and host names that ``allowed`` lacks. This is no change by hand."""
         if (settings := _with_common_ports(spec.settings_of(service), allowed)) != spec.settings_of(service):
-            source = records.source_of(service)._replace(label=labelspec.text(service.name, settings))
-            await manage.apply_label(self._ctx, service, settings, source)
+            source = records.settings_source_of(service)._replace(
+                label=labelspec.format_label(service.name, settings)
+            )
+            await manage.update_from_label(self._ctx, service, settings, source)
 
 
 def _with_common_ports(settings: Settings, *others: Settings) -> Settings:

@@ -11,7 +11,7 @@ import trio
 
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import compose
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.core.state.store import Change
 from meshd.features.services.compose.declarations import is_running
 from meshd.features.services.model.labelspec import LABEL
@@ -68,7 +68,7 @@ class ProjectNameConflicts:
                 network, name, *_ = claims[0]
                 self._shared[id_] = f"{self._cluster.networks.display_name(network)}/{name}", sorted(projects)
             await trio.lowlevel.checkpoint()
-        self._cluster.alarms.update(SHARED_NAME, self._alarm() if self._shared else None)
+        self._cluster.alarms.update(SHARED_NAME, self._name_conflict_alarm() if self._shared else None)
 
     def _claims_on_name(self, id_: ServiceId) -> list[_ServiceNameClaim]:
         service = self._table.get(id_)
@@ -83,7 +83,7 @@ class ProjectNameConflicts:
             _ServiceNameClaim(service.network, service.name, project, renamed=False) for project in projects
         ]
 
-    def _alarm(self) -> Alarm:
+    def _name_conflict_alarm(self) -> Alarm:
         first, *others = sorted(self._shared, key=lambda id_: (id_ not in self._table, self._shared[id_]))
         name, projects = self._shared[first]
         summary = f"the Compose projects {text_first(projects, NAMED_MAX)} each claim the name {name}"
@@ -101,6 +101,11 @@ class ProjectNameConflicts:
 
 def _name_claim_of(endpoint: Endpoint) -> _ServiceNameClaim | None:
     project, service, one_off = compose.identity_from_labels(endpoint.labels)
-    if not project or one_off or not is_running(endpoint) or service.lower() not in names_of(endpoint):
+    if (
+        not project
+        or one_off
+        or not is_running(endpoint)
+        or service.lower() not in name_and_aliases(endpoint)
+    ):
         return None
     return _ServiceNameClaim(endpoint.network, service.lower(), project, bool(endpoint.declares))

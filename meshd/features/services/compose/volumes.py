@@ -24,7 +24,7 @@ _DATA = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[^.]*)?")
 _Key = tuple[str, NetworkId]  # PROJECT/SERVICE, and a network of its containers
 
 
-def holds_data(path: str, *, bind: bool) -> bool:
+def is_data_mount_path(path: str, *, bind: bool) -> bool:
     """Return whether a writable named volume or bind mount at this path in a container counts as data.
 
     Most bind mounts hold configuration or code, so they count only at the paths that databases use.
@@ -60,9 +60,9 @@ class SplitVolumeWatch:
                 self._split.add(key)
             elif not hosts:
                 del self._containers[key]
-        self._cluster.alarms.update(SPLIT_DATA, self._alarm() if self._split else None)
+        self._cluster.alarms.update(SPLIT_DATA, self._split_volume_alarm() if self._split else None)
 
-    def _alarm(self) -> Alarm:
+    def _split_volume_alarm(self) -> Alarm:
         owner, *others = sorted({owner for owner, _ in self._split})
         containers = self._containers[min(self._split)].values()
         hosts = sorted(map(self._cluster.host_name, {each.host for each in containers}))
@@ -76,5 +76,5 @@ class SplitVolumeWatch:
             summary,
             f"if that is meant, give the service the label {CONTAINER_PREFIX}{PER_HOST}; "
             "otherwise, in the project's folder on each host that should not have the service, run",
-            remedy=shell.command("docker", "compose", "rm", "-sf", owner.partition("/")[2]),
+            remedy=shell.quote_command("docker", "compose", "rm", "-sf", owner.partition("/")[2]),
         )

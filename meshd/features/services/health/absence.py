@@ -10,7 +10,7 @@ import trio
 
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
-from meshd.features.dns.directory import Directory
+from meshd.features.dns.directory import NameDirectory
 from meshd.features.hosts.peers import TCP_FAILURES
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import HostId, Rank
@@ -23,7 +23,7 @@ OFF_MISSES = 2  # consecutive unanswered probes after which a machine counts as 
 class AbsentHostTracker:
     """Tells the service table and the name server which hosts have failed, stopped or shut down."""
 
-    def __init__(self, cluster: Cluster, table: ServiceTable, directory: Directory) -> None:
+    def __init__(self, cluster: Cluster, table: ServiceTable, directory: NameDirectory) -> None:
         self._cluster = cluster
         self._table = table
         self._directory = directory
@@ -50,18 +50,18 @@ class AbsentHostTracker:
         misses, can_probe = 0, self._can_probe(host)  # later, the stop itself makes streams fail
         await trio.sleep(PAUSE_S)
         self._table.set_stopped_hosts(self._stopped)
-        while self._is_stopped(host):
+        while self._is_away_for_restart(host):
             # A machine stays off even if it answers again, because it has booted without its containers.
             if can_probe and host not in self._off:
                 misses = 0 if await self._cluster.peers.is_running(host) else misses + 1
-                if misses >= OFF_MISSES and self._is_stopped(host):
+                if misses >= OFF_MISSES and self._is_away_for_restart(host):
                     self._set_shut_down_hosts(self._off | {host})
             await trio.sleep(PAUSE_S)
         self._stopped.discard(host)
         self._table.set_stopped_hosts(self._stopped)
         self._set_shut_down_hosts(self._off - {host})
 
-    def _is_stopped(self, host: HostId) -> bool:
+    def _is_away_for_restart(self, host: HostId) -> bool:
         """Return whether a host has neither returned nor failed since it announced a restart."""
         member = self._cluster.members.get(host)
         return not (member is None or host in self._failed or member.incarnation > member.restart_incarnation)

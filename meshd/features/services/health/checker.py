@@ -12,12 +12,12 @@ import structlog
 import trio
 
 from meshd.core.state import checkresults
-from meshd.core.state.checkresults import Result
+from meshd.core.state.checkresults import HealthCheckResult
 from meshd.errors import MeshdError
 from meshd.features.endpoints import amend
 from meshd.features.services.health import probe
-from meshd.features.services.health.verdict import Verdict
-from meshd.features.services.model.checkspec import Check
+from meshd.features.services.health.verdict import CheckStreakCounter
+from meshd.features.services.model.checkspec import HealthCheck
 from meshd.features.services.trust import state_is_current
 from meshd.model import Endpoint, EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -34,7 +34,7 @@ OVERLAP_S = 0.4
 CHECKS_PER_S = 200
 TLS_COST = 4  # an HTTPS check counts as this many, because of its handshake
 
-Checks = Mapping[str, Check]
+Checks = Mapping[str, HealthCheck]
 """An endpoint's health checks, by the name of the service that requires each."""
 
 
@@ -43,7 +43,7 @@ class _HealthCheckJob:
     """One health check of one endpoint."""
 
     endpoint: EndpointId
-    check: Check
+    check: HealthCheck
     services: frozenset[str]  # the services that require the check
     # False if the endpoint has no second address that can be checked. The first one's result then counts for
     # both IP versions.
@@ -60,7 +60,7 @@ class Checker:
         self._wake = trio.Event()
         self._running: dict[EndpointId, tuple[Checks, trio.CancelScope]] = {}
         self._load = 0.0  # the checks per second that the services ask for
-        self.failures: dict[tuple[EndpointId, Check], str] = {}
+        self.failures: dict[tuple[EndpointId, HealthCheck], str] = {}
         """Why each check last failed at an endpoint's first address, or "" if it passes."""
 
     def review(self, endpoint: EndpointId) -> None:
@@ -69,7 +69,7 @@ class Checker:
             self._due.add(endpoint)
             self._wake.set()
 
-    def review_network(self, network: NetworkId) -> None:
+    def network_services_changed(self, network: NetworkId) -> None:
         """Note that the services of a network may have changed."""
         self._due.update(self._cluster.endpoints.at(network, self._cluster.me))
         self._wake.set()
@@ -97,7 +97,7 @@ class Checker:
             scope.cancel()
             del self._running[id_]
         endpoint = self._cluster.endpoints.get(id_)
-        if checks or (local and endpoint is not None and checkresults.services_of(endpoint)):
+        if checks or (local and endpoint is not None and checkresults.services_with_results(endpoint)):
             self._running[id_] = checks, trio.CancelScope()
             nursery.start_soon(self._watch, id_, *self._running[id_])
 
@@ -128,7 +128,9 @@ class Checker:
         check = job.check
         quick = False
         failure = ""
-        verdict = Verdict(check, self._recorded_result(job, 6 if second else 4), trio.current_time())
+        verdict = CheckStreakCounter(
+            check, self._recorded_result(job, 6 if second else 4), trio.current_time()
+        )
         # Timing that an operator chose is followed exactly.
         hurries = check.settings().keys().isdisjoint(("timeout", "interval", "failures"))
         load = (TLS_COST if check.tls else 1) / check.interval_s
@@ -136,12 +138,12 @@ class Checker:
         try:
             while True:
                 began = trio.current_time()
-                runs = await self._attempt(job, second, overlap=quick)
+                runs = await self._run_check_attempts(job, second, overlap=quick)
                 if "" in runs:
                     verdict.passed()
                 else:
                     for run in runs:
-                        verdict.failed(trio.current_time(), timed_out=isinstance(run, probe.TimedOut))
+                        verdict.failed(trio.current_time(), timed_out=isinstance(run, probe.TimeoutReason))
                         failure = str(run)  # msgspec encodes no subclass of str
                 quick = hurries and "" in runs and trio.current_time() - began < OVERLAP_S
                 pause = check.interval_s * max(1, self._load / CHECKS_PER_S)
@@ -149,7 +151,7 @@ class Checker:
                     job.is_dual_stack = bool(runs)
                 if runs and hurries and 0 < verdict.failures < check.failures:
                     pause = RETRY_S
-                elif runs and verdict.result is not Result.UNCHECKED:
+                elif runs and verdict.result is not HealthCheckResult.UNCHECKED:
                     while not await self._record_check_result(job, second, verdict.result, failure):
                         if trio.current_time() + REWRITE_S >= began + pause:
                             break
@@ -160,13 +162,17 @@ class Checker:
             if not second:
                 self.failures.pop((job.endpoint, check), None)
 
-    def _recorded_result(self, job: _HealthCheckJob, version: int) -> Result:
+    def _recorded_result(self, job: _HealthCheckJob, version: int) -> HealthCheckResult:
         """Return the recorded result that all of a check's services share, or else UNCHECKED."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
-        found = {checkresults.result(endpoint, name, version) for name in job.services} if endpoint else set()
-        return found.pop() if len(found) == 1 else Result.UNCHECKED
+        found = (
+            {checkresults.get_check_result(endpoint, name, version) for name in job.services}
+            if endpoint
+            else set()
+        )
+        return found.pop() if len(found) == 1 else HealthCheckResult.UNCHECKED
 
-    async def _attempt(self, job: _HealthCheckJob, second: bool, *, overlap: bool) -> list[str]:
+    async def _run_check_attempts(self, job: _HealthCheckJob, second: bool, *, overlap: bool) -> list[str]:
         """Run a health check, and return the result of each run: "" if it passed, or else the reason.
 
         With ``overlap``, a second run starts in parallel if the first is slow. That finds a hung backend
@@ -202,20 +208,22 @@ class Checker:
         if second and own is not None:
             return None  # it would come from the host's own address, which network policy may deny
         try:
-            return await probe.probe(probe.route_to(network, endpoint, own, second=second), job.check)
+            return await probe.probe(
+                probe.choose_probe_target(network, endpoint, own, second=second), job.check
+            )
         except probe.CheckNotStarted as error:
             log.warning("health check not run", endpoint=endpoint.name, error=str(error), seldom=True)
             return None
 
     async def _record_check_result(
-        self, job: _HealthCheckJob, second: bool, result: Result, failure: str
+        self, job: _HealthCheckJob, second: bool, result: HealthCheckResult, failure: str
     ) -> bool:
         """Write a result into the endpoint's record if it is new. Return False if that should be retried."""
         endpoint = self._cluster.endpoints.get(job.endpoint)
         if endpoint is None:
             return True
         versions = (6,) if second else (4,) if job.is_dual_stack else (4, 6)
-        if result is Result.PASSING:
+        if result is HealthCheckResult.PASSING:
             failure = ""
         if not second:
             self.failures[job.endpoint, job.check] = failure
@@ -237,7 +245,7 @@ class Checker:
             # update could then bring a deleted endpoint back.
             return False
         try:
-            await amend.update(self._cluster, id_, change)
+            await amend.update_endpoint_record(self._cluster, id_, change)
         except MeshdError as error:
             if self._is_local(id_):
                 log.warning("health not recorded", error=error.what, seldom=True)
@@ -246,9 +254,12 @@ class Checker:
 
 
 def _with_result(
-    services: Iterable[str], versions: Collection[int], result: Result, endpoint: Endpoint
+    services: Iterable[str], versions: Collection[int], result: HealthCheckResult, endpoint: Endpoint
 ) -> Endpoint:
     for name in services:
-        both = [result if each in versions else checkresults.result(endpoint, name, each) for each in (4, 6)]
-        endpoint = checkresults.with_results(endpoint, {name}, both)
+        both = [
+            result if each in versions else checkresults.get_check_result(endpoint, name, each)
+            for each in (4, 6)
+        ]
+        endpoint = checkresults.with_check_results(endpoint, {name}, both)
     return endpoint

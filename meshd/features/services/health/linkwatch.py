@@ -17,7 +17,7 @@ from meshd.features.endpoints import amend
 from meshd.features.services.trust import state_is_current
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.reports import PortsChanged
+from meshd.system.agent.reports import VethStateChanged
 
 log = structlog.get_logger("meshd.services")
 
@@ -35,7 +35,7 @@ class LinkWatch:
         self._due: set[str] | None = None  # the host-side devices to read, or None for all
         self._wake = trio.Event()
 
-    def changed(self, event: PortsChanged) -> None:
+    def changed(self, event: VethStateChanged) -> None:
         """Note that containers' interfaces may have changed."""
         self._due = None if event.ports is None or self._due is None else self._due.union(event.ports)
         self._wake.set()
@@ -44,13 +44,13 @@ class LinkWatch:
         """Update the records until cancelled."""
         while True:
             due, self._due, self._wake = self._due, set(), trio.Event()
-            if not await self._update(due):
-                self.changed(PortsChanged(due))
+            if not await self._record_link_states(due):
+                self.changed(VethStateChanged(due))
                 await trio.sleep(RETRY_S)
             await self._wake.wait()
             await trio.sleep(SETTLE_S)
 
-    async def _update(self, due: set[str] | None) -> bool:
+    async def _record_link_states(self, due: set[str] | None) -> bool:
         """Read these devices, and record the changes. Return False if that must be retried."""
         cluster = self._cluster
         ports = {
@@ -89,7 +89,9 @@ class LinkWatch:
             failed.append(id_)
             return
         try:
-            await amend.update(self._cluster, id_, partial(msgspec.structs.replace, link=link.value))
+            await amend.update_endpoint_record(
+                self._cluster, id_, partial(msgspec.structs.replace, link=link.value)
+            )
         except MeshdError as error:
             if id_ in self._cluster.endpoints:
                 log.warning("interface state not recorded", error=error.what, seldom=True)

@@ -15,7 +15,7 @@ import trio
 
 from meshd.core.plan import names, tunnel
 from meshd.core.plan.elements import SetSpec
-from meshd.core.plan.firewall_elements import FRAME_TYPE, link_local
+from meshd.core.plan.firewall_elements import FRAME_TYPE, link_local_from_mac
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
 from meshd.core.state.networks.encrypted import is_encrypted
@@ -47,11 +47,11 @@ _ICMPV6, _SOLICITATION, _SOURCE_MAC_OPTION = 58, 135, b"\x01\x01"
 _NOT_SENT = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN)
 
 
-def probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
+def build_probe_frame(source: bytes, mac: bytes, ip: bytes) -> bytes:
     """Build the frame that makes the interface with ``mac`` and ``ip`` reply to the MAC ``source``."""
     if len(ip) == 4:  # the sender's address is 0.0.0.0, which changes no ARP cache (RFC 5227)
         return mac + source + _ARP_REQUEST + source + bytes(4) + bytes(6) + ip
-    addresses = link_local(source) + ip
+    addresses = link_local_from_mac(source) + ip
     body = bytes(4) + ip + _SOURCE_MAC_OPTION + source
     message = struct.pack("!B3x", _SOLICITATION) + body
     pseudo_header = addresses + struct.pack("!HH", len(message), _ICMPV6)
@@ -74,7 +74,7 @@ class _BackendProbeState:
         return ProbeSilenceLevel.BRIEF if self.misses < LASTING_MISSES else ProbeSilenceLevel.LASTING
 
 
-class Liveness:
+class BackendLivenessProber:
     """Probes the backends that are in doubt, and tells the service table which of them are silent."""
 
     def __init__(self, cluster: Cluster, served: ServiceIndex, table: ServiceTable) -> None:
@@ -94,7 +94,7 @@ class Liveness:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
-            if not self._probed and self._table.doubtful_backends():
+            if not self._probed and self._table.backends_needing_probe():
                 # Creating the table runs nft, which must not delay the removal of the backends' slots.
                 # Under overload the failure is probably false, and 30 ms on each host would cause the next.
                 await trio.sleep(REFUTED_WITHIN_S * (self._cluster.node.slowdown - 1))
@@ -102,7 +102,7 @@ class Liveness:
             self._changed = trio.Event()
             doubted = {
                 id_: each
-                for id_, each in self._table.doubtful_backends().items()
+                for id_, each in self._table.backends_needing_probe().items()
                 if self._may_have_connections(each.network)
             }
             self._probed = {
@@ -191,7 +191,9 @@ class Liveness:
         try:
             for source in sources:
                 for ip in backend.ips:
-                    frames.send_frame(here, target, network.vni, probe_frame(source, backend.mac, ip))
+                    frames.send_vxlan_frame(
+                        here, target, network.vni, build_probe_frame(source, backend.mac, ip)
+                    )
         except OSError as error:
             return error.errno not in _NOT_SENT
         return True

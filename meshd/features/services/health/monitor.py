@@ -9,14 +9,14 @@ import trio
 from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.state import checkresults, readiness
-from meshd.core.state.checkresults import Result
+from meshd.core.state.checkresults import HealthCheckResult
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
 from meshd.features.services.health.debounce import FaultHistory
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
 from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
-from meshd.system.agent.eventlog import endpoint_fields
+from meshd.system.agent.eventlog import endpoint_event_fields
 
 NO_BACKENDS = AlarmKind("no-backends", check="services")
 LOST_BACKENDS = AlarmKind("lost-backends", check="services")
@@ -28,7 +28,7 @@ NAMED_MAX = 5  # limit on the services named in an alarm
 _COMING_OR_GOING = (readiness.Health.STARTING, readiness.Health.STOPPING)
 
 
-class _Faults:
+class _ServiceFaultHistory:
     """The recent faults of one service."""
 
     def __init__(self) -> None:
@@ -78,7 +78,9 @@ class Monitor:
         self._cluster = cluster
         self._table = table
         self._counts: dict[ServiceId, Counter[str]] = {}
-        self._faults: dict[ServiceId, _Faults] = {}  # only for services that had a fault recently
+        self._faults: dict[
+            ServiceId, _ServiceFaultHistory
+        ] = {}  # only for services that had a fault recently
         self._due = set(table)
         self._wake = trio.Event()
         table.listeners.append(self._schedule_recount)
@@ -104,7 +106,7 @@ class Monitor:
 
     def _recount_backends(self, id_: ServiceId) -> None:
         is_known = self._counts.pop(id_, None) is not None
-        faults = self._faults.pop(id_, None) or _Faults()
+        faults = self._faults.pop(id_, None) or _ServiceFaultHistory()
         if id_ not in self._table:
             return
         service = self._table[id_]
@@ -187,7 +189,7 @@ class Monitor:
         if isinstance(before, Endpoint) and isinstance(after, Endpoint):
             state, reason = readiness.overall_readiness(after)
             if state != readiness.overall_readiness(before).state:
-                fields = endpoint_fields(self._cluster, change.key.id, after)
+                fields = endpoint_event_fields(self._cluster, change.key.id, after)
                 self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
     def _network_and_service_names(self, service: Service) -> tuple[str, str]:
@@ -211,20 +213,25 @@ def _lost_backends_alarm(partial: Mapping[str, tuple[int, int]]) -> Alarm:
 def _out_of_service(service: Service, backends: Sequence[Backend]) -> Iterator[EndpointId]:
     """Yield the backends that should take connections but do not, in one address family or in all."""
 
-    def results(backend: Backend) -> list[Result]:
+    def results(backend: Backend) -> list[HealthCheckResult]:
         versions = (4, 6) if service.check else ()
-        return [checkresults.result(backend.endpoint, service.name, version) for version in versions]
+        return [
+            checkresults.get_check_result(backend.endpoint, service.name, version) for version in versions
+        ]
 
     # Many applications listen only on IPv4. That is a fault only if their other replicas answer on IPv6.
-    serves_v6 = any(results(each)[1:] == [Result.PASSING] for each in backends)
+    serves_v6 = any(results(each)[1:] == [HealthCheckResult.PASSING] for each in backends)
     for each in backends:
         endpoint = each.endpoint
         if endpoint.draining or endpoint.link == "gone" or endpoint.health in _COMING_OR_GOING:
             continue
-        if each.state != "ready" or Result.FAILING in results(each)[: 2 if serves_v6 else 1]:
+        if each.state != "ready" or HealthCheckResult.FAILING in results(each)[: 2 if serves_v6 else 1]:
             yield each.id
 
 
 def _is_serving_despite_timeouts(service: Service, backend: Backend) -> bool:
     """Return whether a backend still gets connections although its checks time out."""
-    return backend.active and checkresults.result(backend.endpoint, service.name) is Result.SLOW
+    return (
+        backend.active
+        and checkresults.get_check_result(backend.endpoint, service.name) is HealthCheckResult.SLOW
+    )

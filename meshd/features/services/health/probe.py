@@ -15,7 +15,7 @@ import trio
 
 from meshd.core.plan import names
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK_PRIORITY
-from meshd.features.services.model.checkspec import Check
+from meshd.features.services.model.checkspec import HealthCheck
 from meshd.model import Address, Endpoint, Network, text_ip
 
 CLOSE_S = 0.2  # how long a server has to close its side before the connection is reset
@@ -37,13 +37,13 @@ class CheckNotStarted(Exception):
     """This host could not start the check, which says nothing about the endpoint's health."""
 
 
-class TimedOut(str):
+class TimeoutReason(str):
     """The reason for a failure, if the endpoint gave no answer at all."""
 
     __slots__ = ()
 
 
-def route_to(
+def choose_probe_target(
     network: Network, endpoint: Endpoint, own: Endpoint | None = None, *, second: bool = False
 ) -> Route:
     """Choose how a health check reaches an endpoint's first address, or its ``second`` (IPv6) one.
@@ -64,22 +64,24 @@ def route_to(
     return Route(text_ip(ip.packed), source, names.bridge(endpoint.network))
 
 
-async def probe(route: Route, check: Check) -> str:
+async def probe(route: Route, check: HealthCheck) -> str:
     """Return why the endpoint fails the check, or "" if it passes. Raises CheckNotStarted."""
-    with await _socket(route) as sock:
+    with await _open_bound_socket(route) as sock:
         deadline = trio.current_time() + check.timeout_s
-        failure = await _run(sock, route, check, deadline)
-        await _close_gracefully(sock, 0 if isinstance(failure, TimedOut) else CLOSE_S)
+        failure = await _connect_and_check(sock, route, check, deadline)
+        await _close_gracefully(sock, 0 if isinstance(failure, TimeoutReason) else CLOSE_S)
     return failure
 
 
-def connect_failure(port: int, number: int) -> str:
+def connect_failure_text(port: int, number: int) -> str:
     """Return the result of a check that failed with an errno. Other hosts compare it: do not reword it."""
     return f"port {port}: {os.strerror(number).lower()}"
 
 
-async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadline: float) -> str:
-    failure: str = TimedOut(f"port {check.port} does not answer within {check.timeout_s:g} s")
+async def _connect_and_check(
+    sock: trio.socket.SocketType, route: Route, check: HealthCheck, deadline: float
+) -> str:
+    failure: str = TimeoutReason(f"port {check.port} does not answer within {check.timeout_s:g} s")
     with trio.move_on_at(deadline):
         try:
             await sock.connect((route.address, check.port))
@@ -91,7 +93,7 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
                 stream = trio.SSLStream(stream, _tls(), server_hostname=name, https_compatible=True)
             failure = await _run_http_check(stream, Address(route.address, check.port), check)
         except OSError as error:
-            return connect_failure(check.port, error.errno or 0)
+            return connect_failure_text(check.port, error.errno or 0)
         except trio.BrokenResourceError as error:
             if isinstance(cause := error.__cause__, ssl.SSLError):
                 reason = (cause.reason or "connection closed").lower().replace("_", " ")
@@ -99,7 +101,7 @@ async def _run(sock: trio.socket.SocketType, route: Route, check: Check, deadlin
             return f"port {check.port}: the connection was reset"
         # A reset is harmless now: the check needs only the HTTP status, which has been read.
         with trio.move_on_after(BODY_MAX_S), suppress(trio.BrokenResourceError):
-            await _discard_rest(stream.receive_some)
+            await _discard_response_body(stream.receive_some)
     return failure
 
 
@@ -120,10 +122,10 @@ async def _close_gracefully(sock: trio.socket.SocketType, wait_s: float) -> None
     with suppress(OSError), trio.move_on_after(wait_s):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         sock.shutdown(socket.SHUT_WR)
-        await _discard_rest(sock.recv)
+        await _discard_response_body(sock.recv)
 
 
-async def _socket(route: Route) -> trio.socket.SocketType:
+async def _open_bound_socket(route: Route) -> trio.socket.SocketType:
     sock = None
     try:
         sock = trio.socket.socket(socket.AF_INET6 if ":" in route.address else socket.AF_INET)
@@ -142,7 +144,7 @@ async def _socket(route: Route) -> trio.socket.SocketType:
     return sock
 
 
-async def _run_http_check(stream: trio.abc.Stream, server: Address, check: Check) -> str:
+async def _run_http_check(stream: trio.abc.Stream, server: Address, check: HealthCheck) -> str:
     """Send a GET request. Return "" for a status below 400, or else why the check fails."""
     path = check.path
     host = check.host or server
@@ -158,7 +160,7 @@ async def _run_http_check(stream: trio.abc.Stream, server: Address, check: Check
     return "" if int(status[1]) < 400 else f"GET {path} returns status {int(status[1])}"
 
 
-async def _discard_rest(receive: Callable[[int], Awaitable[bytes | bytearray]]) -> None:
+async def _discard_response_body(receive: Callable[[int], Awaitable[bytes | bytearray]]) -> None:
     left = BODY_MAX_BYTES
     while left > 0 and (some := await receive(left)):
         left -= len(some)

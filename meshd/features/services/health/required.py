@@ -9,7 +9,7 @@ from meshd.errors import BadRequest
 from meshd.features.hosts import queries
 from meshd.features.services.health.checker import Checker, Checks
 from meshd.features.services.model import checkspec, spec
-from meshd.features.services.model.checkspec import Check
+from meshd.features.services.model.checkspec import HealthCheck
 from meshd.features.services.model.table import Backend, ServiceTable
 from meshd.model import EndpointId, Service
 from meshd.system.agent.cluster import Cluster
@@ -24,13 +24,13 @@ class _CheckFailureQuery(msgspec.Struct, frozen=True):
 QUERY = Query("check-failure", _CheckFailureQuery, str, timeout_s=1.0)
 
 
-def checks_of(table: ServiceTable, endpoint: EndpointId) -> Checks:
+def checks_for_endpoint(table: ServiceTable, endpoint: EndpointId) -> Checks:
     """Return the checks of the services that select an endpoint."""
     services = (table[id_] for id_ in table.services_with_backend(endpoint))
     return {service.name: check for service in services if (check := _check_of(service)) is not None}
 
 
-def _check_of(service: Service) -> Check | None:
+def _check_of(service: Service) -> HealthCheck | None:
     """Return a service's health check, with the default port filled in.
 
     Returns None if the service has no check, or if this version of meshd cannot run the check.
@@ -50,7 +50,7 @@ async def fetch_failure_reasons(
     hosts = {
         each.id: each.endpoint.host
         for each in backends
-        if each.state == "unhealthy" and service.name in checkresults.failed(each.endpoint)
+        if each.state == "unhealthy" and service.name in checkresults.failing_service_names(each.endpoint)
     }
     found, _ = await queries.run_queries_concurrently(
         hosts, lambda id_: queries.ask(cluster, hosts[id_], QUERY, _CheckFailureQuery(id_, service.name))
@@ -62,5 +62,5 @@ async def local_failure_reason(
     service_table: ServiceTable, checker: Checker, asked: _CheckFailureQuery
 ) -> str:
     """Return why a local backend failed its last check, or "" if it passed."""
-    check = checks_of(service_table, asked.endpoint).get(asked.service)
+    check = checks_for_endpoint(service_table, asked.endpoint).get(asked.service)
     return "" if check is None else checker.failures.get((asked.endpoint, check), "")

@@ -1,17 +1,17 @@
 """Turns the runs of one health check at one address into a result. No I/O."""
 
-from meshd.core.state.checkresults import Result
-from meshd.features.services.model.checkspec import Check
+from meshd.core.state.checkresults import HealthCheckResult
+from meshd.features.services.model.checkspec import HealthCheck
 
 # How long a backend whose checks time out counts as busy rather than as hung. It covers the longest request
 # that common servers and proxies allow by default.
 SLOW_MAX_S = 60.0
 
 
-class Verdict:
+class CheckStreakCounter:
     """Counts successes and failures in a row. ``result`` starts as the one on record."""
 
-    def __init__(self, check: Check, result: Result, now: float) -> None:
+    def __init__(self, check: HealthCheck, result: HealthCheckResult, now: float) -> None:
         self._check = check
         self.result = result
         self.failures = 0
@@ -25,7 +25,7 @@ class Verdict:
         self.failures = 0
         self._only_timeouts = True
         if self._successes >= self._check.successes:
-            self.result = Result.PASSING
+            self.result = HealthCheckResult.PASSING
 
     def failed(self, now: float, *, timed_out: bool) -> None:
         """Count a failure."""
@@ -33,7 +33,12 @@ class Verdict:
         self._only_timeouts &= timed_out
         if self.failures < self._check.failures:
             return
-        if self.result is Result.PASSING:
+        if self.result is HealthCheckResult.PASSING:
             self._slow_since = now
-        may_be_busy = self.result in (Result.PASSING, Result.SLOW) and now - self._slow_since < SLOW_MAX_S
-        self.result = Result.SLOW if may_be_busy and self._only_timeouts else Result.FAILING
+        may_be_busy = (
+            self.result in (HealthCheckResult.PASSING, HealthCheckResult.SLOW)
+            and now - self._slow_since < SLOW_MAX_S
+        )
+        self.result = (
+            HealthCheckResult.SLOW if may_be_busy and self._only_timeouts else HealthCheckResult.FAILING
+        )

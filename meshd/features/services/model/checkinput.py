@@ -6,7 +6,7 @@ A record's check is read by checkspec.py alone, so that it means the same to eve
 import re
 
 from meshd.features.services.model import checkspec
-from meshd.features.services.model.checkspec import Check, invalid_check_error
+from meshd.features.services.model.checkspec import HealthCheck, invalid_check_error
 
 _ITSELF = ("", "localhost", "127.0.0.1", "0.0.0.0", "[::1]", "[::]")
 _URL = re.compile(r"(tcp|https?)://(\[[0-9a-f:]+\]|[\w.-]*)(?::([0-9]{1,5}))?([/?][^\s\"']*)?", re.IGNORECASE)
@@ -37,7 +37,7 @@ _JOINED_TO_PATH = re.compile(rf"^([^?=]*?)(?:[,&](?=[\w-]+=)|:(?={_SETTING}=))",
 _NOT_IN_PATH = re.compile(r"[\"`]|\$[{(]|\|\||^[^']*'$")
 
 
-def read(text: str) -> Check:
+def parse_user_check(text: str) -> HealthCheck:
     """Parse a health check. Raises BadRequest, with the check in meshd's form if that is evident."""
     if len(text) >= checkspec.CHECK_MAX_CHARS:
         raise invalid_check_error(text, f"shorten it to fewer than {checkspec.CHECK_MAX_CHARS} characters")
@@ -53,7 +53,7 @@ def read(text: str) -> Check:
     ):
         raise invalid_check_error(text, _check_syntax_hint(text))
     for word in words:
-        if word.partition("=")[0] not in checkspec.SETTINGS and (hint := setting_advice(word)):
+        if word.partition("=")[0] not in checkspec.SETTINGS and (hint := foreign_setting_hint(word)):
             raise invalid_check_error(text, hint)
     check = checkspec.parse(" ".join((target, *words)))
     if _HOST_AS_PATH.fullmatch(target):
@@ -67,7 +67,7 @@ def read(text: str) -> Check:
     return check
 
 
-def setting_advice(word: str, prefix: str = "") -> str:
+def foreign_setting_hint(word: str, prefix: str = "") -> str:
     """Say how to write another program's NAME=VALUE setting of a check. Return "" if it is unknown."""
     key, _, value = word.partition("=")
     name = re.sub(r"^(health)?(check)?", "", re.sub("[^a-z]", "", key.lower()))
@@ -92,12 +92,12 @@ def _normalize_target(text: str, target: str) -> str:
     if url[2].lower() not in _ITSELF:
         as_path = "" if url[3] or url[1] == "tcp" else f", or {target.replace('//', '/', 1)} if it is a path"
         raise invalid_check_error(
-            text, f"a check calls each backend, not {url[2]}; write {_from_url(url)}{as_path}"
+            text, f"a check calls each backend, not {url[2]}; write {_check_text_from_url(url)}{as_path}"
         )
-    return _from_url(url)
+    return _check_text_from_url(url)
 
 
-def _from_url(url: re.Match[str]) -> str:
+def _check_text_from_url(url: re.Match[str]) -> str:
     kind = url[1].lower()
     host = url[2].lower()
     path = url[4] or ""
@@ -113,7 +113,7 @@ def _check_syntax_hint(text: str) -> str:
     if text.lower() in ("none", "no", "off", "false", "disable"):
         return "for no check, leave it out; meshctl service update takes --no-check"
     if (url := _URL.search(text)) and url.start():
-        return f"meshd runs no command; write {_from_url(url)}"
+        return f"meshd runs no command; write {_check_text_from_url(url)}"
     if re.match(r"\W*(cmd|exec|curl|wget)\b", text, re.IGNORECASE):
         return f"meshd runs no command, but follows Docker's own HEALTHCHECK; or {checkspec.FORMS}"
     parts = re.fullmatch(

@@ -24,7 +24,7 @@ _DURATION = re.compile(r"([0-9]{1,7}(?:\.[0-9]{1,3})?)(ms|s|m|h|\Z)")
 _UNIT_MS = {"ms": 1, "s": 1000, "": 1000, "m": 60_000, "h": 3_600_000}
 
 
-class Check(NamedTuple):
+class HealthCheck(NamedTuple):
     """A health check."""
 
     port: int  # the backend's TCP port; 0 means the port that the service's first TCP port forwards to
@@ -50,17 +50,17 @@ class Check(NamedTuple):
         return {name: value for name, value in _formatted_settings(self).items() if value != _DEFAULTS[name]}
 
 
-def _formatted_settings(check: Check) -> dict[str, str]:
+def _formatted_settings(check: HealthCheck) -> dict[str, str]:
     durations = (f"{each:.3f}".rstrip("0").rstrip(".") + "s" for each in (check.timeout_s, check.interval_s))
     return dict(
         zip(SETTINGS, (check.host, *durations, str(check.failures), str(check.successes)), strict=True)
     )
 
 
-_DEFAULTS = _formatted_settings(Check(0, ""))
+_DEFAULTS = _formatted_settings(HealthCheck(0, ""))
 
 
-def parse(text: str) -> Check:
+def parse(text: str) -> HealthCheck:
     """Parse a health check as a record stores it; checkinput.py reads a user's. Raises BadRequest."""
     target, *words = text.split(" ")
     found = _FORM.fullmatch(target) if len(text) < CHECK_MAX_CHARS else None
@@ -80,7 +80,7 @@ def parse(text: str) -> Check:
         raise invalid_check_error(text, "only an http or https check has a host")
     if values["host"] and not _HOST.fullmatch(values["host"]):
         raise invalid_check_error(text, "write the host as NAME or NAME:PORT, such as shop.example.com")
-    check = Check(
+    check = HealthCheck(
         port=int(found[2] or 0),
         path=found[3] or ("" if found[1] == "tcp" else "/"),
         tls=found[1] == "https",
@@ -116,7 +116,7 @@ def to_label(text: str) -> list[str]:
     return [f"check={target}", *(f"check-{each}" for each in settings)] if text else []
 
 
-def update_flags(has: str, wanted: str) -> list[str]:
+def update_command_flags(has: str, wanted: str) -> list[str]:
     """Return the `meshctl service update` flags that turn the check ``has`` into ``wanted``."""
     if not wanted:
         return ["--no-check"] if has else []

@@ -107,7 +107,7 @@ def _unknown_word_hint(word: str, ports: list[str], options: dict[str, list[str]
     hint = (
         ""
         if key in options
-        else checkinput.setting_advice(word, "check-") or portadvice.port_syntax_hint(word)
+        else checkinput.foreign_setting_hint(word, "check-") or portadvice.port_syntax_hint(word)
     )
     return hint or f"write {FORM}"
 
@@ -119,7 +119,7 @@ def _starts_with_name(words: list[str]) -> bool:
     return bool(words) and not _PORT.fullmatch(words[0]) and "=" not in words[0] and words[0] != "affinity"
 
 
-def text(name: str, settings: Settings) -> str:
+def format_label(name: str, settings: Settings) -> str:
     """Return the label that declares a service with these settings. Labels that mean the same are equal."""
     words = [name, *settings.ports]  # their order matters: health checks use the first TCP port
     words += (f"publish={each}" for each in sorted(settings.published))
@@ -131,7 +131,7 @@ def text(name: str, settings: Settings) -> str:
 
 def label_for_service(service: Service) -> str:
     """Return the label that would declare a service as it is now, apart from its selector."""
-    return text(service.name, spec.settings_of(service))
+    return format_label(service.name, spec.settings_of(service))
 
 
 def is_managed_by_label(service: Service) -> bool:
@@ -142,7 +142,7 @@ def is_managed_by_label(service: Service) -> bool:
     return not service.selector and service.label == label_for_service(service)
 
 
-def update_flags(service: Service, wanted: Settings) -> list[str]:
+def update_command_flags(service: Service, wanted: Settings) -> list[str]:
     """Return the `meshctl service update` flags that give a service a label's settings."""
     flags = []
     for option, declared, has in (
@@ -153,7 +153,7 @@ def update_flags(service: Service, wanted: Settings) -> list[str]:
     ):
         if declared != has:
             flags += [word for value in declared for word in (f"--{option}", value)] or [f"--no-{option}"]
-    flags += checkspec.update_flags(service.check, wanted.check)
+    flags += checkspec.update_command_flags(service.check, wanted.check)
     if wanted.affinity != service.affinity:
         flags.append("--affinity" if wanted.affinity else "--no-affinity")
     if wanted.spread != service.spread:

@@ -41,7 +41,7 @@ def has_current_claims(tables: Tables, host: HostId) -> bool:
     return member.state is State.ALIVE and not capabilities.is_too_old(member)
 
 
-def holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:
+def current_holder(tables: Tables, claims: dict[HostId, LanClaim]) -> HostId | None:
     """Return the host that answers for an address. One without a daemon counts if a probe has found it."""
     live = {host: claim for host, claim in claims.items() if has_current_claims(tables, host)}
     answers = {claim.answer for claim in live.values()} - {b""}
@@ -54,7 +54,7 @@ def describe(tables: Tables, ip: bytes, claims: dict[HostId, LanClaim]) -> LanHo
     """Describe the state of an address, given its claims."""
     live = {host: claim for host, claim in claims.items() if has_current_claims(tables, host)}
     text = text_ip(ip)
-    host = holder(tables, claims)
+    host = current_holder(tables, claims)
     for one, claim in sorted(live.items()):
         if claim.elsewhere in live:
             name = "" if host is None else tables.host_name(host)
@@ -90,10 +90,13 @@ def _describe_held_address(
     name = tables.host_name(host)
     if host not in live:
         whole = f"{text}/{128 if ':' in text else 32}"
-        table = ("ip6" if ":" in text else "arp"), f"{names.table(tables.hosts[host].vxlan_port)}_lan"
+        table = (
+            ("ip6" if ":" in text else "arp"),
+            f"{names.nft_table_name(tables.hosts[host].vxlan_port)}_lan",
+        )
         # Without the address, the table's rules would turn the host's requests for it into announcements.
-        delete = shell.command("ip", "address", "flush", "to", whole)
-        delete += " && " + shell.command("nft", "flush", "table", *table)
+        delete = shell.quote_command("ip", "address", "flush", "to", whole)
+        delete += " && " + shell.quote_command("nft", "flush", "table", *table)
         reason = (
             f"{name} still answers for the address, but its daemon does not, so its backends may be outdated"
         )

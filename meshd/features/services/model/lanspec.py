@@ -37,15 +37,17 @@ def packed_addresses(texts: tuple[str, ...]) -> tuple[bytes, ...]:
 
 def addresses_with_open_ports(texts: Iterable[str], published: tuple[str, ...]) -> tuple[str, ...]:
     """Return those addresses on which one of the ``published`` ports is open."""
-    ranges = portranges.parse_known(published)
+    ranges = portranges.parse_skipping_unknown(published)
     return tuple(text for text in texts if any(each.has_address(ip_address(text).packed) for each in ranges))
 
 
-def check_ports(texts: tuple[str, ...], ports: tuple[str, ...], published: tuple[str, ...]) -> None:
+def require_published_port(
+    texts: tuple[str, ...], ports: tuple[str, ...], published: tuple[str, ...]
+) -> None:
     """Raise BadRequest if no published port is open on one of the addresses."""
     for text in texts:
         if not addresses_with_open_ports([text], published):
-            own = portranges.parse_known(ports)[0]
+            own = portranges.parse_skipping_unknown(ports)[0]
             where = f"[{text}]" if ":" in text else text
             raise BadRequest(
                 f"lan-address: the service publishes no port on {text}, so nothing would answer there",

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from meshd.core.state import edits
-from meshd.core.state.addresses.grants import GrantBook, grant_item
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
 from meshd.core.state.addresses.singles import SERVICES
 from meshd.features.services.model.spec import Settings
 from meshd.features.services.model.table import service_id
@@ -33,7 +33,7 @@ class SettingsSource(NamedTuple):
 OPERATOR = SettingsSource(manual=True)
 
 
-def source_of(service: Service) -> SettingsSource:
+def settings_source_of(service: Service) -> SettingsSource:
     """Return where a service's settings come from."""
     return SettingsSource(service.label, service.owner, service.manual)
 
@@ -43,22 +43,22 @@ def address_reservation_grant(book: GrantBook, network: bytes, index: int, me: H
 
     Raises ValueError unless the host ``me`` owns the address.
     """
-    owner, leaf = book.block_of(network, index) or (None, None)
+    owner, leaf = book.owner_and_block_at(network, index) or (None, None)
     if leaf is None or owner != me:
         raise ValueError("only its owner can reserve an index")
-    return grant_item(Grant(network, index, 1, SERVICES, me, leaf.grant))
+    return grant_to_record(Grant(network, index, 1, SERVICES, me, leaf.grant))
 
 
-def release(service: Service) -> Item:
+def address_release_grant(service: Service) -> Item:
     """Build the grant that returns a service's address to the host that created the service."""
-    return grant_item(Grant(service.network, service.index, 1, service.creator, SERVICES, service.grant))
+    return grant_to_record(Grant(service.network, service.index, 1, service.creator, SERVICES, service.grant))
 
 
-def created(service: Service, before: Item | None, random: int) -> Item:
+def build_first_record(service: Service, before: Item | None, random: int) -> Item:
     """Build a service's first record. ``before`` is the tombstone of any earlier service of that name."""
     version = edits.service_creation_version(before, service.creator, service.created_ms, random)
     kind = Kind.SERVICE if service.grant else Kind.LOCAL_SERVICE
-    return edits.with_ancestry(
+    return edits.with_version_history(
         before, Item(kind, service_id(service.network, service.name), version, service)
     )
 
@@ -67,16 +67,18 @@ def updated_record(
     item: Item, settings: Settings, me: HostId, source: SettingsSource | None = None, *, now_ms: int = 0
 ) -> Item:
     """Build the next version of a service's record. Its source stays the same unless one is given."""
-    source = source or source_of(body_of(item))
+    source = source or settings_source_of(body_of(item))
     body = msgspec.structs.replace(body_of(item), **settings._asdict(), **source._asdict())
-    return edits.with_ancestry(item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body))
+    return edits.with_version_history(
+        item, Item(item.kind, item.id, edits.edit_version(item, me, now_ms), body)
+    )
 
 
 def service_tombstone(item: Item, me: HostId) -> Item:
     """Build a service's tombstone, which keeps only the fields that identify the service and its address."""
     empty = Settings((), (), (), "", affinity=False)
     body = msgspec.structs.replace(body_of(item), **empty._asdict(), **SettingsSource()._asdict())
-    return edits.with_ancestry(
+    return edits.with_version_history(
         item, Item(item.kind, item.id, edits.service_removal_version(item, me), body, dead=True)
     )
 

@@ -11,7 +11,7 @@ import msgspec
 from meshd.config import PUBLISHED_PORTS_MAX
 from meshd.core.plan import portranges
 from meshd.core.plan.firewall_elements import isolates_ports
-from meshd.core.plan.portranges import PortRange
+from meshd.core.plan.portranges import PortRangeMapping
 from meshd.core.state import labels
 from meshd.core.state.networks import switches, vips
 from meshd.core.state.networks.lan import LAN_DRIVERS
@@ -111,7 +111,7 @@ def parse_settings(
         raise BadRequest("port: a service needs at least one port", "add one, such as --port 80:8000")
     for each in published:
         served = {port for part in portranges.map_to_backend_ports(each, ports) for port in part.ports}
-        if lacking := next((each.target_of(port) for port in each.ports if port not in served), None):
+        if lacking := next((each.target_port_of(port) for port in each.ports if port not in served), None):
             raise BadRequest(
                 f"publish: {each} leads to port {lacking}/{each.protocol}, which the service lacks",
                 "its ports are " + ", ".join(one.called() for one in ports),
@@ -130,7 +130,7 @@ def parse_settings(
         )
     lan_addresses = lanspec.parse(wanted.lan_addresses)
     if not interim:
-        lanspec.check_ports(lan_addresses, _format_ports(ports), _format_ports(published))
+        lanspec.require_published_port(lan_addresses, _format_ports(ports), _format_ports(published))
     return Settings(
         _format_ports(ports), selector, _format_ports(published), str(check or ""),
         wanted.affinity, https, wanted.spread,
@@ -148,7 +148,7 @@ def settings_of(service: Service) -> Settings:
     return Settings(*(getattr(service, name) for name in Settings._fields))
 
 
-def check_network(network: Network, settings: Settings) -> None:
+def check_network_supports(network: Network, settings: Settings) -> None:
     """Raise BadRequest if the network cannot have a service with these settings."""
     if network.driver in LAN_DRIVERS:
         why = f"its {network.driver} endpoints' packets bypass the host"
@@ -172,21 +172,21 @@ def check_network(network: Network, settings: Settings) -> None:
     raise BadRequest(f"network {network.name} cannot have services: {why}", "choose another network")
 
 
-def families_of(network: Network) -> list[int]:
+def published_ip_versions(network: Network) -> list[int]:
     """Return the IP versions in which a network's services are published."""
     return sorted({6 if ":" in subnet.cidr else 4 for subnet in network.subnets})
 
 
 def _check_families(network: Network, settings: Settings) -> None:
     for text in settings.lan_addresses:
-        if (version := 6 if ":" in text else 4) not in families_of(network):
+        if (version := 6 if ":" in text else 4) not in published_ip_versions(network):
             raise BadRequest(
                 f"lan-address: {text} needs IPv{version}, which network {network.name} lacks",
                 "choose an address of the other family, or create the service on a network that has both: "
                 "meshctl network create NAME --ipv6",
             )
-    for each in portranges.parse_known(settings.published):
-        if each.where is not None and each.where.version not in families_of(network):
+    for each in portranges.parse_skipping_unknown(settings.published):
+        if each.where is not None and each.where.version not in published_ip_versions(network):
             raise BadRequest(
                 f"publish: {each} needs IPv{each.where.version}, which network {network.name} lacks",
                 "publish on an address of the other family, or create the service on a network that has both",
@@ -194,24 +194,26 @@ def _check_families(network: Network, settings: Settings) -> None:
 
 
 @functools.lru_cache(1024)
-def port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
+def expand_port_maps(texts: tuple[str, ...]) -> tuple[PortMap, ...]:
     """List a service's own ports one by one, given the ports and ranges in its record."""
-    ranges = (each for each in portranges.parse_known(texts) if each.where is None)
-    return tuple(PortMap(port, each.target_of(port), each.protocol) for each in ranges for port in each.ports)
+    ranges = (each for each in portranges.parse_skipping_unknown(texts) if each.where is None)
+    return tuple(
+        PortMap(port, each.target_port_of(port), each.protocol) for each in ranges for port in each.ports
+    )
 
 
 def default_health_check_port(service: Service) -> int | None:
     """Return the default port of a health check: the backend port of the service's first TCP port."""
-    return next((each.target for each in port_maps(service.ports) if each.protocol == "tcp"), None)
+    return next((each.target for each in expand_port_maps(service.ports) if each.protocol == "tcp"), None)
 
 
-def _format_ports(ports: Iterable[PortRange]) -> tuple[str, ...]:
+def _format_ports(ports: Iterable[PortRangeMapping]) -> tuple[str, ...]:
     return tuple(map(str, ports))
 
 
-def _parse_check(text: str, stored: Settings | None) -> checkspec.Check:
+def _parse_check(text: str, stored: Settings | None) -> checkspec.HealthCheck:
     try:
-        return checkinput.read(text)
+        return checkinput.parse_user_check(text)
     except BadRequest:
         if stored is None or text != stored.check:
             raise
@@ -222,7 +224,7 @@ def _parse_host_names(texts: tuple[str, ...]) -> tuple[str, ...]:
     if len(texts) > HOST_NAMES_MAX:
         raise BadRequest(f"https: {len(texts)} host names were given; the limit is {HOST_NAMES_MAX}")
     for text in texts:
-        is_setting = text.isdigit() or switches.parse(text) is not None  # https=443, https=true
+        is_setting = text.isdigit() or switches.parse_on_off(text) is not None  # https=443, https=true
         if is_setting or not (text.isascii() and is_host_name(text.lower())):
             inner = re.fullmatch(r"(?:https?://|Host\(`)([\w.-]+)(?:/|`\))?", text, re.ASCII)
             example = inner[1] if inner else "shop.example.com"
@@ -233,7 +235,7 @@ def _parse_host_names(texts: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(sorted({text.lower() for text in texts}))
 
 
-def _parse_ports(option: str, texts: tuple[str, ...]) -> list[PortRange]:
+def _parse_ports(option: str, texts: tuple[str, ...]) -> list[PortRangeMapping]:
     if len(texts) > PORTS_MAX:
         hint = "a range such as 10000-10099 counts as one"
         raise BadRequest(f"{option}: {len(texts)} ports were given; the limit is {PORTS_MAX}", hint)

@@ -11,7 +11,7 @@ from typing import TypeVar
 from meshd.core.plan import names
 from meshd.core.state import compose, labels, readiness
 from meshd.core.state.endpoints import EndpointIndex
-from meshd.core.state.names import names_of
+from meshd.core.state.names import name_and_aliases
 from meshd.core.state.readiness import Backend as Backend
 from meshd.core.state.readiness import ProbeSilenceLevel, RemoteReachability
 from meshd.core.state.readiness import State as State
@@ -40,8 +40,10 @@ def is_backend_of(service: Service, endpoint: Endpoint) -> bool:
     ).one_off:  # it has its service's labels, but runs another command
         return False
     if service.selector:
-        return labels.matches(endpoint.labels, service.selector)
-    if service.name not in names_of(endpoint):  # a container has the service that it declares as an alias
+        return labels.matches_selector(endpoint.labels, service.selector)
+    if service.name not in name_and_aliases(
+        endpoint
+    ):  # a container has the service that it declares as an alias
         return False
     return not service.label or declared_name(endpoint) == service.name or may_have_unrecorded_label(endpoint)
 
@@ -131,7 +133,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
             self._decided[id_] = readiness.evaluate_backends(service, network, endpoints, self._reach)
         return [*self._decided.get(id_, ())]
 
-    def doubtful_backends(self) -> dict[EndpointId, Endpoint]:
+    def backends_needing_probe(self) -> dict[EndpointId, Endpoint]:
         """Return the backends that are on a failed or stopped host, or behind a broken path."""
         reach = self._reach
         found = {}
@@ -139,7 +141,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
         for host in away | {host for host, _ in reach.broken}:
             for id_ in self._on_host.get(host, ()):
                 endpoint = self._endpoints[id_]
-                if host in away or reach.is_broken(host, self._networks[endpoint.network]):
+                if host in away or reach.is_path_broken(host, self._networks[endpoint.network]):
                     found[id_] = endpoint
         return found
 
@@ -266,7 +268,7 @@ class ServiceTable(Mapping[ServiceId, Service]):
 
 
 def _names_and_labels(endpoint: Endpoint) -> tuple[str, ...]:
-    return (*endpoint.labels, *names_of(endpoint))
+    return (*endpoint.labels, *name_and_aliases(endpoint))
 
 
 def _discard_from_index(index: dict[K, set[bytes]], key: K, id_: bytes) -> None:

@@ -11,11 +11,11 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import marks, names
 from meshd.core.plan.host import remedies, verdicts
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.features.services.ports import flows
-from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
 from meshd.system.kernel.firewall import checker, foreign
-from meshd.system.kernel.host.uplinks import Uplink
+from meshd.system.kernel.host.uplinks import UplinkAddress
 
 BLOCKED = AlarmKind("port-blocked", check="other firewalls")
 COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these have been run
@@ -23,7 +23,7 @@ COMMANDS_MAX = 8  # if more are needed, the alarm shows the next ones once these
 _BRIDGES = f"{names.BRIDGE}*"
 _RPFILTER = "firewalld (IPv6_rpfilter)"
 _SET_RPFILTER = {  # from the strictest value to the loosest
-    value: shell.command(
+    value: shell.quote_command(
         "sed", "-i", f"s/^IPv6_rpfilter=.*/IPv6_rpfilter={value}/", "/etc/firewalld/firewalld.conf"
     )
     for value in ("strict", "loose", "no")
@@ -38,8 +38,11 @@ class _FirewallBlock(NamedTuple):
     commands: Sequence[str]
 
 
-def alarms(
-    wanted: Sequence[Flow], uplinks: Sequence[Uplink], firewalls: foreign.Firewalls, reported: Set[Chain]
+def blocked_port_alarms(
+    wanted: Sequence[RequiredFlow],
+    uplinks: Sequence[UplinkAddress],
+    firewalls: foreign.ForeignTablesSnapshot,
+    reported: Set[ForeignChain],
 ) -> list[Alarm]:
     """Return one alarm for each firewall that blocks some of the flows. Raises KernelError.
 
@@ -52,10 +55,10 @@ def alarms(
             *_rp_filter_blocks(flow, uplinks),
         ):
             by_firewall.setdefault(block.firewall, []).append(block)
-    return [_alarm(firewall, blocks) for firewall, blocks in by_firewall.items()]
+    return [_firewall_alarm(firewall, blocks) for firewall, blocks in by_firewall.items()]
 
 
-def _alarm(firewall: str, blocks: Sequence[_FirewallBlock]) -> Alarm:
+def _firewall_alarm(firewall: str, blocks: Sequence[_FirewallBlock]) -> Alarm:
     first, *others = dict.fromkeys(block.traffic for block in blocks)
     distinct = dict.fromkeys(command for block in blocks for command in block.commands)
     distinct.pop(remedies.RELOAD_FIREWALLD, None)  # one reload at the end is enough
@@ -69,20 +72,23 @@ def _alarm(firewall: str, blocks: Sequence[_FirewallBlock]) -> Alarm:
     return BLOCKED(summary, "to allow that, run", remedy=" && ".join(commands), subject=firewall)
 
 
-def _rp_filter_blocks(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[_FirewallBlock]:
+def _rp_filter_blocks(flow: RequiredFlow, uplinks: Sequence[UplinkAddress]) -> Iterator[_FirewallBlock]:
     """Find strict rp_filter on a second uplink, which the kernel applies after DNAT."""
     for each in uplinks:
         if each.is_strict and flow.is_on(each):
-            loosen = shell.command("sysctl", "-w", f"net/ipv4/conf/{each.device}/rp_filter=2")
+            loosen = shell.quote_command("sysctl", "-w", f"net/ipv4/conf/{each.device}/rp_filter=2")
             yield _FirewallBlock(
                 "the strict reverse-path filter (rp_filter)", f"{flow.text} on {each.device}", [loosen]
             )
 
 
 def _firewall_rule_blocks(
-    flow: Flow, uplinks: Sequence[Uplink], firewalls: foreign.Firewalls, reported: Set[Chain]
+    flow: RequiredFlow,
+    uplinks: Sequence[UplinkAddress],
+    firewalls: foreign.ForeignTablesSnapshot,
+    reported: Set[ForeignChain],
 ) -> Iterator[_FirewallBlock]:
-    for blocker in checker.find(firewalls, list(flows.required_traffic(flow, uplinks))):
+    for blocker in checker.find_blocking_chains(firewalls, list(flows.packets_at_each_hook(flow, uplinks))):
         if _is_reverse_path_filter(blocker):
             yield _reverse_path_block(flow, blocker.chain)
         elif flow.way in _HOST_ACCESS:
@@ -96,8 +102,10 @@ def _firewall_rule_blocks(
             yield from _second_uplink_blocks(flow, uplink.device, firewalls)
 
 
-def _second_uplink_blocks(flow: Flow, device: str, firewalls: foreign.Firewalls) -> Iterator[_FirewallBlock]:
-    for blocker in checker.find(firewalls, flows.second_uplink_traffic(flow, device)):
+def _second_uplink_blocks(
+    flow: RequiredFlow, device: str, firewalls: foreign.ForeignTablesSnapshot
+) -> Iterator[_FirewallBlock]:
+    for blocker in checker.find_blocking_chains(firewalls, flows.second_uplink_traffic(flow, device)):
         if _is_reverse_path_filter(blocker):
             if blocker.traffic.hook == "forward" or flows.sees_container_address(flow, blocker.base["prio"]):
                 yield _reverse_path_block(flow, blocker.chain, device)
@@ -105,12 +113,12 @@ def _second_uplink_blocks(flow: Flow, device: str, firewalls: foreign.Firewalls)
             yield _strict_forwarding_block(flow)
 
 
-def _is_reverse_path_filter(blocker: checker.Blocker) -> bool:
-    parts = verdicts.significant_parts(blocker.rule or {})
-    return any(verdicts.tested_field(part).startswith("fib ") for part in parts)
+def _is_reverse_path_filter(blocker: checker.TrafficBlockingChain) -> bool:
+    parts = verdicts.significant_rule_parts(blocker.rule or {})
+    return any(verdicts.matched_packet_field(part).startswith("fib ") for part in parts)
 
 
-def _reverse_path_block(flow: Flow, chain: Chain, second_uplink: str = "") -> _FirewallBlock:
+def _reverse_path_block(flow: RequiredFlow, chain: ForeignChain, second_uplink: str = "") -> _FirewallBlock:
     traffic = f"{flow.text} on {second_uplink}" if second_uplink else flow.text
     if chain.table == remedies.FIREWALLD:
         return _FirewallBlock(_RPFILTER, traffic, [_SET_RPFILTER[_HOST_ACCESS.get(flow.way, "strict")]])
@@ -120,16 +128,16 @@ def _reverse_path_block(flow: Flow, chain: Chain, second_uplink: str = "") -> _F
         allow = remedies.SuggestedAcceptRule(in_device=second_uplink, dnat=True, name_table=True)
     else:
         allow = remedies.SuggestedAcceptRule(in_device=_BRIDGES, mark=marks.RETURN, name_table=True)
-    remedy = remedies.insert_rule(chain, allow)
+    remedy = remedies.accept_rule_commands(chain, allow)
     return _FirewallBlock(f"the reverse-path filter in {remedy.firewall}", traffic, remedy.commands)
 
 
-def _strict_forwarding_block(flow: Flow) -> _FirewallBlock:
-    command = remedies.strict_forwarding_exemption(remedies.port_range(flow.ports, "-"), flow.protocol)
+def _strict_forwarding_block(flow: RequiredFlow) -> _FirewallBlock:
+    command = remedies.strict_forwarding_exemption(remedies.format_port_range(flow.ports, "-"), flow.protocol)
     return _FirewallBlock("firewalld (StrictForwardPorts)", flow.text, [command])
 
 
-def _filter_chain_block(flow: Flow, blocker: checker.Blocker) -> _FirewallBlock:
+def _filter_chain_block(flow: RequiredFlow, blocker: checker.TrafficBlockingChain) -> _FirewallBlock:
     """Describe a refusal in a forward or output chain."""
     allow = remedies.SuggestedAcceptRule(out_device=_BRIDGES, name_table=True)
     if blocker.traffic.hook == "forward":

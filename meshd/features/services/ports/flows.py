@@ -5,10 +5,10 @@ from enum import Enum
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from meshd.core.plan.host.remedies import port_range
+from meshd.core.plan.host.remedies import format_port_range
 from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.state.addresses.layout import Prefix
-from meshd.system.kernel.host.uplinks import Uplink
+from meshd.system.kernel.host.uplinks import UplinkAddress
 
 CLIENT_PORT = 49152  # stands for a client's source port
 DSTNAT = -100  # the priority at which DNAT happens
@@ -28,7 +28,7 @@ class TrafficKind(Enum):
     FROM_HOST = "this host's own packets into {owner}"
 
 
-class Flow(NamedTuple):
+class RequiredFlow(NamedTuple):
     """One kind of traffic that must pass this host's firewalls."""
 
     way: TrafficKind
@@ -44,21 +44,23 @@ class Flow(NamedTuple):
     @property
     def text(self) -> str:
         """Describe the traffic for the operator."""
-        return self.way.value.format(owner=self.owner, port=f"{port_range(self.ports, '-')}/{self.protocol}")
+        return self.way.value.format(
+            owner=self.owner, port=f"{format_port_range(self.ports, '-')}/{self.protocol}"
+        )
 
     @property
     def targets(self) -> range:
         """The ports in the container."""
         return range(self.target, self.target + max(len(self.ports), 1))
 
-    def is_on(self, uplink: Uplink) -> bool:
+    def is_on(self, uplink: UplinkAddress) -> bool:
         """Return whether this is a published port that is open on an interface's address."""
         ip = ip_address(uplink.ip)
         is_open = ip.version == self.version and (self.within is None or ip in self.within)
         return self.way is TrafficKind.PUBLISHED and is_open
 
 
-def required_traffic(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[RequiredTraffic]:
+def packets_at_each_hook(flow: RequiredFlow, uplinks: Sequence[UplinkAddress]) -> Iterator[RequiredTraffic]:
     """Yield a flow's packets at each hook that they pass."""
     request = _request_traffic(flow)
     match flow.way:
@@ -87,18 +89,18 @@ def required_traffic(flow: Flow, uplinks: Sequence[Uplink]) -> Iterator[Required
                 yield request._replace(hook=hook, state="untracked", other_fields=lookups)
 
 
-def second_uplink_traffic(flow: Flow, device: str) -> list[RequiredTraffic]:
+def second_uplink_traffic(flow: RequiredFlow, device: str) -> list[RequiredTraffic]:
     """Return a published port's requests on a second uplink, where they fail a strict reverse-path check."""
     request = _request_traffic(flow)._replace(in_devices=[device], other_fields=_reverse_path_results())
     return [request._replace(hook=hook) for hook in _ROUTING_HOOKS]
 
 
-def sees_container_address(flow: Flow, priority: int) -> bool:
+def sees_container_address(flow: RequiredFlow, priority: int) -> bool:
     """Return whether a prerouting chain sees a second uplink's requests with the container's address."""
     return priority > DSTNAT and (flow.version, priority) != (6, FIREWALLD_PREROUTING)
 
 
-def _request_traffic(flow: Flow) -> RequiredTraffic:
+def _request_traffic(flow: RequiredFlow) -> RequiredTraffic:
     is_translated = flow.way in (TrafficKind.PUBLISHED, TrafficKind.CALLED)
     return RequiredTraffic(
         "forward",

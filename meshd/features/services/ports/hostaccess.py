@@ -22,12 +22,12 @@ from meshd.core.plan.host import verdicts
 from meshd.core.plan.reserved_numbers import ACCESS_TABLES
 from meshd.core.plan.routing import Entry, RouteSet, RoutingRule
 from meshd.core.plan.rulesets import Ruleset
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.features.services.balancing.elements import assign_stable_numbers
 from meshd.features.services.balancing.returnpath import default_route_via_bridge, subnets
-from meshd.features.services.ports.flows import Flow, TrafficKind
+from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
 from meshd.model import NetworkId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.firewall import foreign
@@ -70,7 +70,7 @@ def ruleset() -> Ruleset:
     return Ruleset("access", _SETS, {"inet": _CHAINS}, from_records=False)
 
 
-class HostAccess:
+class HostAccessRouting:
     """Keeps the marks and routing rules of the overlays on which this host has an endpoint of its own."""
 
     def __init__(self, cluster: Cluster) -> None:
@@ -85,7 +85,7 @@ class HostAccess:
     def endpoint_changed(self) -> None:
         """Mark a new network's packets without waiting for the next check."""
         if self._needed and self._networks_to_mark() != self._marked:
-            self._cluster.tasks.background(self._update)
+            self._cluster.tasks.background(self._update_marks_and_routes)
 
     async def check(self) -> None:
         """Follow changes to the other firewalls. Raises KernelError."""
@@ -94,17 +94,19 @@ class HostAccess:
         self._needed = in_use and await cluster.reconciler.in_kernel_thread(
             lambda: _has_marked_rpfilter_rule(cluster.kernel.openings.firewalls())
         )
-        await self._update()
+        await self._update_marks_and_routes()
 
-    def flows(self) -> Iterator[Flow]:
+    def flows(self) -> Iterator[RequiredFlow]:
         """Yield the traffic that a reverse-path rule may drop."""
         for id_, versions in self._networks().items():
             network = self._cluster.networks[id_]
             always_filtered = is_kubernetes(network) and self._cluster.bridge_netfilter
             for version in versions:
-                flow = Flow(TrafficKind.SENT, f"network {network.name}", names.bridge(id_), version, "tcp")
+                flow = RequiredFlow(
+                    TrafficKind.SENT, f"network {network.name}", names.bridge(id_), version, "tcp"
+                )
                 yield flow._replace(marked=id_ in self._marked and self.ruleset.error is None)
-                if always_filtered or brnetfilter.is_on(version):
+                if always_filtered or brnetfilter.filters_all_bridges(version):
                     yield flow._replace(way=TrafficKind.FROM_HOST)
 
     def _networks(self) -> dict[NetworkId, list[int]]:
@@ -112,7 +114,7 @@ class HostAccess:
         cluster = self._cluster
         own = filter(None, map(cluster.endpoints.get, sorted(cluster.attachments.host_access())))
         return {
-            each.network: [*map(version_of, each.ips)]
+            each.network: [*map(ip_version_of, each.ips)]
             for each in own
             if (network := cluster.networks.get(each.network)) and network.driver == "overlay"
         }
@@ -121,7 +123,7 @@ class HostAccess:
         plain = (id_ for id_ in self._networks() if not is_encrypted(self._cluster.networks[id_]))
         return {*plain} if self._needed else set()
 
-    async def _update(self) -> None:
+    async def _update_marks_and_routes(self) -> None:
         rules = self.ruleset
         before = self._marked
         self._marked = self._networks_to_mark()
@@ -144,12 +146,12 @@ class HostAccess:
                 yield default_route_via_bridge(names.bridge(id_), table, subnet.version)
 
 
-def _has_marked_rpfilter_rule(firewalls: foreign.Firewalls) -> bool:
+def _has_marked_rpfilter_rule(firewalls: foreign.ForeignTablesSnapshot) -> bool:
     """Return whether a table on the prerouting hook has a strict reverse-path rule that uses the mark."""
     return any(
-        verdicts.tested_field(part) == "fib saddr . mark . iif"
+        verdicts.matched_packet_field(part) == "fib saddr . mark . iif"
         for table, bases in firewalls.on("prerouting").items()
         for chain in {*table.chains, *(base["name"] for base in bases)}
         for rule in table.rules(chain)
-        for part in verdicts.significant_parts(rule)
+        for part in verdicts.significant_rule_parts(rule)
     )

@@ -8,8 +8,8 @@ from typing import cast
 import msgspec
 
 from meshd.core.plan import portranges, publish
-from meshd.core.plan.portranges import PROTOCOLS, PortRange
-from meshd.core.plan.publish import PortIndex, Publication
+from meshd.core.plan.portranges import PROTOCOLS, PortRangeMapping
+from meshd.core.plan.publish import PortIndex, PublishedPortRange
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.errors import Conflict
 from meshd.features.hosts import queries
@@ -18,7 +18,7 @@ from meshd.model import HostId, Kind, Service, text_first
 from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
-from meshd.system.kernel.firewall.nft import ForeignPort
+from meshd.system.kernel.firewall.nft import OtherClusterPort
 from meshd.system.kernel.host.sockets import Listener
 
 NAMED_MAX = 5  # limit on the conflicts named in one error
@@ -72,26 +72,28 @@ class PortUsers:
             ("the overlay networks' traffic", cluster.settings.vxlan.port),
             ("the encrypted networks' traffic", cluster.settings.wireguard.port),
         ):
-            users._users.add(holder, Publication(0, None, port, port, 1, PROTOCOLS["udp"]))
+            users._users.add(holder, PublishedPortRange(0, None, port, port, 1, PROTOCOLS["udp"]))
         for id_ in cluster.attachments:
             if (endpoint := cluster.endpoints.get(id_)) is not None:
-                for each in publish.parse_known(endpoint.published):
+                for each in publish.parse_skipping_unknown(endpoint.published):
                     users._users.add(f"endpoint {endpoint.name}", each)
         return users
 
-    def _add(self, holder: str, user: Listener | ForeignPort) -> None:
+    def _add(self, holder: str, user: Listener | OtherClusterPort) -> None:
         family = user.families[0] if len(user.families) == 1 else 0
-        self._users.add(holder, Publication(family, user.address, user.port, user.port, 1, user.protocol))
+        self._users.add(
+            holder, PublishedPortRange(family, user.address, user.port, user.port, 1, user.protocol)
+        )
 
-    def has_address(self, wanted: PortRange) -> bool:
+    def has_address(self, wanted: PortRangeMapping) -> bool:
         """Return whether this host has an address on which ``wanted`` would be open."""
-        return _is_open(wanted, self._addresses)
+        return _applies_to_addresses(wanted, self._addresses)
 
-    def has_own_address(self, wanted: PortRange) -> bool:
+    def has_own_address(self, wanted: PortRangeMapping) -> bool:
         """Like ``has_address``, but without LAN addresses, which belong to services and not to a host."""
-        return _is_open(wanted, self._own_addresses)
+        return _applies_to_addresses(wanted, self._own_addresses)
 
-    def holders(self, wanted: PortRange, families: Iterable[int]) -> dict[int, str]:
+    def holders(self, wanted: PortRangeMapping, families: Iterable[int]) -> dict[int, str]:
         """Return those ports of ``wanted`` that are in use in the IP versions ``families``, and by what."""
         found: dict[int, str] = {}
         versions = {*filter(wanted.has_family, families)}
@@ -103,7 +105,7 @@ class PortUsers:
         return found
 
 
-def _is_open(wanted: PortRange, addresses: Iterable[bytes]) -> bool:
+def _applies_to_addresses(wanted: PortRangeMapping, addresses: Iterable[bytes]) -> bool:
     if wanted.where is None or wanted.where.is_loopback or not wanted.where.prefixlen:
         return True
     return any(map(wanted.has_address, addresses))
@@ -113,8 +115,10 @@ async def local_ports_in_use(cluster: Cluster, question: FreePortsQuery) -> list
     """Return the first port of each range in ``question`` that is in use on this host. Raises KernelError."""
     users = await PortUsers.read(cluster)
     found = []
-    singles = (PortRange(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS)
-    for each in (*singles, *portranges.parse_known(question.ranges)):
+    singles = (
+        PortRangeMapping(port, port, protocol) for port, protocol in question.ports if protocol in PROTOCOLS
+    )
+    for each in (*singles, *portranges.parse_skipping_unknown(question.ranges)):
         if holders := users.holders(each, question.families):
             found.append(TakenPort((min(holders), each.protocol), holders[min(holders)]))
         elif not users.has_address(each):
@@ -125,20 +129,22 @@ async def local_ports_in_use(cluster: Cluster, question: FreePortsQuery) -> list
 async def hosts_with_address(cluster: Cluster, served: ServiceIndex, address: str) -> list[HostId]:
     """Ask which live hosts have an address. Return none unless a service publishes a port on that address."""
     where = ip_network(address)
-    published = (each for one in served.services.values() for each in portranges.parse_known(one.published))
+    published = (
+        each for one in served.services.values() for each in portranges.parse_skipping_unknown(one.published)
+    )
     if where.is_loopback or not any(each.where and each.where.overlaps(where) for each in published):
         return []
-    question = FreePortsQuery([], [], (str(PortRange(1, 1, "tcp", where=where)),))
-    answers, _ = await queries.ask_live(cluster, cluster.members, QUERY, question)
+    question = FreePortsQuery([], [], (str(PortRangeMapping(1, 1, "tcp", where=where)),))
+    answers, _ = await queries.query_live_hosts(cluster, cluster.members, QUERY, question)
     # A member that is too old ignores the question's address, and so never reports it as absent.
-    too_old = {member.id for member in minimum_version.old_members(cluster)}
+    too_old = {member.id for member in minimum_version.outdated_members(cluster)}
     return [host for host, absent in answers.items() if not absent and host not in too_old]
 
 
-async def check(
+async def check_ports_free(
     cluster: Cluster,
     hosts: Collection[HostId],
-    wanted: Sequence[PortRange],
+    wanted: Sequence[PortRangeMapping],
     families: list[int],
     lan_addresses: tuple[str, ...],
 ) -> list[str]:
@@ -150,7 +156,7 @@ async def check(
     question = FreePortsQuery(
         singles, families, tuple(str(each) for each in wanted if not each.is_plain_single_port)
     )
-    answers, errors = await queries.ask_live(cluster, hosts, QUERY, question)
+    answers, errors = await queries.query_live_hosts(cluster, hosts, QUERY, question)
     conflicts = sorted(
         f"port {each.port[0]}/{each.port[1]} is taken on {cluster.host_name(host)} by {each.holder}"
         for host, taken in answers.items()

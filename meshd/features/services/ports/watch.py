@@ -7,13 +7,13 @@ from ipaddress import ip_network
 from meshd.alarms import Alarm
 from meshd.core.plan import names, portranges, publish
 from meshd.core.plan.elements import PROTOCOL_NAMES
-from meshd.core.state.families import version_of
+from meshd.core.state.families import ip_version_of
 from meshd.core.state.store import Change
-from meshd.features.services.health.required import checks_of
+from meshd.features.services.health.required import checks_for_endpoint
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import blocked
-from meshd.features.services.ports.flows import Flow, TrafficKind
-from meshd.features.services.ports.hostaccess import HostAccess
+from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
+from meshd.features.services.ports.hostaccess import HostAccessRouting
 from meshd.features.services.ports.rules import Tables
 from meshd.model import Endpoint, EndpointId, Service, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -22,7 +22,7 @@ from meshd.system.kernel.host import sysctls, uplinks
 FLOWS_MAX = 256  # bounds the time that one check takes; a firewall that blocks later flows goes unreported
 
 
-class PortWatch:
+class PortFirewallWatch:
     """Keeps the tables of rules.py in step with the records, and checks the other firewalls."""
 
     def __init__(self, cluster: Cluster, services: ServiceTable) -> None:
@@ -30,7 +30,7 @@ class PortWatch:
         self._services = services
         self.tables = Tables()
         self._sync_tcp_timeouts()
-        self.host_access = HostAccess(cluster)
+        self.host_access = HostAccessRouting(cluster)
         self.rulesets = (*self.tables.rulesets, self.host_access.ruleset)
         self._publishing: dict[EndpointId, Endpoint] = {}  # this host's endpoints with published ports
         self._suspected: set[str] = set()  # the firewalls that blocked a port at the previous check
@@ -73,7 +73,7 @@ class PortWatch:
         self._sync_tcp_timeouts()
         await self.host_access.check()
         cluster = self._cluster
-        wanted = list(itertools.islice(self._flows(), FLOWS_MAX))
+        wanted = list(itertools.islice(self._required_flows(), FLOWS_MAX))
         found = await cluster.reconciler.in_kernel_thread(self._firewall_alarms, wanted) if wanted else []
         firewalls = {alarm.subject for alarm in found}
         for firewall in self._suspected - firewalls:
@@ -83,7 +83,7 @@ class PortWatch:
                 cluster.alarms.report(alarm)
         self._suspected = firewalls
 
-    def _firewall_alarms(self, wanted: Sequence[Flow]) -> list[Alarm]:
+    def _firewall_alarms(self, wanted: Sequence[RequiredFlow]) -> list[Alarm]:
         """Runs in the kernel thread."""
         kernel = self._cluster.kernel
         inputs = (
@@ -93,11 +93,11 @@ class PortWatch:
             {*kernel.openings.blocked["forward"]},
         )
         if inputs != self._inputs:
-            self._found = blocked.alarms(*inputs)
+            self._found = blocked.blocked_port_alarms(*inputs)
             self._inputs = inputs
         return self._found
 
-    def _flows(self) -> Iterator[Flow]:
+    def _required_flows(self) -> Iterator[RequiredFlow]:
         yield from self.host_access.flows()
         for endpoint in self._publishing.values():
             yield from _endpoint_flows(endpoint)
@@ -112,30 +112,34 @@ class PortWatch:
                 continue
             if cluster.networks[service.network].driver == "overlay" and len(cluster.hosts) > 1:
                 yield from _service_flows(service, TrafficKind.FORWARDED)
-            if check := checks_of(self._services, backend).get(service.name):
+            if check := checks_for_endpoint(self._services, backend).get(service.name):
                 owner = f"service {service.name}"
                 bridge = names.bridge(service.network)
-                for version in map(version_of, service.ips):
-                    yield Flow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
+                for version in map(ip_version_of, service.ips):
+                    yield RequiredFlow(TrafficKind.CHECKED, owner, bridge, version, "tcp", target=check.port)
 
 
-def _endpoint_flows(endpoint: Endpoint) -> Iterator[Flow]:
+def _endpoint_flows(endpoint: Endpoint) -> Iterator[RequiredFlow]:
     owner = f"endpoint {endpoint.name}"
     bridge = names.bridge(endpoint.network)
-    for each in publish.parse_known(endpoint.published):
+    for each in publish.parse_skipping_unknown(endpoint.published):
         within = None if each.address is None else ip_network(text_ip(each.address))
         ports = range(each.first, each.first + each.count)
         protocol = PROTOCOL_NAMES[each.protocol]
-        for version in sorted({*each.families()} & {*map(version_of, endpoint.ips)}):
-            yield Flow(TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within)
+        for version in sorted({*each.families()} & {*map(ip_version_of, endpoint.ips)}):
+            yield RequiredFlow(
+                TrafficKind.PUBLISHED, owner, bridge, version, protocol, ports, each.inner, within
+            )
 
 
-def _service_flows(service: Service, way: TrafficKind) -> Iterator[Flow]:
+def _service_flows(service: Service, way: TrafficKind) -> Iterator[RequiredFlow]:
     """Yield the flows of a service's own ports for Way.CALLED, and otherwise those of its published ports."""
     owner = f"service {service.name}"
     bridge = names.bridge(service.network)
-    own, published = map(portranges.parse_known, (service.ports, service.published))
+    own, published = map(portranges.parse_skipping_unknown, (service.ports, service.published))
     to_backends = (part for each in published for part in portranges.map_to_backend_ports(each, own))
     for each in own if way is TrafficKind.CALLED else to_backends:
-        for version in filter(each.has_family, map(version_of, service.ips)):
-            yield Flow(way, owner, bridge, version, each.protocol, each.ports, each.target, each.where)
+        for version in filter(each.has_family, map(ip_version_of, service.ips)):
+            yield RequiredFlow(
+                way, owner, bridge, version, each.protocol, each.ports, each.target, each.where
+            )

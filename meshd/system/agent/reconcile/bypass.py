@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple, Protocol
 
-from meshd.core.plan.elements import Element
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.network_state import DesiredNetworkState
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, Ruleset
@@ -17,11 +17,11 @@ class WrittenKernelState(NamedTuple):
     view: View  # may have only the changed endpoints
     parts: Mapping[NetworkId, DesiredNetworkState]
     # Yields each feature's set elements with the ruleset's name, also those kept from the previous run.
-    elements: Callable[[], Iterable[tuple[str, Element]]]
+    elements: Callable[[], Iterable[tuple[str, SetElementKey]]]
     barred_ports: Set[str]  # the bridge ports that the previous run isolated, and that have no record so far
 
 
-class Bypass(Protocol):
+class FastPathListener(Protocol):
     """Follows the reconciler's writes in its thread, so a change is complete once ``settled`` returns.
 
     Only ``missing`` raises an error.

@@ -6,19 +6,19 @@ from collections.abc import AsyncIterator, Callable
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
 from meshd.core.plan.host import accept_rules
 from meshd.core.plan.objects import NeighKey
 from meshd.core.plan.view import View
 from meshd.system.agent import reports
-from meshd.system.agent.reconcile.schedule import ComparisonSchedule, FirewallSchedule
-from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+from meshd.system.agent.reconcile.schedule import ComparisonSchedule, FirewallCheckSchedule
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent
 
 # Up to this many changed FDB and neighbour entries are repaired individually. More trigger a full comparison.
 ENTRY_REPAIRS_MAX = 256
 
 
-class EventListener:
+class NetlinkEventListener:
     """Keeps what the kernel's events have shown since the last full comparison began.
 
     ``wake`` is called when there are entries to repair.
@@ -28,7 +28,7 @@ class EventListener:
         self,
         view: Callable[[], View],
         comparisons: ComparisonSchedule,
-        firewall_checks: FirewallSchedule,
+        firewall_checks: FirewallCheckSchedule,
         report: Callable[[object], None],
         wake: Callable[[], None],
     ) -> None:
@@ -38,45 +38,45 @@ class EventListener:
         self._comparisons = comparisons
         self._firewall_checks = firewall_checks
         # The latest event for each FDB or neighbour entry that another program has changed.
-        self._changed_entries: dict[RowKey, EntryEvent] = {}
+        self._changed_entries: dict[RowKey, FdbNeighEvent] = {}
         self._events_lost = False
 
-    def comparison_began(self) -> None:
+    def reset_for_comparison(self) -> None:
         """Forget the events that a new full comparison covers."""
         self._events_lost = False
 
-    def take_changed_entries(self) -> dict[RowKey, EntryEvent]:
+    def take_changed_entries(self) -> dict[RowKey, FdbNeighEvent]:
         """Return the FDB and neighbour entries that other programs have changed since the last call."""
         entries = self._changed_entries
         self._changed_entries = {}
         return entries
 
-    async def run(self, events: AsyncIterator[KernelEvent | Overrun]) -> None:
+    async def run(self, events: AsyncIterator[KernelEvent | EventBufferOverrun]) -> None:
         """Process the kernel's events until cancelled."""
         async for event in events:
-            if isinstance(event, Overrun):
+            if isinstance(event, EventBufferOverrun):
                 self._handle_overrun(trio.current_time())
             else:
-                self._handle(event, trio.current_time())
+                self._handle_netlink_event(event, trio.current_time())
 
     def _handle_overrun(self, now: float) -> None:
-        self._report(reports.PortsChanged(None))
+        self._report(reports.VethStateChanged(None))
         self._firewall_checks.request(now)
         self._events_lost = True
-        self._report(reports.DevicesChanged())
+        self._report(reports.ForeignDevicesChanged())
         self._comparisons.request_after_overrun(now)
 
-    def _handle(self, event: KernelEvent, now: float) -> None:
+    def _handle_netlink_event(self, event: KernelEvent, now: float) -> None:
         if event.what == "carrier":
-            self._report(reports.PortsChanged({event.name}))
+            self._report(reports.VethStateChanged({event.name}))
             return
         if event.what == "link" and event.name.startswith(names.VETH):
-            self._report(reports.PortsChanged({event.name}))
+            self._report(reports.VethStateChanged({event.name}))
         if _affects_other_firewalls(event):
             self._firewall_checks.request(now)
-        foreign_device = event.what in ("link", "address") and not names.is_ours(event.name)
+        foreign_device = event.what in ("link", "address") and not names.looks_like_meshd_device(event.name)
         if foreign_device:
-            self._report(reports.DevicesChanged(event.name))
+            self._report(reports.ForeignDevicesChanged(event.name))
         if self._events_lost:
             return  # a full comparison is already scheduled
         affects_nic = self._affects_lan(event) if foreign_device else self._affects_uplink_filter(event)
@@ -111,7 +111,7 @@ class EventListener:
 
 def _affects_other_firewalls(event: KernelEvent) -> bool:
     """Return whether another program has changed its firewall or a device that meshd's rules there name."""
-    others_device = event.what == "link" and accept_rules.needs_exception(event.name)
+    others_device = event.what == "link" and accept_rules.needs_device_exception(event.name)
     return not event.mine and (others_device or event.what == "other firewall")
 
 
@@ -130,4 +130,4 @@ def _affects_own_objects(event: KernelEvent) -> bool:
         return False
     if isinstance(event.row, NeighKey) and ipaddress.ip_address(event.row.ip).is_multicast:
         return False
-    return not event.name or names.is_ours(event.name) or event.what == "route"
+    return not event.name or names.looks_like_meshd_device(event.name) or event.what == "route"

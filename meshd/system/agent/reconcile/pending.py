@@ -6,10 +6,10 @@ from typing import NamedTuple
 import trio
 
 from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 
 
-class Batch(NamedTuple):
+class ChangeBatch(NamedTuple):
     """The changes that are written to the kernel together."""
 
     number: int  # the sequence number of the last change in the batch
@@ -38,12 +38,12 @@ class PendingChanges:
         self.scheduled += 1
         self._wake()
 
-    def add_everything(self) -> None:
+    def mark_all_networks_changed(self) -> None:
         """Schedule an update of all networks."""
         self._everything = True
         self.add()
 
-    def add_network(self, network_id: NetworkId) -> None:
+    def mark_network_changed(self, network_id: NetworkId) -> None:
         """Schedule an update of one network."""
         self._networks.add(network_id)
         self.add()
@@ -53,13 +53,13 @@ class PendingChanges:
         self._endpoints.setdefault(network_id, set()).add(endpoint_id)
         self.add()
 
-    def take(self) -> Batch:
+    def take(self) -> ChangeBatch:
         """Return the changes since the last call. Pass the batch to ``done`` once it is written."""
-        batch = Batch(self.scheduled, self._everything, self._networks, self._endpoints)
+        batch = ChangeBatch(self.scheduled, self._everything, self._networks, self._endpoints)
         self._everything, self._networks, self._endpoints = False, set(), {}
         return batch
 
-    def done(self, batch: Batch) -> None:
+    def done(self, batch: ChangeBatch) -> None:
         """Note that the kernel has accepted or rejected a batch."""
         self.applied = batch.number
         self._progress.set()
@@ -84,5 +84,5 @@ class PendingAttach(NamedTuple):
 
     endpoint: Endpoint
     attachment: Attachment
-    spec: PeerSpec
+    spec: VethPeerSpec
     change: int  # the sequence number of the change that programs this endpoint

@@ -13,8 +13,8 @@ from meshd.config import EVENT_SETTLE_S, VANISHED_GRACE_S
 from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.changes.ops import Op
-from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
-from meshd.core.plan.elements import DynamicElementStats, Element, Elements
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
+from meshd.core.plan.elements import DynamicElementStats, Elements, SetElementKey
 from meshd.core.plan.routing import RouteSet
 from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.core.plan.tunnel import Tunnel
@@ -23,10 +23,10 @@ from meshd.errors import KernelError
 from meshd.model import Attachment, Endpoint, EndpointId, NetworkId
 from meshd.system.agent import reports, wakeups
 from meshd.system.agent.forwarding import ForwardingManager
-from meshd.system.agent.reconcile.bypass import Bypass
-from meshd.system.agent.reconcile.listener import EventListener
+from meshd.system.agent.reconcile.bypass import FastPathListener
+from meshd.system.agent.reconcile.listener import NetlinkEventListener
 from meshd.system.agent.reconcile.pending import PendingAttach, PendingChanges
-from meshd.system.agent.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallSchedule
+from meshd.system.agent.reconcile.schedule import SWITCH_READ_S, ComparisonSchedule, FirewallCheckSchedule
 from meshd.system.agent.reconcile.writer import DesiredState, Findings, KernelWriter
 from meshd.system.agent.routing import RouteSets
 from meshd.system.agent.rulesets import Rulesets
@@ -34,10 +34,10 @@ from meshd.system.agent.singleflight import SingleFlight
 from meshd.system.agent.tunnels import Tunnels
 from meshd.system.agent.watchdog import Heartbeat
 from meshd.system.agent.worker import Worker
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.kernel.namespace import Namespace
-from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent
 
 log = structlog.get_logger("meshd.firewall")
 
@@ -54,7 +54,7 @@ class Reconciler:
     def __init__(
         self,
         namespace: Namespace,
-        events: AsyncIterator[KernelEvent | Overrun],
+        events: AsyncIterator[KernelEvent | EventBufferOverrun],
         view: Callable[[], View],
         *,
         deletions_allowed: Callable[[], bool],
@@ -87,8 +87,10 @@ class Reconciler:
         self._changes = PendingChanges(self._wake)
         self._route_sets = RouteSets(self._changes.add)
         self._comparisons = ComparisonSchedule(self._wake)
-        self._firewall_checks = FirewallSchedule(self._wake)
-        self._listener = EventListener(view, self._comparisons, self._firewall_checks, report, self._wake)
+        self._firewall_checks = FirewallCheckSchedule(self._wake)
+        self._listener = NetlinkEventListener(
+            view, self._comparisons, self._firewall_checks, report, self._wake
+        )
         self._attaches: dict[EndpointId, PendingAttach] = {}
         self._protected: set[str] = set()  # devices that must not be deleted, although they have no record
         self._diff = SingleFlight(self._find_differences)
@@ -120,7 +122,7 @@ class Reconciler:
         """Delete a ruleset's tables at once, even if the reconciler has stopped. Raises KernelError."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).remove)
 
-    async def learned(self, ruleset: Ruleset, name: str) -> dict[Element, DynamicElementStats]:
+    async def learned(self, ruleset: Ruleset, name: str) -> dict[SetElementKey, DynamicElementStats]:
         """Return the elements that packets have added to the dynamic nftables set ``name``.
 
         Raises KernelError.
@@ -131,16 +133,19 @@ class Reconciler:
         """Return the nftables set elements that a ruleset's tables have in the kernel. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).held)
 
-    async def unlearn(self, ruleset: Ruleset, learned: Iterable[Element]) -> None:
+    async def unlearn(self, ruleset: Ruleset, learned: Iterable[SetElementKey]) -> None:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
-    async def expiring(self, ruleset: Ruleset, name: str) -> dict[Element, ExpiringElement]:
+    async def expiring(self, ruleset: Ruleset, name: str) -> dict[SetElementKey, ExpiringElement]:
         """Return the elements of a ruleset's dynamic nftables map ``name``. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).expiring, name)
 
     async def relearn(
-        self, ruleset: Ruleset, old: dict[Element, ExpiringElement], new: dict[Element, ExpiringElement]
+        self,
+        ruleset: Ruleset,
+        old: dict[SetElementKey, ExpiringElement],
+        new: dict[SetElementKey, ExpiringElement],
     ) -> bool:
         """Replace elements of a ruleset's dynamic nftables sets. Return False if the kernel refuses."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).relearn, old, new)
@@ -169,7 +174,7 @@ class Reconciler:
         finally:
             self._changes.close()
 
-    async def remove_rulesets(self) -> None:
+    async def clean_up_after_leave(self) -> None:
         """Undo the remaining firewall and routing changes after leaving the cluster. Raises KernelError."""
         for tables in self._rulesets.release():
             await self.in_kernel_thread(tables.remove)
@@ -187,12 +192,12 @@ class Reconciler:
         The arguments limit the update to one network, or to one endpoint whose record has changed or whose
         link was created. Without arguments, everything is updated.
         """
-        if endpoint_id is not None and self._is_programmed(endpoint_id):
+        if endpoint_id is not None and self._is_programmed_by_attach(endpoint_id):
             return  # the attach has already programmed this endpoint (see ``attaching``)
         if network_id is None:
-            self._changes.add_everything()
+            self._changes.mark_all_networks_changed()
         elif endpoint_id is None:
-            self._changes.add_network(network_id)
+            self._changes.mark_network_changed(network_id)
         else:
             self._endpoint_changed(network_id, endpoint_id)
 
@@ -213,7 +218,7 @@ class Reconciler:
 
     @asynccontextmanager
     async def attaching(
-        self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment, spec: PeerSpec
+        self, id_: EndpointId, endpoint: Endpoint, attachment: Attachment, spec: VethPeerSpec
     ) -> AsyncIterator[None]:
         """Program a local endpoint into the kernel before its record is written.
 
@@ -248,7 +253,7 @@ class Reconciler:
         attach = self._attaches[id_]
         return view.endpoints.get(id_) == attach.endpoint and view.attachments.get(id_) == attach.attachment
 
-    def _is_programmed(self, id_: EndpointId) -> bool:
+    def _is_programmed_by_attach(self, id_: EndpointId) -> bool:
         """Return whether an attach in progress has already programmed this endpoint to match its record."""
         attach = self._attaches.get(id_)
         if attach is None or self._changes.applied < attach.change:
@@ -279,20 +284,20 @@ class Reconciler:
         """Run blocking kernel work, such as creating a veth pair, on the reconciler's worker thread."""
         return await self._worker.run(function, *args)
 
-    async def set_bypass(self, bypass: Bypass | None) -> None:
+    async def set_bypass(self, bypass: FastPathListener | None) -> None:
         """Let ``bypass`` follow all writes to the kernel, beginning with a comparison. None ends that."""
         self._has_bypass = bypass is not None
         await self.in_kernel_thread(self._writer.set_bypass, bypass)
         if bypass is not None:
-            self.compare_soon()
+            self.request_full_comparison()
 
-    def compare_soon(self) -> None:
+    def request_full_comparison(self) -> None:
         """Request a full comparison with the kernel."""
         self._comparisons.request(trio.current_time())
 
     async def exempt_from_barrier(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
-        await self.in_kernel_thread(self._writer.exempt_port, port, exempt)
+        await self.in_kernel_thread(self._writer.set_barrier_exemption, port, exempt)
 
     # --- the kernel's state ---------------------------------------------------------------------------------
     def vanished(self, now: float) -> list[EndpointId]:
@@ -382,7 +387,7 @@ class Reconciler:
         if self._changes.applied < self._changes.scheduled:
             await self._apply_changes()
         if entries := self._listener.take_changed_entries():
-            await self._repair_entries(entries)
+            await self._repair_fdb_neigh_entries(entries)
         now = trio.current_time()
         due = self._comparisons.due_at()
         if now >= due:
@@ -394,7 +399,7 @@ class Reconciler:
                 return
             due = min(due, self._comparisons.sync_check_at)
         if self._is_firewall_check_due(now):
-            await self._check_firewalls()
+            await self._check_foreign_firewalls()
             return
         due = min(due, wakeups.aligned_deadline_within(self._heartbeat.every_s), self._firewall_checks.due_at)
         if self._namespace.transit.limited:
@@ -421,9 +426,9 @@ class Reconciler:
         peers = {each.attachment.host_if: each.spec for each in self._attaches.values()}
         desired = self._take_desired_state(view, deletions=deletions)
         await self.in_kernel_thread(self._writer.apply, batch, desired, peers)
-        self._retry_failures()
+        self._schedule_retry_if_failed()
         self._changes.done(batch)
-        self._report_forwarding()
+        self._report_forwarding_events()
 
     def _take_desired_state(self, view: View, *, deletions: bool) -> DesiredState:
         elements = self._rulesets.take_changes()  # first, because deferred work may put routes too
@@ -431,21 +436,23 @@ class Reconciler:
             view, self._desired_tunnel(), elements, self._route_sets.take_changes(), deletions
         )
 
-    async def _repair_entries(self, entries: Mapping[RowKey, EntryEvent]) -> None:
+    async def _repair_fdb_neigh_entries(self, entries: Mapping[RowKey, FdbNeighEvent]) -> None:
         """Repair the FDB and neighbour entries that netlink events reported as changed.
 
         A full comparison (0.5 s with 100,000 entries) is scheduled only if these repairs are not enough.
         """
         now = trio.current_time()
         contested = self._writer.status.contested
-        repaired, is_complete = await self.in_kernel_thread(self._writer.repair_entries, entries, now)
+        repaired, is_complete = await self.in_kernel_thread(
+            self._writer.repair_fdb_neigh_entries, entries, now
+        )
         if repaired:
             self._report(reports.KernelRepaired(repaired))
         self._report_contested_objects(contested)
         if not is_complete:
             self._comparisons.request(trio.current_time() + EVENT_SETTLE_S)
 
-    async def _check_firewalls(self) -> None:
+    async def _check_foreign_firewalls(self) -> None:
         """Follow other programs' changes to their firewalls and to IP forwarding.
 
         A full comparison would do that too, but is too slow to run for every rule that Docker adds.
@@ -453,10 +460,10 @@ class Reconciler:
         now = trio.current_time()
         contested = self._writer.status.contested
         self._firewall_checks.begin()
-        await self.in_kernel_thread(self._writer.repair_firewalls, now)
+        await self.in_kernel_thread(self._writer.repair_foreign_firewalls, now)
         self._firewall_checks.end(now, trio.current_time(), failed=self._forwarding.failed)
-        self._retry_failures()
-        self._report_forwarding()
+        self._schedule_retry_if_failed()
+        self._report_forwarding_events()
         self._report_contested_objects(contested)
 
     async def _run_full_comparison(self, *, deletions: bool) -> None:
@@ -465,7 +472,7 @@ class Reconciler:
         contested = self._writer.status.contested
         is_first = not self._comparisons.has_run
         self._comparisons.begin(now)
-        self._listener.comparison_began()
+        self._listener.reset_for_comparison()
         view = self._view_with_attaches().frozen()
         protected = set(self._protected)
         if deletions:
@@ -479,19 +486,19 @@ class Reconciler:
         if error := self.unusable_nft():
             log.warning("firewall rules cannot be loaded", error=error.words, hint=error.hint, seldom=True)
         self._comparisons.end(trio.current_time(), result.cost_s)
-        self._retry_failures()
+        self._schedule_retry_if_failed()
         if result.repaired and not is_first:
             self._report(reports.KernelRepaired(result.repaired))
         if missing := self.missing() & view.attachments.keys():
-            self._report(reports.PortsChanged({view.attachments[id_].host_if for id_ in missing}))
+            self._report(reports.VethStateChanged({view.attachments[id_].host_if for id_ in missing}))
         if result.cut_off:
             self._report(reports.OrphanDevicesDeleted(result.cut_off))
         if result.repaired_extras:
-            self._report(reports.ExtrasRepaired(result.repaired_extras))
-        self._report_forwarding()
+            self._report(reports.AuxiliaryObjectsRepaired(result.repaired_extras))
+        self._report_forwarding_events()
         self._report_contested_objects(contested)
 
-    def _retry_failures(self) -> None:
+    def _schedule_retry_if_failed(self) -> None:
         status = self._writer.status
         failed = bool(
             status.failed
@@ -504,8 +511,8 @@ class Reconciler:
         )
         self._comparisons.retry(trio.current_time(), failed=failed)
 
-    def _report_forwarding(self) -> None:
-        for event in self._forwarding.take_reports():
+    def _report_forwarding_events(self) -> None:
+        for event in self._forwarding.take_pending_events():
             self._report(event)
 
     def _report_contested_objects(self, before: Set[Named]) -> None:

@@ -94,7 +94,7 @@ class ComparisonSchedule:
         self._cost_s = cost_s
 
 
-class FirewallSchedule:
+class FirewallCheckSchedule:
     """Schedules the checks of other programs' firewalls and of IP forwarding."""
 
     def __init__(self, wake: Callable[[], None]) -> None:

@@ -12,9 +12,17 @@ import msgspec
 from meshd.core.plan.barrier import FilterAttachPoint
 from meshd.core.plan.changes.kernelcache import KernelCache
 from meshd.core.plan.changes.kinds import ROUTE, Named
-from meshd.core.plan.changes.ops import DelAddr, DelLink, Op, PutLink, RenameLink, SetFirewall, expand_bulk
+from meshd.core.plan.changes.ops import (
+    DelAddr,
+    DelLink,
+    Op,
+    PutLink,
+    RenameLink,
+    SetFirewall,
+    expand_batch_ops,
+)
 from meshd.core.plan.changes.routing import Wanted
-from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
 from meshd.core.plan.desired import BRIDGED_DRIVERS, desired_state_by_network
 from meshd.core.plan.firewall import render
 from meshd.core.plan.objects import Finding
@@ -24,12 +32,12 @@ from meshd.core.plan.view import View
 from meshd.errors import KernelError
 from meshd.model import EndpointId, NetworkId
 from meshd.system.agent.forwarding import ForwardingManager
-from meshd.system.agent.reconcile.bypass import Bypass, WrittenKernelState
-from meshd.system.agent.reconcile.pending import Batch
+from meshd.system.agent.reconcile.bypass import FastPathListener, WrittenKernelState
+from meshd.system.agent.reconcile.pending import ChangeBatch
 from meshd.system.agent.routing import RouteReconciler
 from meshd.system.agent.rulesets import Rulesets
 from meshd.system.agent.tunnels import Tunnels
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.firewall.nfttool import UnusableNftError
 from meshd.system.kernel.namespace import Namespace
 
@@ -63,7 +71,7 @@ class DesiredState(NamedTuple):
     deletions: bool  # whether kernel objects without a record may be deleted
 
 
-class Comparison(msgspec.Struct):
+class ComparisonResult(msgspec.Struct):
     """The outcome of a full comparison. If ``error`` is set, the other fields say what was done before it."""
 
     repaired: list[Op] = []  # the ops that undid other programs' changes
@@ -93,10 +101,10 @@ class KernelWriter:
         self._cache = KernelCache()
         self._barrier = namespace.barrier
         self.routes = RouteReconciler(namespace.routing, namespace.has_other_cluster)
-        self._bypass: Bypass | None = None
+        self._bypass: FastPathListener | None = None
         self._publish_status()
 
-    def set_bypass(self, bypass: Bypass | None) -> None:
+    def set_bypass(self, bypass: FastPathListener | None) -> None:
         """Tell ``bypass`` of all writes from now on, and close the former one, which would miss them."""
         if self._bypass is not None:
             self._bypass.close()
@@ -125,11 +133,11 @@ class KernelWriter:
             deletions_withheld=cache.deletions_withheld
             or self.routes.deletions_withheld
             or self._rulesets.has_pre_restart_elements()
-            or bool(barrier.expendable(keep_pods=self._rulesets.pods_pending())),
+            or bool(barrier.expendable(keep_pods=self._rulesets.are_pod_rules_pending())),
         )
 
     # --- changes and repairs --------------------------------------------------------------------------------
-    def apply(self, batch: Batch, desired: DesiredState, peers: Mapping[str, PeerSpec]) -> None:
+    def apply(self, batch: ChangeBatch, desired: DesiredState, peers: Mapping[str, VethPeerSpec]) -> None:
         """Write a batch of changes without reading the kernel. ``peers`` has the veth pairs to create."""
         view = desired.view
         networks = batch.networks
@@ -140,8 +148,10 @@ class KernelWriter:
         ops = self._cache.change(view, networks, batch.endpoints, deletions=desired.deletions)
         self._apply_with_tunnel(ops, desired, peers=peers)
         devices = (op.key for op in ops if isinstance(op, (PutLink, DelLink)))
-        self._barrier.extend(self._cache.have.links, devices, has_rules=self._rulesets.marks_packets())
-        self.routes.finish(_changed_devices(ops), deletions=desired.deletions)
+        self._barrier.extend(
+            self._cache.have.links, devices, has_rules=self._rulesets.has_barrier_mark_rules()
+        )
+        self.routes.finish(_devices_affecting_routes(ops), deletions=desired.deletions)
         if self._bypass is not None:
             changed = {**dict.fromkeys(networks, frozenset[EndpointId]()), **batch.endpoints}
             self._bypass.after_changes(self._written_state(view), changed)
@@ -150,25 +160,27 @@ class KernelWriter:
             self._disable_forwarding(view)
         self._publish_status()
 
-    def repair_entries(self, entries: Mapping[RowKey, EntryEvent], now: float) -> tuple[list[Op], bool]:
+    def repair_fdb_neigh_entries(
+        self, entries: Mapping[RowKey, FdbNeighEvent], now: float
+    ) -> tuple[list[Op], bool]:
         """Repair changed FDB and neighbour entries. Return the applied ops, and whether they were enough."""
         ops, enough = self._cache.handle_entry_events(entries, now)
         self._apply_ops(ops)
         done = [op for op in ops if op not in self._cache.failed]
-        self._cache.count_repairs(done, now)
+        self._cache.record_entry_repairs(done, now)
         self._publish_status()
         return done, enough and len(done) == len(ops)
 
-    def repair_firewalls(self, now: float) -> None:
+    def repair_foreign_firewalls(self, now: float) -> None:
         """Follow other programs' changes to their firewalls and to IP forwarding."""
         self._cache.flapping.count_rule_repairs(self._forwarding.repair(), now)
         self._publish_status()
 
     def compare(
         self, desired: DesiredState, rulesets: Sequence[Ruleset], protected: Set[str], now: float
-    ) -> Comparison:
+    ) -> ComparisonResult:
         """Dump the kernel and repair all differences. The devices in ``protected`` are left alone."""
-        result = Comparison()
+        result = ComparisonResult()
         began = self._cpu_time()
         try:
             self._compare_and_repair(desired, rulesets, protected, now, result)
@@ -183,7 +195,7 @@ class KernelWriter:
         rulesets: Sequence[Ruleset],
         protected: Set[str],
         now: float,
-        result: Comparison,
+        result: ComparisonResult,
     ) -> None:
         view = desired.view
         deletions = desired.deletions
@@ -200,12 +212,12 @@ class KernelWriter:
         unrecorded = cache.unrecorded_devices()
         result.repaired_extras += self._apply_with_tunnel(ops, desired, read_tunnel=True)
         links = cache.have.links
-        has_rules = self._rulesets.marks_packets()
+        has_rules = self._rulesets.has_barrier_mark_rules()
         result.repaired_extras += self._barrier.repair(
-            links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.pods_pending()
+            links, has_rules=has_rules, deletions=deletions, keep_pods=self._rulesets.are_pod_rules_pending()
         )
-        self.routes.finish(_changed_devices(ops), deletions=deletions)
-        rerouted = [*map(ROUTE.named, restored), *self.routes.take_repaired()]
+        self.routes.finish(_devices_affecting_routes(ops), deletions=deletions)
+        rerouted = [*map(ROUTE.named, restored), *self.routes.take_repaired_entries()]
         cache.flapping.count_rule_repairs(rerouted, now)
         result.repaired_extras += rerouted
         if self._bypass is not None:
@@ -214,7 +226,7 @@ class KernelWriter:
         self._enable_forwarding(view, view.networks.keys())
         if deletions:
             self._disable_forwarding(view)
-        self.repair_firewalls(now)
+        self.repair_foreign_firewalls(now)
         result.repaired = [op for op in repairs if op not in cache.failed]
         if not any(isinstance(op, SetFirewall) for op in cache.failed):
             try:
@@ -239,7 +251,7 @@ class KernelWriter:
         desired: DesiredState,
         *,
         read_tunnel: bool = False,
-        peers: Mapping[str, PeerSpec] | None = None,
+        peers: Mapping[str, VethPeerSpec] | None = None,
     ) -> Sequence[Named]:
         """Set up the WireGuard tunnel, apply the kernel operations, then remove the tunnel if it is unneeded.
 
@@ -251,7 +263,7 @@ class KernelWriter:
             self._tunnels.drop(desired.tunnel, deletions=desired.deletions)
         return repaired
 
-    def _apply_ops(self, ops: Sequence[Op], peers: Mapping[str, PeerSpec] | None = None) -> None:
+    def _apply_ops(self, ops: Sequence[Op], peers: Mapping[str, VethPeerSpec] | None = None) -> None:
         """Apply kernel operations and record the outcome in the kernel cache."""
         if not ops:
             return
@@ -260,7 +272,7 @@ class KernelWriter:
         except KernelError as error:
             # Count all operations as failed. The next comparison with the kernel finds out which of them
             # succeeded.
-            refused = [(op, error) for op in expand_bulk(ops)]
+            refused = [(op, error) for op in expand_batch_ops(ops)]
         self._cache.done(ops, refused)
 
     def _enable_forwarding(self, view: View, changed: Set[NetworkId]) -> None:
@@ -275,7 +287,7 @@ class KernelWriter:
             bridged = (network for network in view.networks.values() if network.driver in BRIDGED_DRIVERS)
             self._forwarding.keep_only(bridged)
 
-    def exempt_port(self, port: str, exempt: bool) -> None:
+    def set_barrier_exemption(self, port: str, exempt: bool) -> None:
         """Take the policy barrier off a bridge port, or put it back. Raises KernelError."""
         if self._bypass is not None:
             self._bypass.spare(port, spared=exempt)
@@ -306,6 +318,6 @@ class KernelWriter:
             self._forwarding.release()
 
 
-def _changed_devices(ops: Iterable[Op]) -> Iterator[str]:
+def _devices_affecting_routes(ops: Iterable[Op]) -> Iterator[str]:
     """Yield the devices that may have lost their routes through these ops, or can only now get routes."""
     return (op.device for op in ops if isinstance(op, (PutLink, RenameLink, DelLink, DelAddr)))

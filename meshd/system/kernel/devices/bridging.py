@@ -31,7 +31,7 @@ def nic_fields(seen: linkdump.LinkInfo, master: linkdump.LinkInfo | None) -> dic
     }  # fmt: skip
 
 
-class Bridging:
+class LanBridgeManager:
     """Manages the bridges that an operator creates to connect the host's NICs, in one namespace."""
 
     def __init__(self, link: netlink.Netlink) -> None:
@@ -40,7 +40,7 @@ class Bridging:
     def nic(self, name: str) -> Nic:
         """Read a device by its name or alternative name. Raises KernelError."""
         devices = {seen.ifindex: seen for seen in linkdump.read(self._netlink)}
-        seen = linkdump.find(devices.values(), name)
+        seen = linkdump.find_by_name(devices.values(), name)
         if seen is None:
             return Nic(name, missing=True)
         return Nic(
@@ -62,7 +62,7 @@ class Bridging:
         return uppers.find_dependent_device(self._netlink, index)
 
     def _accepts_ra(self, index: int) -> bool:
-        forwards, accept_ra = forwarding.device_settings(self._netlink).get(index, (0, 0))
+        forwards, accept_ra = forwarding.read_device_ipv6_settings(self._netlink).get(index, (0, 0))
         return accept_ra == 2 or (accept_ra == 1 and not forwards)
 
     def read_nic_basics(self, name: str) -> Nic:
@@ -70,10 +70,10 @@ class Bridging:
 
         Raises KernelError.
         """
-        seen = linkdump.get(self._netlink, name)
+        seen = linkdump.read_device(self._netlink, name)
         if seen is None:
             return Nic(name, missing=True)
-        master = linkdump.get(self._netlink, "", seen.master) if seen.master else None
+        master = linkdump.read_device(self._netlink, "", seen.master) if seen.master else None
         return Nic(**nic_fields(seen, master))
 
     def device_configuration(self, index: int) -> DeviceConfiguration:
@@ -81,11 +81,11 @@ class Bridging:
         things = configuration.read(self._netlink, index)
         own = [thing for thing in things if not configuration.is_link_local(thing)]
         return DeviceConfiguration(
-            packed=configuration.pack(things),
+            packed=configuration.pack_for_storage(things),
             count=len(own),
-            fits=portmove.fits(things),
+            fits=portmove.fits_in_one_batch(things),
             leased=tuple(configuration.leased_addresses(things)),
-            advertised=configuration.needs_advertisements(things),
+            advertised=configuration.needs_router_advertisements(things),
         )
 
     def join(self, move: NicMoveRequest) -> None:
@@ -93,19 +93,21 @@ class Bridging:
 
         Raises KernelError, whose message says whether anything could not be rolled back.
         """
-        nic = self._device(move.nic)
-        bridge = linkdump.get(self._netlink, move.bridge)
+        nic = self._find_device(move.nic)
+        bridge = linkdump.read_device(self._netlink, move.bridge)
         if nic is None or bridge is None:
             missing = move.bridge if bridge is None else move.nic
             raise KernelError(f"device {missing} does not exist; nothing was changed", errno=errno.ENODEV)
-        had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
+        had = configuration.with_elapsed_lifetime(
+            configuration.unpack_from_storage(move.configuration), move.elapsed_s
+        )
         lost = [
             configuration.with_moved_next_hops(thing, Device(move.index, move.nic), nic)
             for thing in had
             if move.restore
         ]
         target = Device(bridge.ifindex, move.bridge)
-        portmove.join(self._netlink, nic, target, move.mac, lost, queue=bridge.txqueuelen)
+        portmove.add_nic_to_bridge(self._netlink, nic, target, move.mac, lost, queue=bridge.txqueuelen)
 
     def leave(self, move: NicMoveRequest) -> list[KernelError]:
         """Remove a NIC from a bridge, and give the NIC its addresses and routes back from the bridge.
@@ -114,24 +116,28 @@ class Bridging:
         that have disappeared since. If the kernel refuses a step, the remaining steps still run, and the
         result lists the error. Raises KernelError if the kernel cannot be queried.
         """
-        nic = self._device(move.nic)
-        bridge = self._device(move.bridge)
+        nic = self._find_device(move.nic)
+        bridge = self._find_device(move.bridge)
         if nic is None:
             return []  # the NIC was unplugged, so there is nothing to configure
-        theirs = configuration.unpack(move.others)
-        before = configuration.unpack(move.before)
-        had = configuration.with_elapsed_lifetime(configuration.unpack(move.configuration), move.elapsed_s)
+        theirs = configuration.unpack_from_storage(move.others)
+        before = configuration.unpack_from_storage(move.before)
+        had = configuration.with_elapsed_lifetime(
+            configuration.unpack_from_storage(move.configuration), move.elapsed_s
+        )
         now = configuration.read(self._netlink, bridge.number) if bridge is not None else []
         # The NIC gets back the addresses and routes that it brought to the bridge, unless another NIC brought
         # the same ones. The last NIC to leave also gets any that were added to the bridge later.
-        mine = configuration.keys(configuration.subtract_items(had, theirs))
-        gained = configuration.keys([] if move.others else configuration.subtract_items(now, before))
+        mine = configuration.comparison_keys(configuration.subtract_items(had, theirs))
+        gained = configuration.comparison_keys(
+            [] if move.others else configuration.subtract_items(now, before)
+        )
         moving = [thing for thing in now if configuration.key(thing) in mine | gained]
         there = [*now, *configuration.read(self._netlink, nic.number)]
         lost = configuration.subtract_items(had, there) if move.restore else []
         source = Device(move.index, move.nic)
-        return portmove.leave(self._netlink, nic, bridge, move.mac, moving, lost, source)
+        return portmove.remove_nic_from_bridge(self._netlink, nic, bridge, move.mac, moving, lost, source)
 
-    def _device(self, name: str) -> Device | None:
-        seen = linkdump.get(self._netlink, name)
+    def _find_device(self, name: str) -> Device | None:
+        seen = linkdump.read_device(self._netlink, name)
         return None if seen is None else Device(seen.ifindex, name)

@@ -99,20 +99,24 @@ class ConfigItem(NamedTuple):
         return dict(self.attrs).get(attribute, b"")
 
 
-def _dump(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
+def _dump_netlink_objects(link: netlink.Netlink, kind: int, selection: bytes) -> Iterator[frames.Parsed]:
     """Dump all addresses, routes, nexthops or neighbours.
 
     ``kind`` is their RTM_NEW* message type. The matching RTM_GET* type is always 2 higher.
     """
-    return frames.parse(link.dump(frames.request(kind + 2, 0, selection)), kind, _HEADS[kind])
+    return frames.parse(link.dump(frames.pack_request(kind + 2, 0, selection)), kind, _HEADS[kind])
 
 
-def _routes_on(link: netlink.Netlink, family: int, index: int) -> Iterator[frames.Parsed]:
-    return _dump(link, NEWROUTE, hostroutes.header(family) + frames.u32(RTA_OIF, index))
+def _dump_device_routes(link: netlink.Netlink, family: int, index: int) -> Iterator[frames.Parsed]:
+    return _dump_netlink_objects(
+        link, NEWROUTE, hostroutes.pack_rtmsg(family) + frames.pack_u32(RTA_OIF, index)
+    )
 
 
-def _neighbours_on(link: netlink.Netlink, index: int, states: int) -> Iterator[frames.Parsed]:
-    for head, said in _dump(link, NEWNEIGH, bytes(NDMSG.size) + frames.u32(NDA_IFINDEX, index)):
+def _dump_device_neighbours(link: netlink.Netlink, index: int, states: int) -> Iterator[frames.Parsed]:
+    for head, said in _dump_netlink_objects(
+        link, NEWNEIGH, bytes(NDMSG.size) + frames.pack_u32(NDA_IFINDEX, index)
+    ):
         family, ifindex, state, _, _ = head
         if ifindex == index and state & states and family in (socket.AF_INET, socket.AF_INET6):
             yield head, said
@@ -120,26 +124,28 @@ def _neighbours_on(link: netlink.Netlink, index: int, states: int) -> Iterator[f
 
 def read(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     """Read a device's configuration, addresses first. Raises KernelError."""
-    held = _dump(link, NEWADDR, IFADDRMSG.pack(0, 0, 0, 0, index))
-    found = [_config_item(NEWADDR, head, said) for head, said in held if head[4] == index]
+    held = _dump_netlink_objects(link, NEWADDR, IFADDRMSG.pack(0, 0, 0, 0, index))
+    found = [_to_config_item(NEWADDR, head, said) for head, said in held if head[4] == index]
     for version in (socket.AF_INET, socket.AF_INET6):
-        for head, said in _routes_on(link, version, index):
+        for head, said in _dump_device_routes(link, version, index):
             found += _route_config_items(head, said, index)
     with suppress(KernelError):  # nexthop objects need Linux 5.3
-        selection = bytes(NHMSG.size) + frames.u32(NHA_OIF, index)
-        for (family, _, protocol, _, flags), said in _dump(link, NEWNEXTHOP, selection):
+        selection = bytes(NHMSG.size) + frames.pack_u32(NHA_OIF, index)
+        for (family, _, protocol, _, flags), said in _dump_netlink_objects(link, NEWNEXTHOP, selection):
             if said.get(NHA_OIF) == _U32.pack(index) and nexthops.NHA_FDB not in said:
-                found.append(_config_item(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said))
-    for (family, _, _, flags, kind), said in _neighbours_on(link, index, NUD_PERMANENT):
+                found.append(
+                    _to_config_item(NEWNEXTHOP, (family, 0, protocol, 0, flags & RTNH_F_ONLINK), said)
+                )
+    for (family, _, _, flags, kind), said in _dump_device_neighbours(link, index, NUD_PERMANENT):
         dst = said.get(NDA_DST, b"")
         if len(dst) in (4, 16) and not ipaddress.ip_address(dst).is_multicast:
-            found.append(_config_item(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said))
+            found.append(_to_config_item(NEWNEIGH, (family, 0, NUD_PERMANENT, flags & NTF_KEPT, kind), said))
     return found
 
 
 def _route_config_items(head: tuple[int, ...], said: dict[int, bytes], index: int) -> Iterator[ConfigItem]:
     family, _, _, _, table, protocol, _, _, flags = head
-    table = frames.number(said.get(RTA_TABLE)) or table
+    table = frames.parse_uint(said.get(RTA_TABLE)) or table
     automatic = table == RT_TABLE_LOCAL and protocol == hostroutes.RTPROT_KERNEL
     if flags & RTM_F_CLONED or automatic or RTA_NH_ID in said:
         # Skip cached routes and the kernel's local routes. Also skip a route that uses a nexthop object,
@@ -152,35 +158,39 @@ def _route_config_items(head: tuple[int, ...], said: dict[int, bytes], index: in
             said = {**said, RTA_EXPIRES: _U32.pack(max(1, expires // CLOCK_TICKS_A_S))}
     if RTA_MULTIPATH not in said:
         if said.get(RTA_OIF) == _U32.pack(index):
-            yield _config_item(NEWROUTE, head, said)
+            yield _to_config_item(NEWROUTE, head, said)
         return
-    hops = list(_hops(said[RTA_MULTIPATH]))
+    hops = list(_parse_multipath_hops(said[RTA_MULTIPATH]))
     ours = [hop for hop in hops if hop[2] == index]
     # A multipath route is a single route in IPv4, but a separate route per next hop in IPv6.
     for some in [hops] if ours and family == socket.AF_INET else [[hop] for hop in ours]:
-        yield _config_item(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_hops(some)})
+        yield _to_config_item(NEWROUTE, head, {**said, RTA_MULTIPATH: _pack_multipath_hops(some)})
 
 
-def _config_item(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
+def _to_config_item(kind: int, head: tuple[int, ...], said: dict[int, bytes]) -> ConfigItem:
     return ConfigItem(kind, head, tuple((at, said[at]) for at in _KEPT[kind] if at in said))
 
 
-def _hops(paths: bytes) -> Iterator[tuple[int, int, int, bytes]]:
+def _parse_multipath_hops(paths: bytes) -> Iterator[tuple[int, int, int, bytes]]:
     """Yield each hop of a multipath attribute as (user-settable flags, weight - 1, ifindex, attributes)."""
-    return ((flags & RTNH_F_ONLINK, weight, at, rest) for flags, weight, at, rest in hostroutes.hops(paths))
+    return (
+        (flags & RTNH_F_ONLINK, weight, at, rest)
+        for flags, weight, at, rest in hostroutes.parse_multipath_hops(paths)
+    )
 
 
-def _pack_hops(hops: Iterable[tuple[int, int, int, bytes]]) -> bytes:
+def _pack_multipath_hops(hops: Iterable[tuple[int, int, int, bytes]]) -> bytes:
     packed = b""
     for flags, weight, index, attrs in hops:
         packed += HOP.pack(HOP.size + len(attrs), flags, weight, index) + attrs + bytes(-len(attrs) % 4)
     return packed
 
 
-def _moved_hops(paths: bytes, source: Device, target: Device) -> bytes:
+def _retarget_multipath_hops(paths: bytes, source: Device, target: Device) -> bytes:
     number = {source.number: target.number}
-    return _pack_hops(
-        (flags, weight, number.get(index, index), rest) for flags, weight, index, rest in _hops(paths)
+    return _pack_multipath_hops(
+        (flags, weight, number.get(index, index), rest)
+        for flags, weight, index, rest in _parse_multipath_hops(paths)
     )
 
 
@@ -195,7 +205,7 @@ def key(thing: ConfigItem) -> tuple[object, ...]:
         return NEWNEIGH, thing.get(NDA_DST)
     if thing.kind == NEWNEXTHOP:
         return NEWNEXTHOP, thing.get(NHA_ID)
-    ways = tuple(attrs for _, _, _, attrs in _hops(thing.get(RTA_MULTIPATH)))
+    ways = tuple(attrs for _, _, _, attrs in _parse_multipath_hops(thing.get(RTA_MULTIPATH)))
     what = tuple(map(thing.get, (RTA_DST, RTA_SRC, RTA_TABLE, hostroutes.RTA_PRIORITY, RTA_GATEWAY, RTA_VIA)))
     return NEWROUTE, thing.head[:4], thing.head[7], what, ways
 
@@ -208,14 +218,14 @@ def is_link_local(thing: ConfigItem) -> bool:
     return len(ip) == 16 and ip[0] == 0xFE and ip[1] & 0xC0 == 0x80
 
 
-def keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
+def comparison_keys(things: Iterable[ConfigItem]) -> set[tuple[object, ...]]:
     """Return a comparison key for each address, route, nexthop or neighbour, ignoring its device."""
     return set(map(key, things))
 
 
 def subtract_items(things: Iterable[ConfigItem], others: Iterable[ConfigItem]) -> list[ConfigItem]:
     """Return the ``things`` that are not among ``others``, regardless of device and remaining lifetime."""
-    known = keys(others)
+    known = comparison_keys(others)
     return [thing for thing in things if key(thing) not in known]
 
 
@@ -241,7 +251,7 @@ def usable_ipv6_addresses(link: netlink.Netlink, index: int) -> set[bytes]:
     """
     return {
         said.get(RTA_DST, b"")
-        for head, said in _routes_on(link, socket.AF_INET6, index)
+        for head, said in _dump_device_routes(link, socket.AF_INET6, index)
         if head[7] == RTN_LOCAL and said.get(RTA_OIF) == _U32.pack(index)
     }
 
@@ -253,7 +263,7 @@ def learned_neighbours(link: netlink.Netlink, index: int) -> list[ConfigItem]:
     kernel use them at once and verify them afterwards.
     """
     found = []
-    for (family, _, _, flags, kind), said in _neighbours_on(link, index, neighbours.NUD_ANSWERED):
+    for (family, _, _, flags, kind), said in _dump_device_neighbours(link, index, neighbours.NUD_ANSWERED):
         attrs = tuple((at, said[at]) for at in (NDA_DST, NDA_LLADDR) if at in said)
         found.append(ConfigItem(NEWNEIGH, (family, 0, neighbours.NUD_STALE, flags & NTF_ROUTER, kind), attrs))
     return found
@@ -264,14 +274,14 @@ def copy_requests(things: Iterable[ConfigItem], source: Device, target: Device) 
     return [_copy_request(thing, source, target) for thing in in_dependency_order(things)]
 
 
-def delete_requests(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
+def pack_delete_requests(things: Iterable[ConfigItem], device: Device) -> list[bytes]:
     """Pack requests that remove addresses, routes and neighbours from a device, dependent ones first.
 
     Nexthop objects are skipped: adding a nexthop object to the new device has already removed it from the old
     device.
     """
     return [
-        _delete_request(thing, device)
+        _pack_delete_request(thing, device)
         for thing in reversed(in_dependency_order(things))
         if thing.kind != NEWNEXTHOP
     ]
@@ -285,12 +295,12 @@ def _dependency_rank(thing: ConfigItem) -> int:
 
 def _copy_request(thing: ConfigItem, source: Device, target: Device) -> bytes:
     if thing.kind == NEWADDR:
-        return _put_address(thing, source, target)
+        return _pack_add_address(thing, source, target)
     flags = frames.CREATE | (frames.APPEND if thing.kind == NEWROUTE else frames.REPLACE)
     return _pack_moved_item(thing, thing.kind, flags, source, target)
 
 
-def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
+def _pack_add_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     """Pack a request that adds an address to ``target``.
 
     An IPv6 address skips duplicate address detection, which would take a second. The exception is an address
@@ -298,7 +308,7 @@ def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
     """
     attrs = dict(thing.attrs)
     family, prefix, low_flags, scope, _ = thing.head
-    said = frames.number(attrs[IFA_FLAGS]) if IFA_FLAGS in attrs else low_flags
+    said = frames.parse_uint(attrs[IFA_FLAGS]) if IFA_FLAGS in attrs else low_flags
     flags = said & IFA_F_KEPT
     if family == socket.AF_INET6 and (
         not said & addresses.IFA_F_TENTATIVE or said & addresses.IFA_F_OPTIMISTIC
@@ -306,21 +316,21 @@ def _put_address(thing: ConfigItem, source: Device, target: Device) -> bytes:
         flags |= addresses.IFA_F_NODAD
     attrs[IFA_FLAGS] = _U32.pack(flags)
     if IFA_LABEL in attrs:
-        label = frames.text(attrs[IFA_LABEL])
+        label = frames.parse_string(attrs[IFA_LABEL])
         if label == source.name or label.startswith(f"{source.name}:"):
             moved = target.name + label[len(source.name) :]
             label = moved if len(moved) <= LABEL_MAX_CHARS else target.name
         attrs[IFA_LABEL] = label.encode() + b"\0"
     body = IFADDRMSG.pack(family, prefix, 0, scope, target.number)
-    return frames.request(NEWADDR, frames.CREATE | frames.REPLACE, body + _pack_attributes(attrs))
+    return frames.pack_request(NEWADDR, frames.CREATE | frames.REPLACE, body + _pack_attributes(attrs))
 
 
-def _delete_request(thing: ConfigItem, device: Device) -> bytes:
+def _pack_delete_request(thing: ConfigItem, device: Device) -> bytes:
     if thing.kind == NEWADDR:
         family, prefix, _, scope, _ = thing.head
         attrs = {at: value for at, value in thing.attrs if at in (IFA_ADDRESS, IFA_LOCAL)}
         body = IFADDRMSG.pack(family, prefix, 0, scope, device.number) + _pack_attributes(attrs)
-        return frames.request(addresses.RTM_DELADDR, 0, body)
+        return frames.pack_request(addresses.RTM_DELADDR, 0, body)
     if thing.kind == NEWNEIGH:
         return neighbours.neigh_request(neighbours.RTM_DELNEIGH, device.number, thing.get(NDA_DST))
     return _pack_moved_item(thing, hostroutes.RTM_DELROUTE, 0, device, device)
@@ -340,14 +350,14 @@ def _pack_moved_item(thing: ConfigItem, kind: int, flags: int, source: Device, t
         if RTA_OIF in attrs:
             attrs[RTA_OIF] = _U32.pack(target.number)
         if RTA_MULTIPATH in attrs:
-            attrs[RTA_MULTIPATH] = _moved_hops(attrs[RTA_MULTIPATH], source, target)
+            attrs[RTA_MULTIPATH] = _retarget_multipath_hops(attrs[RTA_MULTIPATH], source, target)
         if kind == hostroutes.RTM_DELROUTE:
             attrs.pop(RTA_EXPIRES, None)
-    return frames.request(kind, flags, _HEADS[thing.kind].pack(*head) + _pack_attributes(attrs))
+    return frames.pack_request(kind, flags, _HEADS[thing.kind].pack(*head) + _pack_attributes(attrs))
 
 
 def _pack_attributes(attrs: dict[int, bytes]) -> bytes:
-    return b"".join(frames.attribute(at, value) for at, value in attrs.items())
+    return b"".join(frames.pack_attribute(at, value) for at, value in attrs.items())
 
 
 def with_elapsed_lifetime(things: Iterable[ConfigItem], seconds: int) -> list[ConfigItem]:
@@ -382,17 +392,17 @@ def leased_addresses(things: Iterable[ConfigItem]) -> list[str]:
     ]
 
 
-def needs_advertisements(things: Iterable[ConfigItem]) -> bool:
+def needs_router_advertisements(things: Iterable[ConfigItem]) -> bool:
     """Return whether any route or address depends on continuing to receive router advertisements."""
     return any(
-        thing.head[5] == hostroutes.RTPROT_RA if thing.kind == NEWROUTE else _is_autoconf(thing)
+        thing.head[5] == hostroutes.RTPROT_RA if thing.kind == NEWROUTE else _is_slaac_address(thing)
         for thing in things
     )
 
 
-def _is_autoconf(address: ConfigItem) -> bool:
+def _is_slaac_address(address: ConfigItem) -> bool:
     """Return whether the kernel generated an address from an advertised prefix (SLAAC)."""
-    return is_v6_address(address) and bool(frames.number(address.get(IFA_FLAGS)) & IFA_F_MANAGETEMPADDR)
+    return is_v6_address(address) and bool(frames.parse_uint(address.get(IFA_FLAGS)) & IFA_F_MANAGETEMPADDR)
 
 
 def with_moved_next_hops(thing: ConfigItem, source: Device, target: Device) -> ConfigItem:
@@ -402,25 +412,27 @@ def with_moved_next_hops(thing: ConfigItem, source: Device, target: Device) -> C
     """
     if not thing.get(RTA_MULTIPATH) or thing.kind != NEWROUTE or source.number == target.number:
         return thing
-    attrs = dict(thing.attrs) | {RTA_MULTIPATH: _moved_hops(thing.get(RTA_MULTIPATH), source, target)}
+    attrs = dict(thing.attrs) | {
+        RTA_MULTIPATH: _retarget_multipath_hops(thing.get(RTA_MULTIPATH), source, target)
+    }
     return ConfigItem(thing.kind, thing.head, tuple(attrs.items()))
 
 
-def pack(things: Iterable[ConfigItem]) -> bytes:
+def pack_for_storage(things: Iterable[ConfigItem]) -> bytes:
     """Encode a device's configuration for storage on disk, as concatenated netlink messages."""
     return b"".join(
-        frames.request(
+        frames.pack_request(
             thing.kind, 0, _HEADS[thing.kind].pack(*thing.head) + _pack_attributes(dict(thing.attrs))
         )
         for thing in things
     )
 
 
-def unpack(data: bytes) -> list[ConfigItem]:
+def unpack_from_storage(data: bytes) -> list[ConfigItem]:
     """Decode the output of ``pack``."""
     return [
-        _config_item(kind, head, said)
-        for kind, _, start, end in frames.split(data)
+        _to_config_item(kind, head, said)
+        for kind, _, start, end in frames.split_messages(data)
         if kind in _HEADS
         for head, said in frames.parse([data[start:end]], kind, _HEADS[kind])
     ]
@@ -433,6 +445,6 @@ def text(thing: ConfigItem) -> str:
     if thing.kind == NEWNEIGH:
         return f"neighbour {ipaddress.ip_address(thing.get(NDA_DST))}"
     if thing.kind == NEWNEXTHOP:
-        return f"nexthop id {frames.number(thing.get(NHA_ID))}"
+        return f"nexthop id {frames.parse_uint(thing.get(NHA_ID))}"
     dst = f"{ipaddress.ip_address(thing.get(RTA_DST))}/{thing.head[1]}" if thing.get(RTA_DST) else "default"
-    return f"route {dst} table {frames.number(thing.get(RTA_TABLE)) or thing.head[4]}"
+    return f"route {dst} table {frames.parse_uint(thing.get(RTA_TABLE)) or thing.head[4]}"

@@ -40,7 +40,7 @@ class ContainerDevices:
         # (namespace id, ifindex).
         self.found: dict[str, tuple[int, int]] = {}
 
-    def note_created(self, name: str) -> None:
+    def note_device_created(self, name: str) -> None:
         """Note a new macvlan or ipvlan on the host, so that the search after its move is not skipped."""
         self._on_host.add(name)
         self._may_exist = True
@@ -59,7 +59,7 @@ class ContainerDevices:
         self._on_host = set(filter(self._netlink.index_of, self._on_host))
         container_devices: list[LinkInfo] = []
         for nsid in nsids.assigned_nsids(self._netlink):
-            there = nsids.devices(self._netlink, nsid)
+            there = nsids.read_namespace_devices(self._netlink, nsid)
             named = [(name, seen) for seen in there if (name := container_device_name(seen)) is not None]
             own = nsids.own_nsid(self._netlink) if named else None
             for name, seen in named:
@@ -94,8 +94,8 @@ class ContainerDevices:
         The result is a list with that one name. The list is empty if there is no such veth, or if the host
         end's alias does not start with the prefix ``head``. Raises KernelError.
         """
-        nsid = nsids.of_process(self._netlink, pid)
-        ends = linkdump.read(self._netlink, linkdump.dump_request("veth"))
+        nsid = nsids.nsid_of_process(self._netlink, pid)
+        ends = linkdump.read(self._netlink, linkdump.pack_dump_request("veth"))
         there = [end for end in ends if end.elsewhere and end.nsid == nsid and end.alias.startswith(head)]
         others = self._netlink.get([lanlinks.get_in_namespace(end.peer, nsid) for end in there])
         return [
@@ -126,7 +126,7 @@ class ContainerDevices:
         indices = {0, *(seen.ifindex for seen in devices)}
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}
 
-    def location_of(self, name: str) -> tuple[int, int] | None:
+    def last_known_location(self, name: str) -> tuple[int, int] | None:
         """Return the (nsid, ifindex) at which the latest search found a device, or None if it has left."""
         return self.found[name] if self._is_at_last_location(name) else None
 

@@ -68,7 +68,7 @@ class Route(NamedTuple):
     table: int = 0  # the routing table's number, or 0 for the main table
 
 
-class Default(NamedTuple):
+class ExistingDefaultRoute(NamedTuple):
     """A default route found in the container."""
 
     family: int
@@ -85,7 +85,7 @@ class ContainerState(NamedTuple):
     up: bool
     # The addresses of the interface being attached, as (packed address, prefix length).
     addresses: frozenset[tuple[bytes, int]]
-    defaults: tuple[Default, ...]  # all default routes in the container's main routing table
+    defaults: tuple[ExistingDefaultRoute, ...]  # all default routes in the container's main routing table
     interfaces: Mapping[bytes, int]  # maps each packed address in the container to its interface's ifindex
 
 
@@ -100,7 +100,7 @@ def parse_route(destination: str, gateway: str | None, metric: int | None = None
     return Route(prefix, via.packed if via else None, metric)
 
 
-def parse_state(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
+def parse_container_state(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     """Parse the raw netlink answers that were collected inside a container.
 
     ``link`` answers the lookup of the interface being attached, and is empty if that interface is missing.
@@ -116,14 +116,16 @@ def parse_state(link: bytes, addrs: bytes, routes: bytes) -> ContainerState:
     everywhere = addresses.parse([addrs])
     here = frozenset((a.ip, a.prefix) for a in everywhere if a.ifindex == index)
     defaults = tuple(
-        Default(frames.family(route.ip), next(iter(route.devices), 0), route.via, route.metric)
+        ExistingDefaultRoute(
+            frames.address_family(route.ip), next(iter(route.devices), 0), route.via, route.metric
+        )
         for route in hostroutes.parse([routes])
         if not route.prefix
     )
     return ContainerState(index, mac, up, here, defaults, {a.ip: a.ifindex for a in everywhere})
 
 
-def plumb(
+def move_and_configure_steps(
     made: str,
     ifname: str,
     mtu: int,
@@ -141,8 +143,8 @@ def plumb(
     steps: list[Step] = []
     if not moved:
         what = f"{made} cannot be moved into the namespace as {ifname}"
-        steps += [Step(False, what, linkdump.get_request(made)), _move_link_step(what, ifname, mtu)]
-    steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.get_request(ifname)))
+        steps += [Step(False, what, linkdump.pack_get_request(made)), _move_link_step(what, ifname, mtu)]
+    steps.append(Step(True, f"{ifname} cannot be found in the namespace", linkdump.pack_get_request(ifname)))
     # Make a macvlan or ipvlan device announce its addresses. Otherwise, machines on the LAN keep sending to
     # the MAC of the addresses' previous owner.
     if made.startswith(names.CONTAINER_DEVICE):
@@ -161,7 +163,7 @@ def plumb(
     return steps + [_add_route_step(ifname, route) for route in routes]
 
 
-def set_mtu(ifname: str, mtu: int) -> Step:
+def set_mtu_step(ifname: str, mtu: int) -> Step:
     """Return the step that sets the MTU of an interface that is already in the container."""
     message = _newlink_request(0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu))
     return Step(True, f"{ifname} cannot have an MTU of {mtu}", message)
@@ -186,7 +188,7 @@ def rate_limit_steps(
         )
     if ingress[0]:
         steps += [
-            Step(False, f"{host_if} cannot be found", linkdump.get_request(host_if)),
+            Step(False, f"{host_if} cannot be found", linkdump.pack_get_request(host_if)),
             Step(
                 False,
                 f"{host_if} cannot be rate-limited",
@@ -202,13 +204,14 @@ def _newlink_request(flags: int, more: bytes) -> bytes:
 
     Unless those attributes name the device, the sending process must insert the ifindex.
     """
-    return frames.request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
+    return frames.pack_request(RTM_NEWLINK, frames.ACK, linkdump.IFINFOMSG.pack(0, 0, 0, flags, flags) + more)
 
 
 def _move_link_step(what: str, ifname: str, mtu: int) -> Step:
     """Move and rename a link and set its MTU in one message, so that a crash cannot leave it half done."""
     message = _newlink_request(
-        0, linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu) + frames.u32(IFLA_NET_NS_FD, 0)
+        0,
+        linkwrite.name_attribute(ifname) + linkwrite.mtu_attribute(mtu) + frames.pack_u32(IFLA_NET_NS_FD, 0),
     )
     return Step(False, what, message, _INDEX_OF_LINK, len(message) - 4)
 
@@ -217,7 +220,7 @@ def _add_address_step(ifname: str, ip: bytes, prefix: int) -> Step:
     """Add an address. IPv6 skips duplicate address detection (RFC 4862), which would delay its use."""
     how = frames.ACK | frames.CREATE | frames.REPLACE
     flags = addresses.NODAD if len(ip) == 16 else b""
-    message = addresses.request(addresses.RTM_NEWADDR, how, Addr(ifname, ip, prefix), 0, flags)
+    message = addresses.pack_request(addresses.RTM_NEWADDR, how, Addr(ifname, ip, prefix), 0, flags)
     return Step(True, f"{ifname} cannot have the address {ipaddress.ip_address(ip)}", message, _INDEX_OF_LINK)
 
 
@@ -245,7 +248,7 @@ def add_source_routing(link: Netlink, ways: Sequence[Way]) -> None:
     rules for DNS queries are left out. Raises KernelError.
     """
     dumps = addresses.dump_request(), hostroutes.dump_request(socket.AF_UNSPEC, hostroutes.RT_TABLE_MAIN)
-    there = parse_state(b"", *(b"".join(link.dump(each)) for each in dumps))
+    there = parse_container_state(b"", *(b"".join(link.dump(each)) for each in dumps))
     for way in ways:
         source = ipaddress.ip_address(way.rules[0].source)
         if source.packed not in there.interfaces:
@@ -291,27 +294,27 @@ def _source_route_steps(way: Way, ifname: str, there: ContainerState) -> Iterato
     for rule in wanted:
         if rule.table == way.table:
             old = Rule(rule.priority, rule.table)
-            yield Step(True, "", pack_rule(RTM_DELRULE, way.version, old), optional=True)
+            yield Step(True, "", pack_routing_rule(RTM_DELRULE, way.version, old), optional=True)
     for rule in wanted:
         what = f"{way.ifname} cannot have its own routing table"
-        yield Step(True, what, pack_rule(RTM_NEWRULE, way.version, rule))
+        yield Step(True, what, pack_routing_rule(RTM_NEWRULE, way.version, rule))
 
 
-def pack_rule(kind: int, version: int, rule: Rule) -> bytes:
+def pack_routing_rule(kind: int, version: int, rule: Rule) -> bytes:
     """Pack a request that adds (RTM_NEWRULE) or deletes (RTM_DELRULE) a policy routing rule."""
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     source = ipaddress.ip_address(rule.source).packed if rule.source else b""
     resolver = ipaddress.ip_address(rule.resolver).packed if rule.resolver else b""
-    match = frames.attribute(rules.FRA_SRC, source) if source else b""
+    match = frames.pack_attribute(rules.FRA_SRC, source) if source else b""
     if resolver:
-        match += frames.attribute(rules.FRA_DST, resolver)
-        match += frames.attribute(rules.FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
+        match += frames.pack_attribute(rules.FRA_DST, resolver)
+        match += frames.pack_attribute(rules.FRA_DPORT_RANGE, struct.pack("=HH", 53, 53))
     if rule.protocol:
-        match += frames.attribute(rules.FRA_IP_PROTO, bytes((rule.protocol,)))
+        match += frames.pack_attribute(rules.FRA_IP_PROTO, bytes((rule.protocol,)))
     if rule.ports is not None:
-        match += frames.attribute(rules.FRA_SPORT_RANGE, struct.pack("=HH", *rule.ports))
+        match += frames.pack_attribute(rules.FRA_SPORT_RANGE, struct.pack("=HH", *rule.ports))
     if rule.specific:
-        match += frames.u32(rules.FRA_SUPPRESS_PREFIXLEN, 0)
+        match += frames.pack_u32(rules.FRA_SUPPRESS_PREFIXLEN, 0)
     flags = rules.FIB_RULE_FIND_SADDR if resolver else 0
     fields = {"bits": 8 * len(resolver), "source_bits": 8 * len(source), "flags": flags}
     return rules.request(kind, family, rule.priority, rule.table, match, **fields)
@@ -322,15 +325,15 @@ def _add_route_step(ifname: str, route: Route, index: int = 0) -> Step:
     ip = route.dst.network_address.packed
     on_link = route.via is None and route.dst.version == 4
     body = hostroutes.unicast_header(ip, route.dst.prefixlen, hostroutes.RTPROT_STATIC, on_link=on_link)
-    body += frames.u32(hostroutes.RTA_OIF, index)
+    body += frames.pack_u32(hostroutes.RTA_OIF, index)
     index_at = 0 if index else frames.HEADER_BYTES + len(body) - 4
     if route.dst.prefixlen:
-        body += frames.attribute(hostroutes.RTA_DST, ip)
+        body += frames.pack_attribute(hostroutes.RTA_DST, ip)
     if route.via is not None:
-        body += frames.attribute(hostroutes.RTA_GATEWAY, route.via)
+        body += frames.pack_attribute(hostroutes.RTA_GATEWAY, route.via)
     if route.metric is not None:
-        body += frames.u32(hostroutes.RTA_PRIORITY, route.metric)
+        body += frames.pack_u32(hostroutes.RTA_PRIORITY, route.metric)
     if route.table:
-        body += frames.u32(hostroutes.RTA_TABLE, route.table)
-    message = frames.request(hostroutes.RTM_NEWROUTE, frames.ACK | frames.CREATE | frames.EXCL, body)
+        body += frames.pack_u32(hostroutes.RTA_TABLE, route.table)
+    message = frames.pack_request(hostroutes.RTM_NEWROUTE, frames.ACK | frames.CREATE | frames.EXCL, body)
     return Step(True, f"{ifname} cannot have the route {route.dst}", message, index_at)

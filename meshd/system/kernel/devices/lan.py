@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 
 from meshd.core.plan import names
-from meshd.core.plan.host.parents import Parent, StackedDevice, unsupported_device_error
+from meshd.core.plan.host.parents import ParentInterface, StackedDevice, unsupported_device_error
 from meshd.core.plan.objects import Addr
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
@@ -27,7 +27,7 @@ VLAN_HINTS = {
 }
 
 
-class ContainerDevice(msgspec.Struct, frozen=True):
+class LanDeviceSpec(msgspec.Struct, frozen=True):
     """The settings of a macvlan or ipvlan device to create for an endpoint."""
 
     name: str
@@ -46,7 +46,7 @@ class LanDevices:
         self._netlink = link
         self._container_devices = container_devices
 
-    def parent(self, name: str | None) -> Parent:
+    def parent(self, name: str | None) -> ParentInterface:
         """Read the interface ``name`` or, if ``name`` is None, the interface of the default route.
 
         Raises Unavailable, KernelError.
@@ -55,9 +55,9 @@ class LanDevices:
 
     def supports(self, kind: str) -> bool:
         """Return whether the kernel supports a device kind: "macvlan", "ipvlan" or "vlan"."""
-        return supported.supports(self._netlink, kind)
+        return supported.supports_device_kind(self._netlink, kind)
 
-    def make_container_device(self, device: ContainerDevice) -> None:
+    def make_container_device(self, device: LanDeviceSpec) -> None:
         """Create an endpoint's macvlan or ipvlan device, and leave it down.
 
         Raises Unavailable if the kernel lacks the feature, or KernelError. A failure leaves no device behind.
@@ -70,7 +70,7 @@ class LanDevices:
         except KernelError as error:
             raise self._explain_conflict(device, error) from None
 
-    def _explain_conflict(self, device: ContainerDevice, error: KernelError) -> KernelError:
+    def _explain_conflict(self, device: LanDeviceSpec, error: KernelError) -> KernelError:
         """Improve an error by naming the conflicting device on the same parent, if there is one."""
         if error.errno == errno.EBUSY:
             kinds = uppers.IPVLANS if device.kind == "macvlan" else uppers.MACVLANS
@@ -95,7 +95,7 @@ class LanDevices:
 
     def ipvlan_on(self, parent: int) -> StackedDevice | None:
         """Return an ipvlan that already exists on the interface ``parent``, if any. Raises KernelError."""
-        return uppers.ipvlan_on(self._netlink, parent)
+        return uppers.find_ipvlan_on_parent(self._netlink, parent)
 
     def dependent(self, index: int) -> StackedDevice | None:
         """Return any device stacked on the ifindex ``index``, such as a VLAN, or None. Raises KernelError."""
@@ -103,11 +103,11 @@ class LanDevices:
 
     def add_link_local(self, index: int, ip: bytes) -> None:
         """Give a device a short-lived link-local address. Does nothing where IPv6 is off."""
-        self._netlink.transact([addresses.put_expiring(Addr("", ip, 64), index, LINK_LOCAL_S)])
+        self._netlink.transact([addresses.pack_put_expiring(Addr("", ip, 64), index, LINK_LOCAL_S)])
 
     def remove_link_local(self, index: int, ip: bytes) -> None:
         """Undo ``add_link_local``."""
-        self._netlink.transact(addresses.delete([Addr("", ip, 64)], {"": index}))
+        self._netlink.transact(addresses.pack_delete([Addr("", ip, 64)], {"": index}))
 
     def make_vlan(self, name: str, parent: int, number: int, alias: str) -> int:
         """Create a VLAN sub-interface, set it up, and return its ifindex.
@@ -116,7 +116,9 @@ class LanDevices:
         """
         parents.check_new_vlan(self._netlink, name, parent, number)
         try:
-            return self._create_device(name, "vlan", lanlinks.new_vlan(name, parent, number), alias, up=True)
+            return self._create_device(
+                name, "vlan", lanlinks.pack_new_vlan(name, parent, number), alias, up=True
+            )
         except KernelError as error:
             hint = VLAN_HINTS.get(error.errno, error.hint)
             raise KernelError(f"vlan device {name}", hint, errno=error.errno, words=error.words) from None
@@ -129,7 +131,7 @@ class LanDevices:
         return {
             seen.name: seen.alias
             for seen in linkdump.read(self._netlink)
-            if seen.kind == "vlan" and names.alias_network(seen.alias, mark) is not None
+            if seen.kind == "vlan" and names.network_id_from_alias(seen.alias, mark) is not None
         }
 
     def ask(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -137,7 +139,7 @@ class LanDevices:
 
         Addresses with a permanent neighbour entry are not probed, but returned with their MACs.
         """
-        return conflict.probe(self._netlink, index, ips)
+        return conflict.send_address_probes(self._netlink, index, ips)
 
     def answers(self, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
         """Map each probed address that has answered ARP or NDP so far to its MAC. Raises KernelError."""
@@ -145,25 +147,25 @@ class LanDevices:
 
     def forget(self, index: int, ips: Sequence[bytes]) -> None:
         """Delete the neighbour entries that probing for address conflicts created. Raises KernelError."""
-        conflict.forget(self._netlink, index, ips)
+        conflict.delete_dynamic_neighbours(self._netlink, index, ips)
 
     def _create_device(self, name: str, kind: str, new: bytes, alias: str, *, up: bool) -> int:
-        messages = [new, *(lanlinks.set_alias(name, alias, inet6=inet6) for inet6 in (False, True))]
+        messages = [new, *(lanlinks.pack_set_alias(name, alias, inet6=inet6) for inet6 in (False, True))]
         if up:
-            messages.append(linkwrite.change(linkwrite.name_attribute(name), up=True))
+            messages.append(linkwrite.pack_change_request(linkwrite.name_attribute(name), up=True))
         if kind != "vlan":
-            self._container_devices.note_created(name)
+            self._container_devices.note_device_created(name)
         answers = self._netlink.transact(messages)
         if answers[2] is not None and answers[2].errno in (errno.EAFNOSUPPORT, errno.EOPNOTSUPP):
             answers[2] = None  # this kernel has no IPv6, so ignore its refusal of the IPv6 setting
         refused = failures.first_error(answers)
         if refused is None:
-            (found,) = self._netlink.get([linkdump.get_request(name)])
+            (found,) = self._netlink.get([linkdump.pack_get_request(name)])
             if isinstance(found, bytes):
-                return linkdump.index_of(found)
+                return linkdump.parse_ifindex(found)
             refused = found
         if answers[0] is None:
-            self._netlink.transact([linkwrite.delete(name)])
+            self._netlink.transact([linkwrite.pack_delete_request(name)])
         elif refused.errno == errno.EOPNOTSUPP and not self.supports(kind):
             raise unsupported_device_error(kind)
         raise failures.with_context(f"{kind} device {name}", refused)

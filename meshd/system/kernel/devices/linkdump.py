@@ -15,8 +15,8 @@ from meshd.core.plan.objects import (
     BridgePortFlags,
     Link,
     LinkKind,
-    Vxlan,
-    container_device,
+    VxlanDeviceSettings,
+    lan_endpoint_link,
 )
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, netlink
@@ -63,7 +63,7 @@ _S32 = struct.Struct("=i")
 NOT_ELSEWHERE = -2
 IFINFOMSG = struct.Struct("=BxHiII")  # family, device type, ifindex, flags, change
 _BODY = frames.HEADER_BYTES + IFINFOMSG.size
-_NO_STATS = frames.u32(IFLA_EXT_MASK, 1 << 3)  # RTEXT_FILTER_SKIP_STATS
+_NO_STATS = frames.pack_u32(IFLA_EXT_MASK, 1 << 3)  # RTEXT_FILTER_SKIP_STATS
 IFLA_BRPORT_STATE, BR_STATE_FORWARDING = 1, 3  # linux/if_bridge.h
 PORT_FLAGS = {
     "hairpin": 4, "learning": 8, "flood": 9, "mcast_flood": 27, "bcast_flood": 30,
@@ -104,16 +104,18 @@ class LinkInfo(NamedTuple):
     def mode(self) -> str:
         """Return the mode of a macvlan or ipvlan as ip-link(8) names it, or ""."""
         modes = _MODES.get(self.kind, {})
-        return next((mode for mode in modes if modes[mode] == frames.number(self.data.get(IFLA_MODE))), "")
+        return next(
+            (mode for mode in modes if modes[mode] == frames.parse_uint(self.data.get(IFLA_MODE))), ""
+        )
 
     @property
     def running(self) -> bool:
         """Return whether the device is up and the kernel has registered its carrier (netif_oper_up)."""
         return bool(self.flags & IFF_RUNNING)
 
-    def ipv4_setting(self, number_: int) -> int:
+    def ipv4_devconf_value(self, number_: int) -> int:
         """Return one of the device's IPV4_DEVCONF_* settings, or 0 if the kernel does not report it."""
-        return frames.number(self.inet[4 * number_ - 4 : 4 * number_])
+        return frames.parse_uint(self.inet[4 * number_ - 4 : 4 * number_])
 
     @property
     def elsewhere(self) -> bool:
@@ -121,48 +123,50 @@ class LinkInfo(NamedTuple):
         return self.nsid != NOT_ELSEWHERE
 
     @property
-    def vxlan(self) -> Vxlan:
+    def vxlan(self) -> VxlanDeviceSettings:
         """Return the settings of a VXLAN device."""
         local = self.data.get(IFLA_VXLAN_LOCAL) or self.data.get(IFLA_VXLAN_LOCAL6) or b""
         port = int.from_bytes(self.data.get(IFLA_VXLAN_PORT, b""), "big")
-        ttl, learning = (frames.number(self.data.get(at)) for at in (IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING))
-        return Vxlan(frames.number(self.data.get(IFLA_VXLAN_ID)), local, port, ttl, bool(learning))
+        ttl, learning = (frames.parse_uint(self.data.get(at)) for at in (IFLA_VXLAN_TTL, IFLA_VXLAN_LEARNING))
+        return VxlanDeviceSettings(
+            frames.parse_uint(self.data.get(IFLA_VXLAN_ID)), local, port, ttl, bool(learning)
+        )
 
     @property
     def localnet(self) -> bool:
         """Return whether this is a bridge or a --host-access device that has route_localnet on."""
-        on = self.ipv4_setting(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
+        on = self.ipv4_devconf_value(IPV4_DEVCONF_ROUTE_LOCALNET) != 0
         return on and (self.kind == "bridge" or self.name.startswith(names.HOST))
 
 
-def dump_request(kind: str = "") -> bytes:
+def pack_dump_request(kind: str = "") -> bytes:
     """Pack a dump request for the devices of one kind, or for all devices if ``kind`` is "".
 
     Old kernels ignore the kind, and answer with all devices.
     """
-    info = frames.attribute(IFLA_LINKINFO, frames.string(IFLA_INFO_KIND, kind)) if kind else b""
-    return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, 0, 0, 0) + _NO_STATS + info)
+    info = frames.pack_attribute(IFLA_LINKINFO, frames.pack_string(IFLA_INFO_KIND, kind)) if kind else b""
+    return frames.pack_request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, 0, 0, 0) + _NO_STATS + info)
 
 
-def get_request(name: str, index: int = 0) -> bytes:
+def pack_get_request(name: str, index: int = 0) -> bytes:
     """Pack a lookup of one device by name, or by ifindex if the name is ""."""
-    named = frames.string(IFLA_IFNAME, name) if name else b""
-    return frames.request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
+    named = frames.pack_string(IFLA_IFNAME, name) if name else b""
+    return frames.pack_request(RTM_GETLINK, 0, IFINFOMSG.pack(0, 0, index, 0, 0) + named + _NO_STATS)
 
 
-def get(link: netlink.Netlink, name: str, index: int = 0) -> LinkInfo | None:
+def read_device(link: netlink.Netlink, name: str, index: int = 0) -> LinkInfo | None:
     """Read a device by name, or by ifindex if the name is "". Return None if it does not exist.
 
     Raises KernelError.
     """
-    (answer,) = link.get([get_request(name, index)])
+    (answer,) = link.get([pack_get_request(name, index)])
     if isinstance(answer, bytes):
         return parse(answer)
-    failures.check(f"device {name or index}", [answer], {errno.ENODEV})
+    failures.raise_first_error(f"device {name or index}", [answer], {errno.ENODEV})
     return None
 
 
-def index_of(message: bytes) -> int:
+def parse_ifindex(message: bytes) -> int:
     """Return only the ifindex of an RTM_NEWLINK message, which must include its header."""
     return int(IFINFOMSG.unpack_from(message, frames.HEADER_BYTES)[2])
 
@@ -175,33 +179,37 @@ def parse(message: bytes) -> LinkInfo:
 def parse_body(attrs: bytes) -> LinkInfo:
     """Read one RTM_NEWLINK message without its netlink header."""
     _, hardware, index, flags, _ = IFINFOMSG.unpack_from(attrs)
-    found = frames.attributes(attrs, IFINFOMSG.size)
+    found = frames.parse_attributes(attrs, IFINFOMSG.size)
     info = frames.nested_attributes(found, IFLA_LINKINFO)
     families = frames.nested_attributes(found, IFLA_AF_SPEC)
-    port = info.get(IFLA_INFO_SLAVE_DATA) if frames.text(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge" else None
+    port = (
+        info.get(IFLA_INFO_SLAVE_DATA)
+        if frames.parse_string(info.get(IFLA_INFO_SLAVE_KIND)) == "bridge"
+        else None
+    )
     return LinkInfo(
         ifindex=index,
-        name=frames.text(found.get(IFLA_IFNAME)),
-        alias=frames.text(found.get(IFLA_IFALIAS)),
-        kind=frames.text(info.get(IFLA_INFO_KIND)),
+        name=frames.parse_string(found.get(IFLA_IFNAME)),
+        alias=frames.parse_string(found.get(IFLA_IFALIAS)),
+        kind=frames.parse_string(info.get(IFLA_INFO_KIND)),
         up=bool(flags & IFF_UP),
-        mtu=frames.number(found.get(IFLA_MTU)),
+        mtu=frames.parse_uint(found.get(IFLA_MTU)),
         mac=found.get(IFLA_ADDRESS, b""),
-        master=frames.number(found.get(IFLA_MASTER)),
-        peer=frames.number(found.get(IFLA_LINK)),
+        master=frames.parse_uint(found.get(IFLA_MASTER)),
+        peer=frames.parse_uint(found.get(IFLA_LINK)),
         nsid=_S32.unpack(found[IFLA_LINK_NETNSID])[0] if IFLA_LINK_NETNSID in found else NOT_ELSEWHERE,
         inet6=AF_INET6 in families,
         inet=frames.nested_attributes(families, AF_INET).get(IFLA_INET_CONF, b""),
         data=frames.nested_attributes(info, IFLA_INFO_DATA),
-        port=None if port is None else frames.attributes(port),
+        port=None if port is None else frames.parse_attributes(port),
         flags=flags,
         hardware=hardware,
-        altnames=tuple(map(frames.text, frames.attribute_values(found.get(IFLA_PROP_LIST, b"")))),
-        txqueuelen=frames.number(found.get(IFLA_TXQLEN)),
+        altnames=tuple(map(frames.parse_string, frames.attribute_values(found.get(IFLA_PROP_LIST, b"")))),
+        txqueuelen=frames.parse_uint(found.get(IFLA_TXQLEN)),
     )
 
 
-def find(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
+def find_by_name(devices: Iterable[LinkInfo], name: str) -> LinkInfo | None:
     """Return the device with this name or alternative name."""
     return next((seen for seen in devices if name == seen.name or name in seen.altnames), None)
 
@@ -217,23 +225,25 @@ def read(link: netlink.Netlink, request: bytes = b"") -> list[LinkInfo]:
     concurrent change interrupted it: on a host that constantly starts and stops containers, every dump is
     interrupted.
     """
-    chunks = link.dump(request or dump_request(), settled=False)
-    found = {body: _parsed.get(body) or parse_body(body) for body in frames.messages(chunks, RTM_NEWLINK)}
+    chunks = link.dump(request or pack_dump_request(), settled=False)
+    found = {
+        body: _parsed.get(body) or parse_body(body) for body in frames.payloads_of_type(chunks, RTM_NEWLINK)
+    }
     if not request:
         _parsed.clear()
         _parsed.update(found)
     return [*{seen.ifindex: seen for seen in found.values()}.values()]
 
 
-def alias_bytes(head: str) -> bytes:
+def alias_search_pattern(head: str) -> bytes:
     """Return the bytes that a raw link message contains if the device's alias starts with ``head``."""
     return _U16.pack(IFLA_IFALIAS) + head.encode()
 
 
-def parse_port(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes]]:
+def parse_bridge_port_event(chunk: bytes, start: int, end: int) -> tuple[int, dict[int, bytes]]:
     """Parse an AF_BRIDGE link event into the port's ifindex and its bridge port attributes."""
     index = IFINFOMSG.unpack_from(chunk, start + frames.HEADER_BYTES)[2]
-    return index, frames.nested_attributes(frames.attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
+    return index, frames.nested_attributes(frames.parse_attributes(chunk, start + _BODY, end), IFLA_PROTINFO)
 
 
 def has_meshd_alias(seen: LinkInfo) -> bool:
@@ -247,8 +257,8 @@ def to_container_device(seen: LinkInfo, mark: str) -> Link | None:
     The endpoint is identified by the device's alias, because the container may rename the device. ``mark`` is
     the string that identifies this cluster in aliases.
     """
-    endpoint = names.alias_endpoint(seen.alias, mark) if seen.kind in CONTAINER_DEVICE_KINDS else None
-    return container_device(names.container_device(endpoint), seen.kind, seen.alias) if endpoint else None
+    endpoint = names.endpoint_id_from_alias(seen.alias, mark) if seen.kind in CONTAINER_DEVICE_KINDS else None
+    return lan_endpoint_link(names.container_device(endpoint), seen.kind, seen.alias) if endpoint else None
 
 
 def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Link | None:
@@ -260,7 +270,7 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         return None
     port = None
     if seen.port is not None:
-        flags = {field: frames.number(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
+        flags = {field: frames.parse_uint(seen.port.get(at)) == 1 for field, at in PORT_FLAGS.items()}
         if PORT_FLAGS["locked"] not in seen.port:  # before Linux 5.18
             # This kernel has no "locked" flag for bridge ports. Report the desired value, because the
             # reconciler would otherwise keep trying to set the flag.
@@ -278,14 +288,14 @@ def to_link(seen: LinkInfo, master: str | None, parent: str | None = None) -> Li
         port=port,
         vxlan=seen.vxlan if seen.kind == "vxlan" else None,
         up=seen.up,
-        narrow=all(seen.ipv4_setting(at) == value for at, value in NARROW.items()),
-        accept_local=all(seen.ipv4_setting(at) == value for at, value in ACCEPT_LOCAL.items()),
-        quiet=all(seen.ipv4_setting(at) == value for at, value in QUIET.items()),
+        narrow=all(seen.ipv4_devconf_value(at) == value for at, value in NARROW.items()),
+        accept_local=all(seen.ipv4_devconf_value(at) == value for at, value in ACCEPT_LOCAL.items()),
+        quiet=all(seen.ipv4_devconf_value(at) == value for at, value in QUIET.items()),
         parent=parent if seen.kind in CONTAINER_DEVICE_KINDS else None,
         mode=seen.mode or None,
-        stp=bool(frames.number(bridge.get(IFLA_BR_STP_STATE))),
-        mcast_snooping=bool(frames.number(bridge.get(IFLA_BR_MCAST_SNOOPING))),
+        stp=bool(frames.parse_uint(bridge.get(IFLA_BR_STP_STATE))),
+        mcast_snooping=bool(frames.parse_uint(bridge.get(IFLA_BR_MCAST_SNOOPING))),
         localnet=seen.localnet,
         netfilter=seen.kind == "bridge"
-        and all(frames.number(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
+        and all(frames.parse_uint(seen.data.get(flag)) for flag in NETFILTER_FLAGS),
     )

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from meshd.config import NETLINK_BATCH, NETLINK_BATCH_BYTES
 from meshd.core.plan import names
 from meshd.core.plan.changes.devices import differing_fields, why_recreate
-from meshd.core.plan.host.parents import mode_conflict
+from meshd.core.plan.host.parents import ipvlan_mode_conflict
 from meshd.core.plan.objects import Link
 from meshd.core.plan.reserved_numbers import DELETION_GROUPS
 from meshd.errors import KernelError
@@ -33,7 +33,7 @@ IFLA_CARRIER, IFLA_CARRIER_UP_COUNT = 33, 47
 _UNKNOWN_ATTRIBUTE = (errno.EINVAL, errno.EOPNOTSUPP, errno.ERANGE)
 
 
-class PeerSpec(NamedTuple):
+class VethPeerSpec(NamedTuple):
     """The container end of a veth pair to create."""
 
     peer: str  # the interface's name
@@ -63,7 +63,7 @@ class Links:
         known = {name: index for name, index in found.items() if index is not None}
         unsure = [name for name in wanted if name not in known]
         return known | {
-            name: linkdump.index_of(answer) for name, answer in self._get_raw_links(unsure).items()
+            name: linkdump.parse_ifindex(answer) for name, answer in self._get_raw_links(unsure).items()
         }
 
     def passes(self, port: str, bridge: str) -> bool:
@@ -81,7 +81,7 @@ class Links:
             return True
         if not found[port].flags & linkdump.IFF_LOWER_UP:
             return False  # the port has no carrier yet, although a new port may already report "forwarding"
-        state = frames.number(as_port.get(linkdump.IFLA_BRPORT_STATE))
+        state = frames.parse_uint(as_port.get(linkdump.IFLA_BRPORT_STATE))
         return state == linkdump.BR_STATE_FORWARDING and bridge in found and found[bridge].running
 
     def lost_carrier(self, ports: Sequence[str]) -> dict[str, bool]:
@@ -91,14 +91,14 @@ class Links:
         """
         found = {}
         for name, answer in self._get_raw_links(ports).items():
-            attrs = frames.attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
+            attrs = frames.parse_attributes(answer, frames.HEADER_BYTES + linkdump.IFINFOMSG.size)
             found[name] = (
-                attrs.get(IFLA_CARRIER) == b"\0" and frames.number(attrs.get(IFLA_CARRIER_UP_COUNT)) > 0
+                attrs.get(IFLA_CARRIER) == b"\0" and frames.parse_uint(attrs.get(IFLA_CARRIER_UP_COUNT)) > 0
             )
         return found
 
     def ensure(
-        self, links: Sequence[Link], peers: Mapping[str, PeerSpec] | None = None
+        self, links: Sequence[Link], peers: Mapping[str, VethPeerSpec] | None = None
     ) -> list[KernelError | None]:
         """Create each device, or adjust it if it exists. Return an error or None for each device.
 
@@ -110,7 +110,7 @@ class Links:
         far_ends = [link for link in links if link.master is None and link.peer]
         errors: dict[Link, KernelError | None] = {}
         for turn in filter(None, (bridges, ports, far_ends)):
-            errors.update(self._ensure_independent(turn, peers or {}))
+            errors.update(self._ensure_independent_links(turn, peers or {}))
         return [errors.get(link) for link in links]
 
     def delete(self, wanted: Sequence[str]) -> list[KernelError | None]:
@@ -127,7 +127,7 @@ class Links:
                 self._own_events.device(name, None)
                 doomed[i] = seen.ifindex
             else:
-                outcome[i] = failures.name_taken(name)
+                outcome[i] = failures.name_taken_error(name)
         for i, error in zip(doomed, self._delete_by_index([*doomed.values()]), strict=True):
             if error is not None and error.errno != errno.ENODEV:
                 outcome[i] = _device_error(wanted[i], error)
@@ -146,12 +146,12 @@ class Links:
                 # device is likely to have.
                 group = secrets.choice(DELETION_GROUPS)
                 member = linkwrite.group_attribute(group)
-                together = [linkwrite.change(member, index) for index in some]
-                together.append(linkwrite.change(member, kind=linkdump.RTM_DELLINK))
+                together = [linkwrite.pack_change_request(member, index) for index in some]
+                together.append(linkwrite.pack_change_request(member, kind=linkdump.RTM_DELLINK))
                 if not any(self._netlink.transact(together)):
                     answers += [None] * len(some)
                     continue
-            answers += self._netlink.transact([linkwrite.delete(index=index) for index in some])
+            answers += self._netlink.transact([linkwrite.pack_delete_request(index=index) for index in some])
         return answers
 
     def rename(self, old: str, new: str) -> KernelError | None:
@@ -161,24 +161,26 @@ class Links:
         """
         found = self._get_link_infos([old, new])
         if old not in found:
-            return failures.no_device(old)
+            return failures.no_device_error(old)
         if not linkdump.has_meshd_alias(found[old]):
-            return failures.name_taken(old)
+            return failures.name_taken_error(old)
         if new in found:
             ours = linkdump.has_meshd_alias(found[new])
             return (
-                _device_error(new, KernelError("", errno=errno.EEXIST)) if ours else failures.name_taken(new)
+                _device_error(new, KernelError("", errno=errno.EEXIST))
+                if ours
+                else failures.name_taken_error(new)
             )
         index = found[old].ifindex
-        named = linkwrite.change(linkwrite.name_attribute(new), index)
+        named = linkwrite.pack_change_request(linkwrite.name_attribute(new), index)
         (error,) = self._netlink.transact([named])
         if error is not None and error.errno == errno.EBUSY:
-            down, up = (linkwrite.change(b"", index, up=up) for up in (False, True))
+            down, up = (linkwrite.pack_change_request(b"", index, up=up) for up in (False, True))
             error = failures.first_error(self._netlink.transact([down, named, up]))
         return None if error is None else _device_error(new, error)
 
-    def _ensure_independent(
-        self, links: Sequence[Link], peers: Mapping[str, PeerSpec]
+    def _ensure_independent_links(
+        self, links: Sequence[Link], peers: Mapping[str, VethPeerSpec]
     ) -> Iterator[tuple[Link, KernelError | None]]:
         """Create or adjust devices that do not depend on each other. Yield (device, error or None).
 
@@ -204,7 +206,7 @@ class Links:
             elif seen is None or not _is_up_to_date(link, seen, master):
                 self._own_events.device(link.name, link)
                 todo.append((link, master, self._create_or_adjust_requests(link, seen, master, lower, spec)))
-        sends = _batches(requests for _, _, requests in todo)
+        sends = _batch_requests_by_device(requests for _, _, requests in todo)
         answers = iter([answer for some in sends for answer in self._netlink.transact(some)])
         for link, master, requests in todo:
             own = [*islice(answers, len(requests))]
@@ -212,12 +214,12 @@ class Links:
                 if refused := failures.first_error(own):
                     yield link, _device_error(link.name, refused)
                 continue
-            error = self._finish_creation(link.name, own)
+            error = self._delete_if_setup_failed(link.name, own)
             if error is not None and link.vxlan is not None and error.errno in _UNKNOWN_ATTRIBUTE:
                 # Linux before 5.1 may refuse VXLAN's don't-fragment setting, so retry without it. The kernel
                 # then limits the packet size by the path MTU of the underlay route.
-                again = linkwrite.create(link, master, inet6=self._inet6, df=False)
-                error = self._finish_creation(link.name, self._netlink.transact(again))
+                again = linkwrite.pack_create_and_configure(link, master, inet6=self._inet6, df=False)
+                error = self._delete_if_setup_failed(link.name, self._netlink.transact(again))
             yield link, error
 
     def _parent_or_bridge_error(
@@ -228,33 +230,35 @@ class Links:
             later = "the device will be recreated when the parent returns"
             return KernelError(f"its parent {link.parent} is not on this host; {later}")
         if link.kind == "ipvlan" and parent is not None and seen is None:
-            other = uppers.ipvlan_on(self._netlink, parent.ifindex)
-            if conflict := mode_conflict(parent.name, link.mode or "", other):
+            other = uppers.find_ipvlan_on_parent(self._netlink, parent.ifindex)
+            if conflict := ipvlan_mode_conflict(parent.name, link.mode or "", other):
                 return KernelError(*conflict)
-        return failures.no_device(link.master) if link.master and not master else None
+        return failures.no_device_error(link.master) if link.master and not master else None
 
     def _create_or_adjust_requests(
-        self, link: Link, seen: LinkInfo | None, master: int, parent: int, spec: PeerSpec | None
+        self, link: Link, seen: LinkInfo | None, master: int, parent: int, spec: VethPeerSpec | None
     ) -> list[bytes]:
         if seen is not None:
-            return linkwrite.adjust(link, seen, master, inet6=self._inet6)
+            return linkwrite.pack_adjust_requests(link, seen, master, inet6=self._inet6)
         if spec is not None:
-            return linkwrite.create_pair(link, master, *spec, inet6=self._inet6)
+            return linkwrite.pack_create_veth_pair(link, master, *spec, inet6=self._inet6)
         if link.peer:
-            pair = linkwrite.create_pair(link, master, link.peer, b"", link.mtu, inet6=self._inet6)
+            pair = linkwrite.pack_create_veth_pair(link, master, link.peer, b"", link.mtu, inet6=self._inet6)
             return [
                 *pair,
-                linkwrite.change(linkwrite.name_attribute(link.peer) + linkwrite.alias_attribute(link.alias)),
+                linkwrite.pack_change_request(
+                    linkwrite.name_attribute(link.peer) + linkwrite.alias_attribute(link.alias)
+                ),
             ]
-        return linkwrite.create(link, master, inet6=self._inet6, parent=parent)
+        return linkwrite.pack_create_and_configure(link, master, inet6=self._inet6, parent=parent)
 
-    def _finish_creation(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
+    def _delete_if_setup_failed(self, name: str, answers: Sequence[KernelError | None]) -> KernelError | None:
         """Return the first error in setting up a new device, or None. After an error, delete the device."""
         refused = failures.first_error(answers)
         if refused is None:
             return None
         if answers[0] is None:
-            self._netlink.transact([linkwrite.delete(name)])
+            self._netlink.transact([linkwrite.pack_delete_request(name)])
         return _device_error(name, refused)
 
     def _get_link_infos(self, wanted: Sequence[str]) -> dict[str, LinkInfo]:
@@ -263,7 +267,7 @@ class Links:
     def _get_raw_links(self, wanted: Sequence[str]) -> dict[str, bytes]:
         distinct = list(dict.fromkeys(wanted))
         found: dict[str, bytes] = {}
-        answers = self._netlink.get([*map(linkdump.get_request, distinct)])
+        answers = self._netlink.get([*map(linkdump.pack_get_request, distinct)])
         for name, answer in zip(distinct, answers, strict=True):
             if isinstance(answer, bytes):
                 found[name] = answer
@@ -272,7 +276,7 @@ class Links:
         return found
 
 
-def _batches(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
+def _batch_requests_by_device(devices: Iterable[list[bytes]]) -> Iterator[list[bytes]]:
     """Group netlink requests into batches, keeping all requests for one device in the same batch.
 
     Each batch is one system call, which the kernel completes even if the daemon is killed. So a device is
@@ -298,9 +302,9 @@ def _why_unusable(link: Link, seen: LinkInfo | None, parent: int) -> KernelError
     """
     if seen is None:
         made_here = link.kind != "veth" or (link.peer and link.master)
-        return None if made_here else failures.no_device(link.name)
+        return None if made_here else failures.no_device_error(link.name)
     if not linkdump.has_meshd_alias(seen):
-        return failures.name_taken(link.name)
+        return failures.name_taken_error(link.name)
     have = linkdump.to_link(seen, None, link.parent if seen.peer == parent else "another device")
     why = (
         f"kind is {seen.kind or 'none'}, should be {link.kind}" if have is None else why_recreate(link, have)

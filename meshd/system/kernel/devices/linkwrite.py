@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from meshd.config import MTU_MIN_V6
 from meshd.core.plan import names
-from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, VxlanDeviceSettings
 from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.devices.linkdump import IFLA_BR_MCAST_SNOOPING, IFLA_BR_STP_STATE
@@ -27,16 +27,20 @@ IFLA_BR_VLAN_DEFAULT_PVID = 39
 IFLA_VXLAN_UDP_CSUM, IFLA_VXLAN_DF = 18, 29
 VXLAN_DF_SET = 1
 
-_NO_STP_OR_SNOOPING = frames.u32(IFLA_BR_STP_STATE, 0) + frames.attribute(IFLA_BR_MCAST_SNOOPING, b"\0")
-NO_LINK_LOCAL = frames.attribute(
+_NO_STP_OR_SNOOPING = frames.pack_u32(IFLA_BR_STP_STATE, 0) + frames.pack_attribute(
+    IFLA_BR_MCAST_SNOOPING, b"\0"
+)
+NO_LINK_LOCAL = frames.pack_attribute(
     linkdump.IFLA_AF_SPEC,
-    frames.attribute(
-        linkdump.AF_INET6, frames.attribute(IFLA_INET6_ADDR_GEN_MODE, bytes([ADDR_GEN_MODE_NONE]))
+    frames.pack_attribute(
+        linkdump.AF_INET6, frames.pack_attribute(IFLA_INET6_ADDR_GEN_MODE, bytes([ADDR_GEN_MODE_NONE]))
     ),
 )
 
 
-def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int = 0) -> list[bytes]:
+def pack_create_and_configure(
+    link: Link, master: int, *, inet6: bool, df: bool = True, parent: int = 0
+) -> list[bytes]:
     """Pack the requests that create a device, configure it and set it up.
 
     ``master`` is the ifindex of the device's bridge, or 0. ``parent`` is the ifindex of a macvlan's parent.
@@ -48,7 +52,7 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     mtu = link.mtu
     if link.kind == "bridge" and mtu:
         mtu += 1 if mtu == MTU_MIN_V6 else -1
-    new = new_device(
+    new = pack_new_device(
         link.name,
         link.kind,
         _pack_kind_settings(link, df),
@@ -61,7 +65,7 @@ def create(link: Link, master: int, *, inet6: bool, df: bool = True, parent: int
     return [*messages, route_localnet_request(link.name, on=True)] if link.localnet else messages
 
 
-def create_pair(
+def pack_create_veth_pair(
     link: Link, master: int, peer: str, peer_mac: bytes, peer_mtu: int, pid: int = 0, *, inet6: bool
 ) -> list[bytes]:
     """Pack the requests that create a veth pair and configure the end ``link``. The other end stays down.
@@ -71,15 +75,15 @@ def create_pair(
     """
     other = name_attribute(peer) + mtu_attribute(peer_mtu)
     if pid:
-        other += frames.u32(IFLA_NET_NS_PID, pid)
+        other += frames.pack_u32(IFLA_NET_NS_PID, pid)
     if peer_mac:
-        other += frames.attribute(linkdump.IFLA_ADDRESS, peer_mac)
-    data = frames.attribute(VETH_INFO_PEER, linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + other)
-    new = new_device(link.name, "veth", data, mtu=link.mtu, mac=link.mac, master=master)
+        other += frames.pack_attribute(linkdump.IFLA_ADDRESS, peer_mac)
+    data = frames.pack_attribute(VETH_INFO_PEER, linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + other)
+    new = pack_new_device(link.name, "veth", data, mtu=link.mtu, mac=link.mac, master=master)
     return [new, *_configure_and_set_up(link, 0, inet6)]
 
 
-def new_device(
+def pack_new_device(
     name: str,
     kind: str,
     data: bytes = b"",
@@ -94,33 +98,33 @@ def new_device(
     ``data`` holds the attributes specific to ``kind``. With ``mtu`` 0 or ``mac`` None, the kernel chooses the
     value. ``master`` and ``parent`` are ifindexes, or 0 for none.
     """
-    more = frames.u32(linkdump.IFLA_LINK, parent) if parent else b""
+    more = frames.pack_u32(linkdump.IFLA_LINK, parent) if parent else b""
     more += mtu_attribute(mtu) if mtu else b""
-    more += b"" if mac is None else frames.attribute(linkdump.IFLA_ADDRESS, mac)
-    more += frames.attribute(linkdump.IFLA_LINKINFO, _pack_link_info(kind, data))
-    more += frames.u32(linkdump.IFLA_MASTER, master) if master else b""
-    return change(name_attribute(name) + more, flags=frames.CREATE | frames.EXCL)
+    more += b"" if mac is None else frames.pack_attribute(linkdump.IFLA_ADDRESS, mac)
+    more += frames.pack_attribute(linkdump.IFLA_LINKINFO, _pack_link_info(kind, data))
+    more += frames.pack_u32(linkdump.IFLA_MASTER, master) if master else b""
+    return pack_change_request(name_attribute(name) + more, flags=frames.CREATE | frames.EXCL)
 
 
-def adjust(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> list[bytes]:
+def pack_adjust_requests(link: Link, seen: linkdump.LinkInfo, master: int, *, inet6: bool) -> list[bytes]:
     """Pack the requests that make an existing device match ``link``.
 
     The device is added to its bridge first, because only a bridge port accepts port flags.
     """
     first = b""
     if seen.master != master:
-        first += frames.u32(linkdump.IFLA_MASTER, master)
+        first += frames.pack_u32(linkdump.IFLA_MASTER, master)
     if link.mac is not None and seen.mac != link.mac:
-        first += frames.attribute(linkdump.IFLA_ADDRESS, link.mac)
+        first += frames.pack_attribute(linkdump.IFLA_ADDRESS, link.mac)
     if link.vxlan is not None and seen.vxlan != link.vxlan:
-        first += frames.attribute(
+        first += frames.pack_attribute(
             linkdump.IFLA_LINKINFO, _pack_link_info("vxlan", _pack_mutable_vxlan_settings(link.vxlan))
         )
-    messages = [change(first, seen.ifindex)] if first else []
+    messages = [pack_change_request(first, seen.ifindex)] if first else []
     if inet6 and not seen.inet6 and link.mtu >= MTU_MIN_V6:
         # Raising the MTU to 1,280 or more re-enables IPv6. Set the device down in the same request, because
         # the kernel would otherwise give the device a link-local address.
-        messages.append(change(mtu_attribute(link.mtu), seen.ifindex, up=False))
+        messages.append(pack_change_request(mtu_attribute(link.mtu), seen.ifindex, up=False))
     messages += _configure_and_set_up(link, seen.ifindex, inet6 and (seen.inet6 or link.mtu > 0))
     if link.localnet != seen.localnet:
         messages.append(route_localnet_request(link.name, on=link.localnet))
@@ -132,7 +136,7 @@ def route_localnet_request(name: str, *, on: bool) -> bytes:
     return _ipv4_sysctls_request(name, {linkdump.IPV4_DEVCONF_ROUTE_LOCALNET: on})
 
 
-def change(
+def pack_change_request(
     attributes: bytes,
     index: int = 0,
     *,
@@ -145,12 +149,12 @@ def change(
     ``up`` sets the device up or down. If ``up`` is None, the device stays as it is.
     """
     head = linkdump.IFINFOMSG.pack(0, 0, index, int(up or False), int(up is not None))
-    return frames.request(kind, flags, head + attributes)
+    return frames.pack_request(kind, flags, head + attributes)
 
 
-def delete(name: str = "", index: int = 0) -> bytes:
+def pack_delete_request(name: str = "", index: int = 0) -> bytes:
     """Pack the deletion of a device by name, or by ifindex if the name is ""."""
-    return change(name_attribute(name) if name else b"", index, kind=linkdump.RTM_DELLINK)
+    return pack_change_request(name_attribute(name) if name else b"", index, kind=linkdump.RTM_DELLINK)
 
 
 def group_attribute(group: int) -> bytes:
@@ -159,29 +163,29 @@ def group_attribute(group: int) -> bytes:
     Deleting a device is slow, because the kernel waits until nothing uses the device. When one request
     deletes a whole group, the kernel waits only once.
     """
-    return frames.u32(IFLA_GROUP, group)
+    return frames.pack_u32(IFLA_GROUP, group)
 
 
 def name_attribute(name: str) -> bytes:
     """Encode a device's name."""
-    return frames.string(linkdump.IFLA_IFNAME, name)
+    return frames.pack_string(linkdump.IFLA_IFNAME, name)
 
 
 def mtu_attribute(mtu: int) -> bytes:
     """Encode an MTU in bytes."""
-    return frames.u32(linkdump.IFLA_MTU, mtu)
+    return frames.pack_u32(linkdump.IFLA_MTU, mtu)
 
 
 def alias_attribute(alias: str) -> bytes:
     """Encode the alias that marks a device as ours."""
-    return frames.string(linkdump.IFLA_IFALIAS, alias)
+    return frames.pack_string(linkdump.IFLA_IFALIAS, alias)
 
 
 def mode_attribute(kind: str, mode: str) -> bytes:
-    """Encode the mode of a macvlan or ipvlan, as the ``data`` of ``new_device``."""
+    """Encode the mode of a macvlan or ipvlan, as the ``data`` of ``pack_new_device``."""
     if kind == "macvlan":
-        return frames.u32(linkdump.IFLA_MODE, linkdump.MACVLAN_MODES[mode])
-    return frames.attribute(linkdump.IFLA_MODE, struct.pack("=H", linkdump.IPVLAN_MODES[mode]))
+        return frames.pack_u32(linkdump.IFLA_MODE, linkdump.MACVLAN_MODES[mode])
+    return frames.pack_attribute(linkdump.IFLA_MODE, struct.pack("=H", linkdump.IPVLAN_MODES[mode]))
 
 
 def _configure_and_set_up(link: Link, index: int, inet6: bool) -> list[bytes]:
@@ -200,13 +204,13 @@ def _configure_and_set_up(link: Link, index: int, inet6: bool) -> list[bytes]:
     if link.port is not None and link.master is not None:
         info += _pack_bridge_port_flags(link.port)
     if info:
-        more += frames.attribute(linkdump.IFLA_LINKINFO, info)
+        more += frames.pack_attribute(linkdump.IFLA_LINKINFO, info)
     return [
-        change(name + more, index),
+        pack_change_request(name + more, index),
         *([_ipv4_sysctls_request(link.name, linkdump.NARROW)] if link.narrow else []),
         *([_ipv4_sysctls_request(link.name, linkdump.ACCEPT_LOCAL)] if link.accept_local else []),
         *([_ipv4_sysctls_request(link.name, linkdump.QUIET)] if link.quiet else []),
-        change(name, index, up=link.up),
+        pack_change_request(name, index, up=link.up),
     ]
 
 
@@ -218,60 +222,60 @@ def _pack_bridge_settings(*, netfilter: bool) -> bytes:
     """
     data = _NO_STP_OR_SNOOPING
     if netfilter:
-        data += b"".join(frames.attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
+        data += b"".join(frames.pack_attribute(flag, b"\1") for flag in linkdump.NETFILTER_FLAGS)
     return _pack_link_info("bridge", data)
 
 
 def _pack_link_info(kind: str, data: bytes) -> bytes:
-    specific = frames.attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
-    return frames.string(linkdump.IFLA_INFO_KIND, kind) + specific
+    specific = frames.pack_attribute(linkdump.IFLA_INFO_DATA, data) if data else b""
+    return frames.pack_string(linkdump.IFLA_INFO_KIND, kind) + specific
 
 
 def _ipv4_sysctls_request(name: str, knobs: Mapping[int, int]) -> bytes:
     """Pack a request that sets a device's IPv4 sysctls, because the daemon cannot write to /proc/sys."""
-    values = b"".join(frames.u32(at, value) for at, value in knobs.items())
-    inet = frames.attribute(linkdump.AF_INET, frames.attribute(linkdump.IFLA_INET_CONF, values))
-    return change(name_attribute(name) + frames.attribute(linkdump.IFLA_AF_SPEC, inet))
+    values = b"".join(frames.pack_u32(at, value) for at, value in knobs.items())
+    inet = frames.pack_attribute(linkdump.AF_INET, frames.pack_attribute(linkdump.IFLA_INET_CONF, values))
+    return pack_change_request(name_attribute(name) + frames.pack_attribute(linkdump.IFLA_AF_SPEC, inet))
 
 
 def _pack_kind_settings(link: Link, df: bool) -> bytes:
     if link.kind == "bridge":
         # With a default VLAN, the kernel stores every FDB entry twice, so turn the default VLAN off. A bridge
         # with the host's NICs as ports keeps it, because the operator may need it.
-        no_vlan = frames.attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
+        no_vlan = frames.pack_attribute(IFLA_BR_VLAN_DEFAULT_PVID, bytes(2))
         return _NO_STP_OR_SNOOPING + (b"" if names.is_lan_bridge(link.alias) else no_vlan)
     if link.mode is not None:
         return mode_attribute(link.kind, link.mode)
     return b"" if link.vxlan is None else _pack_vxlan_settings(link.vxlan, df)
 
 
-def _pack_mutable_vxlan_settings(vxlan: Vxlan) -> bytes:
+def _pack_mutable_vxlan_settings(vxlan: VxlanDeviceSettings) -> bytes:
     """Pack the VXLAN settings that we change in place."""
     kind = linkdump.IFLA_VXLAN_LOCAL if len(vxlan.local) == 4 else linkdump.IFLA_VXLAN_LOCAL6
     return (
-        frames.attribute(kind, vxlan.local)
-        + frames.attribute(linkdump.IFLA_VXLAN_TTL, bytes([vxlan.ttl]))
-        + frames.attribute(linkdump.IFLA_VXLAN_LEARNING, bytes([vxlan.learning]))
+        frames.pack_attribute(kind, vxlan.local)
+        + frames.pack_attribute(linkdump.IFLA_VXLAN_TTL, bytes([vxlan.ttl]))
+        + frames.pack_attribute(linkdump.IFLA_VXLAN_LEARNING, bytes([vxlan.learning]))
     )
 
 
-def _pack_vxlan_settings(vxlan: Vxlan, df: bool) -> bytes:
+def _pack_vxlan_settings(vxlan: VxlanDeviceSettings, df: bool) -> bytes:
     settings = {IFLA_VXLAN_UDP_CSUM: 1}
     if df:
         settings[IFLA_VXLAN_DF] = VXLAN_DF_SET
-    data = frames.u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _pack_mutable_vxlan_settings(vxlan)
-    data += frames.attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
+    data = frames.pack_u32(linkdump.IFLA_VXLAN_ID, vxlan.vni) + _pack_mutable_vxlan_settings(vxlan)
+    data += frames.pack_attribute(linkdump.IFLA_VXLAN_PORT, vxlan.port.to_bytes(2, "big"))
     # The plan omits this range: it cannot be changed in place, and recreating a device would lose packets.
     sources = linkdump.PORT_RANGE.pack(VXLAN_SOURCE_PORTS[0], VXLAN_SOURCE_PORTS[-1])
-    data += frames.attribute(linkdump.IFLA_VXLAN_PORT_RANGE, sources)
-    return data + b"".join(frames.attribute(kind, bytes([value])) for kind, value in settings.items())
+    data += frames.pack_attribute(linkdump.IFLA_VXLAN_PORT_RANGE, sources)
+    return data + b"".join(frames.pack_attribute(kind, bytes([value])) for kind, value in settings.items())
 
 
 @functools.cache
 def _pack_bridge_port_flags(port: BridgePortFlags) -> bytes:
     flags = b"".join(
-        frames.attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
+        frames.pack_attribute(at, bytes([getattr(port, field)])) for field, at in linkdump.PORT_FLAGS.items()
     )
-    return frames.string(linkdump.IFLA_INFO_SLAVE_KIND, "bridge") + frames.attribute(
+    return frames.pack_string(linkdump.IFLA_INFO_SLAVE_KIND, "bridge") + frames.pack_attribute(
         linkdump.IFLA_INFO_SLAVE_DATA, flags
     )

@@ -20,10 +20,10 @@ _S32 = struct.Struct("=i")
 
 def assigned_nsids(link: netlink.Netlink) -> list[int]:
     """Return every namespace id (nsid) that our network namespace has assigned. Raises KernelError."""
-    return [nsid for nsid in _parse_nsids(link.dump(_request(RTM_GETNSID))) if nsid >= 0]
+    return [nsid for nsid in _parse_nsids(link.dump(_encode_rtgen_request(RTM_GETNSID))) if nsid >= 0]
 
 
-def devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
+def read_namespace_devices(link: netlink.Netlink, nsid: int) -> list[linkdump.LinkInfo]:
     """Read the devices of another namespace.
 
     Return [] if that namespace was just destroyed, or belongs to another user namespace.
@@ -41,35 +41,35 @@ def own_nsid(link: netlink.Netlink) -> int:
     parent is in our namespace.
     """
     with link.namespace() as fd:
-        return _get(link, frames.s32(NETNSA_FD, fd))
+        return _query_nsid(link, frames.pack_s32(NETNSA_FD, fd))
 
 
-def of_process(link: netlink.Netlink, pid: int) -> int:
+def nsid_of_process(link: netlink.Netlink, pid: int) -> int:
     """Return the id of a process's namespace, or a negative number if it has none. Raises KernelError."""
-    return _get(link, frames.s32(NETNSA_PID, pid))
+    return _query_nsid(link, frames.pack_s32(NETNSA_PID, pid))
 
 
 def assign_to_named_namespaces(link: netlink.Netlink) -> None:
     """Give an id to each namespace in /run/netns that lacks one.
 
     The kernel assigns an id when a device moves to a namespace, but not when a device is created there."""
-    any_id = frames.s32(NETNSA_NSID, -1)
+    any_id = frames.pack_s32(NETNSA_NSID, -1)
     for path in NAMED.glob("*"):
         with contextlib.suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
-            which = frames.s32(NETNSA_FD, file.fileno())
+            which = frames.pack_s32(NETNSA_FD, file.fileno())
             # This fails harmlessly if the namespace already has an id.
-            link.transact([_request(RTM_NEWNSID, which + any_id)])
+            link.transact([_encode_rtgen_request(RTM_NEWNSID, which + any_id)])
 
 
-def _get(link: netlink.Netlink, which: bytes) -> int:
-    (answer,) = link.get([_request(RTM_GETNSID, which)])
+def _query_nsid(link: netlink.Netlink, which: bytes) -> int:
+    (answer,) = link.get([_encode_rtgen_request(RTM_GETNSID, which)])
     if isinstance(answer, KernelError):
         raise answer
     return _parse_nsids([answer])[0]
 
 
-def _request(kind: int, attributes: bytes = b"") -> bytes:
-    return frames.request(kind, 0, _RTGENMSG.pack() + attributes)
+def _encode_rtgen_request(kind: int, attributes: bytes = b"") -> bytes:
+    return frames.pack_request(kind, 0, _RTGENMSG.pack() + attributes)
 
 
 def _parse_nsids(chunks: list[bytes]) -> list[int]:

@@ -8,13 +8,17 @@ from meshd.system.kernel.netlink import netlink
 from meshd.system.kernel.rtnetlink import addresses
 
 
-def read(link: netlink.Netlink, port: str) -> ContainerInterface | None:
+def read_veth_container_end(link: netlink.Netlink, port: str) -> ContainerInterface | None:
     """Return the container end of a veth pair, or None if either end is gone. Raises KernelError."""
-    here = linkdump.get(link, port)
-    return read_at(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
+    here = linkdump.read_device(link, port)
+    return (
+        read_device_in_namespace(link, here.nsid, here.peer, up=here.up) if here and here.elsewhere else None
+    )
 
 
-def read_at(link: netlink.Netlink, nsid: int, index: int, *, up: bool = True) -> ContainerInterface | None:
+def read_device_in_namespace(
+    link: netlink.Netlink, nsid: int, index: int, *, up: bool = True
+) -> ContainerInterface | None:
     """Return the device ``index`` in the namespace ``nsid``, or None if it is gone. Raises KernelError."""
     (answer,) = link.get([lanlinks.get_in_namespace(index, nsid)])
     if isinstance(answer, KernelError):

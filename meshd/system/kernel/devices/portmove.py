@@ -42,7 +42,7 @@ _Step = tuple[bytes, tuple[int, ...], str]
 """One step of moving a NIC: (netlink request, errnos to ignore, description for error messages)."""
 
 
-def join(
+def add_nic_to_bridge(
     link: netlink.Netlink,
     nic: Device,
     bridge: Device,
@@ -63,31 +63,31 @@ def join(
     again = configuration.subtract_items(lost, [*before, *on_bridge])
     later = [thing for thing in before if configuration.is_v6_address(thing)]
     steps = [
-        _change_link_step(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac), up=True),
+        _change_link_step(bridge, f"MAC of {bridge.name}", frames.pack_attribute(IFLA_ADDRESS, mac), up=True),
         _change_link_step(
-            nic, f"{nic.name} as a port of {bridge.name}", frames.u32(IFLA_MASTER, bridge.number)
+            nic, f"{nic.name} as a port of {bridge.name}", frames.pack_u32(IFLA_MASTER, bridge.number)
         ),
         *_activate_bridge_steps(bridge, queue),
-        *_add_steps([*before, *again], nic, bridge),
-        *_delete_steps([thing for thing in before if thing not in later], nic),
+        *_steps_to_add_config([*before, *again], nic, bridge),
+        *_steps_to_delete_config([thing for thing in before if thing not in later], nic),
     ]
-    steps += _copy_neighbours(link, nic, bridge, len(steps))
+    steps += _neighbour_copy_steps(link, nic, bridge, len(steps))
     refused = _run_steps(link, steps)
     if not refused:
         _wait_for_ipv6_addresses(link, later, bridge)
-        refused = _run_steps(link, _delete_steps(later, nic))
+        refused = _run_steps(link, _steps_to_delete_config(later, nic))
     left = [item for item in configuration.read(link, nic.number) if not configuration.is_link_local(item)]
     if not refused and not left:
         return before
-    why = refused[0] if refused else KernelError(f"{nic.name} still has {_items_text(left)}")
-    problems = _run_steps(link, _add_steps(before, nic, nic))
+    why = refused[0] if refused else KernelError(f"{nic.name} still has {_describe_config_items(left)}")
+    problems = _run_steps(link, _steps_to_add_config(before, nic, nic))
     _wait_for_ipv6_addresses(link, later, nic)
     added = configuration.subtract_items(configuration.read(link, bridge.number), on_bridge)
-    problems += _run_steps(link, [*_delete_steps(added, bridge), _leave_bridge_step(nic)])
-    raise _rollback_error(why, nic, before, configuration.read(link, nic.number), problems)
+    problems += _run_steps(link, [*_steps_to_delete_config(added, bridge), _leave_bridge_step(nic)])
+    raise _failed_move_error(why, nic, before, configuration.read(link, nic.number), problems)
 
 
-def leave(
+def remove_nic_from_bridge(
     link: netlink.Netlink,
     nic: Device,
     bridge: Device | None,
@@ -104,32 +104,34 @@ def leave(
 
     Raises KernelError if the kernel cannot be queried at all.
     """
-    put_back = _add_steps(lost, source or nic, nic)
+    put_back = _steps_to_add_config(lost, source or nic, nic)
     if bridge is None:
         return _run_steps(link, [*put_back, _leave_bridge_step(nic)])
     later = [thing for thing in moving if configuration.is_v6_address(thing)]
     steps = [
-        *_add_steps(moving, bridge, nic),
+        *_steps_to_add_config(moving, bridge, nic),
         *put_back,
-        *_delete_steps([thing for thing in moving if thing not in later], bridge),
+        *_steps_to_delete_config([thing for thing in moving if thing not in later], bridge),
     ]
-    steps += _copy_neighbours(link, bridge, nic, len(steps))
+    steps += _neighbour_copy_steps(link, bridge, nic, len(steps))
     refused = _run_steps(link, steps)
     _wait_for_ipv6_addresses(link, later, nic)
-    new_mac = _change_link_step(bridge, f"MAC of {bridge.name}", frames.attribute(IFLA_ADDRESS, mac))
-    return refused + _run_steps(link, [*_delete_steps(later, bridge), _leave_bridge_step(nic), new_mac])
+    new_mac = _change_link_step(bridge, f"MAC of {bridge.name}", frames.pack_attribute(IFLA_ADDRESS, mac))
+    return refused + _run_steps(
+        link, [*_steps_to_delete_config(later, bridge), _leave_bridge_step(nic), new_mac]
+    )
 
 
 def _activate_bridge_steps(bridge: Device, queue: int) -> list[_Step]:
     """Return steps that activate a bridge at once, by raising its txqueuelen and then restoring it."""
     lengths = (queue + 1, queue)
     return [
-        _change_link_step(bridge, f"{bridge.name}'s queue", frames.u32(IFLA_TXQLEN, length))
+        _change_link_step(bridge, f"{bridge.name}'s queue", frames.pack_u32(IFLA_TXQLEN, length))
         for length in lengths
     ]
 
 
-def _copy_neighbours(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
+def _neighbour_copy_steps(link: netlink.Netlink, source: Device, target: Device, used: int) -> list[_Step]:
     """Return steps that copy learned neighbour entries from ``source`` to ``target``.
 
     Only as many are copied as fit into a netlink batch that already has ``used`` requests.
@@ -149,32 +151,32 @@ def _wait_for_ipv6_addresses(link: netlink.Netlink, things: Sequence[ConfigItem]
         time.sleep(BRIDGE_V6_SETTLE_STEP_S)
 
 
-def fits(things: Iterable[ConfigItem]) -> bool:
+def fits_in_one_batch(things: Iterable[ConfigItem]) -> bool:
     """Return whether one netlink batch can hold all requests that move ``things`` to another device."""
-    sizes = [2 * len(configuration.pack([thing])) + frames.HEADER_BYTES for thing in things]
+    sizes = [2 * len(configuration.pack_for_storage([thing])) + frames.HEADER_BYTES for thing in things]
     count = 2 * len(sizes) + _LINK_STEPS
     size = sum(sizes) + _LINK_STEPS_BYTES
     return count <= config.NETLINK_BATCH and size <= config.NETLINK_BATCH_BYTES
 
 
 def _change_link_step(device: Device, what: str, attributes: bytes, up: bool | None = None) -> _Step:
-    return linkwrite.change(attributes, device.number, up=up), (), what
+    return linkwrite.pack_change_request(attributes, device.number, up=up), (), what
 
 
 def _leave_bridge_step(nic: Device) -> _Step:
-    return _change_link_step(nic, f"{nic.name} as a standalone interface", frames.u32(IFLA_MASTER, 0))
+    return _change_link_step(nic, f"{nic.name} as a standalone interface", frames.pack_u32(IFLA_MASTER, 0))
 
 
-def _add_steps(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
+def _steps_to_add_config(things: Sequence[ConfigItem], source: Device, target: Device) -> list[_Step]:
     ordered = configuration.in_dependency_order(things)
     steps = zip(configuration.copy_requests(ordered, source, target), ordered, strict=True)
     return [(message, _THERE, f"{configuration.text(thing)} on {target.name}") for message, thing in steps]
 
 
-def _delete_steps(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
+def _steps_to_delete_config(things: Sequence[ConfigItem], device: Device) -> list[_Step]:
     return [
         (message, _AWAY, f"removing the moved configuration from {device.name}")
-        for message in configuration.delete_requests(things, device)
+        for message in configuration.pack_delete_requests(things, device)
     ]
 
 
@@ -187,7 +189,7 @@ def _run_steps(link: netlink.Netlink, steps: Sequence[_Step]) -> list[KernelErro
     ]
 
 
-def _rollback_error(
+def _failed_move_error(
     why: KernelError,
     nic: Device,
     before: Sequence[ConfigItem],
@@ -197,7 +199,7 @@ def _rollback_error(
     """Build the error for a failed move, saying whether the rollback restored everything."""
     missing = configuration.subtract_items(before, now)
     if missing or problems:
-        told = _items_text(missing) if missing else problems[0].what
+        told = _describe_config_items(missing) if missing else problems[0].what
         return KernelError(
             f"{nic.name} could not become a port ({why.what}), and is now missing {told}",
             "reapply this host's network configuration to the interface, "
@@ -209,5 +211,5 @@ def _rollback_error(
     )
 
 
-def _items_text(things: Sequence[ConfigItem]) -> str:
+def _describe_config_items(things: Sequence[ConfigItem]) -> str:
     return text_first(things, _NAMED_MAX, configuration.text)

@@ -3,7 +3,7 @@
 import errno
 
 from meshd.core.plan.kerneloptions import OPTIONS
-from meshd.system.kernel.devices.linkwrite import new_device
+from meshd.system.kernel.devices.linkwrite import pack_new_device
 from meshd.system.kernel.netlink.netlink import Netlink
 
 KINDS = {option.link_kind: option.needed_for for option in OPTIONS if option.link_kind}
@@ -17,12 +17,12 @@ rtnl_newlink, rtnl_create_link).
 """
 
 
-def supports(netlink: Netlink, kind: str) -> bool:
+def supports_device_kind(netlink: Netlink, kind: str) -> bool:
     """Return whether this kernel has a device kind. Raises KernelError."""
-    (error,) = netlink.transact([new_device("mtasked", kind, mtu=IMPOSSIBLE_MTU)])
+    (error,) = netlink.transact([pack_new_device("mtasked", kind, mtu=IMPOSSIBLE_MTU)])
     return error is None or error.errno != errno.EOPNOTSUPP
 
 
-def missing_kinds(netlink: Netlink) -> dict[str, str]:
+def unsupported_device_kinds(netlink: Netlink) -> dict[str, str]:
     """Map each device kind that this kernel lacks to the feature that needs it. Raises KernelError."""
-    return {kind: feature for kind, feature in KINDS.items() if not supports(netlink, kind)}
+    return {kind: feature for kind, feature in KINDS.items() if not supports_device_kind(netlink, kind)}

@@ -39,9 +39,9 @@ def visible_upper_devices(link: netlink.Netlink, index: int) -> Iterator[Stacked
     yield from _uppers_in_namespaces(link, index, sorted({*nsids.assigned_nsids(link)} - {*known}))
 
 
-def ipvlan_on(link: netlink.Netlink, index: int) -> StackedDevice | None:
+def find_ipvlan_on_parent(link: netlink.Netlink, index: int) -> StackedDevice | None:
     """Return an ipvlan that already exists on the interface ``index``, if any. Raises KernelError."""
-    parent = linkdump.get(link, "", index)
+    parent = linkdump.read_device(link, "", index)
     if parent is None:
         return None
     if parent.kind in IPVLANS:  # the kernel would put a new ipvlan on this ipvlan's NIC
@@ -71,7 +71,7 @@ def find_dependent_device(link: netlink.Netlink, index: int) -> StackedDevice | 
     # Detect devices in namespaces that we cannot see: creating a passthru macvlan fails if the parent carries
     # any other macvlan or ipvlan.
     create = lanlinks.new_container_device(name, "macvlan", "passthru", index, 0, None)
-    error, _ = link.transact([create, linkwrite.delete(name)])
+    error, _ = link.transact([create, linkwrite.pack_delete_request(name)])
     kind = {errno.EINVAL: "macvlan", errno.EBUSY: "ipvlan"}.get(error.errno if error else 0)
     return StackedDevice(kind) if kind else None
 
@@ -80,12 +80,12 @@ def _uppers_in_namespaces(
     link: netlink.Netlink, index: int, namespaces: list[int]
 ) -> Iterator[StackedDevice]:
     for nsid in namespaces:
-        for seen in nsids.devices(link, nsid):
+        for seen in nsids.read_namespace_devices(link, nsid):
             if _lower_ifindex(seen) == index and seen.elsewhere and seen.nsid == nsids.own_nsid(link):
                 yield StackedDevice(seen.kind, seen.name, seen.mode, elsewhere=True)
 
 
 def _lower_ifindex(seen: LinkInfo) -> int:
     if seen.kind == "vxlan":
-        return frames.number(seen.data.get(IFLA_VXLAN_LINK))
+        return frames.parse_uint(seen.data.get(IFLA_VXLAN_LINK))
     return seen.peer if seen.kind in STACKED else 0

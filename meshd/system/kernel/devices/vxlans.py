@@ -24,24 +24,24 @@ class ForeignVxlan(NamedTuple):
     family: int  # the IP version of the device's socket: 4, 6, or 0 for both
     external: bool  # the device is in "external" mode, and so receives every VNI on its UDP port
 
-    def has_port(self, port: int, family: int) -> bool:
+    def uses_udp_port(self, port: int, family: int) -> bool:
         """Return whether the device uses this UDP port in this address family."""
         return self.port == port and self.family in (0, family)
 
 
-def foreign(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
+def read_foreign_vxlans(link: netlink.Netlink, mark: str) -> list[ForeignVxlan]:
     """Return the VXLAN devices that do not belong to this cluster, sorted by name. Raises KernelError.
 
     ``mark`` is the string that identifies this cluster in device aliases.
     """
     found = []
-    ours = linkdump.alias_bytes(names.alias_prefix(mark))
-    chunks = link.dump(linkdump.dump_request("vxlan"), settled=False)
-    for message in frames.messages(chunks, linkdump.RTM_NEWLINK):
+    ours = linkdump.alias_search_pattern(names.alias_prefix(mark))
+    chunks = link.dump(linkdump.pack_dump_request("vxlan"), settled=False)
+    for message in frames.payloads_of_type(chunks, linkdump.RTM_NEWLINK):
         if ours in message:
             continue  # skip our own devices unparsed: they are the majority, and each parse takes 15 us
         seen = linkdump.parse_body(message)
-        if seen.kind != "vxlan" or names.alias_network(seen.alias, mark) is not None:
+        if seen.kind != "vxlan" or names.network_id_from_alias(seen.alias, mark) is not None:
             continue
         external = seen.data.get(IFLA_VXLAN_COLLECT_METADATA, b"\0") != b"\0"
         v6 = any(any(seen.data.get(number, b"")) for number in (IFLA_VXLAN_GROUP6, IFLA_VXLAN_LOCAL6))

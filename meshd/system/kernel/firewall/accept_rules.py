@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 from meshd.core.plan.changes.kinds import NFT, Named
 from meshd.core.plan.host import accept_rules
 from meshd.core.plan.host.accept_rules import Hook, InsertedRule
-from meshd.core.plan.objects import BlockingChainFinding, Chain, Finding
+from meshd.core.plan.objects import BlockingChainFinding, Finding, ForeignChain
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall import blockers, foreign, nfttool
@@ -26,24 +26,24 @@ WHY_NEEDLESS = "that chain drops nothing without these rules, or open_forward is
 class AcceptRuleChange(NamedTuple):
     """A change that meshd has made to its rules in a forward chain."""
 
-    chain: Chain
+    chain: ForeignChain
     kind: Literal["added", "removed", "restored"]
 
 
-class _Difference(NamedTuple):
+class _ChainRuleDiff(NamedTuple):
     """meshd's rules for one base chain, as they are and as they should be."""
 
-    chain: Chain
+    chain: ForeignChain
     have: dict[int, InsertedRule]  # by handle
     want: list[InsertedRule]
 
     @property
-    def is_settled(self) -> bool:
+    def is_up_to_date(self) -> bool:
         by_chain = attrgetter("chain")
         return sorted(self.have.values(), key=by_chain) == sorted(self.want, key=by_chain)
 
 
-def rules_display_name(chain: Chain) -> Named:
+def rules_display_name(chain: ForeignChain) -> Named:
     """Return the display name of meshd's rules in a forward chain."""
     # Earlier versions recognise these rules in another host's trace evidence by the word "accepts".
     return NFT, f"accepts for our bridges in chain {chain}"
@@ -60,17 +60,19 @@ class AcceptRuleManager:
         self._own_events = own_events
         self._generation = generation
         self._table = table
-        self._firewalls = foreign.Firewalls(own_events, None)
+        self._firewalls = foreign.ForeignTablesSnapshot(own_events, None)
         self._wanted: dict[Hook, bool] = {}
         self.relay_device = ""  # the name of the tunnel, while this host relays for others
-        self._opened: set[Chain] = set()  # the forward chains that had meshd's rules after the last pass
+        self._opened: set[ForeignChain] = (
+            set()
+        )  # the forward chains that had meshd's rules after the last pass
         # For each hook, why chains still drop meshd's packets, as of the last pass.
-        self.blocked: dict[Hook, dict[Chain, KernelError]] = {"forward": {}, "input": {}}
+        self.blocked: dict[Hook, dict[ForeignChain, KernelError]] = {"forward": {}, "input": {}}
 
-    def firewalls(self) -> foreign.Firewalls:
+    def firewalls(self) -> foreign.ForeignTablesSnapshot:
         """Return the other firewalls' rules, which are read again only after a change. Raises KernelError."""
         if (generation := self._generation()) != self._firewalls.generation:
-            self._firewalls = foreign.Firewalls(self._own_events, generation)
+            self._firewalls = foreign.ForeignTablesSnapshot(self._own_events, generation)
         return self._firewalls
 
     def ensure(self, hook: Hook, *, wanted: bool) -> list[AcceptRuleChange]:
@@ -80,17 +82,17 @@ class AcceptRuleManager:
         """
         self._wanted[hook] = wanted
         firewalls = self.firewalls()
-        refused = dict[Chain, KernelError]()
-        differences = list(self._differences(firewalls, hook, refused))
-        pending = [each for each in differences if not each.is_settled]
+        refused = dict[ForeignChain, KernelError]()
+        differences = list(self._compare_base_chains(firewalls, hook, refused))
+        pending = [each for each in differences if not each.is_up_to_date]
         if pending and self._generation() != firewalls.generation:
             # A table that was reloaded meanwhile uses the same handles for other rules. Read it once more.
-            differences = list(self._differences(self.firewalls(), hook, refused))
-            pending = [each for each in differences if not each.is_settled]
+            differences = list(self._compare_base_chains(self.firewalls(), hook, refused))
+            pending = [each for each in differences if not each.is_up_to_date]
         done = []
         for each in pending:
             try:
-                self._write(hook, each)
+                self._replace_chain_rules(hook, each)
                 done.append(each)
             except KernelError as error:
                 refused[each.chain] = error
@@ -121,18 +123,18 @@ class AcceptRuleManager:
         Raises KernelError.
         """
         firewalls = self.firewalls()
-        blocked = dict[Chain, KernelError]()
+        blocked = dict[ForeignChain, KernelError]()
         missing = list[Finding]()
         stale = list[Finding]()
-        for each in self._differences(firewalls, "forward", blocked):
-            if each.want and not each.is_settled:
+        for each in self._compare_base_chains(firewalls, "forward", blocked):
+            if each.want and not each.is_up_to_date:
                 why = WHY_MISPLACED if each.have else WHY_SHUT
                 refused = self.blocked["forward"].get(each.chain)
                 why, remedy = (f"{why}; {refused.what}", refused.remedy) if refused else (why, "")
                 missing.append(
                     BlockingChainFinding(*rules_display_name(each.chain), why, remedy, each.chain.family)
                 )
-            elif not each.is_settled:
+            elif not each.is_up_to_date:
                 stale.append(Finding(*rules_display_name(each.chain), WHY_NEEDLESS))
         if self._wanted.get("forward"):
             blocked |= blockers.blocking_forward_chains(firewalls)
@@ -142,17 +144,17 @@ class AcceptRuleManager:
             )
         return missing, stale
 
-    def _change_kind(self, each: _Difference) -> Literal["added", "removed", "restored", ""]:
+    def _change_kind(self, each: _ChainRuleDiff) -> Literal["added", "removed", "restored", ""]:
         """Name the change that settled a difference. Rules that only moved are not worth a report."""
         if not each.want:
             return "removed"
         return "" if each.have else "restored" if each.chain in self._opened else "added"
 
-    def _differences(
-        self, firewalls: foreign.Firewalls, hook: Hook, refused: dict[Chain, KernelError]
-    ) -> Iterator[_Difference]:
+    def _compare_base_chains(
+        self, firewalls: foreign.ForeignTablesSnapshot, hook: Hook, refused: dict[ForeignChain, KernelError]
+    ) -> Iterator[_ChainRuleDiff]:
         """Compare each base chain on a hook with its plan. Chains that have no plan go into ``refused``."""
-        devices = [*interfaces.names().values()]
+        devices = [*interfaces.names_by_ifindex().values()]
         for table, bases in firewalls.on(hook).items():
             if table.is_owned:
                 continue
@@ -172,12 +174,12 @@ class AcceptRuleManager:
                 want = plan.additions if plan is not None else []
                 chains = {base["name"], *(each.chain for each in want)}
                 own = {handle: have.pop(handle) for handle, each in [*have.items()] if each.chain in chains}
-                found.append(_Difference(foreign.chain_of(base), own, want))
+                found.append(_ChainRuleDiff(foreign.chain_of(base), own, want))
             # Rules in any other chain, such as DOCKER-USER, are removed along with the first chain's change.
             found[0].have.update(have)
             yield from found
 
-    def _write(self, hook: Hook, each: _Difference) -> None:
+    def _replace_chain_rules(self, hook: Hook, each: _ChainRuleDiff) -> None:
         """Replace meshd's rules for one base chain, in one transaction. Raises KernelError."""
         table = {"family": each.chain.family, "table": each.chain.table}
         commands: list[dict[str, Any]] = [

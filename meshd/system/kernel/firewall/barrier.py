@@ -15,7 +15,7 @@ from meshd.system.kernel.firewall import tcfilters
 from meshd.system.kernel.netlink.netlink import Netlink
 
 
-class Barrier:
+class BarrierFilterManager:
     """Writes and repairs the filters. Methods block; use one thread at a time.
 
     A filter drops everything that the nftables rules have not marked. So call ``lift`` before a write to the
@@ -68,7 +68,7 @@ class Barrier:
 
         ``has_rules`` says whether the last write to the policy's nftables table succeeded.
         """
-        added = has_rules and self._adopt_pending()
+        added = has_rules and self._mark_pending_as_guarded()
         if (devices := {*changed}) and self._installed:
             self._installed = {
                 slot: each for slot, each in self._installed.items() if slot.device not in devices
@@ -85,7 +85,7 @@ class Barrier:
         self._exempt_ports.add(port)
         if any(slot.device == port for slot in self._installed):
             self._installed = {slot: each for slot, each in self._installed.items() if slot.device != port}
-            tcfilters.delete_qdiscs(self._netlink, self._indices([port]).values())
+            tcfilters.delete_qdiscs(self._netlink, self._ifindexes_by_name([port]).values())
 
     def repair(
         self, links: Mapping[str, Link], *, has_rules: bool, deletions: bool, keep_pods: bool = False
@@ -95,7 +95,7 @@ class Barrier:
         If ``deletions`` is true, also delete the unwanted filters that the daemon's previous run left.
         """
         if has_rules:
-            self._adopt_pending()
+            self._mark_pending_as_guarded()
         if self._was_read and not (self.in_use or self._installed):
             return []
         before = self._installed
@@ -128,20 +128,22 @@ class Barrier:
         ]
         return missing, [finding(slot, WHY_STALE) for slot in sorted(have.keys() - wanted.keys())]
 
-    def _adopt_pending(self) -> bool:
+    def _mark_pending_as_guarded(self) -> bool:
         coming = self._pending
         self._pending = set()
         self._guarded |= coming
         self.inherited -= coming
         return bool(coming)
 
-    def _indices(self, devices: Iterable[str]) -> dict[str, int]:
+    def _ifindexes_by_name(self, devices: Iterable[str]) -> dict[str, int]:
         found = ((name, self._netlink.index_of(name)) for name in {*devices})
         return {name: index for name, index in found if index is not None}
 
     def _read(self, links: Mapping[str, Link]) -> dict[FilterAttachPoint, bytes]:
         # A device that another program has renamed is left alone, and so keeps its filters.
-        return tcfilters.read(self._netlink, self._indices(filter(names.is_ours, links)))
+        return tcfilters.read(
+            self._netlink, self._ifindexes_by_name(filter(names.looks_like_meshd_device, links))
+        )
 
     def _sync_filters(self, links: Mapping[str, Link]) -> None:
         wanted = barrier.desired_filters(self._guarded | self.inherited, links)
@@ -152,7 +154,7 @@ class Barrier:
         }
         stale = [slot for slot in self._installed if slot not in wanted]
         try:
-            index = self._indices(slot.device for slot in (*puts, *stale))
+            index = self._ifindexes_by_name(slot.device for slot in (*puts, *stale))
             puts = {slot: program for slot, program in puts.items() if slot.device in index}
             refused = tcfilters.put(self._netlink, puts, index)
             refused |= tcfilters.delete(

@@ -11,7 +11,7 @@ from meshd.core.plan.host import accept_rules, remedies, verdicts
 from meshd.core.plan.host.remedies import SERVERS
 from meshd.core.plan.host.traffic import RequiredTraffic
 from meshd.core.plan.names import BRIDGE, NAME_PORT
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import checker, foreign, legacy
 
@@ -23,18 +23,18 @@ LEGACY = (
 DROPS_QUERIES = "drops containers' DNS queries to this host"
 
 
-def blocking_forward_chains(firewalls: foreign.Firewalls) -> dict[Chain, KernelError]:
+def blocking_forward_chains(firewalls: foreign.ForeignTablesSnapshot) -> dict[ForeignChain, KernelError]:
     """Return the forward chains that drop meshd's packets and that it cannot open. Raises KernelError."""
     found = {}
     for table, bases in firewalls.on("forward").items():
         for base in bases:
             # Elsewhere meshd has lifted the default drop, but firewalld has more for zones with sources.
             judged = table.is_owned or base["table"] == remedies.FIREWALLD
-            blocker = _outbound_blocker(table, base) if judged else None
+            blocker = _find_outbound_blocker(table, base) if judged else None
             if blocker and (table.is_owned or _is_zone_target(blocker.rule)):
-                found[blocker.chain] = _outbound_error(blocker)
+                found[blocker.chain] = _outbound_blocked_error(blocker)
     for closed in legacy.blocking_forward_chains():
-        chain = Chain(closed.command, legacy.TABLE, "FORWARD")
+        chain = ForeignChain(closed.command, legacy.TABLE, "FORWARD")
         found[chain] = KernelError(LEGACY, remedy=remedies.iptables_accept_forwarded(*closed))
     return found
 
@@ -48,28 +48,28 @@ def shared_chain_error(chain: str) -> KernelError:
 
 
 def dns_blocking_chains(
-    firewalls: foreign.Firewalls, refused: Mapping[Chain, KernelError]
-) -> dict[Chain, KernelError]:
+    firewalls: foreign.ForeignTablesSnapshot, refused: Mapping[ForeignChain, KernelError]
+) -> dict[ForeignChain, KernelError]:
     """Return the input chains that drop containers' DNS queries. Raises KernelError.
 
     ``refused`` holds the errors of the attempts to add accept rules.
     """
     found = {}
     for program in legacy.dns_blocking_firewalls():
-        chain = Chain(program, legacy.TABLE, "INPUT")
+        chain = ForeignChain(program, legacy.TABLE, "INPUT")
         server = SERVERS["ip6" if program.startswith("ip6") else "ip"]
         remedy = remedies.insert_legacy_rule(
             chain, remedies.SuggestedAcceptRule(f"{BRIDGE}*", destination=server)
         )
         found[chain] = KernelError(f"{program} {DROPS_QUERIES}", remedy=remedy)
     senders = foreign.bridges_and_uplinks()[0] if firewalls.on("input") else []
-    by_chain: dict[Chain, dict[str, checker.Blocker]] = {}
-    for blocker in checker.find(firewalls, _dns_query_traffic(senders)):
+    by_chain: dict[ForeignChain, dict[str, checker.TrafficBlockingChain]] = {}
+    for blocker in checker.find_blocking_chains(firewalls, _dns_query_traffic(senders)):
         if not _has_name_server_rule(blocker.table, blocker.traffic.family):
             by_chain.setdefault(blocker.chain, {})[blocker.traffic.family] = blocker
     for chain, by_family in by_chain.items():
         what = refused[chain].what if chain in refused else f"chain {chain} {DROPS_QUERIES}"
-        remedy = " && ".join(dict.fromkeys(map(_query_remedy, by_family.values())))
+        remedy = " && ".join(dict.fromkeys(map(_allow_dns_command, by_family.values())))
         if any(blocker.table.is_owned for blocker in by_family.values()):
             what += ", and only the program that owns its table can change it"
             if chain.table != remedies.FIREWALLD:
@@ -78,41 +78,47 @@ def dns_blocking_chains(
     return found
 
 
-def firewalls_accept_dns(firewalls: foreign.Firewalls, senders: Sequence[foreign.BridgePacketSource]) -> bool:
+def firewalls_accept_dns(
+    firewalls: foreign.ForeignTablesSnapshot, senders: Sequence[foreign.BridgePacketSource]
+) -> bool:
     """Predict whether all firewalls accept DNS queries from containers on another program's bridge."""
     if any(map(legacy.dns_blocking_firewalls, {each.bridge for each in senders})):
         return False
-    return not any(checker.find(firewalls, _dns_query_traffic(senders)))
+    return not any(checker.find_blocking_chains(firewalls, _dns_query_traffic(senders)))
 
 
-def _outbound_blocker(table: foreign.Table, base: dict[str, Any]) -> checker.Blocker | None:
+def _find_outbound_blocker(table: foreign.Table, base: dict[str, Any]) -> checker.TrafficBlockingChain | None:
     """Check whether a chain that drops by default drops a bridge's packets to every uplink."""
     if not verdicts.denies_by_default(base, table.rules(base["name"])):
         return None
     senders, uplinks = foreign.bridges_and_uplinks()
     for sender in senders:
         traffic = sender.traffic("forward")._replace(out_devices=uplinks)
-        if sender.outbound and (blocker := checker.check_chain(table, base, traffic)):
+        if sender.outbound and (blocker := checker.blocker_for_chain(table, base, traffic)):
             return blocker
     return None
 
 
 def _is_zone_target(rule: verdicts.Rule | None) -> bool:
     """Return whether firewalld 2 refused a packet for the zone that its source address is in."""
-    return rule is not None and rule["chain"] == "filter_FORWARD_POLICIES" and verdicts.tests_source(rule)
+    return (
+        rule is not None
+        and rule["chain"] == "filter_FORWARD_POLICIES"
+        and verdicts.has_source_condition(rule)
+    )
 
 
-def _outbound_error(blocker: checker.Blocker) -> KernelError:
+def _outbound_blocked_error(blocker: checker.TrafficBlockingChain) -> KernelError:
     what = OWNED if blocker.table.is_owned else DROPS_OUTBOUND
     if blocker.chain.table == remedies.FIREWALLD:
-        outranked = blocker.rule is not None and verdicts.tests_source(blocker.rule)
+        outranked = blocker.rule is not None and verdicts.has_source_condition(blocker.rule)
         return KernelError(
             what, errno=errno.EPERM, remedy=remedies.firewalld_trust_commands(outranked=outranked)
         )
     return KernelError(f"{what}; let that program forward packets from {BRIDGE}*", errno=errno.EPERM)
 
 
-def _query_remedy(blocker: checker.Blocker) -> str:
+def _allow_dns_command(blocker: checker.TrafficBlockingChain) -> str:
     if remedies.is_strict_forwarding(blocker.chain, blocker.rule):
         return (
             f"{remedies.strict_forwarding_exemption('53', 'udp', local=True)} && {remedies.RELOAD_FIREWALLD}"
@@ -129,7 +135,7 @@ def _has_name_server_rule(table: foreign.Table, family: str) -> bool:
     """
     return any(
         SERVERS[family] in str(rule["expr"])
-        and not any(map(verdicts.is_refusal, verdicts.significant_parts(rule)))
+        and not any(map(verdicts.is_drop_or_reject, verdicts.significant_rule_parts(rule)))
         for rules in table.chains.values()
         for rule in rules
         if not accept_rules.is_meshd_rule(rule)

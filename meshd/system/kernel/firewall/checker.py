@@ -8,11 +8,11 @@ from typing import Any, NamedTuple
 
 from meshd.core.plan.host import remedies, verdicts
 from meshd.core.plan.host.traffic import RequiredTraffic
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.system.kernel.firewall import foreign
 
 
-class Blocker(NamedTuple):
+class TrafficBlockingChain(NamedTuple):
     """A base chain that drops or rejects required traffic."""
 
     traffic: RequiredTraffic
@@ -21,26 +21,30 @@ class Blocker(NamedTuple):
     rule: verdicts.Rule | None  # the blocking rule, or None for the chain's policy
 
     @property
-    def chain(self) -> Chain:
+    def chain(self) -> ForeignChain:
         """The base chain. The rule may be in a chain that this one calls."""
         return foreign.chain_of(self.base)
 
-    def remedy(self, allow: remedies.SuggestedAcceptRule) -> remedies.Remedy:
+    def remedy(self, allow: remedies.SuggestedAcceptRule) -> remedies.FirewallFixCommands:
         """Return the commands that add an accept rule, for the program that manages the chain."""
         return remedies.remedy_for_chain(self.chain, self.table.names, self.traffic.hook, allow)
 
 
-def find(firewalls: foreign.Firewalls, required: Sequence[RequiredTraffic]) -> Iterator[Blocker]:
+def find_blocking_chains(
+    firewalls: foreign.ForeignTablesSnapshot, required: Sequence[RequiredTraffic]
+) -> Iterator[TrafficBlockingChain]:
     """Yield a blocker for each chain and each kind of traffic that it blocks, ordered by chain."""
     for hook in dict.fromkeys(traffic.hook for traffic in required):
         for table, bases in firewalls.on(hook).items():
             for base in bases:
                 for traffic in required:
-                    if blocker := check_chain(table, base, traffic):
+                    if blocker := blocker_for_chain(table, base, traffic):
                         yield blocker
 
 
-def check_chain(table: foreign.Table, base: dict[str, Any], traffic: RequiredTraffic) -> Blocker | None:
+def blocker_for_chain(
+    table: foreign.Table, base: dict[str, Any], traffic: RequiredTraffic
+) -> TrafficBlockingChain | None:
     """Return a blocker if one base chain refuses the traffic on all of its interfaces."""
     if base["hook"] != traffic.hook or base["family"] not in ("inet", traffic.family):
         return None
@@ -50,4 +54,4 @@ def check_chain(table: foreign.Table, base: dict[str, Any], traffic: RequiredTra
     ]
     if any(verdict.accepted for verdict in results):
         return None
-    return Blocker(traffic, table, base, results[0].rule)
+    return TrafficBlockingChain(traffic, table, base, results[0].rule)

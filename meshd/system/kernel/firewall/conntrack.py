@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from meshd.core.plan.changes.stale_flows import (
     ConntrackEntry,
-    FlowChanges,
+    FlowInvalidatingChanges,
     PublishedPort,
     TcpConnection,
     is_stale,
@@ -28,7 +28,7 @@ from meshd.system.kernel import failures
 from meshd.system.kernel.firewall.nftelements import BODY_BYTES, NFGENMSG
 from meshd.system.kernel.host import sysctls
 from meshd.system.kernel.netlink import frames, netlink
-from meshd.system.kernel.netlink.frames import attribute, attributes, nested
+from meshd.system.kernel.netlink.frames import pack_attribute, pack_nested, parse_attributes
 
 # The most filtered conntrack dumps to request. If more would be needed, one unfiltered dump is faster,
 # because each filtered dump walks the whole conntrack table (9 ms at 262,144 buckets).
@@ -92,20 +92,20 @@ class Conntrack:
         if self._netlink is not None:
             self._netlink.close()
 
-    def forget(self, changed: FlowChanges, local: Callable[[], Set[bytes]]) -> int:
+    def forget(self, changed: FlowInvalidatingChanges, local: Callable[[], Set[bytes]]) -> int:
         """Delete the connections that ``changed`` has made stale, and return how many there were.
 
         ``local`` returns this host's addresses, and is called only if they are needed. Does nothing on a
         kernel without ctnetlink. Raises KernelError.
         """
-        if changed == FlowChanges() or (count := self._count()) == 0:
+        if changed == FlowInvalidatingChanges() or (count := self._count_connections()) == 0:
             return 0
         matters = changed.unmasqueraded_ips or any(one.address is None for one in changed.published)
         here = local() if matters else frozenset()
         at: dict[tuple[int, int], tuple[PublishedPort, ...]] = {}
         for one in changed.published:
             at[one.protocol, one.dport] = (*at.get((one.protocol, one.dport), ()), one)
-        return self._delete(
+        return self._delete_entries(
             entry
             for dump, marks in _stale_flow_dump_requests(changed, count)
             for entry in self._dump(dump, marks)
@@ -119,11 +119,11 @@ class Conntrack:
 
         Return the number of deleted entries. Raises KernelError.
         """
-        if self._count() == 0:
+        if self._count_connections() == 0:
             return 0
-        udp = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((IPPROTO_UDP,))))
-        marks = [*map(_dport, ports)]
-        return self._delete(
+        udp = pack_nested(CTA_TUPLE_PROTO, pack_attribute(CTA_PROTO_NUM, bytes((IPPROTO_UDP,))))
+        marks = [*map(_pack_dport_attribute, ports)]
+        return self._delete_entries(
             entry
             for family in (AF_INET, AF_INET6)
             for entry in self._dump(
@@ -132,16 +132,20 @@ class Conntrack:
             if entry.tracked.protocol == IPPROTO_UDP and stale(entry.tracked)
         )
 
-    def _delete(self, stale: Iterable[_DumpedConntrackEntry]) -> int:
+    def _delete_entries(self, stale: Iterable[_DumpedConntrackEntry]) -> int:
         """Delete conntrack entries, and return how many there were.
 
         An entry that is listed twice counts once.
         """
-        return self._delete_named({entry.name: entry.family for entry in stale})
+        return self._delete_entries_by_key({entry.name: entry.family for entry in stale})
 
-    def _delete_named(self, families: Mapping[bytes, int]) -> int:
-        deletes = [request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()]
-        failures.check("deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT})
+    def _delete_entries_by_key(self, families: Mapping[bytes, int]) -> int:
+        deletes = [
+            pack_ctnetlink_request(IPCTNL_MSG_CT_DELETE, family, name) for name, family in families.items()
+        ]
+        failures.raise_first_error(
+            "deleting conntrack entries", self._socket().transact(deletes), {errno.ENOENT}
+        )
         return len(deletes)
 
     def open_connections(self, ips: Set[bytes]) -> int:
@@ -159,12 +163,12 @@ class Conntrack:
         does not: a client that reuses its port would reach the same server again.
         """
         tcp = (entry for entry in self._entries_redirected_to(ips) if entry.tracked.protocol == IPPROTO_TCP)
-        return [_connection(entry) for entry in tcp if _state(entry) != TIME_WAIT]
+        return [_to_tcp_connection(entry) for entry in tcp if _protocol_state(entry) != TIME_WAIT]
 
     def _entries_redirected_to(self, ips: Set[bytes]) -> Iterator[_DumpedConntrackEntry]:
-        if self._count() != 0:
-            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)):
-                if entry.tracked.reply_src in ips and entry.tracked.is_redirected:
+        if self._count_connections() != 0:
+            for entry in self._dump(pack_ctnetlink_request(IPCTNL_MSG_CT_GET, 0), _search_patterns(ips)):
+                if entry.tracked.reply_src in ips and entry.tracked.is_dnat_applied:
                     yield entry
 
     def forget_tcp(self, connections: Iterable[TcpConnection]) -> None:
@@ -172,27 +176,27 @@ class Conntrack:
 
         An attempt that has been answered since then keeps its entry.
         """
-        families = {each: frames.family(each.tracked.src) for each in connections}
-        self._delete_named({each.name: family for each, family in families.items() if each.answered})
+        families = {each: frames.address_family(each.tracked.src) for each in connections}
+        self._delete_entries_by_key({each.name: family for each, family in families.items() if each.answered})
         attempts = [(each.name, family) for each, family in families.items() if not each.answered]
         for at in range(0, len(attempts), REREAD_AT_ONCE):
-            entries = self._reread(dict(attempts[at : at + REREAD_AT_ONCE]))
-            self._delete(entry for entry in entries if not _connection(entry).answered)
+            entries = self._reread_entries(dict(attempts[at : at + REREAD_AT_ONCE]))
+            self._delete_entries(entry for entry in entries if not _to_tcp_connection(entry).answered)
 
-    def _reread(self, families: Mapping[bytes, int]) -> Iterator[_DumpedConntrackEntry]:
+    def _reread_entries(self, families: Mapping[bytes, int]) -> Iterator[_DumpedConntrackEntry]:
         """Yield the present state of those named entries that still exist."""
-        gets = [request(IPCTNL_MSG_CT_GET, family, name) for name, family in families.items()]
+        gets = [pack_ctnetlink_request(IPCTNL_MSG_CT_GET, family, name) for name, family in families.items()]
         for (name, family), answer in zip(families.items(), self._socket().get(gets), strict=True):
             if isinstance(answer, KernelError):
-                failures.check("reading a conntrack entry", [answer], {errno.ENOENT})
-            elif (entry := _parse_entry(family, attributes(answer, BODY_BYTES))) and entry.name == name:
+                failures.raise_first_error("reading a conntrack entry", [answer], {errno.ENOENT})
+            elif (entry := _parse_entry(family, parse_attributes(answer, BODY_BYTES))) and entry.name == name:
                 yield entry
 
     def connections_from_sources(self, sources: Set[bytes]) -> set[tuple[bytes, bytes]]:
         """Return the source and destination of each connection from these addresses. Raises KernelError."""
         pairs = (
             entry.tracked[1:3]
-            for entry in self._dump(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(sources))
+            for entry in self._dump(pack_ctnetlink_request(IPCTNL_MSG_CT_GET, 0), _search_patterns(sources))
         )
         return {(src, dst) for src, dst in pairs if src in sources}
 
@@ -201,13 +205,15 @@ class Conntrack:
 
         Each comes with the client's port, and whether it is an established TCP connection.
         """
-        for family in {frames.family(source) for source, _ in pairs}:
-            chunks = netlink.dump_or_empty(self._socket(), request(IPCTNL_MSG_CT_GET, family), _ABSENT)
-            for body in frames.messages(chunks, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW):
+        for family in {frames.address_family(source) for source, _ in pairs}:
+            chunks = netlink.dump_or_empty(
+                self._socket(), pack_ctnetlink_request(IPCTNL_MSG_CT_GET, family), _ABSENT
+            )
+            for body in frames.payloads_of_type(chunks, SUBSYSTEM << 8 | IPCTNL_MSG_CT_NEW):
                 is_wanted = _ADDRESSES[family].unpack_from(body) in pairs
-                if is_wanted and (entry := _parse_entry(family, attributes(body, NFGENMSG.size))):
+                if is_wanted and (entry := _parse_entry(family, parse_attributes(body, NFGENMSG.size))):
                     is_tcp = entry.tracked.protocol == IPPROTO_TCP
-                    yield entry.tracked, entry.sport, is_tcp and _state(entry) == ESTABLISHED
+                    yield entry.tracked, entry.sport, is_tcp and _protocol_state(entry) == ESTABLISHED
 
     def _socket(self) -> netlink.Netlink:
         if self._netlink is None:
@@ -215,12 +221,12 @@ class Conntrack:
                 self._netlink = netlink.Netlink(netlink.NETLINK_NETFILTER)
         return self._netlink
 
-    def _count(self) -> int | None:
+    def _count_connections(self) -> int | None:
         """Return the number of connections in this namespace, or None if the kernel does not report it."""
-        (answer,) = self._socket().get([request(IPCTNL_MSG_CT_GET_STATS, 0)])
+        (answer,) = self._socket().get([pack_ctnetlink_request(IPCTNL_MSG_CT_GET_STATS, 0)])
         if isinstance(answer, KernelError):
             return None
-        attrs = attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
+        attrs = parse_attributes(answer, BODY_BYTES).get(CTA_STATS_GLOBAL_ENTRIES)
         return None if attrs is None else int.from_bytes(attrs, "big")
 
     def _dump(self, dump: bytes, marks: Collection[bytes]) -> Iterator[_DumpedConntrackEntry]:
@@ -234,15 +240,15 @@ class Conntrack:
 
 def _protocol_info(entry: _DumpedConntrackEntry) -> Mapping[int, bytes]:
     kind = CTA_PROTOINFO_SCTP if entry.tracked.protocol == IPPROTO_SCTP else CTA_PROTOINFO_TCP
-    return frames.nested_attributes(attributes(entry.protocol_info), kind)
+    return frames.nested_attributes(parse_attributes(entry.protocol_info), kind)
 
 
-def _state(entry: _DumpedConntrackEntry) -> int:
+def _protocol_state(entry: _DumpedConntrackEntry) -> int:
     return int.from_bytes(_protocol_info(entry).get(CTA_PROTOINFO_STATE, b""))
 
 
-def _connection(entry: _DumpedConntrackEntry) -> TcpConnection:
-    state = _state(entry)
+def _to_tcp_connection(entry: _DumpedConntrackEntry) -> TcpConnection:
+    state = _protocol_state(entry)
     is_open = state in (SYN_RECV, ESTABLISHED, FIN_WAIT)
     if state == CLOSE_WAIT:  # a client that has closed its half may still wait for the response
         flags = _protocol_info(entry).get(CTA_PROTOINFO_TCP_FLAGS_ORIGINAL, b"\0")
@@ -256,13 +262,13 @@ def _is_in_use(entry: _DumpedConntrackEntry, timeout_s: Callable[[str], int]) ->
     if protocol == IPPROTO_UDP:
         return timeout_s("udp_timeout_stream" if entry.assured else "udp_timeout") - entry.left_s <= ACTIVE_S
     if protocol != IPPROTO_TCP:
-        return protocol == IPPROTO_SCTP and _state(entry) == SCTP_ESTABLISHED
-    if _state(entry) == SYN_SENT:
+        return protocol == IPPROTO_SCTP and _protocol_state(entry) == SCTP_ESTABLISHED
+    if _protocol_state(entry) == SYN_SENT:
         return timeout_s("tcp_timeout_syn_sent") - entry.left_s <= ACTIVE_S
-    return _connection(entry).is_open
+    return _to_tcp_connection(entry).is_open
 
 
-def _stale_flow_dump_requests(changed: FlowChanges, count: int | None) -> _Requests:
+def _stale_flow_dump_requests(changed: FlowInvalidatingChanges, count: int | None) -> _Requests:
     """Return the dump requests that find all conntrack entries that ``changed`` may have made stale.
 
     Each request is paired with packed addresses and ports to search for. A buffer of the dump needs parsing
@@ -275,17 +281,23 @@ def _stale_flow_dump_requests(changed: FlowChanges, count: int | None) -> _Reque
     if changed.unmasqueraded_ips or few or filters > CONNTRACK_FILTERS_MAX:
         # Search for prefixes instead of addresses: thousands of addresses share only a few prefixes.
         near = {ip[: NEAR_BYTES[len(ip)]] for ip in changed.unmasqueraded_ips}
-        marks = {*changed.released_ips, *near, *(_dport(one.dport) for one in changed.published)}
-        return [(request(IPCTNL_MSG_CT_GET, 0), _search_patterns(marks))]
-    asked: _Requests = [(_dump_to_port(one), (_dport(one.dport),)) for one in changed.published]
+        marks = {
+            *changed.released_ips,
+            *near,
+            *(_pack_dport_attribute(one.dport) for one in changed.published),
+        }
+        return [(pack_ctnetlink_request(IPCTNL_MSG_CT_GET, 0), _search_patterns(marks))]
+    asked: _Requests = [
+        (_dump_to_port(one), (_pack_dport_attribute(one.dport),)) for one in changed.published
+    ]
     for ip in v4:
-        from_it = nested(CTA_TUPLE_IP, attribute(CTA_IP_SRC[4], ip))
+        from_it = pack_nested(CTA_TUPLE_IP, pack_attribute(CTA_IP_SRC[4], ip))
         asked += [
             (_filtered_dump_request(AF_INET, which, from_it, FILTER_SRC), (ip,))
             for which in (CTA_TUPLE_ORIG, CTA_TUPLE_REPLY)
         ]
     if v6:
-        asked.append((request(IPCTNL_MSG_CT_GET, AF_INET6), v6))
+        asked.append((pack_ctnetlink_request(IPCTNL_MSG_CT_GET, AF_INET6), v6))
     return asked
 
 
@@ -298,29 +310,32 @@ def _search_patterns(marks: Collection[bytes]) -> Collection[bytes]:
     return marks if len(marks) <= MARKS_MAX else (b"",)
 
 
-def _dport(port: int) -> bytes:
-    return attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
+def _pack_dport_attribute(port: int) -> bytes:
+    return pack_attribute(CTA_PROTO_DST_PORT, port.to_bytes(2, "big"))
 
 
 def _dump_to_port(one: PublishedPort) -> bytes:
     flags = FILTER_PROTOCOL | FILTER_DST_PORT
-    to_it = nested(CTA_TUPLE_PROTO, attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _dport(one.dport))
+    to_it = pack_nested(
+        CTA_TUPLE_PROTO,
+        pack_attribute(CTA_PROTO_NUM, bytes((one.protocol,))) + _pack_dport_attribute(one.dport),
+    )
     if one.address is not None and len(one.address) == 4:
         flags |= FILTER_DST
-        to_it += nested(CTA_TUPLE_IP, attribute(CTA_IP_DST[4], one.address))
-    return _filtered_dump_request(frames.family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
+        to_it += pack_nested(CTA_TUPLE_IP, pack_attribute(CTA_IP_DST[4], one.address))
+    return _filtered_dump_request(frames.address_family(one.ip), CTA_TUPLE_ORIG, to_it, flags)
 
 
 def _filtered_dump_request(family: int, which: int, tuple_: bytes, flags: int) -> bytes:
     """Pack a dump request for entries that match ``tuple_`` in the fields that ``flags`` selects."""
     of = CTA_FILTER_ORIG_FLAGS if which == CTA_TUPLE_ORIG else CTA_FILTER_REPLY_FLAGS
-    body = nested(which, tuple_) + nested(CTA_FILTER, frames.u32(of, flags))
-    return request(IPCTNL_MSG_CT_GET, family, body)
+    body = pack_nested(which, tuple_) + pack_nested(CTA_FILTER, frames.pack_u32(of, flags))
+    return pack_ctnetlink_request(IPCTNL_MSG_CT_GET, family, body)
 
 
-def request(kind: int, family: int, body: bytes = b"") -> bytes:
+def pack_ctnetlink_request(kind: int, family: int, body: bytes = b"") -> bytes:
     """Pack a ctnetlink request."""
-    return frames.request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
+    return frames.pack_request(SUBSYSTEM << 8 | kind, 0, NFGENMSG.pack(family, 0) + body)
 
 
 def _parse_entry(family: int, attrs: Mapping[int, bytes]) -> _DumpedConntrackEntry | None:
@@ -329,8 +344,8 @@ def _parse_entry(family: int, attrs: Mapping[int, bytes]) -> _DumpedConntrackEnt
     other = _parse_tuple(frames.nested_attributes(attrs, CTA_TUPLE_REPLY))
     if one is None or other is None:
         return None
-    name = nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
-    name += b"".join(attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
+    name = pack_nested(CTA_TUPLE_ORIG, attrs[CTA_TUPLE_ORIG])
+    name += b"".join(pack_attribute(kind, attrs[kind]) for kind in (CTA_ID, CTA_ZONE) if kind in attrs)
     protocol, src, dst, sport, dport = one
     _, from_, back, from_port, _ = other
     status, left_s = (int.from_bytes(attrs.get(kind, b"")) for kind in (CTA_STATUS, CTA_TIMEOUT))

@@ -34,12 +34,12 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
     rules go through iptables-save and iptables-restore.
     """
     settings = {
-        frames.text(data.get(NFTA_MATCH_NAME)): data.get(NFTA_MATCH_INFO, b"")
+        frames.parse_string(data.get(NFTA_MATCH_NAME)): data.get(NFTA_MATCH_INFO, b"")
         for name, data in map(parse_expression, frames.attribute_values(expressions))
         if name == "match"
     }
     if "comment" in settings:
-        rule["comment"] = frames.text(settings["comment"])
+        rule["comment"] = frames.parse_string(settings["comment"])
     for index, part in enumerate(rule["expr"]):
         if verdicts.iptables_extension_name(part, "match") == "rpfilter" and settings.get("rpfilter"):
             rule["expr"][index] = _translate_rpfilter(settings["rpfilter"][0]) or part
@@ -48,7 +48,7 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
         for i, part in enumerate(rule["expr"])
         if verdicts.iptables_extension_name(part, "match") == "multiport"
     ]
-    if len(places) == 1 and (ports := _destination_ports(settings.get("multiport", b""))):
+    if len(places) == 1 and (ports := _parse_multiport_dports(settings.get("multiport", b""))):
         rule["expr"][places[0]] = ports
     places = [
         i
@@ -64,7 +64,7 @@ def rewrite_as_nft(rule: dict[str, Any], expressions: bytes) -> None:
             }
 
 
-def _destination_ports(info: bytes) -> verdicts.Part | None:
+def _parse_multiport_dports(info: bytes) -> verdicts.Part | None:
     if len(info) < _MULTIPORT.size or info[0] != XT_MULTIPORT_DESTINATION:
         return None
     _, count, *ports, starts_range, inverted = _MULTIPORT.unpack_from(info)
@@ -86,5 +86,5 @@ def _translate_rpfilter(flags: int) -> verdicts.Part | None:
 
 def parse_expression(packed: bytes) -> tuple[str, dict[int, bytes]]:
     """Return the name and the attributes of one expression of an nftables rule."""
-    outer = frames.attributes(packed)
-    return frames.text(outer.get(NFTA_EXPR_NAME)), frames.nested_attributes(outer, NFTA_EXPR_DATA)
+    outer = frames.parse_attributes(packed)
+    return frames.parse_string(outer.get(NFTA_EXPR_NAME)), frames.nested_attributes(outer, NFTA_EXPR_DATA)

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.host.traffic import RequiredTraffic
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.errors import KernelError
 from meshd.system.kernel import interfaces
 from meshd.system.kernel.firewall import extensions, nftelements, nfttool
@@ -50,9 +50,9 @@ def is_on_hook(chain: dict[str, Any], hook: str) -> bool:
     return chain.get("hook") == hook and chain["family"] in ("ip", "ip6", "inet")
 
 
-def chain_of(listed: dict[str, Any]) -> Chain:
+def chain_of(listed: dict[str, Any]) -> ForeignChain:
     """Identify a chain in nft's JSON listing."""
-    return Chain(listed["family"], listed["table"], listed["name"])
+    return ForeignChain(listed["family"], listed["table"], listed["name"])
 
 
 class Table:
@@ -62,12 +62,12 @@ class Table:
         self._own_events = own_events
         self._place = (family, name)
         self.names = chain_names
-        self.is_owned = is_owned(family, name)
+        self.is_owned = has_owner_flag(family, name)
         self.chains: dict[str, list[dict[str, Any]]] = {}  # the rules that have been read, by chain
         # nft 1.0.6 cannot list a whole table that is locked, so each chain is read when its rules are needed.
         if not self.is_owned:
             rules = _rules_of(own_events, family, name)
-            self._resolve_extensions(rules)
+            self._decode_xt_extensions(rules)
             for rule in rules:
                 self.chains.setdefault(rule["chain"], []).append(rule)
 
@@ -82,13 +82,13 @@ class Table:
                 self.chains[chain] = list_nft_objects(self._own_events, "rule", "chain", *self._place, chain)
         return self.chains.get(chain, [])
 
-    def _resolve_extensions(self, rules: list[dict[str, Any]]) -> None:
+    def _decode_xt_extensions(self, rules: list[dict[str, Any]]) -> None:
         if not (
             unclear := {rule["handle"]: rule for rule in rules if extensions.has_readable_extensions(rule)}
         ):
             return
         family, name = self._place
-        request = nftelements.request(NFT_MSG_GETRULE, family, frames.string(NFTA_RULE_TABLE, name))
+        request = nftelements.pack_request(NFT_MSG_GETRULE, family, frames.pack_string(NFTA_RULE_TABLE, name))
         with netlink.connect(_ABOUT, netlink.NETLINK_NETFILTER) as link:
             chunks = link.dump(request)
         kind = nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWRULE
@@ -97,7 +97,7 @@ class Table:
                 extensions.rewrite_as_nft(rule, attrs.get(NFTA_RULE_EXPRESSIONS, b""))
 
 
-class Firewalls:
+class ForeignTablesSnapshot:
     """The other programs' nftables tables at one value of the kernel's transaction counter, read on demand.
 
     ``generation`` is None if the kernel has no nftables. Methods raise KernelError.
@@ -132,12 +132,14 @@ class Firewalls:
         return self._tables[family, name]
 
 
-def is_owned(family: str, table: str) -> bool:
+def has_owner_flag(family: str, table: str) -> bool:
     """Return whether an nftables table has the flag ``owner``, so that only its creator can change it."""
-    request = nftelements.request(NFT_MSG_GETTABLE, family, frames.string(NFTA_TABLE_NAME, table))
+    request = nftelements.pack_request(NFT_MSG_GETTABLE, family, frames.pack_string(NFTA_TABLE_NAME, table))
     with netlink.connect(_ABOUT, netlink.NETLINK_NETFILTER) as link:
         (answer,) = link.get([request])
-    return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.attributes(answer, nftelements.BODY_BYTES)
+    return isinstance(answer, bytes) and NFTA_TABLE_OWNER in frames.parse_attributes(
+        answer, nftelements.BODY_BYTES
+    )
 
 
 class BridgePacketSource(NamedTuple):
@@ -164,7 +166,7 @@ def bridges_and_uplinks() -> tuple[list[BridgePacketSource], list[str]]:
     """
     with netlink.connect(_ABOUT) as link:
         found = [each for each in addresses.read(link) if each.scope == addresses.SCOPE_GLOBAL]
-        devices = interfaces.names()
+        devices = interfaces.names_by_ifindex()
     senders: list[BridgePacketSource] = []
     uplinks: dict[str, None] = {}
     for each in found:
@@ -174,7 +176,7 @@ def bridges_and_uplinks() -> tuple[list[BridgePacketSource], list[str]]:
             continue
         family = "ip" if ip.version == 4 else "ip6"
         routed = str(ip) not in names.NAME_SERVERS
-        if not names.is_ours(device):
+        if not names.looks_like_meshd_device(device):
             uplinks |= {device: None} if routed and device != "lo" else {}
         elif device.startswith(names.BRIDGE) and not device.startswith(names.HOST):
             senders.append(BridgePacketSource(device, family, str(ip) if routed else "", routed))

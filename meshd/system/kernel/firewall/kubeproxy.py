@@ -34,14 +34,16 @@ def read_service_forwarding(
 ) -> KubeProxyForwarding:
     """Say what this node does with a call. A protocol and port of 0 stand for all. Raises KernelError."""
     with netlink.connect(ABOUT) as link:
-        names = interfaces.names()
+        names = interfaces.names_by_ifindex()
         holders = {names.get(each.ifindex) for each in addresses.read(link) if each.ip == destination}
     if IPVS_DEVICE in (names.values() if holders and port in NODE_PORTS else holders):
         raise KernelError(ABOUT, errno=errno.EOPNOTSUPP, words="its ipvs mode is not supported")
     packet = Packet(source, destination, bool(holders), protocol, port)
     with netlink.connect(ABOUT, netlink.NETLINK_NETFILTER) as link:
         found = _find_rule_outcomes(link, packet) if port or not holders else []
-    return KubeProxyForwarding(sorted({*_backend_forwards(found)}), bool(holders), _source_for(destination))
+    return KubeProxyForwarding(
+        sorted({*_backend_forwards(found)}), bool(holders), _source_ip_towards(destination)
+    )
 
 
 def _find_rule_outcomes(link: netlink.Netlink, packet: Packet) -> list[RuleOutcome]:
@@ -81,8 +83,11 @@ def _backend_forwards(endings: Sequence[RuleOutcome]) -> Iterator[ServicePortBac
         )
 
 
-def _source_for(destination: bytes) -> str:
-    with contextlib.suppress(OSError), socket.socket(frames.family(destination), socket.SOCK_DGRAM) as sock:
+def _source_ip_towards(destination: bytes) -> str:
+    with (
+        contextlib.suppress(OSError),
+        socket.socket(frames.address_family(destination), socket.SOCK_DGRAM) as sock,
+    ):
         sock.connect((text_ip(destination), 1))  # this sends nothing
         return str(sock.getsockname()[0])
     return ""

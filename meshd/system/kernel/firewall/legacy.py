@@ -43,7 +43,7 @@ _SILENT = {"comment"}
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Family(NamedTuple):
+class FamilyLayout(NamedTuple):
     """The names and the binary rule layout that iptables-legacy uses for one address family."""
 
     command: str
@@ -58,11 +58,11 @@ class Family(NamedTuple):
 
 
 FAMILIES = (
-    Family(
+    FamilyLayout(
         "iptables-legacy", socket.AF_INET, socket.IPPROTO_IP, "ip_tables_names", "iptable_filter",
         16, 82, 88, 112,
     ),
-    Family(
+    FamilyLayout(
         "ip6tables-legacy", socket.AF_INET6, socket.IPPROTO_IPV6, "ip6_tables_names", "ip6table_filter",
         64, 131, 140, 168,
     ),
@@ -99,20 +99,22 @@ def blocking_forward_chains() -> list[BlockingChain]:
     """Return the FORWARD chains that drop our bridges' packets."""
     found = []
     for family in FAMILIES:
-        if (table := _table(family, NF_INET_FORWARD)) is not None:
+        if (table := _read_filter_table(family, NF_INET_FORWARD)) is not None:
             rules, start = table
             endings = [_evaluate_chain(rules, start, way) for way in (0, 1)]
             if drops := [at for verdict, at in endings if verdict == DROP]:
                 before = [rule for at, rule in rules.items() if start <= at < min(drops)]
                 docker = {rule.next for rule in rules.values() if rule.target == "ERROR DOCKER"}
-                bridges = [frames.text(rule.out) for rule in before if rule.verdict in docker and rule.out]
+                bridges = [
+                    frames.parse_string(rule.out) for rule in before if rule.verdict in docker and rule.out
+                ]
                 found.append(BlockingChain(family.command, len(before) + 1, bridges))
     return found
 
 
 def drops_ipv6_within(device: str) -> bool:
     """Return whether ip6tables-legacy drops the packets that arrive on ``device`` and leave through it."""
-    table = _table(FAMILIES[1], NF_INET_FORWARD)
+    table = _read_filter_table(FAMILIES[1], NF_INET_FORWARD)
     return table is not None and _evaluate_chain(*table, WITHIN, device=f"{device}\0")[0] == DROP
 
 
@@ -124,7 +126,7 @@ def dns_blocking_firewalls(bridge: str = "") -> list[str]:
     device = f"{bridge}\0" if bridge else names.BRIDGE
     closed = []
     for family, server in zip(FAMILIES, names.NAME_SERVERS, strict=True):
-        table = _table(family, NF_INET_LOCAL_IN)
+        table = _read_filter_table(family, NF_INET_LOCAL_IN)
         if (
             table is not None
             and _evaluate_chain(*table, 0, ipaddress.ip_address(server).packed, device)[0] == DROP
@@ -146,14 +148,14 @@ def drop_counts() -> dict[tuple[str, str, str, int, bool], int]:
     return found
 
 
-def extensions() -> Iterator[tuple[Place, Rule, str, bytes]]:
+def iter_matches_and_targets() -> Iterator[tuple[Place, Rule, str, bytes]]:
     """Yield the name and the packed settings of every match and target."""
     for family, place, rule, packed in read_rules("raw", "mangle", "nat", TABLE, "security"):
         for name, settings in parse_extensions(packed, family.size, len(packed)):
             yield place, rule, name, settings
 
 
-def read_rules(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
+def read_rules(*tables: str) -> Iterator[tuple[FamilyLayout, Place, Rule, bytes]]:
     """Yield the rules of these tables in both families, parsed and packed."""
     for family in FAMILIES:
         for table in tables:
@@ -181,7 +183,7 @@ def read_rules(*tables: str) -> Iterator[tuple[Family, Place, Rule, bytes]]:
                     yield family, place, rule, entries[at : rule.next]
 
 
-def _is_table_loaded(family: Family, table: str) -> bool:
+def _is_table_loaded(family: FamilyLayout, table: str) -> bool:
     try:
         return table in Path(f"/proc/thread-self/net/{family.names}").read_text().split()
     except FileNotFoundError:
@@ -193,7 +195,7 @@ def _is_table_loaded(family: Family, table: str) -> bool:
         raise failures.with_context("reading the list of iptables tables", error) from None
 
 
-def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
+def _read_filter_table(family: FamilyLayout, hook: int) -> tuple[dict[int, Rule], int] | None:
     """Return the filter table's rules by byte offset, and the offset at which the chain for ``hook`` starts.
 
     Return None if the table is unused or unreadable.
@@ -204,7 +206,7 @@ def _table(family: Family, hook: int) -> tuple[dict[int, Rule], int] | None:
     return dict(parse(entries, family)), info[2 + hook]
 
 
-def _read_raw_table(family: Family, table: str) -> tuple[tuple[Any, ...], bytes] | None:
+def _read_raw_table(family: FamilyLayout, table: str) -> tuple[tuple[Any, ...], bytes] | None:
     """Return a table's struct ipt_getinfo and its raw rules, or None if it is unused or unreadable."""
     if not _is_table_loaded(family, table):
         return None
@@ -229,7 +231,7 @@ def _getsockopt(sock: socket.socket, level: int, option: int, attrs: bytes) -> b
     return buffer.raw
 
 
-def parse(entries: bytes, family: Family) -> Iterator[tuple[int, Rule]]:
+def parse(entries: bytes, family: FamilyLayout) -> Iterator[tuple[int, Rule]]:
     """Parse the raw rules of an iptables table, and yield each rule with its byte offset."""
     at = 0
     while at + family.size <= len(entries):
@@ -261,7 +263,7 @@ def parse_extensions(entries: bytes, at: int, end: int) -> Iterator[tuple[str, b
     """Yield the name and the packed settings of each match or target between two offsets."""
     while at < end:
         length, name, _ = _EXTENSION.unpack_from(entries, at)
-        yield frames.text(name), entries[at + _EXTENSION.size : at + length]
+        yield frames.parse_string(name), entries[at + _EXTENSION.size : at + length]
         at += max(length, _EXTENSION.size)
 
 
@@ -271,9 +273,9 @@ def _parse_target(entries: bytes, at: int) -> tuple[str, int]:
     For the pseudo-rule that starts a user-defined chain, the target is "ERROR <chain>".
     """
     length, name, _ = _EXTENSION.unpack_from(entries, at)
-    text = frames.text(name)
+    text = frames.parse_string(name)
     if text == "ERROR":
-        return f"ERROR {frames.text(entries[at + _EXTENSION.size : at + length])}", 0
+        return f"ERROR {frames.parse_string(entries[at + _EXTENSION.size : at + length])}", 0
     return text, _VERDICT.unpack_from(entries, at + _EXTENSION.size)[0] if not text else 0
 
 

@@ -30,7 +30,7 @@ _NOTHING_TO_READ = {errno.EINVAL, errno.EOPNOTSUPP, errno.ENOENT}
 Attributes = dict[int, bytes]
 
 
-class Comparison(NamedTuple):
+class MarkComparison(NamedTuple):
     """A test of whether the masked mark is between two values."""
 
     mask: int
@@ -38,13 +38,13 @@ class Comparison(NamedTuple):
     high: int
 
 
-class Assignment(NamedTuple):
+class MarkAssignment(NamedTuple):
     """A change of the mark."""
 
     bits: int  # the bits that it sets
 
 
-Use = Comparison | Assignment
+Use = MarkComparison | MarkAssignment
 
 
 class MarkRule(NamedTuple):
@@ -58,14 +58,14 @@ class MarkRule(NamedTuple):
     only_bridges: bool  # the rule names meshd's bridges
 
 
-def read() -> list[MarkRule]:
+def read_foreign_mark_rules() -> list[MarkRule]:
     """Return the uses of the mark in all rules that are not meshd's. Raises KernelError."""
     with netlink.connect("reading other firewalls' rules", netlink.NETLINK_NETFILTER) as link:
         return [*_nftables_mark_rules(link), *_legacy_mark_rules()]
 
 
 def _legacy_mark_rules() -> Iterator[MarkRule]:
-    for place, rule, name, settings in legacy.extensions():
+    for place, rule, name, settings in legacy.iter_matches_and_targets():
         for use in _extension_mark_uses(name, settings):
             yield MarkRule(*place, use, names.BRIDGE.encode() in (rule.into, rule.out))
 
@@ -73,28 +73,28 @@ def _legacy_mark_rules() -> Iterator[MarkRule]:
 def _extension_mark_uses(name: str, settings: bytes) -> Iterator[Use]:
     if name in ("mark", "MARK"):
         value, mask = _XT_MARK.unpack_from(settings)
-        yield Comparison(mask, value, value) if name == "mark" else Assignment(value)
+        yield MarkComparison(mask, value, value) if name == "mark" else MarkAssignment(value)
 
 
 def _nftables_mark_rules(link: netlink.Netlink) -> Iterator[MarkRule]:
-    chunks = netlink.dump_or_empty(link, nftelements.request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
+    chunks = netlink.dump_or_empty(link, nftelements.pack_request(foreign.NFT_MSG_GETRULE), _NOTHING_TO_READ)
     kind = nftelements.SUBSYSTEM << 8 | foreign.NFT_MSG_NEWRULE
     for (number, _), rule in frames.parse(chunks, kind, nftelements.NFGENMSG):
         family = nftelements.FAMILY_NAMES[number]
-        table = frames.text(rule[foreign.NFTA_RULE_TABLE])
+        table = frames.parse_string(rule[foreign.NFTA_RULE_TABLE])
         packed = rule.get(foreign.NFTA_RULE_EXPRESSIONS, b"")
         comments = (rule.get(NFTA_RULE_USERDATA, b"") + packed).decode("latin-1")  # nft's, or an extension
         if names.is_our_table(table) or accept_rules.COMMENT.search(comments):
             continue
         parts = [*map(extensions.parse_expression, frames.attribute_values(packed))]
-        for use in _expression_mark_uses(parts, _Sets(link, family, table)):
-            chain = frames.text(rule[NFTA_RULE_CHAIN])
+        for use in _expression_mark_uses(parts, _TableSetReader(link, family, table)):
+            chain = frames.parse_string(rule[NFTA_RULE_CHAIN])
             handle = int.from_bytes(rule[foreign.NFTA_RULE_HANDLE])
             compared = [_nested_data_value(data, NFTA_CMP_DATA) for name, data in parts if name == "cmp"]
             yield MarkRule(family, table, chain, handle, use, names.BRIDGE.encode() in compared)
 
 
-class _Sets(NamedTuple):
+class _TableSetReader(NamedTuple):
     """The sets and maps of one table."""
 
     link: netlink.Netlink
@@ -102,48 +102,48 @@ class _Sets(NamedTuple):
     table: str
 
     def keys_of(self, name: bytes) -> Iterator[bytes]:
-        which = frames.string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self.table)
-        which += frames.attribute(nftelements.NFTA_SET_ELEM_LIST_SET, name)
-        request = nftelements.request(nftelements.NFT_MSG_GETSETELEM, self.family, which)
+        which = frames.pack_string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self.table)
+        which += frames.pack_attribute(nftelements.NFTA_SET_ELEM_LIST_SET, name)
+        request = nftelements.pack_request(nftelements.NFT_MSG_GETSETELEM, self.family, which)
         chunks = netlink.dump_or_empty(self.link, request, _NOTHING_TO_READ)
         kind = nftelements.SUBSYSTEM << 8 | nftelements.NFT_MSG_NEWSETELEM
         for _, found in frames.parse(chunks, kind, nftelements.NFGENMSG):
             for element in frames.attribute_values(found.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
-                yield _nested_data_value(frames.attributes(element), nftelements.NFTA_SET_ELEM_KEY)
+                yield _nested_data_value(frames.parse_attributes(element), nftelements.NFTA_SET_ELEM_KEY)
 
 
-def _expression_mark_uses(parts: list[tuple[str, Attributes]], sets: _Sets) -> Iterator[Use]:
+def _expression_mark_uses(parts: list[tuple[str, Attributes]], sets: _TableSetReader) -> Iterator[Use]:
     for index, (name, data) in enumerate(parts):
         if name in ("match", "target"):  # their attributes have the same numbers
-            extension = frames.text(data[extensions.NFTA_MATCH_NAME])
+            extension = frames.parse_string(data[extensions.NFTA_MATCH_NAME])
             yield from _extension_mark_uses(extension, data.get(extensions.NFTA_MATCH_INFO, b""))
         elif name == "meta" and int.from_bytes(data[NFTA_META_KEY]) == NFT_META_MARK:
             source, settings = parts[index - 1]
             if NFTA_META_DREG in data:
                 yield from _find_mark_comparisons(data[NFTA_META_DREG], parts[index + 1 :], sets)
             elif source in _CONSTANTS:
-                yield Assignment(frames.number(_nested_data_value(settings, _CONSTANTS[source])))
+                yield MarkAssignment(frames.parse_uint(_nested_data_value(settings, _CONSTANTS[source])))
 
 
 def _find_mark_comparisons(
-    register: bytes, parts: list[tuple[str, Attributes]], sets: _Sets
-) -> Iterator[Comparison]:
+    register: bytes, parts: list[tuple[str, Attributes]], sets: _TableSetReader
+) -> Iterator[MarkComparison]:
     """Follow the mark from its load into ``register`` to its comparison. A rule that copies it has none."""
     mask = WHOLE
     is_swapped = False
 
     def number(value: bytes, fill: bytes = b"\0") -> int:
         value = value.ljust(4, fill)
-        return int.from_bytes(value) if is_swapped else frames.number(value)
+        return int.from_bytes(value) if is_swapped else frames.parse_uint(value)
 
     for index, (name, data) in enumerate(parts):
         if name == "lookup":
             at = _register_offset(register)
             keys = {number(key[at : at + 4]) for key in sets.keys_of(data[NFTA_LOOKUP_SET]) if key[at:]}
             if is_swapped:  # the keys are the bounds of intervals, and 0 begins the gap before the first
-                yield Comparison(mask, min(keys - {0}, default=1), max(keys, default=1))
+                yield MarkComparison(mask, min(keys - {0}, default=1), max(keys, default=1))
             else:
-                yield from (Comparison(mask, key, key) for key in keys)
+                yield from (MarkComparison(mask, key, key) for key in keys)
             return
         if name in ("meta", "ct", "payload") and data.get(NFTA_META_DREG, register) != register:
             continue  # loads the next field of a concatenation
@@ -155,7 +155,7 @@ def _find_mark_comparisons(
             if name == "range":
                 low = _nested_data_value(data, NFTA_RANGE_FROM_DATA)
                 high = _nested_data_value(data, NFTA_RANGE_TO_DATA)
-                yield Comparison(mask, number(low), number(high))
+                yield MarkComparison(mask, number(low), number(high))
             elif name == "cmp":
                 low = high = _nested_data_value(
                     data, NFTA_CMP_DATA
@@ -163,7 +163,7 @@ def _find_mark_comparisons(
                 if int.from_bytes(data[NFTA_CMP_OP]) > NFT_CMP_NEQ:  # one bound, or a range's first
                     kind, second = parts[index + 1] if parts[index + 1 :] else ("", {})
                     high = _nested_data_value(second, NFTA_CMP_DATA) if kind == "cmp" else WHOLE.to_bytes(4)
-                yield Comparison(mask & number(b"\xff" * len(low)), number(low), number(high))
+                yield MarkComparison(mask & number(b"\xff" * len(low)), number(low), number(high))
             return
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.changes.kinds import ADDR, LINK, Named
-from meshd.core.plan.names import BRIDGE, NAME_SERVERS, RESOLVED, RESOLVED_PEER, is_ours
+from meshd.core.plan.names import BRIDGE, NAME_SERVERS, RESOLVED, RESOLVED_PEER, looks_like_meshd_device
 from meshd.core.plan.objects import Addr, Finding
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump, linkwrite
@@ -42,7 +42,9 @@ class NameServerAccess:
     def __init__(self, openings: AcceptRuleManager, link: Netlink) -> None:
         self._openings = openings
         self._link = link
-        self._opened_at: foreign.Firewalls | None = None  # the other firewalls, if they accept the queries
+        self._opened_at: foreign.ForeignTablesSnapshot | None = (
+            None  # the other firewalls, if they accept the queries
+        )
         self._unsupported: set[Finding] = set()  # the IPv6 address, if the host has turned IPv6 off
         self._serves_resolved = False  # whether `meshctl dns host` has set up its veth pair
 
@@ -61,7 +63,7 @@ class NameServerAccess:
             raise
         repaired = []
         self._unsupported = set()
-        for finding, requests in self._repairs():
+        for finding, requests in self._needed_repairs():
             for error in self._link.transact(requests):
                 if error is None and self._opened_at is not None:
                     repaired.append((finding.object, finding.what))
@@ -72,10 +74,10 @@ class NameServerAccess:
 
     def missing(self) -> list[Finding]:
         """List the addresses and devices that the open name server lacks. Raises KernelError."""
-        repairs = [] if self._opened_at is None else self._repairs()
+        repairs = [] if self._opened_at is None else self._needed_repairs()
         return [finding for finding, _ in repairs if finding not in self._unsupported]
 
-    def _repairs(self) -> list[_Repair]:
+    def _needed_repairs(self) -> list[_Repair]:
         of_lo = [*self._address_repairs(_ADDRESSES, LOOPBACK["lo"])]
         of_pair = [*self._veth_pair_repairs()]
         self._serves_resolved |= not of_pair
@@ -83,13 +85,16 @@ class NameServerAccess:
 
     def _veth_pair_repairs(self) -> Iterator[_Repair]:
         for name in (RESOLVED, RESOLVED_PEER):
-            if (device := linkdump.get(self._link, name)) is None:
+            if (device := linkdump.read_device(self._link, name)) is None:
                 # systemd-resolved forgets a deleted device's settings, and only root may set them again.
                 remedy = "meshctl dns host"
                 yield Finding(*LINK.named(name), f"{WHY_ABSENT}; `{remedy}` recreates it", remedy), []
                 return
             if not device.up:
-                yield Finding(*LINK.named(name), "is down"), [linkwrite.change(b"", device.ifindex, up=True)]
+                yield (
+                    Finding(*LINK.named(name), "is down"),
+                    [linkwrite.pack_change_request(b"", device.ifindex, up=True)],
+                )
             if name == RESOLVED:
                 yield from self._address_repairs([Addr(name, _ADDRESSES[0].ip, 32)], device.ifindex)
 
@@ -97,7 +102,7 @@ class NameServerAccess:
         dump = self._link.dump(addresses.dump_request(ifindex=index), settled=False)
         present = {each.ip for each in addresses.parse(dump) if each.ifindex == index}
         for addr in (each for each in wanted if each.ip not in present):
-            yield Finding(*ADDR.named(addr), WHY_ABSENT), addresses.put([addr], {addr.dev: index})
+            yield Finding(*ADDR.named(addr), WHY_ABSENT), addresses.pack_put([addr], {addr.dev: index})
 
     def _open_firewalls(self, *, opens: bool) -> None:
         self._openings.ensure("input", wanted=opens)
@@ -116,24 +121,28 @@ class NameServerAccess:
         """
         if self._opened_at is None:
             return {}
-        request = linkdump.dump_request("veth")
+        request = linkdump.pack_dump_request("veth")
         devices = [each for each in linkdump.read(self._link, request) if each.nsid >= 0]
         ours: dict[int, list[str]] = {}
         for each in devices:
             if each.name in veths:
                 ours.setdefault(each.nsid, []).append(each.name)
-        ports = [e for e in devices if e.nsid in ours and e.port is not None and not is_ours(e.name)]
+        ports = [
+            e
+            for e in devices
+            if e.nsid in ours and e.port is not None and not looks_like_meshd_device(e.name)
+        ]
         bridges = (
             self._bridges_accepting_dns({each.master for each in ports}, self._opened_at) if ports else set()
         )
         return {ForeignBridgePort(e.name, e.ifindex): ours[e.nsid] for e in ports if e.master in bridges}
 
-    def _bridges_accepting_dns(self, bridges: Set[int], firewalls: foreign.Firewalls) -> set[int]:
+    def _bridges_accepting_dns(self, bridges: Set[int], firewalls: foreign.ForeignTablesSnapshot) -> set[int]:
         """Return the ``bridges`` that have an address and from which all firewalls accept DNS queries."""
         held = [each for each in addresses.read(self._link) if each.scope == addresses.SCOPE_GLOBAL]
         found = set()
         for index in bridges:
-            bridge = linkdump.get(self._link, "", index)
+            bridge = linkdump.read_device(self._link, "", index)
             ips = [ip_address(each.ip) for each in held if each.ifindex == index]
             if bridge is not None and ips:
                 senders = [
@@ -147,4 +156,4 @@ class NameServerAccess:
     def clear(self) -> None:
         """Remove the server's addresses."""
         self._opened_at = None
-        self._link.transact(addresses.delete(_ADDRESSES, LOOPBACK))
+        self._link.transact(addresses.pack_delete(_ADDRESSES, LOOPBACK))

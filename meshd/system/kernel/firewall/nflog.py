@@ -39,16 +39,16 @@ class PacketLog:
     def __init__(self, group: int) -> None:
         """Start listening. Raises KernelError. If another process has the group, nothing ever arrives."""
         settings = (
-            frames.attribute(NFULA_CFG_CMD, bytes([NFULNL_CFG_CMD_BIND])),
-            frames.attribute(NFULA_CFG_MODE, struct.pack("!IBx", _COPY_BYTES, NFULNL_COPY_PACKET)),
-            frames.attribute(NFULA_CFG_NLBUFSIZ, _BATCH_BYTES.to_bytes(4, "big")),
-            frames.attribute(NFULA_CFG_TIMEOUT, _BATCH_CENTISECONDS.to_bytes(4, "big")),
+            frames.pack_attribute(NFULA_CFG_CMD, bytes([NFULNL_CFG_CMD_BIND])),
+            frames.pack_attribute(NFULA_CFG_MODE, struct.pack("!IBx", _COPY_BYTES, NFULNL_COPY_PACKET)),
+            frames.pack_attribute(NFULA_CFG_NLBUFSIZ, _BATCH_BYTES.to_bytes(4, "big")),
+            frames.pack_attribute(NFULA_CFG_TIMEOUT, _BATCH_CENTISECONDS.to_bytes(4, "big")),
         )
         body = NFGENMSG.pack(0, group) + b"".join(settings)
         with failures.as_kernel_error("the packet log"):
             self._socket = netlink.open_socket(netlink.NETLINK_NETFILTER, _RECEIVE_BYTES)
             self._socket.setblocking(False)
-            self._socket.send(frames.request(SUBSYSTEM << 8 | NFULNL_MSG_CONFIG, 0, body))
+            self._socket.send(frames.pack_request(SUBSYSTEM << 8 | NFULNL_MSG_CONFIG, 0, body))
 
     def close(self) -> None:
         """Stop listening."""
@@ -82,4 +82,4 @@ def parse(chunks: Iterable[bytes]) -> Iterator[LoggedPacket]:
         first, last = (int.from_bytes(each, "big") for each in (came_from, goes_to))
         packet = attrs.get(NFULA_PAYLOAD, b"")
         link_header = attrs.get(NFULA_L2HDR, b"")
-        yield LoggedPacket(frames.text(attrs.get(NFULA_PREFIX)), first, last, packet, link_header)
+        yield LoggedPacket(frames.parse_string(attrs.get(NFULA_PREFIX)), first, last, packet, link_header)

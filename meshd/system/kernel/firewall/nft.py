@@ -35,13 +35,13 @@ from meshd.core.plan.elements import (
     PROTOCOLS,
     SETS,
     DynamicElementStats,
-    Element,
     Elements,
+    SetElementKey,
     SetSpec,
-    fits,
-    key_fields,
+    has_declared_sizes,
+    unpack_key_fields,
 )
-from meshd.core.plan.firewall import script
+from meshd.core.plan.firewall import script_with_elements
 from meshd.core.plan.rulesets import ExpiringElement
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nftforms, nfttool
@@ -72,7 +72,7 @@ That table's rules bypass the bridge and use outdated ifindexes, so meshd delete
 """
 
 
-class ForeignPort(NamedTuple):
+class OtherClusterPort(NamedTuple):
     """A TCP, UDP or SCTP port on this host that another cluster's daemon publishes or uses for VXLAN."""
 
     table: str  # the name of the other cluster's nftables tables
@@ -86,7 +86,7 @@ _ANOTHERS = re.compile(rf"{names.MARK}(-\d+)?\Z")
 _PUBLISHED = (("publish4", 4), ("publish6", 6), ("everywhere4", 4), ("everywhere6", 6))
 
 
-class Firewall:
+class NftTableManager:
     """Manages the nftables tables named ``table``, one per nftables family.
 
     Methods block; use one thread at a time.
@@ -106,13 +106,13 @@ class Firewall:
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
         self._text = ""
-        self._pruner = pruning.Pruner(sets)
+        self._pruner = pruning.NftScriptPruner(sets)
         self._parts = ""  # the end of the seal's name, which identifies the loaded parts of the text
         self._pruned_for: frozenset[str] | None = None  # the conditions that those parts suit, if known
         self._sizes: Counter[str] = Counter()  # the number of ``elements`` in each set
         self._emptied: dict[str, float] = {}  # when each set last lost an element; see ``prune``
         self._tables: list[str] | None = None  # the existing tables, as conditions; None until they are read
-        self._siblings: dict[str, Firewall] = {}
+        self._siblings: dict[str, NftTableManager] = {}
         self.extension = ""  # an nft script that adds to the tables; see ``extend``
         self.addition = ""  # more rules for ``extension``, which do not change its hash
         # The texts between which the tables can change in place (nftforms.py). The full one comes first.
@@ -125,21 +125,23 @@ class Firewall:
         # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
         self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
         self._unrestored: Elements = {}  # those of them whose sets a reloaded, smaller form lacks
-        self._adopted = False  # another process loaded the tables, and ``_make_portable`` has yet to run
+        self._adopted = (
+            False  # another process loaded the tables, and ``_recreate_sets_for_old_nft`` has yet to run
+        )
         self.elements: Elements = {}  # a cache of the elements in our nftables sets
-        self.foreign: set[Element] = set()  # those of them that another program has added
+        self.foreign: set[SetElementKey] = set()  # those of them that another program has added
         # The value of NftSocket.foreign_change_epoch() when the cached rules and set elements last matched
         # the kernel. That value changes whenever another program edits nftables.
         self._epoch: int | None = None
 
-    def for_feature_tables(self, name: str, sets: Mapping[str, SetSpec]) -> "Firewall":
-        """Return a Firewall for the nftables tables of the feature ``name``. It shares this object's socket.
+    def for_feature_tables(self, name: str, sets: Mapping[str, SetSpec]) -> "NftTableManager":
+        """Return a manager for the nftables tables of the feature ``name``. It shares this object's socket.
 
         A feature's tables differ from meshd's main tables in two ways. Set elements that rules have added at
         run time survive when the tables are replaced. And a change to set elements is always a single
         transaction, however large it is.
         """
-        self._siblings[name] = Firewall(self._own_events, f"{self.table}_{name}", sets, self.socket)
+        self._siblings[name] = NftTableManager(self._own_events, f"{self.table}_{name}", sets, self.socket)
         return self._siblings[name]
 
     def close(self) -> None:
@@ -161,7 +163,7 @@ class Firewall:
         epoch = self.socket.foreign_change_epoch()
         if epoch == self._epoch:
             return self._text, dict(self.elements)
-        families = self._families()
+        families = self._families_with_table()
         if not families:
             self._text = ""
             self.elements = {}
@@ -169,7 +171,9 @@ class Firewall:
             handles = self._handles
             listing, seal = self._current_and_stored_hashes(families)
             if seal and candidate and not self._text and seal[0] != _hash(candidate):
-                self.socket.options.test_used(candidate)  # the previous daemon may have adapted the text
+                self.socket.options.probe_script_options(
+                    candidate
+                )  # the previous daemon may have adapted the text
             texts = {
                 _hash(self._without_unsupported_statements(text)): text
                 for text in (self._text, candidate, *self.forms)
@@ -181,7 +185,7 @@ class Firewall:
                 or not (
                     text := texts.get(seal[0]) or nftforms.script_matching_sets(self.forms[1:], self._objects)
                 )
-                or self._former_tables(held := self.read_elements())
+                or self._tables_of_old_vxlan_port(held := self.read_elements())
             ):
                 self._epoch = None
                 return UNKNOWN, {}
@@ -202,7 +206,7 @@ class Firewall:
 
         Raises KernelError.
         """
-        families = self._families()
+        families = self._families_with_table()
         sets = [name for name, spec in self._sets.items() if spec.family in families and not spec.learned]
         return self._read(self.table, sets)
 
@@ -210,32 +214,36 @@ class Firewall:
         """Return the elements that rules have added to a dynamic set at run time. Raises KernelError."""
         return self._read(self.table, [name])
 
-    def usage(self, name: str) -> dict[Element, DynamicElementStats]:
+    def usage(self, name: str) -> dict[SetElementKey, DynamicElementStats]:
         """Return the elements of a dynamic nftables set, with their packet count and remaining lifetime."""
         chunks = self._dump(self.table, name)
-        return dict(each for chunk in chunks for each in nftelements.parse_usage(name, chunk))
+        return dict(each for chunk in chunks for each in nftelements.parse_counters_and_expiry(name, chunk))
 
-    def unlearn(self, elements: Iterable[Element]) -> None:
+    def unlearn(self, elements: Iterable[SetElementKey]) -> None:
         """Delete elements from dynamic sets. Errors are ignored, because they mean that those are gone."""
         gone = dict.fromkeys(elements, b"")
         # One element that has expired would abort the transaction, so each is added first.
-        add, delete = (pack(self.table, gone, self._sets) for pack in (nftelements.put, nftelements.delete))
+        add, delete = (
+            pack(self.table, gone, self._sets) for pack in (nftelements.pack_add, nftelements.pack_delete)
+        )
         if self.socket.commit(delete):
             self.socket.commit([*add, *delete], whole=True)
 
-    def expiring(self, name: str) -> dict[Element, ExpiringElement]:
+    def expiring(self, name: str) -> dict[SetElementKey, ExpiringElement]:
         """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
 
-    def relearn(self, old: Mapping[Element, ExpiringElement], new: Mapping[Element, ExpiringElement]) -> bool:
+    def relearn(
+        self, old: Mapping[SetElementKey, ExpiringElement], new: Mapping[SetElementKey, ExpiringElement]
+    ) -> bool:
         """Replace elements of dynamic maps in one transaction. Return False if a packet changed one first."""
         # A deletion ignores the value. Adding the old element first fails if the key now has another one.
-        compares, puts = (nftelements.put_expiring(self.table, each, self._sets) for each in (old, new))
-        deletes = nftelements.delete(self.table, dict.fromkeys(old, b""), self._sets)
+        compares, puts = (nftelements.pack_add_expiring(self.table, each, self._sets) for each in (old, new))
+        deletes = nftelements.pack_delete(self.table, dict.fromkeys(old, b""), self._sets)
         return not self.socket.commit([*compares, *deletes, *puts], whole=True)
 
-    def set(self, text: str, elements: Mapping[Element, bytes] | None = None) -> bool:
+    def set(self, text: str, elements: Mapping[SetElementKey, bytes] | None = None) -> bool:
         """Replace the tables with ``text`` and ``elements`` in one transaction. An empty text deletes them.
 
         Return False if the tables already matched. Raises KernelError. If nft refuses the text, the old
@@ -267,10 +275,10 @@ class Firewall:
         seals = (each for each in self._objects if _SEAL.match(each.name))
         unseal = "".join(f"delete chain {each.family} {self.table} {each.name}\n" for each in seals)
         self.socket.run(unseal + self._extension_script())
-        self._seal(self._text, self._families())
+        self._seal(self._text, self._families_with_table())
         self._epoch = epoch
 
-    def change(self, puts: Mapping[Element, bytes], deletes: Mapping[Element, bytes]) -> None:
+    def change(self, puts: Mapping[SetElementKey, bytes], deletes: Mapping[SetElementKey, bytes]) -> None:
         """Add and delete nftables set elements in one transaction.
 
         If the kernel refuses because another program changed our tables, the tables are recreated. Raises
@@ -287,9 +295,9 @@ class Firewall:
             refused = [error]
             if isinstance(error, nfttool.UnusableNftError) and not self._is_feature_table:
                 # This can last for days, in which a removed member or published port must not stay open.
-                self._commit({key: b"" for key in gone if key not in new}, {})
+                self._commit_element_changes({key: b"" for key in gone if key not in new}, {})
         else:
-            refused = self._commit(gone, new)
+            refused = self._commit_element_changes(gone, new)
         self._sizes -= _element_counts_by_set(gone)
         self._emptied |= dict.fromkeys((key.set for key in gone), time.monotonic())
         for key in gone:
@@ -314,8 +322,8 @@ class Firewall:
             firewall._emptied = {name: at for name, at in firewall._emptied.items() if at > since}
         self.follow_tables()
         for firewall in (self, *self._siblings.values()):
-            firewall._make_portable()
-        self.socket.check_nft()
+            firewall._recreate_sets_for_old_nft()
+        self.socket.check_nft_will_not_crash()
 
     def follow_tables(self) -> None:
         """Load or remove the rules that depend on other tables, here and in siblings. Raises KernelError."""
@@ -326,7 +334,7 @@ class Firewall:
     def _load_needed_parts(self) -> None:
         """Bring the loaded parts of the text up to date, and keep all set elements. Raises KernelError."""
         text = self._text
-        if not text or not (self._pruner.conditions(text) or self._parts == _OUTDATED):
+        if not text or not (self._pruner.script_conditions(text) or self._parts == _OUTDATED):
             return
         holding = self._active_conditions(text, {*self._sizes, *self._emptied})
         if holding == self._pruned_for:
@@ -339,18 +347,18 @@ class Firewall:
             self.socket.run(nftforms.cleanup_commands(self.table, self._objects, needed, ()) + needed)
             self._parts = parts
             self._pruned_for = holding
-            self._seal(text, self._families())
+            self._seal(text, self._families_with_table())
             self._epoch = epoch
         self._pruned_for = holding
 
-    def _make_portable(self) -> None:
+    def _recreate_sets_for_old_nft(self) -> None:
         """Recreate adopted sets that crash an older nft, with their elements. Raises KernelError.
 
         All other sets stay in place, so no tracked connection is lost.
         """
         if not (self._adopted and self._text and self.is_untouched()):
             return
-        unportable = nfttool.unportable_sets()
+        unportable = nfttool.sets_crashing_old_nft()
         renewal = ""
         managed = {PREFIX + name for name, spec in self._sets.items() if not spec.learned}
         for kind, family, name in self._objects:
@@ -370,7 +378,7 @@ class Firewall:
         if self.is_untouched():
             return
         handles = self._handles
-        listing, seal = self._current_and_stored_hashes(self._families())
+        listing, seal = self._current_and_stored_hashes(self._families_with_table())
         handles, self._handles = self._handles, handles  # ``current`` has yet to notice new ones
         if (
             seal != (_hash(self._without_unsupported_statements(self._text)), listing, self._parts)
@@ -383,7 +391,7 @@ class Firewall:
 
     def _active_conditions(self, text: str, filled: Iterable[str]) -> frozenset[str]:
         """Return the conditions of ``text`` that hold while the sets ``filled`` have elements."""
-        conditions = self._pruner.conditions(text)
+        conditions = self._pruner.script_conditions(text)
         if self._tables is None and any(not each.startswith("@") for each in conditions):
             main = self.table.partition("_")[0]
             self._tables = [f"{family} {name.removeprefix(main)}" for name, family in self.socket.tables()]
@@ -394,10 +402,10 @@ class Firewall:
         needed = self._pruner.prune(text, holding)
         return self._without_unsupported_statements(needed), "" if needed == text else f"_{_hash(needed)}"
 
-    def _commit(self, gone: Elements, new: Elements) -> list[KernelError]:
+    def _commit_element_changes(self, gone: Elements, new: Elements) -> list[KernelError]:
         table = self.table
         sets = self._sets
-        messages = [*nftelements.delete(table, gone, sets), *nftelements.put(table, new, sets)]
+        messages = [*nftelements.pack_delete(table, gone, sets), *nftelements.pack_add(table, new, sets)]
         return self.socket.commit(messages, whole=self._is_feature_table)
 
     def _replace(self, text: str, elements: Elements) -> None:
@@ -406,17 +414,18 @@ class Firewall:
         kerneloptions.check_script_supported(
             self._without_unsupported_statements(text), self.socket.options.missing
         )
-        families = dict.fromkeys([*self._families(), *self._declared.findall(text)])
+        families = dict.fromkeys([*self._families_with_table(), *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
         # absent.
         clear = nfttool.delete_table_script(self.table, families)
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
         clear += "".join(
-            nfttool.delete_table_script(name, [family]) for name, family in self._former_tables(elements)
+            nfttool.delete_table_script(name, [family])
+            for name, family in self._tables_of_old_vxlan_port(elements)
         )
         learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
-        self._load(clear, text, elements | self._elements_of_declared_sets(text, learned))
+        self._create_tables(clear, text, elements | self._elements_of_declared_sets(text, learned))
         self._record_loaded_ruleset(text, elements, epoch)
 
     def _replace_rules_keeping_sets(self, text: str, elements: Elements, between: str = "") -> None:
@@ -431,7 +440,9 @@ class Firewall:
         )
         filled = {PREFIX + element.set for element in self.elements}
         clear = nftforms.cleanup_commands(self.table, self._objects, text + self.extension, filled)
-        self._load(clear + between, text, elements | self._elements_of_declared_sets(text, self._unrestored))
+        self._create_tables(
+            clear + between, text, elements | self._elements_of_declared_sets(text, self._unrestored)
+        )
         self._record_loaded_ruleset(text, elements, epoch)
 
     def _restore_learned_elements(self) -> None:
@@ -439,7 +450,7 @@ class Firewall:
         learned = self.initial_elements(lambda _: {})
         declared = self._elements_of_declared_sets(self._text, learned)
         self._unrestored = {element: data for element, data in learned.items() if element not in declared}
-        self._commit({}, declared)
+        self._commit_element_changes({}, declared)
 
     def _elements_of_declared_sets(self, text: str, elements: Elements) -> Elements:
         """Leave out the elements of the sets that this form of the tables lacks."""
@@ -451,7 +462,7 @@ class Firewall:
     def _record_loaded_ruleset(self, text: str, elements: Elements, epoch: int | None) -> None:
         self._text, self.elements, self.foreign, self._unrestored = "", {}, set(), {}
         self._emptied.clear()
-        if created := self._families():
+        if created := self._families_with_table():
             self._rewrite_wrong_sets(elements)
             self._seal(text, created)
         self._text, self.elements, self._sizes, self._epoch = (
@@ -487,21 +498,23 @@ class Firewall:
         """Return a ruleset text without the dispensable statements that this kernel is known to lack."""
         return kerneloptions.apply_option_fallbacks(text, self.socket.options.missing)
 
-    def _load(self, clear: str, text: str, elements: Elements) -> None:
+    def _create_tables(self, clear: str, text: str, elements: Elements) -> None:
         """Run the script ``clear`` and create the tables. If the kernel lacks an option, try without it."""
         extension = self._extension_script() if text and self.extension else ""
         self._tables = None
         holding = self._active_conditions(text, _element_counts_by_set(elements))
         needed, parts = self._prune_ruleset_text(text, holding)
         try:
-            self.socket.run(clear + script(needed, elements, self.table, self._sets) + extension)
+            self.socket.run(
+                clear + script_with_elements(needed, elements, self.table, self._sets) + extension
+            )
         except KernelError as error:
             if not self.socket.options.explain(error, text):
                 raise
             kerneloptions.check_script_supported(
                 self._without_unsupported_statements(text), self.socket.options.missing
             )
-            self._load(clear, text, elements)
+            self._create_tables(clear, text, elements)
         else:
             self._parts = parts
             self._pruned_for = holding
@@ -513,13 +526,13 @@ class Firewall:
             return
         log.info("nft stored other set elements than it was given", table=self.table, sets=sorted(wrong))
         right = {element: data for element, data in elements.items() if element.set in wrong}
-        flushes = [nftelements.flush(self.table, name, self._sets) for name in wrong]
-        messages = [*flushes, *nftelements.put(self.table, right, self._sets)]
+        flushes = [nftelements.pack_flush(self.table, name, self._sets) for name in wrong]
+        messages = [*flushes, *nftelements.pack_add(self.table, right, self._sets)]
         if refused := self.socket.commit(messages, whole=True):
             what = f"the set elements that nft loaded into the table {self.table} could not be corrected"
             raise KernelError(what, errno=refused[0].errno, words=refused[0].words)
 
-    def _former_tables(self, elements: Elements) -> list[tuple[str, str]]:
+    def _tables_of_old_vxlan_port(self, elements: Elements) -> list[tuple[str, str]]:
         """Return the name and family of each table that this cluster created under another VXLAN port.
 
         Table names contain the port, so such tables look like another cluster's. Their rules would go on
@@ -540,24 +553,32 @@ class Firewall:
         kept: Elements = {}
         for name, spec in self._sets.items():
             if self._is_feature_table and spec.learned and not spec.initial:
-                found = [each for each in self.learned(name).items() if fits(spec, each[0].key, each[1])]
+                found = [
+                    each
+                    for each in self.learned(name).items()
+                    if has_declared_sizes(spec, each[0].key, each[1])
+                ]
                 kept.update(found[: spec.size or None])
         return kept
 
-    def ports_of_other_clusters(self) -> list[ForeignPort]:
+    def ports_of_other_clusters(self) -> list[OtherClusterPort]:
         """Return the ports that other clusters' daemons publish or use for VXLAN here. Raises KernelError."""
-        found: list[ForeignPort] = []
+        found: list[OtherClusterPort] = []
         inet = {name for name, family in self.socket.tables() if family == "inet"}
         for table in sorted(filter(_ANOTHERS.match, inet - {self.table})):
-            found.append(ForeignPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port_of_table(table)))
+            found.append(
+                OtherClusterPort(table, PROTOCOLS["udp"], (4, 6), None, names.vxlan_port_of_table(table))
+            )
             for name, family in _PUBLISHED:
                 for of in self._read(table, [name]):
-                    *address, protocol, port = key_fields(of)
+                    *address, protocol, port = unpack_key_fields(of)
                     at = address[0] if address else None
-                    found.append(ForeignPort(table, protocol[0], (family,), at, int.from_bytes(port, "big")))
+                    found.append(
+                        OtherClusterPort(table, protocol[0], (family,), at, int.from_bytes(port, "big"))
+                    )
         return found
 
-    def _families(self) -> list[str]:
+    def _families_with_table(self) -> list[str]:
         found = [family for name, family in self.socket.tables() if name == self.table]
         return sorted(found, key=lambda family: (family != "inet", family))
 
@@ -614,7 +635,7 @@ class Firewall:
         return []
 
 
-def _element_counts_by_set(elements: Iterable[Element]) -> Counter[str]:
+def _element_counts_by_set(elements: Iterable[SetElementKey]) -> Counter[str]:
     return Counter(element.set for element in elements)
 
 

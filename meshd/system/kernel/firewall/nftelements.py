@@ -8,7 +8,7 @@ import itertools
 import struct
 from collections.abc import Iterable, Iterator, Mapping
 
-from meshd.core.plan.elements import PREFIX, SETS, DynamicElementStats, Element, SetSpec
+from meshd.core.plan.elements import PREFIX, SETS, DynamicElementStats, SetElementKey, SetSpec
 from meshd.core.plan.rulesets import ExpiringElement
 from meshd.system.kernel.netlink import frames
 
@@ -34,12 +34,12 @@ FAMILY_NAMES = {number: name for name, number in FAMILIES.items()}
 
 NFGENMSG = struct.Struct(">BxH")  # starts every nfnetlink message: family, version, resource id
 BODY_BYTES = frames.HEADER_BYTES + NFGENMSG.size
-END = frames.request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # closes and commits a batch
+END = frames.pack_request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # closes and commits a batch
 
 
-def request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
+def pack_request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
     """Pack an nf_tables request for one nftables family, or for all families if ``family`` is ""."""
-    return frames.request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
+    return frames.pack_request(SUBSYSTEM << 8 | kind, flags, NFGENMSG.pack(FAMILIES.get(family, 0), 0) + body)
 
 
 def batch_begin_message(generation: int | None = None) -> bytes:
@@ -48,46 +48,52 @@ def batch_begin_message(generation: int | None = None) -> bytes:
     ``generation`` is a value of the kernel's counter of nftables transactions. If it is given and the counter
     has moved on, the batch fails with ERESTART.
     """
-    meant = b"" if generation is None else frames.attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
-    return frames.request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)
+    meant = (
+        b"" if generation is None else frames.pack_attribute(NFNL_BATCH_GENID, generation.to_bytes(4, "big"))
+    )
+    return frames.pack_request(NFNL_MSG_BATCH_BEGIN, 0, NFGENMSG.pack(0, SUBSYSTEM) + meant)
 
 
-def put(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
+def pack_add(
+    table: str, elements: Mapping[SetElementKey, bytes], sets: Mapping[str, SetSpec] = SETS
+) -> list[bytes]:
     """Pack the messages that add elements to nftables sets, or keys and their values to nftables maps."""
-    return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
+    return _pack_element_messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, elements, sets)
 
 
-def put_expiring(
-    table: str, elements: Mapping[Element, ExpiringElement], sets: Mapping[str, SetSpec]
+def pack_add_expiring(
+    table: str, elements: Mapping[SetElementKey, ExpiringElement], sets: Mapping[str, SetSpec]
 ) -> list[bytes]:
     """Pack the messages that add elements with a remaining lifetime to sets or maps that have a timeout."""
     left_ms = {of: round(each.left_s * 1000) for of, each in elements.items()}
     data = {of: each.data for of, each in elements.items()}
-    return _messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
+    return _pack_element_messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
 
 
-def delete(table: str, elements: Mapping[Element, bytes], sets: Mapping[str, SetSpec] = SETS) -> list[bytes]:
+def pack_delete(
+    table: str, elements: Mapping[SetElementKey, bytes], sets: Mapping[str, SetSpec] = SETS
+) -> list[bytes]:
     """Pack the messages that delete elements from nftables sets and maps."""
-    return _messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
+    return _pack_element_messages(NFT_MSG_DELSETELEM, 0, table, elements, sets)
 
 
-def flush(table: str, name: str, sets: Mapping[str, SetSpec] = SETS) -> bytes:
+def pack_flush(table: str, name: str, sets: Mapping[str, SetSpec] = SETS) -> bytes:
     """Pack the message that deletes all elements of an nftables set or map."""
-    return request(NFT_MSG_DELSETELEM, sets[name].family, _pack_table_and_set(table, PREFIX + name))
+    return pack_request(NFT_MSG_DELSETELEM, sets[name].family, _pack_table_and_set(table, PREFIX + name))
 
 
 def dump_request(family: str, table: str, name: str) -> bytes:
     """Pack the dump request for the set that the kernel knows as ``name``."""
-    return request(NFT_MSG_GETSETELEM, family, _pack_table_and_set(table, name))
+    return pack_request(NFT_MSG_GETSETELEM, family, _pack_table_and_set(table, name))
 
 
-def parse(name: str, chunk: bytes) -> Iterator[tuple[Element, bytes]]:
+def parse(name: str, chunk: bytes) -> Iterator[tuple[SetElementKey, bytes]]:
     """Yield (element, data) pairs from one buffer of a set's dump."""
-    for element, fields in _parse(name, chunk):
+    for element, fields in _parse_element_attributes(name, chunk):
         yield element, _nested_attribute_value(fields.get(NFTA_SET_ELEM_DATA, b""))
 
 
-def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Element, bytes]]:
+def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[SetElementKey, bytes]]:
     """Yield (element, data) pairs from the whole dump of a set that ``stores_range_boundaries``."""
     boundaries = sorted(
         (
@@ -96,25 +102,25 @@ def parse_boundaries(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[Eleme
             fields.get(NFTA_SET_ELEM_DATA, b""),
         )
         for chunk in chunks
-        for of, fields in _parse(name, chunk)
+        for of, fields in _parse_element_attributes(name, chunk)
     )
     for (first, starts, data), after in itertools.zip_longest(boundaries, boundaries[1:]):
         if starts:
             end = int.from_bytes(after[0]) if after else 1 << 8 * len(first)
-            yield Element(name, first + (end - 1).to_bytes(len(first))), _nested_attribute_value(data)
+            yield SetElementKey(name, first + (end - 1).to_bytes(len(first))), _nested_attribute_value(data)
 
 
-def parse_usage(name: str, chunk: bytes) -> Iterator[tuple[Element, DynamicElementStats]]:
+def parse_counters_and_expiry(name: str, chunk: bytes) -> Iterator[tuple[SetElementKey, DynamicElementStats]]:
     """Yield each element in one buffer of a set's dump, with its counter and remaining lifetime."""
-    for element, fields in _parse(name, chunk):
+    for element, fields in _parse_element_attributes(name, chunk):
         counter = _nested_attribute_value(fields.get(NFTA_SET_ELEM_EXPR, b""), NFTA_EXPR_DATA)
         packets = int.from_bytes(_nested_attribute_value(counter, NFTA_COUNTER_PACKETS), "big")
         yield element, DynamicElementStats(packets, _remaining_lifetime_s(fields))
 
 
-def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[Element, ExpiringElement]]:
+def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[SetElementKey, ExpiringElement]]:
     """Yield each element in one buffer of a map's dump, with its data and remaining lifetime."""
-    for element, fields in _parse(name, chunk):
+    for element, fields in _parse_element_attributes(name, chunk):
         yield (
             element,
             ExpiringElement(
@@ -127,7 +133,7 @@ def parse_lifetimes(chunk: bytes) -> Iterator[tuple[bytes, float]]:
     """Yield each key in one buffer of a set's dump, with its remaining lifetime. Made for large sets."""
     for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
         for fields in map(
-            frames.attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+            frames.parse_attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
         ):
             yield fields[NFTA_SET_ELEM_KEY][frames.ATTRIBUTE.size :], _remaining_lifetime_s(fields)
 
@@ -136,24 +142,24 @@ def _remaining_lifetime_s(fields: Mapping[int, bytes]) -> float:
     return int.from_bytes(fields.get(NFTA_SET_ELEM_EXPIRATION, b""), "big") / 1000
 
 
-def _parse(name: str, chunk: bytes) -> Iterator[tuple[Element, dict[int, bytes]]]:
+def _parse_element_attributes(name: str, chunk: bytes) -> Iterator[tuple[SetElementKey, dict[int, bytes]]]:
     for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
         for fields in map(
-            frames.attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
+            frames.parse_attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
         ):
             key = _nested_attribute_value(fields.get(NFTA_SET_ELEM_KEY, b""))
             if NFTA_SET_ELEM_KEY_END in fields:
                 key += _nested_attribute_value(fields[NFTA_SET_ELEM_KEY_END])
-            yield Element(name, key), fields
+            yield SetElementKey(name, key), fields
 
 
-def _messages(
+def _pack_element_messages(
     kind: int,
     flags: int,
     table: str,
-    elements: Mapping[Element, bytes],
+    elements: Mapping[SetElementKey, bytes],
     sets: Mapping[str, SetSpec],
-    left_ms: Mapping[Element, int] | None = None,
+    left_ms: Mapping[SetElementKey, int] | None = None,
 ) -> list[bytes]:
     messages = []
     for name, group in itertools.groupby(sorted(elements), lambda element: element.set):
@@ -167,27 +173,31 @@ def _messages(
                 else _pack_element(of.key, elements[of], spec.interval, left_ms[of] if left_ms else 0)
                 for of in keys[start : start + count]
             )
-            body = _pack_table_and_set(table, PREFIX + name) + frames.nested(
+            body = _pack_table_and_set(table, PREFIX + name) + frames.pack_nested(
                 NFTA_SET_ELEM_LIST_ELEMENTS, packed
             )
-            messages.append(request(kind, spec.family, body, flags))
+            messages.append(pack_request(kind, spec.family, body, flags))
     return messages
 
 
 def _pack_table_and_set(table: str, name: str) -> bytes:
-    return frames.string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.string(NFTA_SET_ELEM_LIST_SET, name)
+    return frames.pack_string(NFTA_SET_ELEM_LIST_TABLE, table) + frames.pack_string(
+        NFTA_SET_ELEM_LIST_SET, name
+    )
 
 
 def _pack_element(key: bytes, data: bytes, interval: bool, left_ms: int = 0) -> bytes:
     first = len(key) // 2 if interval else len(key)
-    packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, key[:first]))
+    packed = frames.pack_nested(NFTA_SET_ELEM_KEY, frames.pack_attribute(NFTA_DATA_VALUE, key[:first]))
     if interval:
-        packed += frames.nested(NFTA_SET_ELEM_KEY_END, frames.attribute(NFTA_DATA_VALUE, key[first:]))
+        packed += frames.pack_nested(
+            NFTA_SET_ELEM_KEY_END, frames.pack_attribute(NFTA_DATA_VALUE, key[first:])
+        )
     if data:
-        packed += frames.nested(NFTA_SET_ELEM_DATA, frames.attribute(NFTA_DATA_VALUE, data))
+        packed += frames.pack_nested(NFTA_SET_ELEM_DATA, frames.pack_attribute(NFTA_DATA_VALUE, data))
     if left_ms:
-        packed += frames.attribute(NFTA_SET_ELEM_EXPIRATION, left_ms.to_bytes(8, "big"))
-    return frames.nested(NFTA_LIST_ELEM, packed)
+        packed += frames.pack_attribute(NFTA_SET_ELEM_EXPIRATION, left_ms.to_bytes(8, "big"))
+    return frames.pack_nested(NFTA_LIST_ELEM, packed)
 
 
 def _pack_interval_boundaries(key: bytes, data: bytes) -> bytes:
@@ -196,10 +206,10 @@ def _pack_interval_boundaries(key: bytes, data: bytes) -> bytes:
     end = int.from_bytes(key[size:]) + 1
     if end >> 8 * size:  # the range includes the highest key
         return start
-    packed = frames.nested(NFTA_SET_ELEM_KEY, frames.attribute(NFTA_DATA_VALUE, end.to_bytes(size)))
-    flags = frames.attribute(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END)
-    return start + frames.nested(NFTA_LIST_ELEM, packed + flags)
+    packed = frames.pack_nested(NFTA_SET_ELEM_KEY, frames.pack_attribute(NFTA_DATA_VALUE, end.to_bytes(size)))
+    flags = frames.pack_attribute(NFTA_SET_ELEM_FLAGS, NFT_SET_ELEM_INTERVAL_END)
+    return start + frames.pack_nested(NFTA_LIST_ELEM, packed + flags)
 
 
 def _nested_attribute_value(nested: bytes, kind: int = NFTA_DATA_VALUE) -> bytes:
-    return frames.attributes(nested).get(kind, b"")
+    return frames.parse_attributes(nested).get(kind, b"")

@@ -18,7 +18,7 @@ log = structlog.get_logger("meshd.firewall")
 MODULES = "/sys/module"
 
 
-class NftOptions:
+class NftOptionDetector:
     """Tests options with `nft --check`, which changes no table. Methods block; use one thread at a time."""
 
     def __init__(self, own_events: OwnEvents) -> None:
@@ -29,17 +29,19 @@ class NftOptions:
 
     def explain(self, error: KernelError, script: str) -> bool:
         """Test the options that a refused script uses. Return whether that found another missing one."""
-        return _is_unsupported(error) and self._test(kerneloptions.options_used_by_script(script))
+        return _is_unsupported(error) and self._detect_missing_options(
+            kerneloptions.options_used_by_script(script)
+        )
 
-    def test_used(self, script: str) -> None:
+    def probe_script_options(self, script: str) -> None:
         """Test the options that a script uses, as far as nft can run."""
         with suppress(KernelError):
-            self._test(kerneloptions.options_used_by_script(script))
+            self._detect_missing_options(kerneloptions.options_used_by_script(script))
 
     def all_missing(self) -> list[Option]:
         """Test all options, and return the missing ones."""
         with suppress(KernelError):  # nft cannot run, which the reconciler reports
-            self._test(option for option in OPTIONS if option.nft)
+            self._detect_missing_options(option for option in OPTIONS if option.nft)
         return self.missing
 
     def refresh(self) -> bool:
@@ -51,7 +53,7 @@ class NftOptions:
                 self._modules = modules
         return self.missing != before
 
-    def _test(self, options: Iterable[Option]) -> bool:
+    def _detect_missing_options(self, options: Iterable[Option]) -> bool:
         unknown = [each for each in options if each not in self._present and each not in self.missing]
         found = []
         if unknown and not self._kernel_supports(unknown):

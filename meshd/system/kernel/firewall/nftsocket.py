@@ -17,7 +17,7 @@ from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import nftelements, nfttool
 from meshd.system.kernel.firewall.nftelements import SUBSYSTEM
-from meshd.system.kernel.firewall.nftoptions import NftOptions
+from meshd.system.kernel.firewall.nftoptions import NftOptionDetector
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
 
@@ -32,13 +32,13 @@ class NftSocket:
 
     def __init__(self, own_events: OwnEvents) -> None:
         self._own_events = own_events
-        self.options = NftOptions(own_events)
+        self.options = NftOptionDetector(own_events)
         self._netlink: netlink.Netlink | None = None
         # The value that we expect the kernel's nftables transaction counter to have. Any other value means
         # that another program made a change.
         self._expected: int | None = None
         self._epoch = 0
-        self._checked = 0  # the last epoch in which ``check_nft`` passed
+        self._checked = 0  # the last epoch in which ``check_nft_will_not_crash`` passed
 
     def close(self) -> None:
         """Close the socket."""
@@ -66,10 +66,12 @@ class NftSocket:
         link = self.link()
         if link is None:
             return None
-        (answer,) = link.get([nftelements.request(NFT_MSG_GETGEN)])
+        (answer,) = link.get([nftelements.pack_request(NFT_MSG_GETGEN)])
         if isinstance(answer, KernelError):
             return None
-        return int.from_bytes(frames.attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big")
+        return int.from_bytes(
+            frames.parse_attributes(answer, nftelements.BODY_BYTES).get(NFTA_GEN_ID, b""), "big"
+        )
 
     def commit(self, messages: Sequence[bytes], *, whole: bool = False) -> list[KernelError]:
         """Send messages as an nftables transaction, and return any errors.
@@ -118,12 +120,14 @@ class NftSocket:
                 return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
         return nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "table", family, table])
 
-    def check_nft(self) -> None:
+    def check_nft_will_not_crash(self) -> None:
         """Raise UnusableNftError if another table would crash nft at the next load. Raises KernelError."""
         epoch = self.foreign_generation()
         if epoch is None or epoch == self._checked:
             return
-        if nfttool.unportable_sets():  # the version does not tell, because distributions patch the fault
+        if (
+            nfttool.sets_crashing_old_nft()
+        ):  # the version does not tell, because distributions patch the fault
             nfttool.run(self._own_events, ["-t", "list", "sets"], about="the firewall cannot be listed")
         self._checked = epoch
 
@@ -136,9 +140,9 @@ class NftSocket:
 
     def tables(self) -> list[tuple[str, str]]:
         """Return the name and family of every table. Raises KernelError."""
-        chunks = self.dump(nftelements.request(NFT_MSG_GETTABLE), _NO_NF_TABLES)
+        chunks = self.dump(nftelements.pack_request(NFT_MSG_GETTABLE), _NO_NF_TABLES)
         return [
-            (frames.text(attrs.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
+            (frames.parse_string(attrs.get(NFTA_TABLE_NAME)), nftelements.FAMILY_NAMES.get(family, ""))
             for (family, _), attrs in frames.parse(
                 chunks, SUBSYSTEM << 8 | NFT_MSG_NEWTABLE, nftelements.NFGENMSG
             )

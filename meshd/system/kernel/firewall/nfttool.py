@@ -24,7 +24,7 @@ from meshd.system.kernel.netlink.own_events import OwnEvents
 NFT_TIMEOUT_S = 60.0
 
 OLDEST = "1.0.6"
-_READS_ALL_SETS = "1.1.2"  # the first version that does not crash on ``unportable_sets``
+_READS_ALL_SETS = "1.1.2"  # the first version that does not crash on ``sets_crashing_old_nft``
 UNUSABLE = AlarmKind("nft-version", check="nftables", fatal=True)
 
 NFT_MSG_NEWSET, NFT_MSG_GETSET = 9, 10
@@ -96,7 +96,7 @@ def run(
         first = (words.strip() or f"nft exited with status {process.returncode}").splitlines()[0]
         code = errno.EPERM if "not permitted" in words else errno.EINVAL
         by_kernel = code == errno.EPERM or "Could not process rule" in first
-        if script and not by_kernel and _is_older(program, OLDEST):
+        if script and not by_kernel and _is_nft_older_than(program, OLDEST):
             raise UnusableNftError(
                 about, f"nft is older than {OLDEST}", f"upgrade nftables to {OLDEST} or later"
             )
@@ -106,7 +106,7 @@ def run(
 
 def _crash_error(program: str, about: str, stderr: str) -> KernelError:
     """Return the error for a crash of nft, with the tables that have caused it if those are known."""
-    suspects = unportable_sets() if _is_older(program, _READS_ALL_SETS) else ()
+    suspects = sets_crashing_old_nft() if _is_nft_older_than(program, _READS_ALL_SETS) else ()
     if not (tables := sorted({f"table {each.family} {each.table}" for each in suspects})):
         hint = "upgrade nftables: the usual cause is a table that another program wrote with a newer nft"
         return UnusableNftError(about, ": ".join(["nft crashed", *stderr.strip().splitlines()[:1]]), hint)
@@ -120,7 +120,7 @@ def _crash_error(program: str, about: str, stderr: str) -> KernelError:
     )
 
 
-def _is_older(program: str, version: str) -> bool:
+def _is_nft_older_than(program: str, version: str) -> bool:
     """Return whether nft is known to be older than ``version``."""
     with suppress(OSError, subprocess.SubprocessError):
         output = subprocess.check_output([program, "--version"], input="", text=True, timeout=NFT_TIMEOUT_S)
@@ -129,16 +129,16 @@ def _is_older(program: str, version: str) -> bool:
     return False
 
 
-def unportable_sets() -> list[SetName]:
+def sets_crashing_old_nft() -> list[SetName]:
     """Return the sets of all tables that crash an older nft (plan/elements.py). Raises KernelError."""
     with netlink.connect("reading the nftables sets", netlink.NETLINK_NETFILTER) as link:
-        chunks = link.dump(nftelements.request(NFT_MSG_GETSET))
+        chunks = link.dump(nftelements.pack_request(NFT_MSG_GETSET))
     sets = frames.parse(chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWSET, nftelements.NFGENMSG)
     return [
         SetName(
             nftelements.FAMILY_NAMES.get(family, ""),
-            frames.text(attrs.get(NFTA_SET_TABLE)),
-            frames.text(attrs.get(NFTA_SET_NAME)),
+            frames.parse_string(attrs.get(NFTA_SET_TABLE)),
+            frames.parse_string(attrs.get(NFTA_SET_NAME)),
         )
         for (family, _), attrs in sets
         if _describes_constant(attrs.get(NFTA_SET_USERDATA, b""))

@@ -47,7 +47,7 @@ def load(script: str) -> socket.socket:
         nft.nft_ctx_free(context)
 
 
-async def delete(close: Callable[[], None]) -> None:
+async def close_table_socket(close: Callable[[], None]) -> None:
     """Close a table's socket in a thread, even if cancelled. The deletion blocks for tens of milliseconds."""
     with trio.CancelScope(shield=True):
         await trio.to_thread.run_sync(close, limiter=_DELETING)

@@ -23,7 +23,7 @@ from meshd.errors import KernelError
 from meshd.model import text_ip
 from meshd.system.kernel import failures
 from meshd.system.kernel.firewall import foreign, nftelements, nfttool
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.interfaces import name_of
 from meshd.system.kernel.netlink import frames, netlink
 from meshd.system.kernel.netlink.own_events import OwnEvents
@@ -127,10 +127,10 @@ _Chains = dict[str, Mapping[str, tuple[str, int]]]
 """The base chains of a trace, as nftables family -> chain name -> (hook, priority)."""
 
 
-class PacketWatch:
+class PacketTracer:
     """Runs packet traces in one namespace. ``table`` is the prefix of their nftables tables' names."""
 
-    def __init__(self, firewall: Firewall, own_events: OwnEvents, table: str) -> None:
+    def __init__(self, firewall: NftTableManager, own_events: OwnEvents, table: str) -> None:
         self._socket = firewall.socket
         self._own_events = own_events
         self._table = table + SUFFIX
@@ -162,7 +162,7 @@ class PacketWatch:
             events.setblocking(False)
             self._delete_leftovers()
             events.setsockopt(netlink.SOL_NETLINK, netlink.NETLINK_ADD_MEMBERSHIP, NFNLGRP_NFTRACE)
-            tables = self._chains(devices)
+            tables = self._choose_base_chains(devices)
             self._families[name] = [*tables]
             self._socket.run(
                 nfttool.delete_table_script(self._table + name, tables)
@@ -223,7 +223,7 @@ class PacketWatch:
             if table.startswith(self._table) and table.removeprefix(self._table) not in self._watches:
                 self._socket.run(nfttool.delete_table_script(table, [family]))
 
-    def _chains(self, devices: Sequence[str]) -> _Chains:
+    def _choose_base_chains(self, devices: Sequence[str]) -> _Chains:
         """Choose the base chains of a trace.
 
         The ARP and ingress hooks are used only if another program already has chains there, for two reasons.
@@ -274,7 +274,7 @@ class PacketWatch:
         return lines[-1].removesuffix(mark).strip() if lines else ""
 
 
-class _Event(NamedTuple):
+class _NftraceEvent(NamedTuple):
     """One nftrace event."""
 
     rule: Rule
@@ -287,7 +287,7 @@ class _Event(NamedTuple):
         return int.from_bytes(self.attrs.get(attribute, b""))
 
 
-def _read_trace_events(events: socket.socket) -> Iterator[_Event | None]:
+def _read_trace_events(events: socket.socket) -> Iterator[_NftraceEvent | None]:
     """Yield the trace events that have arrived so far. Raises KernelError.
 
     Where the kernel has lost events, yield None in their place.
@@ -306,14 +306,14 @@ def _read_trace_events(events: socket.socket) -> Iterator[_Event | None]:
             yield from (_parse_trace_event(family, said) for (family, _), said in found)
 
 
-def _parse_trace_event(family: int, said: Mapping[int, bytes]) -> _Event:
+def _parse_trace_event(family: int, said: Mapping[int, bytes]) -> _NftraceEvent:
     policy = said.get(NFTA_TRACE_POLICY, b"\xff" * 4)
     verdict = frames.nested_attributes(said, NFTA_TRACE_VERDICT).get(NFTA_VERDICT_CODE, policy)
-    table = frames.text(said.get(NFTA_TRACE_TABLE))
-    chain = frames.text(said.get(NFTA_TRACE_CHAIN))
+    table = frames.parse_string(said.get(NFTA_TRACE_TABLE))
+    chain = frames.parse_string(said.get(NFTA_TRACE_CHAIN))
     handle, packet = (int.from_bytes(said.get(each, b"")) for each in (NFTA_TRACE_RULE_HANDLE, NFTA_TRACE_ID))
     rule = Rule(nftelements.FAMILY_NAMES.get(family, ""), table, chain, handle)
-    return _Event(rule, packet, int.from_bytes(verdict, signed=True), said)
+    return _NftraceEvent(rule, packet, int.from_bytes(verdict, signed=True), said)
 
 
 @dataclass
@@ -330,7 +330,7 @@ class _FlowEvents:
     answered: set[bytes] = field(default_factory=set)
     headers: dict[str, tuple[str, str, int]] = field(default_factory=dict)
 
-    def reached(self, stage: str, event: _Event) -> None:
+    def reached(self, stage: str, event: _NftraceEvent) -> None:
         """Count a packet at the observation point ``stage``, and note its interface, fwmark and addresses."""
         self.counts[stage] += 1
         device = event.number(NFTA_TRACE_OIF if stage in ("leaves", "port_out") else NFTA_TRACE_IIF)
@@ -353,7 +353,7 @@ class _FlowEvents:
                 self.headers[stage] = text_ip(source), text_ip(destination), int.from_bytes(port)
 
 
-def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[str, _FlowEvents], bool]:
+def _group_by_flow(events: Iterator[_NftraceEvent | None], table: str) -> tuple[dict[str, _FlowEvents], bool]:
     """Group trace events by flow. Return the summary of each flow, and whether no event was lost.
 
     The kernel may give a packet a new trace id at each hook. So at each hook, our table first sends the
@@ -363,7 +363,7 @@ def _group_by_flow(events: Iterator[_Event | None], table: str) -> tuple[dict[st
     packets: dict[int, _FlowEvents] = {}
     # Maps each packet's trace id to the latest event that included the packet's headers. The kernel includes
     # headers only in the first event of each base chain.
-    described: dict[int, _Event] = {}
+    described: dict[int, _NftraceEvent] = {}
     complete = True
     for event in events:
         if event is None:

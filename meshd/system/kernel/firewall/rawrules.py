@@ -55,7 +55,7 @@ class Expression(NamedTuple):
 
     def value(self, field: str) -> bytes:
         """Return the bytes of a constant."""
-        return frames.attributes(self.fields.get(field, b"")).get(nftelements.NFTA_DATA_VALUE, b"")
+        return frames.parse_attributes(self.fields.get(field, b"")).get(nftelements.NFTA_DATA_VALUE, b"")
 
 
 class SetElement(NamedTuple):
@@ -91,21 +91,21 @@ class NftTable:
 
     def rules(self, chain: str) -> Sequence[Rule]:
         """Return a chain's rules, or none if it does not exist."""
-        where = frames.string(NFTA_RULE_TABLE, self._name) + frames.string(NFTA_RULE_CHAIN, chain)
+        where = frames.pack_string(NFTA_RULE_TABLE, self._name) + frames.pack_string(NFTA_RULE_CHAIN, chain)
         return [
             [
-                Expression("xt_comment", {"info": _comment(attrs.get(NFTA_RULE_USERDATA, b""))}),
-                *map(_expression, frames.attribute_values(attrs.get(NFTA_RULE_EXPRESSIONS, b""))),
+                Expression("xt_comment", {"info": _parse_comment(attrs.get(NFTA_RULE_USERDATA, b""))}),
+                *map(_parse_expression, frames.attribute_values(attrs.get(NFTA_RULE_EXPRESSIONS, b""))),
             ]
             for attrs in _dump(self._link, NFT_MSG_GETRULE, self._family, where)
         ]
 
     def members(self, name: str) -> Sequence[SetElement]:
         """Return a set's elements."""
-        where = frames.string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self._name)
-        where += frames.string(nftelements.NFTA_SET_ELEM_LIST_SET, name)
+        where = frames.pack_string(nftelements.NFTA_SET_ELEM_LIST_TABLE, self._name)
+        where += frames.pack_string(nftelements.NFTA_SET_ELEM_LIST_SET, name)
         return [
-            _parse_set_element(frames.attributes(each))
+            _parse_set_element(frames.parse_attributes(each))
             for attrs in _dump(self._link, nftelements.NFT_MSG_GETSETELEM, self._family, where)
             for each in frames.attribute_values(attrs.get(nftelements.NFTA_SET_ELEM_LIST_ELEMENTS, b""))
         ]
@@ -151,29 +151,29 @@ def dnat_chains(link: netlink.Netlink, family: str) -> Iterator[tuple[Table, str
     """Yield the other programs' chains that translate the arriving packets of the family "ip" or "ip6"."""
     for each in (family, "inet"):
         for attrs in _dump(link, NFT_MSG_GETCHAIN, each):
-            if frames.text(attrs.get(NFTA_CHAIN_TYPE)) != "nat":
+            if frames.parse_string(attrs.get(NFTA_CHAIN_TYPE)) != "nat":
                 continue
-            table = frames.text(attrs[NFTA_CHAIN_TABLE])
+            table = frames.parse_string(attrs[NFTA_CHAIN_TABLE])
             hook = frames.nested_attributes(attrs, NFTA_CHAIN_HOOK)
             if int.from_bytes(hook[NFTA_HOOK_HOOKNUM]) == NF_INET_PRE_ROUTING and not names.is_our_table(
                 table
             ):
-                yield NftTable(link, each, table), frames.text(attrs[NFTA_CHAIN_NAME])
+                yield NftTable(link, each, table), frames.parse_string(attrs[NFTA_CHAIN_NAME])
     yield LegacyTable(family, "nat"), "PREROUTING"
 
 
 def _dump(link: netlink.Netlink, get: int, family: str, body: bytes = b"") -> Iterator[dict[int, bytes]]:
-    chunks = netlink.dump_or_empty(link, nftelements.request(get, family, body), (errno.ENOENT,))
+    chunks = netlink.dump_or_empty(link, nftelements.pack_request(get, family, body), (errno.ENOENT,))
     new = nftelements.SUBSYSTEM << 8 | get - 1  # each NEW message has the number before its GET
     return (attrs for _, attrs in frames.parse(chunks, new, nftelements.NFGENMSG))
 
 
-def _expression(packed: bytes) -> Expression | Verdict:
+def _parse_expression(packed: bytes) -> Expression | Verdict:
     name, attrs = extensions.parse_expression(packed)
     fields = {key: attrs[at] for at, key in enumerate(FIELDS.get(name, "").split(), 1) if at in attrs}
     if name == "immediate" and isinstance(data := _parse_value_or_verdict(fields["data"]), Verdict):
         return data
-    return Expression(f"xt_{frames.text(fields['name'])}" if "info" in fields else name, fields)
+    return Expression(f"xt_{frames.parse_string(fields['name'])}" if "info" in fields else name, fields)
 
 
 def _parse_set_element(attrs: dict[int, bytes]) -> SetElement:
@@ -182,18 +182,18 @@ def _parse_set_element(attrs: dict[int, bytes]) -> SetElement:
         _parse_value_or_verdict(attrs.get(nftelements.NFTA_SET_ELEM_DATA, b"")),
         bool(int.from_bytes(attrs.get(NFTA_SET_ELEM_FLAGS, b"")) & NFT_SET_ELEM_INTERVAL_END),
         nftelements.NFTA_SET_ELEM_EXPIRATION in attrs or nftelements.NFTA_SET_ELEM_KEY_END in attrs,
-        frames.text(_comment(attrs.get(NFTA_SET_ELEM_USERDATA, b""))),
+        frames.parse_string(_parse_comment(attrs.get(NFTA_SET_ELEM_USERDATA, b""))),
     )
 
 
 def _parse_value_or_verdict(packed: bytes) -> bytes | Verdict:
-    attrs = frames.attributes(packed)
+    attrs = frames.parse_attributes(packed)
     if verdict := frames.nested_attributes(attrs, NFTA_DATA_VERDICT):
         code = int.from_bytes(verdict[NFTA_VERDICT_CODE], signed=True)
-        return Verdict(code, frames.text(verdict.get(NFTA_VERDICT_CHAIN)))
+        return Verdict(code, frames.parse_string(verdict.get(NFTA_VERDICT_CHAIN)))
     return attrs.get(nftelements.NFTA_DATA_VALUE, b"")
 
 
-def _comment(userdata: bytes) -> bytes:
+def _parse_comment(userdata: bytes) -> bytes:
     """Return the comment in nft's user data, where it follows the type 0 and a length."""
     return userdata[2:] if userdata[:1] == b"\0" else b""

@@ -14,7 +14,7 @@ import msgspec
 from meshd.core.plan.reserved_numbers import UNREACHABLE_PRIORITY
 from meshd.system.kernel.firewall import conntrack as ct
 from meshd.system.kernel.netlink import frames
-from meshd.system.kernel.netlink.frames import attribute, nested
+from meshd.system.kernel.netlink.frames import pack_attribute, pack_nested
 from meshd.system.kernel.netlink.netlink import NETLINK_NETFILTER
 
 _TRANSPARENT = {socket.AF_INET: (socket.IPPROTO_IP, 19), socket.AF_INET6: (socket.IPPROTO_IPV6, 75)}
@@ -27,7 +27,7 @@ _TUPLES = {size: struct.Struct(f">{_TUPLE_AT + 12}x{size}s4x{size}s16xH") for si
 _address_text = functools.lru_cache(256)(socket.inet_ntop)  # the same few addresses recur in every lookup
 
 
-class Flow(msgspec.Struct, frozen=True):
+class RedirectedDnsFlow(msgspec.Struct, frozen=True):
     """A redirected DNS connection, with the addresses that it had before NAT."""
 
     client: str
@@ -50,13 +50,13 @@ class Flows:
         if self._socket is not None:
             self._socket.close()
 
-    def find(self, protocol: int, local: Any, peer: Any) -> Flow | None:
+    def find(self, protocol: int, local: Any, peer: Any) -> RedirectedDnsFlow | None:
         """Return the connection between two socket addresses, or None if conntrack does not know it."""
         if self._socket is None:
             return None
         family = socket.AF_INET6 if ":" in peer[0] else socket.AF_INET
         if (protocol, local) not in self._prefixes:
-            self._prefixes[protocol, local] = _request(family, protocol, local)
+            self._prefixes[protocol, local] = _pack_conntrack_lookup(family, protocol, local)
         head, middle, tail = self._prefixes[protocol, local]
         try:
             ip = socket.inet_pton(family, peer[0])
@@ -67,27 +67,29 @@ class Flows:
         if frames.HEADER.unpack_from(answer)[1] == frames.NLMSG_ERROR:
             return None
         client, server, port = _TUPLES[len(ip)].unpack_from(answer)
-        return Flow(_address_text(family, client), port, _address_text(family, server))
+        return RedirectedDnsFlow(_address_text(family, client), port, _address_text(family, server))
 
 
-def _request(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
+def _pack_conntrack_lookup(family: int, protocol: int, local: Any) -> tuple[bytes, bytes, bytes]:
     """Pack a conntrack lookup as three byte strings.
 
     The caller inserts the DNS client's address after the first, and the client's port after the second.
     """
     ip = socket.inet_pton(family, local[0])
     size = len(ip)
-    ips = attribute(ct.CTA_IP_SRC[size], ip) + attribute(ct.CTA_IP_DST[size], bytes(size))
-    ports = attribute(ct.CTA_PROTO_NUM, bytes([protocol]))
-    ports += attribute(ct.CTA_PROTO_SRC_PORT, local[1].to_bytes(2, "big"))
-    ports += attribute(ct.CTA_PROTO_DST_PORT, bytes(2))
-    body = nested(ct.CTA_TUPLE_REPLY, nested(ct.CTA_TUPLE_IP, ips) + nested(ct.CTA_TUPLE_PROTO, ports))
-    packed = ct.request(ct.IPCTNL_MSG_CT_GET, family, body)
+    ips = pack_attribute(ct.CTA_IP_SRC[size], ip) + pack_attribute(ct.CTA_IP_DST[size], bytes(size))
+    ports = pack_attribute(ct.CTA_PROTO_NUM, bytes([protocol]))
+    ports += pack_attribute(ct.CTA_PROTO_SRC_PORT, local[1].to_bytes(2, "big"))
+    ports += pack_attribute(ct.CTA_PROTO_DST_PORT, bytes(2))
+    body = pack_nested(
+        ct.CTA_TUPLE_REPLY, pack_nested(ct.CTA_TUPLE_IP, ips) + pack_nested(ct.CTA_TUPLE_PROTO, ports)
+    )
+    packed = ct.pack_ctnetlink_request(ct.IPCTNL_MSG_CT_GET, family, body)
     ip_at = _TUPLE_AT + 16 + size
     return packed[:ip_at], packed[ip_at + size : -4], packed[-2:]
 
 
-def send_unreachable(flow: Flow) -> bool:
+def send_unreachable(flow: RedirectedDnsFlow) -> bool:
     """Send a container an ICMP error saying that the DNS server it queried is unreachable.
 
     The daemon is not permitted to open raw sockets, so it sends an empty datagram with the query's addresses

@@ -5,17 +5,17 @@ from collections.abc import Iterable, Mapping
 from meshd.core.plan import elements
 from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import NFT, Named
-from meshd.core.plan.elements import Element, Elements
+from meshd.core.plan.elements import Elements, SetElementKey
 from meshd.core.plan.objects import Finding
 from meshd.core.plan.rulesets import Changes, ExpiringElement, ReducedTables, Ruleset
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 
 
 class RulesetTables:
     """Writes and repairs one feature's nftables tables. Methods block; use one thread at a time."""
 
-    def __init__(self, ruleset: Ruleset, core: Firewall) -> None:
+    def __init__(self, ruleset: Ruleset, core: NftTableManager) -> None:
         self._ruleset = ruleset
         self._chains = ruleset.chains
         self._sets = ruleset.sets
@@ -38,12 +38,12 @@ class RulesetTables:
         self._must_compare = False
 
     @property
-    def wanted(self) -> Mapping[Element, bytes]:
+    def wanted(self) -> Mapping[SetElementKey, bytes]:
         """The nftables set elements that the feature has asked for."""
         return self._wanted
 
     @property
-    def inherited(self) -> Mapping[Element, bytes]:
+    def inherited(self) -> Mapping[SetElementKey, bytes]:
         """The nftables set elements from the daemon's previous run that the feature has not asked for.
 
         They are kept until this host's records are in sync with the cluster.
@@ -126,24 +126,30 @@ class RulesetTables:
     def held(self) -> Elements:
         """Read the elements that fit the declared sets, whichever version wrote them. Raises KernelError."""
         found = self._firewall.read_elements().items()
-        return {each: data for each, data in found if elements.fits(self._sets[each.set], each.key, data)}
+        return {
+            each: data
+            for each, data in found
+            if elements.has_declared_sizes(self._sets[each.set], each.key, data)
+        }
 
-    def counters(self, name: str) -> dict[Element, elements.DynamicElementStats]:
+    def counters(self, name: str) -> dict[SetElementKey, elements.DynamicElementStats]:
         """Return the elements of the dynamic nftables set ``name``, with their counters.
 
         Raises KernelError.
         """
         return self._firewall.usage(name)
 
-    def unlearn(self, learned: Iterable[Element]) -> None:
+    def unlearn(self, learned: Iterable[SetElementKey]) -> None:
         """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
-    def expiring(self, name: str) -> dict[Element, ExpiringElement]:
+    def expiring(self, name: str) -> dict[SetElementKey, ExpiringElement]:
         """Return the elements of the dynamic nftables map ``name``. Raises KernelError."""
         return self._firewall.expiring(name)
 
-    def relearn(self, old: Mapping[Element, ExpiringElement], new: Mapping[Element, ExpiringElement]) -> bool:
+    def relearn(
+        self, old: Mapping[SetElementKey, ExpiringElement], new: Mapping[SetElementKey, ExpiringElement]
+    ) -> bool:
         """Replace elements of dynamic nftables sets. Return False if the kernel refuses."""
         return self._firewall.relearn(old, new)
 
@@ -193,6 +199,6 @@ class RulesetTables:
         self._firewall.change(puts, deletes)
         return [self._element_display_name(element, data) for element, data in (puts | deletes).items()]
 
-    def _element_display_name(self, element: Element, data: bytes) -> Named:
+    def _element_display_name(self, element: SetElementKey, data: bytes) -> Named:
         where = f"{self._sets[element.set].family} {self._firewall.table} {elements.PREFIX}{element.set}"
-        return NFT, f"element {where} {{ {elements.text(element, data, self._sets)} }}"
+        return NFT, f"element {where} {{ {elements.format_element(element, data, self._sets)} }}"

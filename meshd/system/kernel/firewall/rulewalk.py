@@ -177,7 +177,9 @@ class _RuleWalker:
                     return step.branches_if_equal(cells, value)
                 return step.given(None if (own := step.state.read(cells)) is None else compare(own, value))
             case "lookup":
-                return _evaluate_set_lookup(part, step, self._members(frames.text(part.fields["set"])))
+                return _evaluate_set_lookup(
+                    part, step, self._members(frames.parse_string(part.fields["set"]))
+                )
             case "nat" if number("type") == NFT_NAT_DNAT:
                 return self._evaluate_nat(part, step)
             case "reject":
@@ -197,7 +199,7 @@ class _RuleWalker:
             return values.pop() if len(values) == 1 else None
 
         address = self._packet.destination
-        if part.number("family") not in (frames.family(address), NFPROTO_INET):
+        if part.number("family") not in (frames.address_family(address), NFPROTO_INET):
             return [step]
         return self._record_outcome(step, single("address", len(address), address), single("port", 2, b""))
 
@@ -212,7 +214,7 @@ class _RuleWalker:
         elif part.name == "meta":
             keys: dict[int, Sequence[Byte]] = {
                 NFT_META_L4PROTO: PROTOCOL,
-                NFT_META_NFPROTO: [frames.family(packet.destination)],
+                NFT_META_NFPROTO: [frames.address_family(packet.destination)],
             }
             found = keys.get(number("key"), found)
         elif part.name == "payload":
@@ -237,7 +239,7 @@ class _RuleWalker:
             case "xt_entry":
                 return self._evaluate_legacy_entry(part, step)
             case "xt_comment":
-                step = step._replace(trail=(*step.trail, frames.text(info)))
+                step = step._replace(trail=(*step.trail, frames.parse_string(info)))
                 holds = True
             case "xt_MARK":
                 step = step._replace(state=step.state._replace(marked=True))
@@ -276,7 +278,7 @@ class _RuleWalker:
                 return [step.ended()]
         if part.fields["interfaces"] or inverted & IPT_INV_PROTO:
             return step.given(None)
-        protocol = frames.number(part.fields["protocol"])
+        protocol = frames.parse_uint(part.fields["protocol"])
         return step.branches_if_equal(PROTOCOL, bytes([protocol])) if protocol else [step]
 
 

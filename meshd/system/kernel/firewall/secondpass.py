@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Sequence, Set
 
 from meshd.core.plan import names
-from meshd.core.plan.barrier import FilterAttachPoint, Hook, match_mark
+from meshd.core.plan.barrier import FilterAttachPoint, Hook, mark_match_program
 from meshd.core.plan.changes.findings import WHY_ABSENT
 from meshd.core.plan.kerneloptions import CLS_BPF, CLSACT, MIRRED, MissingOptionError, Option
 from meshd.core.plan.marks import SECOND_PASS
@@ -27,7 +27,7 @@ TC_ACT_STOLEN = 4
 _REDIRECT: dict[Hook, int] = {"egress": 1, "ingress": 3}
 _MIRRED = struct.Struct("=8xi8xiI")  # struct tc_mirred: verdict, kind of redirection, ifindex
 
-_IS_MARKED = match_mark(SECOND_PASS, SECOND_PASS)
+_IS_MARKED = mark_match_program(SECOND_PASS, SECOND_PASS)
 
 
 def sync_redirect_filters(link: Netlink, wanted: Set[NetworkId], ours: Iterable[NetworkId]) -> None:
@@ -49,7 +49,9 @@ def sync_redirect_filters(link: Netlink, wanted: Set[NetworkId], ours: Iterable[
                 for slot in (egress, ingress)
             ]
         elif bridge := link.index_of(names.bridge(network)):
-            _raise_tc_error("the qdisc for a narrow path", link.transact([tcfilters.clsact(device)]), CLSACT)
+            _raise_tc_error(
+                "the qdisc for a narrow path", link.transact([tcfilters.pack_add_clsact(device)]), CLSACT
+            )
             added += [
                 _redirect_filter_request(ingress, device, "egress", bridge),
                 _redirect_filter_request(egress, device, "ingress", device),
@@ -77,12 +79,12 @@ def _raise_tc_error(what: str, answers: Sequence[KernelError | None], option: Op
         error := tcfilters.explain_missing_option(failures.first_error(answers), option), MissingOptionError
     ):
         raise error
-    failures.check(what, answers)
+    failures.raise_first_error(what, answers)
 
 
 def _redirect_filter_request(slot: FilterAttachPoint, device: int, hook: Hook, target: int) -> bytes:
     """Pack a request for the filter that redirects marked frames to a hook of the device ``target``."""
-    parameters = frames.attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
-    action = frames.string(TCA_ACT_KIND, "mirred") + frames.nested(TCA_ACT_OPTIONS, parameters)
-    actions = frames.nested(TCA_BPF_ACT, frames.nested(1, action))
+    parameters = frames.pack_attribute(TCA_MIRRED_PARMS, _MIRRED.pack(TC_ACT_STOLEN, _REDIRECT[hook], target))
+    action = frames.pack_string(TCA_ACT_KIND, "mirred") + frames.pack_nested(TCA_ACT_OPTIONS, parameters)
+    actions = frames.pack_nested(TCA_BPF_ACT, frames.pack_nested(1, action))
     return tcfilters.add_filter_request(slot, device, _IS_MARKED, SECOND_PASS_PREFERENCE, actions)

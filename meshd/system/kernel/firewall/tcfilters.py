@@ -41,9 +41,9 @@ def deleted_filter_ifindex(kind: int, message: bytes) -> int:
 
 def qdiscs(link: Netlink) -> Iterator[tuple[int, int, str]]:
     """Yield the ifindex, parent and kind of each qdisc. Raises KernelError."""
-    chunks = link.dump(frames.request(RTM_GETQDISC, frames.DUMP, TCMSG.pack(0, 0, 0, 0, 0)))
+    chunks = link.dump(frames.pack_request(RTM_GETQDISC, frames.DUMP, TCMSG.pack(0, 0, 0, 0, 0)))
     for (_, index, _, parent, _), attributes in frames.parse(chunks, RTM_NEWQDISC, TCMSG):
-        yield index, parent, frames.text(attributes.get(TCA_KIND))
+        yield index, parent, frames.parse_string(attributes.get(TCA_KIND))
 
 
 def read(
@@ -58,10 +58,10 @@ def read(
     for name, index in devices.items():
         for hook, parent in _PARENTS.items() if index in with_clsact else ():
             which = TCMSG.pack(0, index, 0, parent, _pack_preference_and_protocol(preference))
-            asked = frames.request(RTM_GETTFILTER, frames.DUMP, which)
+            asked = frames.pack_request(RTM_GETTFILTER, frames.DUMP, which)
             for head, found in frames.parse(link.dump(asked), RTM_NEWTFILTER, TCMSG):
                 program = frames.nested_attributes(found, TCA_OPTIONS).get(TCA_BPF_OPS)
-                if program and frames.text(found.get(TCA_KIND)) == "bpf":
+                if program and frames.parse_string(found.get(TCA_KIND)) == "bpf":
                     filters[FilterAttachPoint(name, hook, head[2])] = program
     return filters
 
@@ -72,7 +72,9 @@ def put(
     """Add or atomically replace filters, and return the kernel's refusals. Raises KernelError."""
     devices = [*{slot.device for slot in filters}]
     # Wait for these answers: on a device with an ``ingress`` qdisc, an egress filter would land at ingress.
-    errors = dict(zip(devices, link.transact([clsact(index[name]) for name in devices]), strict=True))
+    errors = dict(
+        zip(devices, link.transact([pack_add_clsact(index[name]) for name in devices]), strict=True)
+    )
     outcome = {slot: explain_missing_option(errors[slot.device], CLSACT) for slot in filters}
     ready = [slot for slot, error in outcome.items() if error is None]
     answers = link.transact([add_filter_request(slot, index[slot.device], filters[slot]) for slot in ready])
@@ -101,16 +103,18 @@ def delete(
 
 def delete_qdiscs(link: Netlink, indices: Iterable[int]) -> None:
     """Delete the clsact qdiscs that these devices have, with all filters. Raises KernelError."""
-    link.transact([frames.request(RTM_DELQDISC, frames.ACK, _qdisc(index)) for index in indices])
+    link.transact(
+        [frames.pack_request(RTM_DELQDISC, frames.ACK, _pack_clsact_body(index)) for index in indices]
+    )
 
 
-def clsact(index: int) -> bytes:
+def pack_add_clsact(index: int) -> bytes:
     """Pack a request that adds a clsact qdisc. It succeeds if the device already has one."""
-    return frames.request(RTM_NEWQDISC, frames.ACK | frames.CREATE, _qdisc(index))
+    return frames.pack_request(RTM_NEWQDISC, frames.ACK | frames.CREATE, _pack_clsact_body(index))
 
 
-def _qdisc(index: int) -> bytes:
-    return TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.string(TCA_KIND, "clsact")
+def _pack_clsact_body(index: int) -> bytes:
+    return TCMSG.pack(0, index, CLSACT_HANDLE, TC_H_CLSACT, 0) + frames.pack_string(TCA_KIND, "clsact")
 
 
 def _pack_preference_and_protocol(preference: int) -> int:
@@ -119,12 +123,12 @@ def _pack_preference_and_protocol(preference: int) -> int:
 
 def _pack_filter_header(slot: FilterAttachPoint, index: int, preference: int) -> bytes:
     head = TCMSG.pack(0, index, slot.handle, _PARENTS[slot.hook], _pack_preference_and_protocol(preference))
-    return head + frames.string(TCA_KIND, "bpf")
+    return head + frames.pack_string(TCA_KIND, "bpf")
 
 
 def delete_filter_request(slot: FilterAttachPoint, index: int, preference: int = BARRIER_PREFERENCE) -> bytes:
     """Pack a request that deletes a filter."""
-    return frames.request(RTM_DELTFILTER, frames.ACK, _pack_filter_header(slot, index, preference))
+    return frames.pack_request(RTM_DELTFILTER, frames.ACK, _pack_filter_header(slot, index, preference))
 
 
 def add_filter_request(
@@ -135,8 +139,10 @@ def add_filter_request(
     actions: bytes = b"",
 ) -> bytes:
     """Pack a request that adds or replaces a filter. Without ``actions``, the program returns the verdict."""
-    options = frames.attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
-    options += frames.attribute(TCA_BPF_OPS, program)
-    options += (actions or frames.u32(TCA_BPF_FLAGS, ACT_DIRECT)) + frames.u32(TCA_BPF_FLAGS_GEN, SKIP_HW)
-    body = _pack_filter_header(slot, index, preference) + frames.nested(TCA_OPTIONS, options)
-    return frames.request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)
+    options = frames.pack_attribute(TCA_BPF_OPS_LEN, struct.pack("=H", len(program) // INSTRUCTION.size))
+    options += frames.pack_attribute(TCA_BPF_OPS, program)
+    options += (actions or frames.pack_u32(TCA_BPF_FLAGS, ACT_DIRECT)) + frames.pack_u32(
+        TCA_BPF_FLAGS_GEN, SKIP_HW
+    )
+    body = _pack_filter_header(slot, index, preference) + frames.pack_nested(TCA_OPTIONS, options)
+    return frames.pack_request(RTM_NEWTFILTER, frames.ACK | frames.CREATE | frames.REPLACE, body)

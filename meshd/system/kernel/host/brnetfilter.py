@@ -15,7 +15,7 @@ def is_loaded() -> bool:
     return os.path.exists(SYSCTL)
 
 
-def is_on(version: int) -> bool:
+def filters_all_bridges(version: int) -> bool:
     """Return whether all bridges pass the packets of an IP version through netfilter."""
     try:
         return int(Path(SYSCTL if version == 4 else SYSCTL.replace("iptables", "ip6tables")).read_text()) != 0

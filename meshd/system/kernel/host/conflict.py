@@ -20,20 +20,20 @@ NTF_USE = 0x01
 NUD_FIXED = neighbours.NUD_NOARP | neighbours.NUD_PERMANENT
 
 
-def resolve_request(index: int, ip: bytes) -> bytes:
+def pack_neighbour_probe(index: int, ip: bytes) -> bytes:
     """Pack a request that makes the kernel resolve ``ip`` on a device."""
     return neighbours.neigh_request(neighbours.RTM_NEWNEIGH, index, ip, frames.CREATE, NTF_USE)
 
 
-def probe(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+def send_address_probes(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Send an ARP or NDP probe for each packed address, from the device ``index``. Raises KernelError.
 
     Cached neighbour entries are deleted first. An address with a permanent entry is not probed; the result
     maps each such address to its MAC.
     """
-    fixed = forget(link, index, ips)
-    probes = [resolve_request(index, ip) for ip in ips if ip not in fixed]
-    failures.check("probing the LAN for an address conflict", link.transact(probes))
+    fixed = delete_dynamic_neighbours(link, index, ips)
+    probes = [pack_neighbour_probe(index, ip) for ip in ips if ip not in fixed]
+    failures.raise_first_error("probing the LAN for an address conflict", link.transact(probes))
     return fixed
 
 
@@ -42,7 +42,7 @@ def probe_answers(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> di
     return _neighbour_macs(link, index, ips, neighbours.NUD_ANSWERED | NUD_FIXED)
 
 
-def forget(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
+def delete_dynamic_neighbours(link: netlink.Netlink, index: int, ips: Sequence[bytes]) -> dict[bytes, bytes]:
     """Delete these addresses' neighbour entries. Keep permanent entries, and return their MACs by address."""
     fixed = _neighbour_macs(link, index, ips, NUD_FIXED)
     link.transact(
@@ -62,7 +62,7 @@ def _neighbour_macs(
     asked = [neighbours.neigh_request(neighbours.RTM_GETNEIGH, index, ip) for ip in ips]
     for ip, answer in zip(ips, link.get(asked), strict=True):
         if isinstance(answer, KernelError):
-            failures.check("reading neighbours", [answer], {errno.ENOENT})
+            failures.raise_first_error("reading neighbours", [answer], {errno.ENOENT})
         elif (row := next(neighbours.parse(answer, {index}), None)) and row.state & states and any(row.mac):
             found[ip] = row.mac
     return found

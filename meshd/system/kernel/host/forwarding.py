@@ -38,7 +38,7 @@ def read_forwarding(link: netlink.Netlink) -> ForwardingSettings:
     expiring = {seen.ifindex for seen in held if not seen.flags & addresses.IFA_F_PERMANENT}
     devices = [
         Device(names[index], bool(forwarding), accept_ra, index in routed, index in expiring)
-        for index, (forwarding, accept_ra) in device_settings(link).items()
+        for index, (forwarding, accept_ra) in read_device_ipv6_settings(link).items()
         if index in names
     ]
     return ForwardingSettings(v4, v6, tuple(sorted(devices, key=lambda device: device.name)))
@@ -46,19 +46,19 @@ def read_forwarding(link: netlink.Netlink) -> ForwardingSettings:
 
 def _is_global_forwarding_on(link: netlink.Netlink, family: int) -> bool:
     """Return ``conf.all.forwarding``, or False if the kernel lacks the address family."""
-    body = _NETCONF.pack(family) + frames.s32(NETCONFA_IFINDEX, NETCONFA_IFINDEX_ALL)
-    (answer,) = link.get([frames.request(RTM_GETNETCONF, 0, body)])
+    body = _NETCONF.pack(family) + frames.pack_s32(NETCONFA_IFINDEX, NETCONFA_IFINDEX_ALL)
+    (answer,) = link.get([frames.pack_request(RTM_GETNETCONF, 0, body)])
     if isinstance(answer, KernelError):
         return False
-    found = frames.attributes(answer, frames.HEADER_BYTES + _NETCONF.size)
+    found = frames.parse_attributes(answer, frames.HEADER_BYTES + _NETCONF.size)
     return NETCONFA_FORWARDING in found and _INT.unpack(found[NETCONFA_FORWARDING])[0] > 0
 
 
-def device_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
+def read_device_ipv6_settings(link: netlink.Netlink) -> dict[int, tuple[int, int]]:
     """Map the ifindex of each device with IPv6 to its (forwarding, accept_ra) settings."""
     found: dict[int, tuple[int, int]] = {}
     body = linkdump.IFINFOMSG.pack(socket.AF_INET6, 0, 0, 0, 0)
-    chunks = link.dump(frames.request(linkdump.RTM_GETLINK, 0, body))
+    chunks = link.dump(frames.pack_request(linkdump.RTM_GETLINK, 0, body))
     for (_, _, index, _, _), attrs in frames.parse(chunks, linkdump.RTM_NEWLINK, linkdump.IFINFOMSG):
         conf = frames.nested_attributes(attrs, linkdump.IFLA_PROTINFO).get(IFLA_INET6_CONF, b"")
         if len(conf) >= 4 * (DEVCONF_ACCEPT_RA + 1):

@@ -12,12 +12,14 @@ def frozen_cgroup(inodes: Iterable[int]) -> str:
     """Return the frozen cgroup of the processes that have these sockets, or "" if any of them can run."""
     wanted = {f"socket:[{inode}]" for inode in inodes}
     groups = [
-        _process_frozen_cgroup(each) for each in PROC.glob("[0-9]*") if wanted.intersection(_open_files(each))
+        _process_frozen_cgroup(each)
+        for each in PROC.glob("[0-9]*")
+        if wanted.intersection(_list_process_files(each))
     ]
     return groups[0] if groups and all(groups) else ""
 
 
-def _open_files(process: Path) -> list[str]:
+def _list_process_files(process: Path) -> list[str]:
     """Return a process's open files, or [] if it is in another network namespace."""
     found = []
     with suppress(OSError):

@@ -25,9 +25,11 @@ from meshd.system.kernel.rtnetlink.addresses import AddressInfo
 
 ARPHRD_ETHER, IFF_NOARP, IFA_F_NOPREFIXROUTE = 1, 0x80, 0x200
 
-_MARK = frames.attribute(addresses.IFA_PROTO, bytes((LAN_ADDRESS_PROTOCOL,)))
+_MARK = frames.pack_attribute(addresses.IFA_PROTO, bytes((LAN_ADDRESS_PROTOCOL,)))
 # The election has already probed the address, so it skips duplicate address detection.
-_IPV6 = frames.u32(addresses.IFA_FLAGS, addresses.IFA_F_NODAD | IFA_F_NOPREFIXROUTE) + frames.attribute(
+_IPV6 = frames.pack_u32(
+    addresses.IFA_FLAGS, addresses.IFA_F_NODAD | IFA_F_NOPREFIXROUTE
+) + frames.pack_attribute(
     addresses.IFA_CACHEINFO,
     struct.pack("=4I", 0, 0xFFFFFFFF, 0, 0),  # never preferred, valid for ever
 )
@@ -70,7 +72,7 @@ class LanAddresses:
         found.held.update((each.ip, each.ifindex) for each in marked if each.ip in ips)
         devices = {each.name: each for each in linkdump.read(self._link)}
         routes = underlay.read_routes(self._link, cluster_mark)
-        gateways = self._gateways()
+        gateways = self._default_gateways()
         for ip in ips:
             if what := _why_unusable(ip, own):
                 found.unusable[ip] = what
@@ -78,7 +80,7 @@ class LanAddresses:
                 found.nics[ip] = nic._replace(gateway=gateways.get(nic.ifindex, b""))
         return found
 
-    def _gateways(self) -> dict[int, bytes]:
+    def _default_gateways(self) -> dict[int, bytes]:
         """Map ifindexes to the gateways of their default routes, preferring IPv4."""
         routes = (
             each
@@ -90,29 +92,35 @@ class LanAddresses:
     def add(self, ip: bytes, ifindex: int) -> None:
         """Add an address to an interface."""
         more = _MARK + (_IPV6 if len(ip) == 16 else b"")
-        request = addresses.request(addresses.RTM_NEWADDR, frames.CREATE, _addr(ip), ifindex, more)
-        failures.check(f"adding the address {text_ip(ip)}", self._link.transact([request]))
-        if not addresses.reports_protocols(each for each in addresses.read(self._link) if each.ip == ip):
+        request = addresses.pack_request(
+            addresses.RTM_NEWADDR, frames.CREATE, _full_length_addr(ip), ifindex, more
+        )
+        failures.raise_first_error(f"adding the address {text_ip(ip)}", self._link.transact([request]))
+        if not addresses.kernel_reports_ifa_proto(
+            each for each in addresses.read(self._link) if each.ip == ip
+        ):
             self.delete(ip, ifindex)
             words = "this kernel does not record who added an address; Linux 5.18 or later does"
             raise KernelError(f"adding the address {text_ip(ip)}", errno=errno.EOPNOTSUPP, words=words)
 
     def delete(self, ip: bytes, ifindex: int) -> None:
         """Delete an address from an interface, if it is still there."""
-        request = addresses.request(addresses.RTM_DELADDR, 0, _addr(ip), ifindex)
+        request = addresses.pack_request(addresses.RTM_DELADDR, 0, _full_length_addr(ip), ifindex)
         gone = {errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO}
-        failures.check(f"deleting the address {text_ip(ip)}", self._link.transact([request]), gone)
+        failures.raise_first_error(
+            f"deleting the address {text_ip(ip)}", self._link.transact([request]), gone
+        )
 
     def solicit(self, ip: bytes, ifindex: int) -> None:
         """Send an ARP request or a neighbour solicitation. Without an answer, the kernel repeats it twice."""
-        conflict.probe(self._link, ifindex, [ip])
+        conflict.send_address_probes(self._link, ifindex, [ip])
 
     def answer(self, ip: bytes, ifindex: int) -> bytes:
         """Return the MAC that has answered since the last ``solicit``, or b""."""
         return conflict.probe_answers(self._link, ifindex, [ip]).get(ip, b"")
 
 
-def _addr(ip: bytes) -> Addr:
+def _full_length_addr(ip: bytes) -> Addr:
     return Addr("", ip, 8 * len(ip))
 
 

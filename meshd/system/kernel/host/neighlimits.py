@@ -30,7 +30,7 @@ def read() -> dict[int, NeighLimit]:
     for family in (socket.AF_INET, socket.AF_INET6):
         # Read only the dump's first buffer, which describes the neighbour table itself. Reading the
         # per-device settings that follow would take 40 ms with 3,000 devices.
-        found |= parse(netlink.first_of_dump(frames.request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family))))
+        found |= parse(netlink.first_of_dump(frames.pack_request(RTM_GETNEIGHTBL, 0, _NDTMSG.pack(family))))
     return found
 
 
@@ -40,5 +40,5 @@ def parse(chunk: bytes) -> dict[int, NeighLimit]:
         if _NDTA_THRESH3 in told:
             stats = told.get(_NDTA_STATS, b"")
             refused = _STATS.unpack_from(stats)[-1] if len(stats) >= _STATS.size else 0
-            return {family: NeighLimit(frames.number(told[_NDTA_THRESH3]), refused)}
+            return {family: NeighLimit(frames.parse_uint(told[_NDTA_THRESH3]), refused)}
     return {}

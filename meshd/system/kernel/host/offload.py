@@ -52,7 +52,7 @@ def read(any_socket: int, names: Iterable[str]) -> list[Device]:
     for name in names:
         with contextlib.suppress(OSError):
             active = tuple(_active_features(any_socket, name))
-            found.append(Device(name, _driver(any_socket, name), active))
+            found.append(Device(name, _driver_name(any_socket, name), active))
     return found
 
 
@@ -79,12 +79,12 @@ def with_lower_devices(seen: Iterable[linkdump.LinkInfo], tops: Iterable[int]) -
     return [*found.values()]
 
 
-def _driver(any_socket: int, name: str) -> str:
+def _driver_name(any_socket: int, name: str) -> str:
     try:
         told = _ethtool(any_socket, name, struct.pack("=I", ETHTOOL_GDRVINFO).ljust(_DRVINFO_BYTES, b"\0"))
     except OSError:
         return ""
-    return frames.text(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES])
+    return frames.parse_string(told[_DRIVER_AT : _DRIVER_AT + _STRING_BYTES])
 
 
 def _active_features(any_socket: int, name: str) -> Iterator[str]:
@@ -96,7 +96,7 @@ def _active_features(any_socket: int, name: str) -> Iterator[str]:
     head = struct.pack("=II", ETHTOOL_GFEATURES, blocks)
     features = _ethtool(any_socket, name, head + bytes(blocks * _BLOCK.size))[len(head) :]
     for number in range(count):
-        called = frames.text(strings[number * _STRING_BYTES : (number + 1) * _STRING_BYTES])
+        called = frames.parse_string(strings[number * _STRING_BYTES : (number + 1) * _STRING_BYTES])
         _, _, active, _ = _BLOCK.unpack_from(features, number // 32 * _BLOCK.size)
         if called in CHECKSUMS + TUNNELS and active >> number % 32 & 1:
             yield called
@@ -121,7 +121,7 @@ def address(devices: Sequence[str]) -> bytes:
         for name in devices:
             with contextlib.suppress(OSError):
                 told = _ethtool(sock.fileno(), name, head + bytes(LONGEST_MAC))
-                found.append(told[len(head) : len(head) + frames.number(told[4:8])])
+                found.append(told[len(head) : len(head) + frames.parse_uint(told[4:8])])
         for name in devices[:1]:
             told = fcntl.ioctl(sock, SIOCGIFHWADDR, struct.pack("16s24x", name.encode()))
             found.append(told[18 : 18 + MAC_BYTES])  # skip the interface name and sa_family in struct ifreq

@@ -49,22 +49,24 @@ def listeners() -> list[Listener]:
     found: list[Listener] = []
     for protocol, family in itertools.product(_STATES, (socket.AF_INET, socket.AF_INET6)):
         try:
-            found += _from_diag(protocol, family)
+            found += _listeners_from_sock_diag(protocol, family)
         except (OSError, KernelError) as error:
             if error.errno not in _UNKNOWN:
                 raise failures.with_context("reading sockets", error) from None
-            found += from_proc(protocol, family)
+            found += listeners_from_proc(protocol, family)
     return found
 
 
-def _from_diag(protocol: int, family: int) -> list[Listener]:
+def _listeners_from_sock_diag(protocol: int, family: int) -> list[Listener]:
     request = _REQUEST.pack(family, protocol, 0, 1 << _STATES[protocol])
     with closing(netlink.Netlink(NETLINK_SOCK_DIAG)) as link:
-        chunks = link.dump(frames.request(SOCK_DIAG_BY_FAMILY, 0, request))
-    return [_parse_listener(protocol, message) for message in frames.messages(chunks, SOCK_DIAG_BY_FAMILY)]
+        chunks = link.dump(frames.pack_request(SOCK_DIAG_BY_FAMILY, 0, request))
+    return [
+        _parse_listener(protocol, message) for message in frames.payloads_of_type(chunks, SOCK_DIAG_BY_FAMILY)
+    ]
 
 
-def from_proc(protocol: int, family: int) -> Iterator[Listener]:
+def listeners_from_proc(protocol: int, family: int) -> Iterator[Listener]:
     """Yield TCP or UDP listeners without sock_diag, which Raspberry Pi's kernels lack for UDP.
 
     /proc does not show IPV6_V6ONLY, so a socket on all IPv6 addresses counts for IPv4 too.
@@ -89,7 +91,7 @@ def from_proc(protocol: int, family: int) -> Iterator[Listener]:
 def _parse_listener(protocol: int, message: bytes) -> Listener:
     port, _, address, _ = _ANSWER.unpack_from(message)
     waiting, uid, inode = struct.unpack_from("=I4xII", message, _QUEUE_AT)
-    v6_only = any(frames.attributes(message, _ANSWER_BYTES).get(INET_DIAG_SKV6ONLY, b""))
+    v6_only = any(frames.parse_attributes(message, _ANSWER_BYTES).get(INET_DIAG_SKV6ONLY, b""))
     bound = _families_and_address(address[:4] if message[0] == socket.AF_INET else address, v6_only=v6_only)
     return Listener(protocol, *bound, port, uid, inode, waiting)
 

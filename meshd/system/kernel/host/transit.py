@@ -6,12 +6,12 @@ from pathlib import Path
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.kinds import Named
-from meshd.core.plan.host.forwarding import needs_advertisements
+from meshd.core.plan.host.forwarding import forwarding_would_break_ra
 from meshd.core.plan.host.transit import FOR_MESHD, ForwardingGuardTable
 from meshd.core.plan.objects import Finding
 from meshd.errors import KernelError
 from meshd.system.kernel import failures, interfaces
-from meshd.system.kernel.firewall.nft import Firewall
+from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.firewall.rulesets import RulesetTables
 from meshd.system.kernel.host import forwarding
 from meshd.system.kernel.netlink.netlink import Netlink
@@ -23,7 +23,7 @@ DEVICE_SWITCH = {4: "forwarding", 6: "force_forwarding"}
 class ForwardingSysctls:
     """Sets the forwarding switches of one namespace, and keeps the table that limits their effect."""
 
-    def __init__(self, link: Netlink, firewall: Firewall) -> None:
+    def __init__(self, link: Netlink, firewall: NftTableManager) -> None:
         self._link = link
         self._firewall = firewall
         self._guard = ForwardingGuardTable()
@@ -48,7 +48,7 @@ class ForwardingSysctls:
 
     def _switch_on(self, version: int, routers: Iterable[str]) -> None:
         if version == 6:
-            for device in filter(needs_advertisements, forwarding.read_forwarding(self._link).devices):
+            for device in filter(forwarding_would_break_ra, forwarding.read_forwarding(self._link).devices):
                 _write_sysctl(
                     6, device.name, "accept_ra", 2
                 )  # otherwise the kernel would delete the default route
@@ -125,7 +125,9 @@ class ForwardingSysctls:
 
 
 def _foreign_device_names() -> list[str]:
-    return [name for name in interfaces.names().values() if not names.is_ours(name)]
+    return [
+        name for name in interfaces.names_by_ifindex().values() if not names.looks_like_meshd_device(name)
+    ]
 
 
 def _forwarding_devices(version: int, devices: Iterable[str]) -> list[str]:

@@ -78,7 +78,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     def source(destination: bytes, nic: str) -> bytes | None:
         return source_towards(link, destination, numbers[nic] if nic else 0)
 
-    here = _with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
+    here = _ifindexes_with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
     told = _candidate_addresses(held, devices, ours, here)
     moving = {each.ip for each in held if each.protocol == LAN_ADDRESS_PROTOCOL}
     ip = ownaddress.choose(wanted, [each for each in told if each.ip not in moving], source)
@@ -90,7 +90,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     # If the host's address is on lo, assume that a routing daemon announces the address. Packets then leave
     # through the devices of the default routes.
     if holder.name == "lo":
-        out = [r for r in routes[frames.family(ip)] if r.prefix == 0]
+        out = [r for r in routes[frames.address_family(ip)] if r.prefix == 0]
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
     nics = offload.with_lower_devices(devices.values(), leave_by)
@@ -105,19 +105,19 @@ def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -
     ``device`` restricts the lookup to one ifindex. Return None if there is no route, or if the destination is
     one of this host's own addresses.
     """
-    through = frames.u32(RTA_OIF, device) if device else b""
-    (answer,) = link.get([hostroutes.get_request(destination, more=through)])
+    through = frames.pack_u32(RTA_OIF, device) if device else b""
+    (answer,) = link.get([hostroutes.pack_route_lookup(destination, more=through)])
     if isinstance(answer, KernelError) or RTMSG.unpack_from(answer, frames.HEADER_BYTES)[7] != RTN_UNICAST:
         return None
-    return frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size).get(RTA_PREFSRC)
+    return frames.parse_attributes(answer, frames.HEADER_BYTES + RTMSG.size).get(RTA_PREFSRC)
 
 
-def _with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
+def _ifindexes_with_masters(name: str, devices: Mapping[int, LinkInfo]) -> set[int]:
     """Return the ifindexes of a device and of any bridge or bond that the device is a port of.
 
     The bridge or bond is included because it normally holds the address. ``name`` may be an alternative name.
     """
-    named = linkdump.find(devices.values(), name)
+    named = linkdump.find_by_name(devices.values(), name)
     index = named.ifindex if named else 0
     found: set[int] = set()
     while index in devices and index not in found:
@@ -155,7 +155,7 @@ def _own_ifindexes(devices: Mapping[int, LinkInfo], mark: str) -> set[int]:
     return {
         index
         for index, seen in devices.items()
-        if names.alias_network(seen.alias, mark) is not None and not names.is_lan_bridge(seen.alias)
+        if names.network_id_from_alias(seen.alias, mark) is not None and not names.is_lan_bridge(seen.alias)
     }
 
 

@@ -34,7 +34,7 @@ _KERNEL = 0  # the sender's netlink port id in events that the kernel itself cau
 _SO_ATTACH_FILTER = 26
 
 
-def program(port_id: int, filled: int = 0) -> list[Instruction]:
+def build_event_filter(port_id: int, filled: int = 0) -> list[Instruction]:
     """Build the filter. Each jump offset is the number of instructions to skip.
 
     The filter drops the event for a new neighbour entry if the kernel learned the entry, or if our socket
@@ -77,7 +77,7 @@ def _as_bpf_loads(layout: str, value: int) -> int:
 
 def attach(sock: socket.socket, port_id: int, filled: int = 0) -> None:
     """Attach the filter to ``sock``, replacing any previous one. Raises OSError."""
-    attach_program(sock, program(port_id, filled))
+    attach_program(sock, build_event_filter(port_id, filled))
 
 
 def attach_program(sock: socket.socket, instructions: list[Instruction]) -> None:

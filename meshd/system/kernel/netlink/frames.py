@@ -23,37 +23,37 @@ Parsed = tuple[tuple[int, ...], dict[int, bytes]]
 """The fields of a message's fixed header, and its attributes by type."""
 
 
-def family(ip: bytes) -> socket.AddressFamily:
+def address_family(ip: bytes) -> socket.AddressFamily:
     """Return the address family of a packed IP address."""
     return socket.AF_INET if len(ip) == 4 else socket.AF_INET6
 
 
-def attribute(kind: int, value: bytes) -> bytes:
+def pack_attribute(kind: int, value: bytes) -> bytes:
     """Pack one attribute, padded to 4 bytes."""
     return ATTRIBUTE.pack(4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
-def u32(kind: int, value: int) -> bytes:
+def pack_u32(kind: int, value: int) -> bytes:
     """Pack an attribute that holds a 32-bit number in host byte order."""
     return _U32_ATTRIBUTE.pack(_U32_ATTRIBUTE.size, kind, value)
 
 
-def s32(kind: int, value: int) -> bytes:
+def pack_s32(kind: int, value: int) -> bytes:
     """Pack an attribute that holds a signed 32-bit number in host byte order."""
-    return u32(kind, value & 0xFFFFFFFF)
+    return pack_u32(kind, value & 0xFFFFFFFF)
 
 
-def string(kind: int, value: str) -> bytes:
+def pack_string(kind: int, value: str) -> bytes:
     """Pack an attribute that holds a NUL-terminated string."""
-    return attribute(kind, value.encode() + b"\0")
+    return pack_attribute(kind, value.encode() + b"\0")
 
 
-def nested(kind: int, packed: bytes) -> bytes:
+def pack_nested(kind: int, packed: bytes) -> bytes:
     """Pack an attribute that contains other attributes."""
-    return attribute(kind | NESTED, packed)
+    return pack_attribute(kind | NESTED, packed)
 
 
-def attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[int, bytes]:
+def parse_attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[int, bytes]:
     """Return the attributes in ``data[start:end]`` by type, with the nesting and byte-order bits cleared."""
     found: dict[int, bytes] = {}
     end = end or len(data)
@@ -68,7 +68,7 @@ def attributes(data: bytes | memoryview, start: int = 0, end: int = 0) -> dict[i
 
 def nested_attributes(found: Mapping[int, bytes], kind: int) -> dict[int, bytes]:
     """Return the attributes that are nested in the attribute ``kind``, or {} if that attribute is missing."""
-    return attributes(found[kind]) if kind in found else {}
+    return parse_attributes(found[kind]) if kind in found else {}
 
 
 def attribute_values(data: bytes) -> Iterator[bytes]:
@@ -79,22 +79,22 @@ def attribute_values(data: bytes) -> Iterator[bytes]:
         start += (size + 3) & ~3
 
 
-def number(value: bytes | None) -> int:
+def parse_uint(value: bytes | None) -> int:
     """Parse an unsigned attribute in host byte order; a missing one is 0."""
     return int.from_bytes(value, sys.byteorder) if value else 0
 
 
-def text(value: bytes | None) -> str:
+def parse_string(value: bytes | None) -> str:
     """Parse a NUL-terminated string; a missing one is ""."""
     return value.partition(b"\0")[0].decode(errors="replace") if value else ""
 
 
-def request(kind: int, flags: int, body: bytes) -> bytes:
+def pack_request(kind: int, flags: int, body: bytes) -> bytes:
     """Pack one request. ``Netlink`` fills in the sequence number."""
     return HEADER.pack(HEADER_BYTES + len(body), kind, REQUEST | flags, 0, 0) + body
 
 
-def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
+def split_messages(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
     """Yield (type, flags, start, end) for each message in a buffer. The range includes the header."""
     offset = 0
     size = len(chunk)
@@ -106,20 +106,22 @@ def split(chunk: bytes) -> Iterator[tuple[int, int, int, int]]:
         offset += (length + 3) & ~3
 
 
-def messages(chunks: Iterable[bytes], kind: int) -> Iterator[bytes]:
+def payloads_of_type(chunks: Iterable[bytes], kind: int) -> Iterator[bytes]:
     """Yield each message of type ``kind`` in the buffers, without its netlink header."""
     for chunk in chunks:
-        for found, _, start, end in split(chunk):
+        for found, _, start, end in split_messages(chunk):
             if found == kind:
                 yield chunk[start + HEADER_BYTES : end]
 
 
 def parse(chunks: Iterable[bytes], kind: int, head: struct.Struct) -> Iterator[Parsed]:
     """Parse each message of type ``kind`` in the buffers. ``head`` is the layout of its fixed header."""
-    return ((head.unpack_from(body), attributes(body, head.size)) for body in messages(chunks, kind))
+    return (
+        (head.unpack_from(body), parse_attributes(body, head.size)) for body in payloads_of_type(chunks, kind)
+    )
 
 
-def uniform_length(chunk: bytes) -> int:
+def uniform_message_length(chunk: bytes) -> int:
     """Return the message length if all messages in a buffer have equal length, type and flags, else 0."""
     length: int = HEADER.unpack_from(chunk)[0] if len(chunk) >= HEADER_BYTES else 0
     if length < HEADER_BYTES or length % 4 or len(chunk) % length:

@@ -41,7 +41,7 @@ class _Mmsghdr(ctypes.Structure):
 _LENGTH = struct.Struct(f"={_Mmsghdr.len.offset}xI{ctypes.sizeof(_Mmsghdr) - _Mmsghdr.len.offset - 4}x")
 
 
-class Receiver:
+class BatchReceiver:
     """Receives up to ``at_once`` datagrams per system call, each of at most BUFFER_BYTES."""
 
     def __init__(self, fd: int, at_once: int = AT_ONCE) -> None:

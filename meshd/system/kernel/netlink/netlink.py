@@ -69,7 +69,7 @@ def open_socket(protocol: int, receive_bytes: int) -> socket.socket:
     return sock
 
 
-class _Answers:
+class _BatchReplies:
     """The kernel's answers to the requests with the sequence numbers ``first`` to ``last``."""
 
     def __init__(self, first: int, last: int) -> None:
@@ -82,7 +82,7 @@ class _Answers:
         """Add the answers in a received buffer. Return whether the last request has been acknowledged."""
         if chunk is None:
             raise OSError(errno.EMSGSIZE, "answer larger than the receive buffer")
-        for kind, flags, start, end in frames.split(chunk):
+        for kind, flags, start, end in frames.split_messages(chunk):
             answered = _SEQUENCE.unpack_from(chunk, start + _SEQUENCE_AT)[0]
             if not self._first <= answered <= self._last:
                 continue
@@ -179,7 +179,7 @@ class Netlink:
             data = bytearray(b"".join([begin, *batch, end]))
             _assign_sequence_numbers(data, [*map(len, [begin, *batch, end])], first)
             data[len(data) - len(end) - len(batch[-1]) + 6] |= frames.ACK
-            answers = _Answers(first, first + len(batch))
+            answers = _BatchReplies(first, first + len(batch))
             try:
                 if whole and len(data) > config.NETLINK_BATCH_BYTES:
                     _enlarge_send_buffer(self._sock, len(data))
@@ -204,7 +204,7 @@ class Netlink:
         return answers
 
     def dump(self, message: bytes, *, settled: bool = True) -> list[bytes]:
-        """Send a dump request, and return the received buffers (see ``frames.split``). Raises KernelError.
+        """Send a dump request, and return the buffers for ``frames.split_messages``. Raises KernelError.
 
         If a concurrent change interrupts a dump, objects may be missing from it, so the dump is retried. If
         every attempt is interrupted, the default is to raise. With ``settled=False``, the buffers of all
@@ -242,7 +242,7 @@ class Netlink:
                     if piece.last:
                         return whole
         except OSError as error:
-            self._drain(_Answers(1, 0))
+            self._drain(_BatchReplies(1, 0))
             raise _socket_error(error) from None
 
     def begin_dump(self, message: bytes) -> int:
@@ -258,10 +258,10 @@ class Netlink:
         self.send(data)
         return number
 
-    def _exchange(self, batch: Sequence[bytes]) -> _Answers:
+    def _exchange(self, batch: Sequence[bytes]) -> _BatchReplies:
         return self._send_and_read(bytearray(b"".join(batch)), [*map(len, batch)])
 
-    def _send_and_read(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _Answers:
+    def _send_and_read(self, data: bytearray, sizes: Sequence[int], cut: int = 0) -> _BatchReplies:
         """Send concatenated requests and read the answers.
 
         If ``cut`` is not 0, ``data`` is sent as datagrams of ``cut`` bytes each.
@@ -269,7 +269,7 @@ class Netlink:
         first = self._allocate_sequence(len(sizes))
         _assign_sequence_numbers(data, sizes, first)
         data[len(data) - sizes[-1] + 6] |= frames.ACK
-        answers = _Answers(first, first + len(sizes) - 1)
+        answers = _BatchReplies(first, first + len(sizes) - 1)
         try:
             if cut:
                 mmsg.send(self.fileno(), data, cut)
@@ -286,7 +286,7 @@ class Netlink:
             answers.errors = {index: answers.errors.get(index, lost) for index in unanswered}
         return answers
 
-    def _drain(self, answers: _Answers) -> None:
+    def _drain(self, answers: _BatchReplies) -> None:
         """Read all queued messages.
 
         This is necessary after the receive buffer has overflowed, because the kernel then drops every new
@@ -353,7 +353,7 @@ def first_of_dump(message: bytes) -> bytes:
     try:
         with closing(Netlink()) as link:
             link.begin_dump(message)
-            return parse_dump_buffer(next(mmsg.Receiver(link.fileno(), 1).queued(), b"")).messages
+            return parse_dump_buffer(next(mmsg.BatchReceiver(link.fileno(), 1).queued(), b"")).messages
     except OSError as error:
         raise _socket_error(error) from None
 
@@ -369,7 +369,9 @@ class DumpPiece(NamedTuple):
 def parse_dump_buffer(chunk: bytes) -> DumpPiece:
     """Check a dump's buffer for an interruption and for the end marker. Raises KernelError on an error."""
     interrupted = False
-    for kind, flags, start, end in frames.split(chunk[: frames.uniform_length(chunk) or len(chunk)]):
+    for kind, flags, start, end in frames.split_messages(
+        chunk[: frames.uniform_message_length(chunk) or len(chunk)]
+    ):
         interrupted |= bool(flags & frames.DUMP_INTR)
         if kind in (frames.NLMSG_DONE, frames.NLMSG_ERROR):
             if end - start >= 20 and _SIGNED.unpack_from(chunk, start + frames.HEADER_BYTES)[0] < 0:
@@ -416,7 +418,10 @@ def _parse_error(chunk: bytes, start: int, end: int, flags: int) -> KernelError:
         if struct.unpack_from("=H", chunk, start + 4)[0] == frames.NLMSG_ERROR:
             (original,) = _SEQUENCE.unpack_from(chunk, where)
             where += frames.HEADER_BYTES if flags & frames.CAPPED else (original + 3) & ~3
-        words = frames.text(frames.attributes(chunk, where, end).get(frames.NLMSGERR_ATTR_MSG)) or words
+        words = (
+            frames.parse_string(frames.parse_attributes(chunk, where, end).get(frames.NLMSGERR_ATTR_MSG))
+            or words
+        )
     return KernelError("the kernel refused", errno=code, words=words)
 
 

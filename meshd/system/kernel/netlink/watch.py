@@ -24,7 +24,7 @@ import msgspec
 import trio
 
 from meshd.core.plan import names
-from meshd.core.plan.changes.rowevents import EntryEvent, RowKey
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
 from meshd.core.plan.objects import FdbTarget, Link, NeighKey
 from meshd.core.plan.reserved_numbers import ROUTE_PROTOCOL, RULE_PRIORITY
 from meshd.errors import KernelError
@@ -72,15 +72,15 @@ class KernelEvent(msgspec.Struct, frozen=True):
     gone: bool = False  # the object was deleted
     mine: bool = False  # this daemon made the change
     row: RowKey | None = None  # for an FDB or neighbour event, the entry's key
-    entry: EntryEvent | None = None  # for an FDB or neighbour event, the entry's new value
+    entry: FdbNeighEvent | None = None  # for an FDB or neighbour event, the entry's new value
 
 
-class Overrun(msgspec.Struct, frozen=True):
+class EventBufferOverrun(msgspec.Struct, frozen=True):
     """The kernel dropped events because its buffer was full: anything may have changed."""
 
 
-class Watch:
-    """A subscription to kernel events. Use it as ``with Watch(echoes) as watch: async for event in watch``.
+class KernelEventStream:
+    """A subscription to kernel events. Open it with ``with``, and read it with ``async for``.
 
     The subscription starts on construction, in the namespace that is current then. Events for meshd's own
     changes are omitted unless ``own`` is true. ``port_id`` is the netlink port id of our request socket, by
@@ -100,7 +100,7 @@ class Watch:
         self._table = table
         self._own_events = own_events
         self._own = own
-        self._queue: collections.deque[KernelEvent | Overrun] = collections.deque()
+        self._queue: collections.deque[KernelEvent | EventBufferOverrun] = collections.deque()
         self._sockets: list[socket.socket] = []
         self._buffer = bytearray(_RECEIVE_BYTES)
         self._has_backlog = False  # whether the last read left events in the sockets
@@ -137,7 +137,9 @@ class Watch:
 
     def _set_devices(self, devices: Iterable[linkdump.LinkInfo]) -> None:
         self._devices = {seen.ifindex: seen for seen in devices}
-        self._ours = {index for index, seen in self._devices.items() if names.is_ours(seen.name)}
+        self._ours = {
+            index for index, seen in self._devices.items() if names.looks_like_meshd_device(seen.name)
+        }
 
     async def _reload_devices(self) -> None:
         """Reload the list of devices after events were lost.
@@ -166,7 +168,7 @@ class Watch:
     def __aiter__(self) -> Self:
         return self
 
-    async def __anext__(self) -> KernelEvent | Overrun:
+    async def __anext__(self) -> KernelEvent | EventBufferOverrun:
         while not self._queue:
             if self._events_lost and not self._has_backlog:
                 await self._reload_devices()
@@ -192,14 +194,14 @@ class Watch:
                         raise
                     self._own_events.forget()
                     self._events_lost = True
-                    self._queue.append(Overrun())
+                    self._queue.append(EventBufferOverrun())
                     continue
                 if parse == self._nftables_event and not self._own and self._is_from_us(self._buffer):
                     # Skip the events of our own nftables transaction without parsing them. The kernel sends
                     # an event for each set element, and a container may publish thousands of ports.
                     continue
                 chunk = bytes(memoryview(self._buffer)[:size])
-                for kind, _, start, end in frames.split(chunk):
+                for kind, _, start, end in frames.split_messages(chunk):
                     event = parse(kind, chunk, start, end)
                     if event is not None and (self._own or not event.mine):
                         self._queue.append(event)
@@ -211,7 +213,7 @@ class Watch:
 
     def _parse_rtnetlink_event(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind in (neighbours.RTM_NEWNEIGH, neighbours.RTM_DELNEIGH):
-            return self._entry_event(chunk if end - start == len(chunk) else chunk[start:end])
+            return self._parse_fdb_or_neigh_event(chunk if end - start == len(chunk) else chunk[start:end])
         mine = self._is_from_us(chunk, start)
         if kind in (linkdump.RTM_NEWLINK, linkdump.RTM_DELLINK):
             return self._link_event(kind == linkdump.RTM_DELLINK, mine, chunk, start, end)
@@ -243,11 +245,11 @@ class Watch:
 
     def _sysctl_event(self, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         """Report an rp_filter that is no longer loose. meshd's other sysctls cause no event."""
-        attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        index = frames.number(attrs.pop(NETCONFA_IFINDEX, None))
+        attrs = frames.parse_attributes(chunk, start + frames.HEADER_BYTES + 4, end)
+        index = frames.parse_uint(attrs.pop(NETCONFA_IFINDEX, None))
         is_set_by_us = index in self._ours and self._device_name(index).startswith((names.BRIDGE, names.SHIM))
         changed = attrs.keys() == {NETCONFA_RP_FILTER}  # the event for a new device lists all settings
-        changed = changed and frames.number(attrs[NETCONFA_RP_FILTER]) != _LOOSE
+        changed = changed and frames.parse_uint(attrs[NETCONFA_RP_FILTER]) != _LOOSE
         return KernelEvent("sysctl", index, self._device_name(index)) if is_set_by_us and changed else None
 
     def _route_event(self, gone: bool, mine: bool, chunk: bytes, start: int, end: int) -> KernelEvent | None:
@@ -261,7 +263,7 @@ class Watch:
         mine = mine or (gone and self._own_events.is_deleting(name))
         return KernelEvent("route", index, name, gone, mine) if matters else None
 
-    def _entry_event(self, message: bytes) -> KernelEvent | None:
+    def _parse_fdb_or_neigh_event(self, message: bytes) -> KernelEvent | None:
         may_be_a_bridges = message[frames.HEADER_BYTES] == neighbours.AF_BRIDGE
         row = next(neighbours.parse(message, None if may_be_a_bridges else self._ours), None)
         if row is None or (row.ifindex not in self._ours and row.master not in self._ours):
@@ -299,9 +301,9 @@ class Watch:
         )
         key = neighbours.fdb_key(row, name) if fdb else NeighKey(name, row.dst or b"")
         told = (
-            EntryEvent(self._entry_value(row), bridge=self._device_name(row.master))
+            FdbNeighEvent(self._fdb_target_or_mac(row), bridge=self._device_name(row.master))
             if put
-            else EntryEvent(gone=True)
+            else FdbNeighEvent(gone=True)
         )
         index = row.ifindex if row.ifindex in self._ours else row.master
         return KernelEvent(
@@ -318,7 +320,7 @@ class Watch:
         seen = self._devices.get(row.ifindex)
         return bool(own) and (seen is None or row.mac == seen.mac)
 
-    def _entry_value(self, row: neighbours.NeighbourOrFdbEntry) -> FdbTarget | bytes | None:
+    def _fdb_target_or_mac(self, row: neighbours.NeighbourOrFdbEntry) -> FdbTarget | bytes | None:
         if row.family != neighbours.AF_BRIDGE:
             return neighbours.neigh_mac(row)
         return (
@@ -331,7 +333,7 @@ class Watch:
         Return an event only if a property that we manage has changed.
         """
         if chunk[start + frames.HEADER_BYTES] == neighbours.AF_BRIDGE:
-            index, port = linkdump.parse_port(chunk, start, end)
+            index, port = linkdump.parse_bridge_port_event(chunk, start, end)
             known = self._devices.get(index)
             if gone or known is None or known.port is None:
                 return None  # joining or leaving a bridge causes a separate link event
@@ -346,7 +348,7 @@ class Watch:
             self._own_events.device_deleted(seen.ifindex)
         else:
             self._devices[seen.ifindex] = seen
-            if names.is_ours(seen.name):
+            if names.looks_like_meshd_device(seen.name):
                 self._ours.add(seen.ifindex)
             toggled = before is not None and (before.flags ^ seen.flags) & linkdump.IFF_LOWER_UP
             if toggled and seen.name.startswith(names.VETH) and seen.ifindex in self._ours:
@@ -356,7 +358,7 @@ class Watch:
                 return None
         if before is not None and _has_foreign_rename(before.name, seen.name):
             return KernelEvent("link", seen.ifindex, before.name, gone=True)
-        if seen.name.startswith(names.PEER) and names.is_ours(seen.name):
+        if seen.name.startswith(names.PEER) and names.looks_like_meshd_device(seen.name):
             return None  # a veth's container end, about to be moved; only the host end matters
         state = None if gone else self._link_of(seen)
         noted = self._own_events.consume_device_event(seen.name, state)
@@ -373,8 +375,8 @@ class Watch:
     def _nftables_event(self, kind: int, chunk: bytes, start: int, end: int) -> KernelEvent | None:
         if kind >> 8 != nftelements.SUBSYSTEM or kind & 0xFF == nftsocket.NFT_MSG_NEWGEN:
             return None
-        attrs = frames.attributes(chunk, start + frames.HEADER_BYTES + 4, end)
-        table = frames.text(attrs.get(_TABLE_NAME))
+        attrs = frames.parse_attributes(chunk, start + frames.HEADER_BYTES + 4, end)
+        table = frames.parse_string(attrs.get(_TABLE_NAME))
         # The nftables table of a feature has our main table's name, followed by "_" and a suffix.
         if table.partition("_")[0] == self._table:
             return KernelEvent("firewall", mine=self._is_from_us(chunk, start))
@@ -397,4 +399,8 @@ def _has_foreign_rename(before: str, now: str) -> bool:
 
     The container ends of veth pairs do not count, because they are renamed when they move into a container.
     """
-    return names.is_ours(before) and not before.startswith(names.PEER) and not names.is_ours(now)
+    return (
+        names.looks_like_meshd_device(before)
+        and not before.startswith(names.PEER)
+        and not names.looks_like_meshd_device(now)
+    )

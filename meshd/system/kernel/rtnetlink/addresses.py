@@ -21,18 +21,18 @@ IFA_F_UNSURE = IFA_F_TENTATIVE | IFA_F_OPTIMISTIC  # duplicate address detection
 SCOPE_GLOBAL, SCOPE_LINK = 0, 253
 
 IFADDRMSG = struct.Struct("=BBBBi")  # family, prefix length, flags, scope, ifindex
-_PROTO = frames.attribute(IFA_PROTO, bytes((ROUTE_PROTOCOL,)))
-NODAD = frames.u32(IFA_FLAGS, IFA_F_NODAD)
+_PROTO = frames.pack_attribute(IFA_PROTO, bytes((ROUTE_PROTOCOL,)))
+NODAD = frames.pack_u32(IFA_FLAGS, IFA_F_NODAD)
 
 
-def request(kind: int, flags: int, addr: Addr, ifindex: int, more: bytes = b"") -> bytes:
+def pack_request(kind: int, flags: int, addr: Addr, ifindex: int, more: bytes = b"") -> bytes:
     """Pack a request about an address on the device ``ifindex``. ``more`` holds further attributes."""
-    body = IFADDRMSG.pack(frames.family(addr.ip), addr.prefix, 0, SCOPE_GLOBAL, ifindex)
-    body += frames.attribute(IFA_LOCAL, addr.ip) + frames.attribute(IFA_ADDRESS, addr.ip)
-    return frames.request(kind, flags, body + more)
+    body = IFADDRMSG.pack(frames.address_family(addr.ip), addr.prefix, 0, SCOPE_GLOBAL, ifindex)
+    body += frames.pack_attribute(IFA_LOCAL, addr.ip) + frames.pack_attribute(IFA_ADDRESS, addr.ip)
+    return frames.pack_request(kind, flags, body + more)
 
 
-def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
+def pack_put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """Pack create-or-replace requests.
 
     IPv6 addresses skip duplicate address detection, because all hosts deliberately have the same gateway
@@ -40,30 +40,30 @@ def put(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """
     how = frames.CREATE | frames.REPLACE
     return [
-        request(RTM_NEWADDR, how, addr, index[addr.dev], _PROTO + (NODAD if len(addr.ip) == 16 else b""))
+        pack_request(RTM_NEWADDR, how, addr, index[addr.dev], _PROTO + (NODAD if len(addr.ip) == 16 else b""))
         for addr in addrs
     ]
 
 
-def put_expiring(addr: Addr, ifindex: int, seconds: int) -> bytes:
+def pack_put_expiring(addr: Addr, ifindex: int, seconds: int) -> bytes:
     """Pack a request that adds an IPv6 address which expires after ``seconds``.
 
     The address does not get meshd's protocol number (IFA_PROTO), which marks the addresses that the
     reconciler manages.
     """
-    lifetimes = frames.attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
-    return request(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, ifindex, NODAD + lifetimes)
+    lifetimes = frames.pack_attribute(IFA_CACHEINFO, struct.pack("=4I", seconds, seconds, 0, 0))
+    return pack_request(RTM_NEWADDR, frames.CREATE | frames.REPLACE, addr, ifindex, NODAD + lifetimes)
 
 
-def delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
+def pack_delete(addrs: Iterable[Addr], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
-    return [request(RTM_DELADDR, 0, addr, index[addr.dev]) for addr in addrs]
+    return [pack_request(RTM_DELADDR, 0, addr, index[addr.dev]) for addr in addrs]
 
 
 def dump_request(family: int = socket.AF_UNSPEC, *, nsid: int | None = None, ifindex: int = 0) -> bytes:
     """Pack a dump request, for the namespace with the id ``nsid`` and the device ``ifindex`` if given."""
-    there = b"" if nsid is None else frames.s32(IFA_TARGET_NETNSID, nsid)
-    return frames.request(RTM_GETADDR, 0, IFADDRMSG.pack(family, 0, 0, 0, ifindex) + there)
+    there = b"" if nsid is None else frames.pack_s32(IFA_TARGET_NETNSID, nsid)
+    return frames.pack_request(RTM_GETADDR, 0, IFADDRMSG.pack(family, 0, 0, 0, ifindex) + there)
 
 
 class AddressInfo(NamedTuple):
@@ -95,7 +95,7 @@ def read(link: netlink.Netlink, family: int = socket.AF_UNSPEC) -> list[AddressI
     return [*dict.fromkeys(parse(link.dump(dump_request(family), settled=False)))]
 
 
-def local(link: netlink.Netlink) -> set[bytes]:
+def read_local_ips(link: netlink.Netlink) -> set[bytes]:
     """Return every address of the namespace, packed. Raises KernelError."""
     return {seen.ip for seen in read(link)}
 
@@ -115,10 +115,10 @@ def added_by_other_programs(
             wanted = (index[addr.dev], addr.ip, addr.prefix)
             if any(seen[:3] == wanted and seen.protocol != ROUTE_PROTOCOL for seen in there):
                 found.append(addr)
-    return found if found and reports_protocols(read(link)) else []
+    return found if found and kernel_reports_ifa_proto(read(link)) else []
 
 
-def reports_protocols(everything: Iterable[AddressInfo]) -> bool:
+def kernel_reports_ifa_proto(everything: Iterable[AddressInfo]) -> bool:
     """Return whether this kernel reports who added an address (IFA_PROTO).
 
     ``everything`` holds all addresses of the namespace. The answer is yes if any of them has that attribute.
@@ -128,13 +128,13 @@ def reports_protocols(everything: Iterable[AddressInfo]) -> bool:
 
 def parse(chunks: Iterable[bytes]) -> list[AddressInfo]:
     """Parse the buffers of an address dump."""
-    return [*map(parse_one, frames.messages(chunks, RTM_NEWADDR))]
+    return [*map(parse_one, frames.payloads_of_type(chunks, RTM_NEWADDR))]
 
 
 def parse_one(message: bytes) -> AddressInfo:
     """Parse one address message, without its netlink header."""
     _, prefix, flags, scope, index = IFADDRMSG.unpack_from(message)
-    found = frames.attributes(message, IFADDRMSG.size)
+    found = frames.parse_attributes(message, IFADDRMSG.size)
     ip = found.get(IFA_LOCAL) or found.get(IFA_ADDRESS) or b""
     protocol = found[IFA_PROTO][0] if IFA_PROTO in found else None
-    return AddressInfo(index, ip, prefix, scope, frames.number(found.get(IFA_FLAGS)) or flags, protocol)
+    return AddressInfo(index, ip, prefix, scope, frames.parse_uint(found.get(IFA_FLAGS)) or flags, protocol)

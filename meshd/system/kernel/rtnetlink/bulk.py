@@ -19,7 +19,7 @@ class RequestBatch(NamedTuple):
     vteps: Sequence[bytes] = ()  # each FDB entry's remote VTEP; empty if all entries have the same target
 
 
-def put_fdb(
+def pack_put_fdb(
     keys: Sequence[FdbKey], targets: Sequence[FdbTarget], index: Mapping[str, int], *, replace: bool = False
 ) -> RequestBatch | None:
     """Like rows.put_fdb, but pack into one buffer. Return None if the entries are not similar enough.
@@ -38,18 +38,18 @@ def put_fdb(
         if len(leads) < len(keys) or keys[0].where != "self" or len(set(map(len, leads))) > 1:
             return None
         columns.append((neighbours.FDB_DST_AT, b"".join(leads)))
-    (first,) = neighbours.put_fdb([(keys[0], targets[0])], index, replace=replace)
+    (first,) = neighbours.pack_put_fdb([(keys[0], targets[0])], index, replace=replace)
     return RequestBatch(_repeat_with_fields(first, len(keys), columns), macs, leads)
 
 
-def put_neigh(
+def pack_put_neigh(
     keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]
 ) -> RequestBatch | None:
     """Like rows.put_neigh, but pack into one buffer. Return None if the entries are not similar enough."""
     ips = [key.ip for key in keys]
     if not len({key.dev for key in keys}) == 1 == len(set(map(len, ips))):
         return None
-    (first,) = neighbours.put_neigh([(keys[0], macs[0])], index)
+    (first,) = neighbours.pack_put_neigh([(keys[0], macs[0])], index)
     columns = [
         (neighbours.NEIGH_IP_AT, b"".join(ips)),
         (neighbours.NEIGH_IP_AT + len(ips[0]) + neighbours.ATTRIBUTE_BYTES, b"".join(macs)),

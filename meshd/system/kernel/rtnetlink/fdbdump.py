@@ -24,7 +24,7 @@ the key.
 """
 
 
-def read(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
+def parse_fdb_entries(chunks: Iterable[bytes], devices: Mapping[int, tuple[str, str]]) -> Iterator[Found]:
     """Yield the FDB entries on ``devices``, which maps each ifindex to the device's name and kind."""
     sorts: dict[bytes, tuple[str, Where, FdbTarget, neighbours.NeighbourOrFdbEntry]] = {}
     known, length_at = sorts.get, _LENGTH.unpack_from

@@ -28,7 +28,7 @@ RTMSG = struct.Struct("=BBBBBBBBI")  # family, dst and src length, tos, table, p
 HOP = struct.Struct("=HBBi")  # struct rtnexthop: length, flags, weight - 1, ifindex
 
 
-def header(
+def pack_rtmsg(
     family: int, bits: int = 0, *, source_bits: int = 0, table: int = 0, protocol: int = 0, scope: int = 0,
     kind: int = 0, flags: int = 0,
 ) -> bytes:  # fmt: skip
@@ -42,54 +42,62 @@ def unicast_header(ip: bytes, bits: int, protocol: int, *, on_link: bool) -> byt
     The route is in the main routing table, unless the caller appends an RTA_TABLE attribute.
     """
     scope = RT_SCOPE_LINK if on_link else RT_SCOPE_UNIVERSE
-    return header(
-        frames.family(ip), bits, table=RT_TABLE_MAIN, protocol=protocol, scope=scope, kind=RTN_UNICAST
+    return pack_rtmsg(
+        frames.address_family(ip), bits, table=RT_TABLE_MAIN, protocol=protocol, scope=scope, kind=RTN_UNICAST
     )
 
 
-def _message(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
+def _pack_route_request(kind: int, flags: int, route: Route, index: Mapping[str, int]) -> bytes:
     body = unicast_header(route.ip, route.prefix or 8 * len(route.ip), ROUTE_PROTOCOL, on_link=not route.via)
-    body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index[route.dev])
-    body += frames.u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
+    body += frames.pack_attribute(RTA_DST, route.ip) + frames.pack_u32(RTA_OIF, index[route.dev])
+    body += frames.pack_u32(RTA_PRIORITY, route.metric or ROUTE_METRIC)
     if route.table:
-        body += frames.u32(RTA_TABLE, route.table)
+        body += frames.pack_u32(RTA_TABLE, route.table)
     if route.via or route.source:
-        body += frames.attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
-    return frames.request(kind, flags, body + (locked_mtu() if route.locked else b""))
+        body += frames.pack_attribute(RTA_GATEWAY if route.via else RTA_PREFSRC, route.via or route.source)
+    return frames.pack_request(kind, flags, body + (pack_locked_mtu() if route.locked else b""))
 
 
-def locked_mtu(mtu: int = 0) -> bytes:
+def pack_locked_mtu(mtu: int = 0) -> bytes:
     """Pack the attribute for ``mtu lock MTU``. With 0, the route has its device's MTU."""
-    return frames.attribute(RTA_METRICS, frames.u32(RTAX_LOCK, 1 << RTAX_MTU) + frames.u32(RTAX_MTU, mtu))
+    return frames.pack_attribute(
+        RTA_METRICS, frames.pack_u32(RTAX_LOCK, 1 << RTAX_MTU) + frames.pack_u32(RTAX_MTU, mtu)
+    )
 
 
-def put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
+def pack_put(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
     """Pack create-or-replace requests. Locked routes get their device's MTU."""
-    return [_message(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index) for route in routes]
+    return [
+        _pack_route_request(RTM_NEWROUTE, frames.CREATE | frames.REPLACE, route, index) for route in routes
+    ]
 
 
-def delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
+def pack_delete(routes: Iterable[Route], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
-    return [_message(RTM_DELROUTE, 0, route, index) for route in routes]
+    return [_pack_route_request(RTM_DELROUTE, 0, route, index) for route in routes]
 
 
 def dump_request(family: int, table: int, protocol: int = 0, kind: int = 0) -> bytes:
     """Pack a dump request. A ``protocol`` or ``kind`` of 0 selects all."""
-    body = header(family, protocol=protocol, kind=kind) + frames.u32(RTA_TABLE, table)
-    return frames.request(RTM_GETROUTE, 0, body)
+    body = pack_rtmsg(family, protocol=protocol, kind=kind) + frames.pack_u32(RTA_TABLE, table)
+    return frames.pack_request(RTM_GETROUTE, 0, body)
 
 
-def get_request(destination: bytes, source: bytes = b"", *, more: bytes = b"", flags: int = 0) -> bytes:
+def pack_route_lookup(destination: bytes, source: bytes = b"", *, more: bytes = b"", flags: int = 0) -> bytes:
     """Pack a route lookup, like ``ip route get``. ``more`` holds further attributes."""
-    body = header(frames.family(destination), 8 * len(destination), source_bits=8 * len(source), flags=flags)
-    body += frames.attribute(RTA_DST, destination) + (frames.attribute(RTA_SRC, source) if source else b"")
-    return frames.request(RTM_GETROUTE, 0, body + more)
+    body = pack_rtmsg(
+        frames.address_family(destination), 8 * len(destination), source_bits=8 * len(source), flags=flags
+    )
+    body += frames.pack_attribute(RTA_DST, destination) + (
+        frames.pack_attribute(RTA_SRC, source) if source else b""
+    )
+    return frames.pack_request(RTM_GETROUTE, 0, body + more)
 
 
 def parse_event(chunk: bytes, start: int, end: int) -> tuple[int, int]:
     """Return the protocol of the route in an event, and the ifindex of its first device or 0."""
     at = start + frames.HEADER_BYTES
-    devices = _devices(frames.attributes(chunk, at + RTMSG.size, end))
+    devices = _next_hop_ifindexes(frames.parse_attributes(chunk, at + RTMSG.size, end))
     return RTMSG.unpack_from(chunk, at)[5], next(devices, 0)
 
 
@@ -120,24 +128,24 @@ def parse(chunks: Iterable[bytes], only: int = RT_TABLE_MAIN) -> list[RouteInfo]
     found: list[RouteInfo] = []
     for head, attrs in frames.parse(chunks, RTM_NEWROUTE, RTMSG):
         family, prefix, _, _, table, protocol, _, kind, _ = head
-        if only in (0, frames.number(attrs.get(RTA_TABLE)) or table) and kind == RTN_UNICAST:
+        if only in (0, frames.parse_uint(attrs.get(RTA_TABLE)) or table) and kind == RTN_UNICAST:
             ip = attrs.get(RTA_DST) or bytes(4 if family == socket.AF_INET else 16)
             via, source = attrs.get(RTA_GATEWAY, b""), attrs.get(RTA_PREFSRC, b"")
-            metric = frames.number(attrs.get(RTA_PRIORITY))
-            metrics, devices = frames.nested_attributes(attrs, RTA_METRICS), tuple(_devices(attrs))
-            locked = bool(frames.number(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
-            mtu = frames.number(metrics.get(RTAX_MTU))
+            metric = frames.parse_uint(attrs.get(RTA_PRIORITY))
+            metrics, devices = frames.nested_attributes(attrs, RTA_METRICS), tuple(_next_hop_ifindexes(attrs))
+            locked = bool(frames.parse_uint(metrics.get(RTAX_LOCK)) & 1 << RTAX_MTU)
+            mtu = frames.parse_uint(metrics.get(RTAX_MTU))
             found.append(RouteInfo(ip, prefix, devices, metric, via, source, protocol, locked, mtu))
     return found
 
 
-def _devices(attrs: Mapping[int, bytes]) -> Iterator[int]:
+def _next_hop_ifindexes(attrs: Mapping[int, bytes]) -> Iterator[int]:
     if RTA_OIF in attrs:
-        yield frames.number(attrs[RTA_OIF])
-    yield from (index for _, _, index, _ in hops(attrs.get(RTA_MULTIPATH, b"")))
+        yield frames.parse_uint(attrs[RTA_OIF])
+    yield from (index for _, _, index, _ in parse_multipath_hops(attrs.get(RTA_MULTIPATH, b"")))
 
 
-def hops(multipath: bytes) -> Iterator[tuple[int, int, int, bytes]]:
+def parse_multipath_hops(multipath: bytes) -> Iterator[tuple[int, int, int, bytes]]:
     """Yield each hop of an RTA_MULTIPATH attribute as (flags, weight - 1, ifindex, attributes)."""
     while len(multipath) >= HOP.size:
         length, flags, weight, index = HOP.unpack_from(multipath)

@@ -13,7 +13,7 @@ Index = Mapping[str, int]
 RunPacker = Callable[[Sequence[Any], Sequence[Any], Index], bulk.RequestBatch | None]
 
 
-class Messages(NamedTuple):
+class OpEncoding(NamedTuple):
     """How to send a batch of ops of one type."""
 
     # A function that packs one netlink message per op. For ops that write FDB or neighbour entries it takes
@@ -27,7 +27,7 @@ class Messages(NamedTuple):
     events: Callable[[Sequence[Any], Index], Iterable[RowNote]] | None = None
 
 
-def _fdb_events(some: Sequence[ops.PutFdb], index: Index) -> Iterator[RowNote]:
+def _expected_fdb_events(some: Sequence[ops.PutFdb], index: Index) -> Iterator[RowNote]:
     return ((op.key.where, True, index[op.key.dev], op.key.mac, op.value.nhid or op.value.dst) for op in some)
 
 
@@ -39,22 +39,24 @@ def _neigh_delete_events(some: Sequence[ops.DelNeigh], index: Index) -> Iterator
     return (("neigh", False, index[op.key.dev], op.key.ip, None) for op in some)
 
 
-def _addr_events(some: Sequence[ops.PutAddr | ops.DelAddr], index: Index) -> Iterator[RowNote]:
+def _expected_addr_events(some: Sequence[ops.PutAddr | ops.DelAddr], index: Index) -> Iterator[RowNote]:
     return (("addr", isinstance(op, ops.PutAddr), index[op.key.dev], op.key.ip, op.key.prefix) for op in some)
 
 
-MESSAGES: dict[type, Messages] = {
-    ops.PutFdb: Messages(neighbours.put_fdb, bulk.put_fdb, _fdb_events),
-    ops.MoveFdb: Messages(
-        partial(neighbours.put_fdb, replace=True), partial(bulk.put_fdb, replace=True), _fdb_events
+MESSAGES: dict[type, OpEncoding] = {
+    ops.PutFdb: OpEncoding(neighbours.pack_put_fdb, bulk.pack_put_fdb, _expected_fdb_events),
+    ops.RetargetFdb: OpEncoding(
+        partial(neighbours.pack_put_fdb, replace=True),
+        partial(bulk.pack_put_fdb, replace=True),
+        _expected_fdb_events,
     ),
-    ops.DelFdb: Messages(neighbours.del_fdb, events=_fdb_delete_events),
-    ops.PutNeigh: Messages(neighbours.put_neigh, bulk.put_neigh),
-    ops.DelNeigh: Messages(neighbours.del_neigh, events=_neigh_delete_events),
-    ops.PutAddr: Messages(addresses.put, events=_addr_events),
-    ops.DelAddr: Messages(addresses.delete, events=_addr_events),
-    ops.PutRoute: Messages(hostroutes.put),
-    ops.DelRoute: Messages(hostroutes.delete),
-    ops.DelNexthop: Messages(nexthops.delete),
+    ops.DelFdb: OpEncoding(neighbours.pack_del_fdb, events=_fdb_delete_events),
+    ops.PutNeigh: OpEncoding(neighbours.pack_put_neigh, bulk.pack_put_neigh),
+    ops.DelNeigh: OpEncoding(neighbours.pack_del_neigh, events=_neigh_delete_events),
+    ops.PutAddr: OpEncoding(addresses.pack_put, events=_expected_addr_events),
+    ops.DelAddr: OpEncoding(addresses.pack_delete, events=_expected_addr_events),
+    ops.PutRoute: OpEncoding(hostroutes.pack_put),
+    ops.DelRoute: OpEncoding(hostroutes.pack_delete),
+    ops.DelNexthop: OpEncoding(nexthops.delete),
 }
 """How each type of op is batched. Ops of other types are applied singly, or in firewall transactions."""

@@ -83,7 +83,7 @@ def _fdb_target_fields(key: FdbKey, target: FdbTarget) -> tuple[int, int, bytes]
     return NUD_PERMANENT, NTF_SELF | NTF_EXT_LEARNED, tail
 
 
-def put_fdb(
+def pack_put_fdb(
     rows: Iterable[tuple[FdbKey, FdbTarget]], index: Mapping[str, int], *, replace: bool = False
 ) -> list[bytes]:
     """Pack requests that create or replace FDB entries. ``index`` maps device names to ifindexes.
@@ -114,7 +114,7 @@ def put_fdb(
     return messages
 
 
-def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
+def pack_del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
     messages: list[bytes] = []
     made: dict[tuple[str, str], bytes] = {}
@@ -136,7 +136,7 @@ def del_fdb(keys: Iterable[FdbKey], index: Mapping[str, int]) -> list[bytes]:
     return messages
 
 
-def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
+def pack_get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
     """Pack a lookup of each MAC in a device's own FDB, not in its bridge's. Needs Linux 5.0."""
     head = (
         _pack_header(RTM_GETNEIGH, frames.REQUEST, _ROW_BYTES + 12, AF_BRIDGE, ifindex, 0, NTF_SELF) + _LLADDR
@@ -144,7 +144,7 @@ def get_fdb(ifindex: int, macs: Iterable[bytes]) -> list[bytes]:
     return [head + mac + _PAD2 for mac in macs]
 
 
-def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) -> list[bytes]:
+def pack_put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) -> list[bytes]:
     """Pack requests that create or replace neighbour entries, each given as (key, 6-byte MAC)."""
     messages: list[bytes] = []
     made: dict[tuple[str, int], bytes] = {}
@@ -152,7 +152,7 @@ def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) 
         size = len(key.ip)
         head = made.get((key.dev, size))
         if head is None:
-            family, length = frames.family(key.ip), _ROW_BYTES + 4 + size + 12
+            family, length = frames.address_family(key.ip), _ROW_BYTES + 4 + size + 12
             head = _pack_header(
                 RTM_NEWNEIGH, _PUT, length, family, index[key.dev], NUD_PERMANENT, NTF_EXT_LEARNED
             )
@@ -161,7 +161,7 @@ def put_neigh(rows: Iterable[tuple[NeighKey, bytes]], index: Mapping[str, int]) 
     return messages
 
 
-def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]:
+def pack_del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]:
     """Pack delete requests."""
     return [neigh_request(RTM_DELNEIGH, index[key.dev], key.ip) for key in keys]
 
@@ -169,7 +169,7 @@ def del_neigh(keys: Iterable[NeighKey], index: Mapping[str, int]) -> list[bytes]
 def neigh_request(kind: int, ifindex: int, ip: bytes, how: int = 0, ntf: int = 0) -> bytes:
     """Pack a request about the neighbour ``ip`` of a device. ``how`` holds NLM_F_* flags, ``ntf`` NTF_*."""
     head = _pack_header(
-        kind, frames.REQUEST | how, _ROW_BYTES + 4 + len(ip), frames.family(ip), ifindex, 0, ntf
+        kind, frames.REQUEST | how, _ROW_BYTES + 4 + len(ip), frames.address_family(ip), ifindex, 0, ntf
     )
     return head + (_DST4 if len(ip) == 4 else _DST6) + ip
 
@@ -179,7 +179,7 @@ def dump_request(family: int, ifindex: int = 0) -> bytes:
 
     ``ifindex`` restricts an FDB dump to one device.
     """
-    return frames.request(RTM_GETNEIGH, 0, NDMSG.pack(family, ifindex, 0, 0, 0))
+    return frames.pack_request(RTM_GETNEIGH, 0, NDMSG.pack(family, ifindex, 0, 0, 0))
 
 
 class NeighbourOrFdbEntry(NamedTuple):

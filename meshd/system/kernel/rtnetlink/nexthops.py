@@ -44,15 +44,17 @@ def is_ours(number: int, vxlan_port: int) -> bool:
 
 def delete(numbers: Iterable[int], _: object = None) -> list[bytes]:
     """Pack delete requests. The kernel also deletes the FDB entries that use these nexthops."""
-    bodies = (NHMSG.pack(0, 0, 0, 0, 0) + frames.u32(NHA_ID, number) for number in numbers)
-    return [frames.request(RTM_DELNEXTHOP, 0, body) for body in bodies]
+    bodies = (NHMSG.pack(0, 0, 0, 0, 0) + frames.pack_u32(NHA_ID, number) for number in numbers)
+    return [frames.pack_request(RTM_DELNEXTHOP, 0, body) for body in bodies]
 
 
 def read(link: netlink.Netlink, vxlan_port: int) -> set[int]:
     """Return the ids of this cluster's nexthops. Raises KernelError."""
-    chunks = netlink.dump_or_empty(link, frames.request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED)
+    chunks = netlink.dump_or_empty(
+        link, frames.pack_request(RTM_GETNEXTHOP, 0, bytes(NHMSG.size)), _UNSUPPORTED
+    )
     ids = (
-        frames.number(attrs[NHA_ID])
+        frames.parse_uint(attrs[NHA_ID])
         for (_, _, protocol, _, _), attrs in frames.parse(chunks, RTM_NEWNEXTHOP, NHMSG)
         if protocol == ROUTE_PROTOCOL and NHA_FDB in attrs
     )

@@ -19,7 +19,7 @@ READING = "reading the FDB entries of bridges and VXLAN devices"
 BROKE_OFF = "the dump ended early"
 
 
-class Prefetch:
+class BackgroundFdbDump:
     """An FDB dump that starts on construction, in the current namespace."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ def _dump_fdb() -> Iterator[bytes]:
     """Yield the buffers of a full FDB dump. Raises OSError, KernelError."""
     with closing(netlink.Netlink()) as link:
         link.begin_dump(neighbours.dump_request(neighbours.AF_BRIDGE))
-        for chunk in mmsg.Receiver(link.fileno()).queued():
+        for chunk in mmsg.BatchReceiver(link.fileno()).queued():
             piece = netlink.parse_dump_buffer(chunk)
             if piece.interrupted:
                 raise KernelError(READING, words="interrupted by changes")

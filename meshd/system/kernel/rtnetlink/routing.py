@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from meshd.core.plan.changes.routing import Device
 from meshd.core.plan.reserved_numbers import FLUSH_RULE_PRIORITY, ROUTE_PROTOCOL
-from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, Hop, Prefix, RoutingRule, TableRoute
+from meshd.core.plan.routing import LOCAL_TABLE, MAIN_TABLE, Entry, NextHop, Prefix, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import linkdump
 from meshd.system.kernel.netlink import frames, netlink
@@ -51,11 +51,13 @@ class Routing:
 
     def tables_in_use(self) -> set[int]:
         """Return the tables that have a route with meshd's protocol. The kernel visits every route."""
-        return {_table(*each) for version in (4, 6) for each in self._dump(version, 0, ROUTE_PROTOCOL)}
+        return {
+            _parse_table_id(*each) for version in (4, 6) for each in self._dump(version, 0, ROUTE_PROTOCOL)
+        }
 
     def devices(self, names: Iterable[str]) -> Devices:
         """Read those of the named devices that exist."""
-        found = filter(None, (linkdump.get(self._link, name) for name in names))
+        found = filter(None, (linkdump.read_device(self._link, name) for name in names))
         return {seen.name: Device(seen.ifindex, seen.alias, seen.up) for seen in found}
 
     def routes(
@@ -69,25 +71,25 @@ class Routing:
         names, found = {device.ifindex: name for name, device in devices.items()}, []
 
         def name_of(index: int) -> str:
-            if index not in names and (seen := linkdump.get(self._link, "", index)):
+            if index not in names and (seen := linkdump.read_device(self._link, "", index)):
                 names[index], devices[seen.name] = seen.name, Device(index, seen.alias, seen.up)
             return names.get(index, f"if{index}")
 
         for table in tables:
             only = ROUTE_PROTOCOL if table == MAIN_TABLE else 0, RTN_UNICAST if table == LOCAL_TABLE else 0
             for head, attrs in (each for version in versions for each in self._dump(version, table, *only)):
-                hops = _hops(attrs) if head[7] == RTN_UNICAST else ()
-                found.append(_parse_route(head, attrs, tuple(Hop(name_of(at), via) for at, via in hops)))
+                hops = _parse_next_hops(attrs) if head[7] == RTN_UNICAST else ()
+                found.append(_parse_route(head, attrs, tuple(NextHop(name_of(at), via) for at, via in hops)))
         return found
 
     def add(self, entries: Iterable[Entry], devices: Mapping[str, Device]) -> Refused:
         """Add entries, in order. A route replaces the one with the same key."""
-        return self._send({each: _pack(each, devices, add=True) for each in entries})
+        return self._send({each: _pack_rule_or_route(each, devices, add=True) for each in entries})
 
     def delete(self, entries: Iterable[Entry], devices: Mapping[str, Device]) -> Refused:
         """Delete entries, unless they are already gone."""
         left = (each for each in entries if isinstance(each, RoutingRule) or each.devices <= devices.keys())
-        refused = self._send({each: _pack(each, devices, add=False) for each in left})
+        refused = self._send({each: _pack_rule_or_route(each, devices, add=False) for each in left})
         gone = (errno.ENOENT, errno.ESRCH, errno.ENODEV)
         return {each: error for each, error in refused.items() if error.errno not in gone}
 
@@ -111,36 +113,36 @@ class Routing:
         chunks = netlink.dump_or_empty(self._link, request, _NO_TABLE)
         for head, attrs in frames.parse(chunks, hostroutes.RTM_NEWROUTE, RTMSG):
             # A kernel without IPv6 answers with the routes of all other families.
-            if head[0] == _FAMILIES[version] and table in (0, _table(head, attrs)):
+            if head[0] == _FAMILIES[version] and table in (0, _parse_table_id(head, attrs)):
                 yield head, attrs
 
 
-def gateway(attrs: Mapping[int, bytes]) -> bytes:
+def parse_gateway(attrs: Mapping[int, bytes]) -> bytes:
     """Return the packed gateway in the attributes of a route or a next hop, or b""."""
     return attrs.get(RTA_GATEWAY) or attrs.get(RTA_VIA, b"")[_VIA_FAMILY.size :]
 
 
-def _table(head: tuple[int, ...], attrs: Mapping[int, bytes]) -> int:
-    return frames.number(attrs.get(hostroutes.RTA_TABLE)) or head[4]
+def _parse_table_id(head: tuple[int, ...], attrs: Mapping[int, bytes]) -> int:
+    return frames.parse_uint(attrs.get(hostroutes.RTA_TABLE)) or head[4]
 
 
-def _hops(attrs: Mapping[int, bytes]) -> Iterator[tuple[int, bytes]]:
+def _parse_next_hops(attrs: Mapping[int, bytes]) -> Iterator[tuple[int, bytes]]:
     if RTA_OIF in attrs:
-        yield frames.number(attrs[RTA_OIF]), gateway(attrs)
-    for _, _, index, rest in hostroutes.hops(attrs.get(RTA_MULTIPATH, b"")):
-        yield index, gateway(frames.attributes(rest))
+        yield frames.parse_uint(attrs[RTA_OIF]), parse_gateway(attrs)
+    for _, _, index, rest in hostroutes.parse_multipath_hops(attrs.get(RTA_MULTIPATH, b"")):
+        yield index, parse_gateway(frames.parse_attributes(rest))
 
 
-def _parse_route(head: tuple[int, ...], attrs: Mapping[int, bytes], hops: tuple[Hop, ...]) -> TableRoute:
+def _parse_route(head: tuple[int, ...], attrs: Mapping[int, bytes], hops: tuple[NextHop, ...]) -> TableRoute:
     family, bits, source_bits, tos, _, protocol, _, kind, _ = head
     metrics = frames.nested_attributes(attrs, hostroutes.RTA_METRICS)
-    mtu = frames.number(metrics.get(hostroutes.RTAX_MTU))
-    locked = frames.number(metrics.get(hostroutes.RTAX_LOCK)) & 1 << hostroutes.RTAX_MTU
+    mtu = frames.parse_uint(metrics.get(hostroutes.RTAX_MTU))
+    locked = frames.parse_uint(metrics.get(hostroutes.RTAX_LOCK)) & 1 << hostroutes.RTAX_MTU
     return TableRoute(
-        _table(head, attrs),
+        _parse_table_id(head, attrs),
         Prefix(attrs[hostroutes.RTA_DST], bits) if bits else Prefix.default(_VERSIONS[family]),
         hops,
-        metric=frames.number(attrs.get(hostroutes.RTA_PRIORITY)),
+        metric=frames.parse_uint(attrs.get(hostroutes.RTA_PRIORITY)),
         source=attrs.get(hostroutes.RTA_PREFSRC, b""),
         mtu=mtu if locked else 0,
         protocol=protocol,
@@ -150,7 +152,7 @@ def _parse_route(head: tuple[int, ...], attrs: Mapping[int, bytes], hops: tuple[
 
 def _parse_rule(head: tuple[int, ...], attrs: Mapping[int, bytes]) -> RoutingRule:
     def number(kind: int) -> int:
-        return frames.number(attrs.get(kind))
+        return frames.parse_uint(attrs.get(kind))
 
     def ports(kind: int) -> tuple[int, ...]:
         return _PORTS.unpack(attrs[kind]) if kind in attrs else ()
@@ -163,7 +165,7 @@ def _parse_rule(head: tuple[int, ...], attrs: Mapping[int, bytes]) -> RoutingRul
         number(rules.FRA_PRIORITY),
         source=Prefix(attrs[rules.FRA_SRC], source_bits) if source_bits else None,
         to=Prefix(attrs[rules.FRA_DST], bits) if bits else None,
-        iif=frames.text(attrs.get(rules.FRA_IIFNAME)),
+        iif=frames.parse_string(attrs.get(rules.FRA_IIFNAME)),
         mark=number(FRA_FWMARK),
         mask=number(FRA_FWMASK),
         ip_protocol=number(rules.FRA_IP_PROTO),
@@ -175,7 +177,7 @@ def _parse_rule(head: tuple[int, ...], attrs: Mapping[int, bytes]) -> RoutingRul
     )
 
 
-def _pack(entry: Entry, devices: Mapping[str, Device], *, add: bool) -> bytes:
+def _pack_rule_or_route(entry: Entry, devices: Mapping[str, Device], *, add: bool) -> bytes:
     if isinstance(entry, RoutingRule):
         return _pack_rule(entry, add=add)
     return _pack_route(entry, devices, add=add)
@@ -191,11 +193,11 @@ def _pack_rule(rule: RoutingRule, *, add: bool) -> bytes:
         rules.FRA_DPORT_RANGE: _PORTS.pack(*rule.ports) if rule.ports else b"",
         rules.FRA_PROTOCOL: bytes([rule.protocol]),
     }
-    match = b"".join(frames.attribute(kind, value) for kind, value in values.items() if value)
+    match = b"".join(frames.pack_attribute(kind, value) for kind, value in values.items() if value)
     if rule.iif:
-        match += frames.string(rules.FRA_IIFNAME, rule.iif)
+        match += frames.pack_string(rules.FRA_IIFNAME, rule.iif)
     if rule.mask:
-        match += frames.u32(FRA_FWMARK, rule.mark) + frames.u32(FRA_FWMASK, rule.mask)
+        match += frames.pack_u32(FRA_FWMARK, rule.mark) + frames.pack_u32(FRA_FWMASK, rule.mask)
     kind = rules.RTM_NEWRULE if add else rules.RTM_DELRULE
     fields = {"bits": to.bits, "source_bits": source.bits, "flags": rules.FIB_RULE_INVERT * rule.inverted}
     return rules.request(kind, _FAMILIES[rule.version], rule.priority, rule.table, match, **fields)
@@ -203,28 +205,30 @@ def _pack_rule(rule: RoutingRule, *, add: bool) -> bytes:
 
 def _pack_route(route: TableRoute, devices: Mapping[str, Device], *, add: bool) -> bytes:
     hops = [(devices[hop.dev].ifindex, *_pack_gateway(hop.via, route.to)) for hop in route.hops]
-    body = frames.attribute(hostroutes.RTA_DST, route.to.ip) + frames.u32(hostroutes.RTA_TABLE, route.table)
-    body += frames.u32(hostroutes.RTA_PRIORITY, route.metric)
+    body = frames.pack_attribute(hostroutes.RTA_DST, route.to.ip) + frames.pack_u32(
+        hostroutes.RTA_TABLE, route.table
+    )
+    body += frames.pack_u32(hostroutes.RTA_PRIORITY, route.metric)
     flags = 0
     if len(hops) == 1:
         ((index, flags, via),) = hops
-        body += frames.u32(RTA_OIF, index) + via
+        body += frames.pack_u32(RTA_OIF, index) + via
     elif hops:
         packed = (HOP.pack(HOP.size + len(via), onlink, 0, index) + via for index, onlink, via in hops)
-        body += frames.attribute(RTA_MULTIPATH, b"".join(packed))
+        body += frames.pack_attribute(RTA_MULTIPATH, b"".join(packed))
     if route.source:
-        body += frames.attribute(hostroutes.RTA_PREFSRC, route.source)
+        body += frames.pack_attribute(hostroutes.RTA_PREFSRC, route.source)
     if route.mtu:
-        body += hostroutes.locked_mtu(route.mtu)
-    family, bits = frames.family(route.to.ip), route.to.bits
+        body += hostroutes.pack_locked_mtu(route.mtu)
+    family, bits = frames.address_family(route.to.ip), route.to.bits
     if not add:
-        head = hostroutes.header(family, bits, protocol=route.protocol, scope=RT_SCOPE_NOWHERE)
-        return frames.request(hostroutes.RTM_DELROUTE, 0, head + body)
+        head = hostroutes.pack_rtmsg(family, bits, protocol=route.protocol, scope=RT_SCOPE_NOWHERE)
+        return frames.pack_request(hostroutes.RTM_DELROUTE, 0, head + body)
     on_link = route.link_scope and hops and not any(hop.via for hop in route.hops)
     scope = hostroutes.RT_SCOPE_LINK if on_link else hostroutes.RT_SCOPE_UNIVERSE
     kind = RTN_UNICAST if hops else RTN_UNREACHABLE
-    head = hostroutes.header(family, bits, protocol=route.protocol, scope=scope, kind=kind, flags=flags)
-    return frames.request(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.REPLACE, head + body)
+    head = hostroutes.pack_rtmsg(family, bits, protocol=route.protocol, scope=scope, kind=kind, flags=flags)
+    return frames.pack_request(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.REPLACE, head + body)
 
 
 def _pack_gateway(via: bytes, to: Prefix) -> tuple[int, bytes]:
@@ -232,5 +236,5 @@ def _pack_gateway(via: bytes, to: Prefix) -> tuple[int, bytes]:
     if not via:
         return 0, b""
     if len(via) == len(to.ip):
-        return RTNH_F_ONLINK, frames.attribute(RTA_GATEWAY, via)
-    return 0, frames.attribute(RTA_VIA, _VIA_FAMILY.pack(frames.family(via)) + via)
+        return RTNH_F_ONLINK, frames.pack_attribute(RTA_GATEWAY, via)
+    return 0, frames.pack_attribute(RTA_VIA, _VIA_FAMILY.pack(frames.address_family(via)) + via)

@@ -16,7 +16,9 @@ from meshd.system.kernel.rtnetlink.hostroutes import RTA_DST, RTA_OIF, RTPROT_KE
 _IPV6_METRIC = 256  # IP6_RT_PRIO_ADDRCONF
 
 
-def missing(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]) -> list[Route]:
+def find_missing_routes(
+    link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, int]
+) -> list[Route]:
     """Return the missing subnet routes of the addresses on the devices in ``index``. Raises KernelError.
 
     The main table may be huge. So it is dumped only if a route lookup finds another route first.
@@ -31,7 +33,7 @@ def missing(link: netlink.Netlink, addrs: Iterable[Addr], index: Mapping[str, in
 
     answers = (each for each in link.get([*lookups.values()]) if not isinstance(each, KernelError))
     left = absent(lookups, hostroutes.parse(answers))
-    for family in {frames.family(route.ip) for route in left}:
+    for family in {frames.address_family(route.ip) for route in left}:
         left = absent(left, hostroutes.read(link, family, protocol=RTPROT_KERNEL))
     return left
 
@@ -50,14 +52,16 @@ def _subnet_route_lookup(addr: Addr, index: int) -> tuple[Route, bytes]:
     subnet = ipaddress.ip_network((addr.ip, addr.prefix), strict=False)
     flags = hostroutes.RTM_F_FIB_MATCH | (hostroutes.RTM_F_LOOKUP_TABLE if subnet.version == 4 else 0)
     route = Route(addr.dev, subnet.network_address.packed, addr.ip, addr.prefix)
-    return route, hostroutes.get_request(subnet[-2].packed, more=frames.u32(RTA_OIF, index), flags=flags)
+    return route, hostroutes.pack_route_lookup(
+        subnet[-2].packed, more=frames.pack_u32(RTA_OIF, index), flags=flags
+    )
 
 
 def _add_route_request(route: Route, index: int) -> bytes:
     body = hostroutes.unicast_header(route.ip, route.prefix, RTPROT_KERNEL, on_link=True)
-    body += frames.attribute(RTA_DST, route.ip) + frames.u32(RTA_OIF, index)
+    body += frames.pack_attribute(RTA_DST, route.ip) + frames.pack_u32(RTA_OIF, index)
     if len(route.ip) == 4:
-        body += frames.attribute(hostroutes.RTA_PREFSRC, route.source)
+        body += frames.pack_attribute(hostroutes.RTA_PREFSRC, route.source)
     else:
-        body += frames.u32(hostroutes.RTA_PRIORITY, _IPV6_METRIC)
-    return frames.request(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.APPEND, body)
+        body += frames.pack_u32(hostroutes.RTA_PRIORITY, _IPV6_METRIC)
+    return frames.pack_request(hostroutes.RTM_NEWROUTE, frames.CREATE | frames.APPEND, body)

@@ -4,7 +4,7 @@ import socket
 from collections.abc import Iterable, Mapping
 
 from meshd.core.plan.reserved_numbers import FIRST_TUNNEL_TABLE, LIMIT_METRIC
-from meshd.core.plan.routing import LOCAL_TABLE, Hop, Prefix, RoutingRule, TableRoute
+from meshd.core.plan.routing import LOCAL_TABLE, NextHop, Prefix, RoutingRule, TableRoute
 from meshd.errors import KernelError
 from meshd.system.kernel import failures
 from meshd.system.kernel.devices import linkdump
@@ -18,7 +18,7 @@ from meshd.system.kernel.rtnetlink.hostroutes import (
     RTM_F_FIB_MATCH,
     RTMSG,
 )
-from meshd.system.kernel.rtnetlink.routing import Routing, gateway
+from meshd.system.kernel.rtnetlink.routing import Routing, parse_gateway
 
 RTA_SRC, RTA_ENCAP, RTA_IP_PROTO, RTA_DPORT = 2, 22, 27, 29
 
@@ -44,8 +44,12 @@ class TunnelRoutes:
 
     def learned(self, source: bytes, peers: Iterable[bytes]) -> dict[bytes, int]:
         """Return the path MTUs that the kernel has learned from ICMP errors. Other peers are omitted."""
-        limited = {peer: mtu for peer, route in self._look_up(source, peers).items() if (mtu := _mtu(route))}
-        entries = self._look_up(source, limited, RTM_F_FIB_MATCH)
+        limited = {
+            peer: mtu
+            for peer, route in self._look_up_peer_routes(source, peers).items()
+            if (mtu := _mtu(route))
+        }
+        entries = self._look_up_peer_routes(source, limited, RTM_F_FIB_MATCH)
         return {peer: limited[peer] for peer, entry in entries.items() if _mtu(entry) != limited[peer]}
 
     def copies(self, source: bytes, mtus: Mapping[bytes, int]) -> list[TableRoute]:
@@ -53,35 +57,46 @@ class TunnelRoutes:
 
         A smaller MTU on the host's own route is kept. A peer gets no route if the host has none to it.
         """
-        entries, found = self._look_up(source, mtus, RTM_F_FIB_MATCH), []
-        ways = {peer: way for peer, way in self._look_up(source, entries).items() if RTA_ENCAP not in way}
+        entries, found = self._look_up_peer_routes(source, mtus, RTM_F_FIB_MATCH), []
+        ways = {
+            peer: way
+            for peer, way in self._look_up_peer_routes(source, entries).items()
+            if RTA_ENCAP not in way
+        }
         used = {way[RTA_OIF] for way in ways.values()}
-        devices = {index: linkdump.get(self._link, "", frames.number(index)) for index in used}
+        devices = {index: linkdump.read_device(self._link, "", frames.parse_uint(index)) for index in used}
         for peer, way in ways.items():
             if device := devices[way[RTA_OIF]]:
-                to, hops = Prefix.host(peer), (Hop(device.name, gateway(way)),)
+                to, hops = Prefix.host(peer), (NextHop(device.name, parse_gateway(way)),)
                 mtu = min(mtus[peer], _mtu(entries[peer]) or mtus[peer])
                 found.append(TableRoute(self._table, to, hops, source=source, mtu=mtu, link_scope=False))
         return found
 
-    def refresh_sockets(self) -> None:
+    def invalidate_socket_routes(self) -> None:
         """Make IPv4 sockets look up their routes again."""
         unused = RoutingRule(4, self._table, iif="lo", source_ports=(1, 1), ports=(1, 1))
-        failures.check("invalidating cached routes", self._routing.invalidate_caches(unused).values())
+        failures.raise_first_error(
+            "invalidating cached routes", self._routing.invalidate_caches(unused).values()
+        )
 
-    def _look_up(self, source: bytes, peers: Iterable[bytes], flags: int = 0) -> dict[bytes, Attributes]:
+    def _look_up_peer_routes(
+        self, source: bytes, peers: Iterable[bytes], flags: int = 0
+    ) -> dict[bytes, Attributes]:
         """Ask for the host's own route for VXLAN packets to each peer. Unreachable peers are omitted."""
         bits, asked = 8 * len(source), [*peers]
-        flow = hostroutes.header(frames.family(source), bits, source_bits=bits, flags=flags)
-        flow += frames.attribute(RTA_SRC, source) + frames.attribute(
+        flow = hostroutes.pack_rtmsg(frames.address_family(source), bits, source_bits=bits, flags=flags)
+        flow += frames.pack_attribute(RTA_SRC, source) + frames.pack_attribute(
             RTA_IP_PROTO, bytes([socket.IPPROTO_UDP])
         )
-        flow += frames.attribute(RTA_DPORT, self._port.to_bytes(2, "big"))
+        flow += frames.pack_attribute(RTA_DPORT, self._port.to_bytes(2, "big"))
         answers = self._link.get(
-            [frames.request(hostroutes.RTM_GETROUTE, 0, flow + frames.attribute(RTA_DST, ip)) for ip in asked]
+            [
+                frames.pack_request(hostroutes.RTM_GETROUTE, 0, flow + frames.pack_attribute(RTA_DST, ip))
+                for ip in asked
+            ]
         )
         return {
-            peer: frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size)
+            peer: frames.parse_attributes(answer, frames.HEADER_BYTES + RTMSG.size)
             for peer, answer in zip(asked, answers, strict=True)
             if not isinstance(answer, KernelError)
             and RTMSG.unpack_from(answer, frames.HEADER_BYTES)[7] == hostroutes.RTN_UNICAST
@@ -89,4 +104,4 @@ class TunnelRoutes:
 
 
 def _mtu(route: Attributes) -> int:
-    return frames.number(frames.nested_attributes(route, RTA_METRICS).get(RTAX_MTU))
+    return frames.parse_uint(frames.nested_attributes(route, RTA_METRICS).get(RTAX_MTU))

@@ -34,8 +34,8 @@ from meshd.core.plan.tunnel import (
     SITE,
     UNREACHABLE,
     Tunnel,
-    barrier_entries,
-    barrier_rule,
+    barrier_routes_and_rule,
+    barrier_routing_rule,
     unreachable_route,
 )
 from meshd.errors import KernelError
@@ -51,12 +51,12 @@ from meshd.system.kernel.rtnetlink.routing import Refused, Routing
 SINK_MTU = 65535
 
 
-def send(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> None:
+def send_netlink_checked(link: netlink.Netlink, requests: Sequence[bytes], ignore: int = 0) -> None:
     """Send netlink requests, and raise KernelError for the first failure whose errno is not ``ignore``."""
-    failures.check("its device or routes", link.transact(requests), {ignore})
+    failures.raise_first_error("its device or routes", link.transact(requests), {ignore})
 
 
-class Barrier:
+class PlaintextLeakBarrier:
     """Manages the routes that keep tunnel packets from leaving unencrypted.
 
     All methods block and raise KernelError.
@@ -69,8 +69,8 @@ class Barrier:
     def present(self, want: Tunnel) -> set[str]:
         """Return the names (plan/tunnel.py) of the tunnel's routes and routing rules that are intact."""
         routes = self._routing.routes((MAIN_TABLE, LOCAL_TABLE), {}, [6])
-        found = {part for part, entry in barrier_entries(want).items() if entry in routes}
-        sink = linkdump.get(self._netlink, want.sink)
+        found = {part for part, entry in barrier_routes_and_rule(want).items() if entry in routes}
+        sink = linkdump.read_device(self._netlink, want.sink)
         if sink is None or not (
             _is_discard_veth(sink) and sink.mtu == SINK_MTU and sink.flags & linkdump.IFF_LOWER_UP
         ):
@@ -97,7 +97,7 @@ class Barrier:
             self._recreate_discard_veth(want)
         if LOCAL_ROUTE in parts or SINK in parts:
             # A VXLAN device may have cached another table's route while ours was missing.
-            _raise_if_refused(self._routing.invalidate_caches(barrier_rule(want.prefix)))
+            _raise_if_refused(self._routing.invalidate_caches(barrier_routing_rule(want.prefix)))
 
     def remove(self, sink: str, prefix: bytes) -> None:
         """Delete the tunnel's routing rule, ``unreachable`` route and packet-discarding veth pair."""
@@ -116,17 +116,17 @@ class Barrier:
         Return "" if every packet goes to the WireGuard device or to the veth pair that discards it. Otherwise
         describe the first wrong route.
         """
-        ours = (linkdump.get(self._netlink, name) for name in (want.name, want.sink))
+        ours = (linkdump.read_device(self._netlink, name) for name in (want.name, want.sink))
         safe = {device.ifindex for device in ours if device is not None}
         for answer in self._netlink.get(
             [_peer_route_lookup(want, peer.address) for peer in want.peers.values()]
         ):
             if isinstance(answer, KernelError):
                 return f"a routing rule or route rejects the tunnel's packets ({answer.words})"
-            route = frames.attributes(answer, frames.HEADER_BYTES + RTMSG.size)
-            index, table = (frames.number(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
+            route = frames.parse_attributes(answer, frames.HEADER_BYTES + RTMSG.size)
+            index, table = (frames.parse_uint(route.get(field)) for field in (RTA_OIF, RTA_TABLE))
             if index not in safe:
-                device = linkdump.get(self._netlink, "", index)
+                device = linkdump.read_device(self._netlink, "", index)
                 name = device.name if device is not None else f"interface {index}"
                 return f"routing table {table} sends the tunnel's packets to {name}"
         return ""
@@ -135,30 +135,41 @@ class Barrier:
         """Recreate the sink (the veth pair that discards packets), and add its route."""
         for name in (want.sink, want.sink_peer):
             self._delete_discard_veth(name)
-            if linkdump.get(self._netlink, name) is not None:
-                raise failures.name_taken(name)
+            if linkdump.read_device(self._netlink, name) is not None:
+                raise failures.name_taken_error(name)
         peer = linkdump.IFINFOMSG.pack(0, 0, 0, 0, 0) + linkwrite.name_attribute(want.sink_peer)
-        requests = [linkwrite.new_device(want.sink, "veth", frames.attribute(linkwrite.VETH_INFO_PEER, peer))]
+        requests = [
+            linkwrite.pack_new_device(
+                want.sink, "veth", frames.pack_attribute(linkwrite.VETH_INFO_PEER, peer)
+            )
+        ]
         settings = (
             linkwrite.alias_attribute(want.device.alias)
             + linkwrite.mtu_attribute(SINK_MTU)
             + linkwrite.NO_LINK_LOCAL
         )
         for end in map(linkwrite.name_attribute, (want.sink, want.sink_peer)):
-            requests += [linkwrite.change(end + settings), linkwrite.change(end, up=True)]
-        send(self._netlink, requests)  # all in one send, which the kernel completes even if we are killed
+            requests += [
+                linkwrite.pack_change_request(end + settings),
+                linkwrite.pack_change_request(end, up=True),
+            ]
+        send_netlink_checked(
+            self._netlink, requests
+        )  # all in one send, which the kernel completes even if we are killed
         self._put_route(want, SINK, want.sink)
 
     def _put_route(self, want: Tunnel, part: str, device: str = "") -> None:
         devices = self._routing.devices([device] if device else [])
         if device and device not in devices:
-            raise failures.no_device(device)
-        _raise_if_refused(self._routing.add([barrier_entries(want)[part]], devices))
+            raise failures.no_device_error(device)
+        _raise_if_refused(self._routing.add([barrier_routes_and_rule(want)[part]], devices))
 
     def _delete_discard_veth(self, name: str) -> None:
-        seen = linkdump.get(self._netlink, name)
+        seen = linkdump.read_device(self._netlink, name)
         if seen is not None and _is_discard_veth(seen):
-            send(self._netlink, [linkwrite.delete(index=seen.ifindex)], ignore=errno.ENODEV)
+            send_netlink_checked(
+                self._netlink, [linkwrite.pack_delete_request(index=seen.ifindex)], ignore=errno.ENODEV
+            )
 
     def _actual_and_desired_rules(self, prefix: bytes) -> tuple[set[RoutingRule], RoutingRule]:
         """Return the kernel's copies of our rule ``to PREFIX lookup local``, and the desired one.
@@ -167,7 +178,7 @@ class Barrier:
         are later added without a priority, because the kernel derives their priority from the second rule in
         its list.
         """
-        usual = barrier_rule(prefix)
+        usual = barrier_routing_rule(prefix)
         ours = set()
         priority = 0
         for rule in self._routing.rules(6):
@@ -181,7 +192,7 @@ class Barrier:
 
 
 def _raise_if_refused(refused: Refused) -> None:
-    failures.check("its device or routes", refused.values())
+    failures.raise_first_error("its device or routes", refused.values())
 
 
 def _is_discard_veth(seen: linkdump.LinkInfo) -> bool:
@@ -190,6 +201,6 @@ def _is_discard_veth(seen: linkdump.LinkInfo) -> bool:
 
 def _peer_route_lookup(want: Tunnel, peer: bytes) -> bytes:
     """Pack the route lookup that a VXLAN device makes for a packet to a peer."""
-    udp = frames.attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
-    udp += frames.attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))
-    return hostroutes.get_request(peer, want.address, more=udp)
+    udp = frames.pack_attribute(RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
+    udp += frames.pack_attribute(RTA_DPORT, want.vxlan_port.to_bytes(2, "big"))
+    return hostroutes.pack_route_lookup(peer, want.address, more=udp)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from meshd.core.plan.tunnel import Peer, PeerState
+from meshd.core.plan.tunnel import ActualPeerState, DesiredPeer
 from meshd.core.wire.hostkeys import public_key
 from meshd.errors import KernelError
 from meshd.model import Address, text_ip
@@ -56,15 +56,15 @@ def send_control_request(name: str, lines: Iterable[str]) -> list[tuple[str, str
 class UserspaceWireguard:
     """Configures wireguard-go's devices. Methods raise KernelError."""
 
-    def read(self, name: str) -> tuple[bytes, int, dict[bytes, PeerState]]:
+    def read(self, name: str) -> tuple[bytes, int, dict[bytes, ActualPeerState]]:
         """Return a WireGuard device's public key, UDP port and peers."""
-        return parse(send_control_request(name, ["get=1"]))
+        return parse_device_state(send_control_request(name, ["get=1"]))
 
     def set_device(self, name: str, secret: bytes, port: int) -> None:
         """Set a device's private key and UDP port."""
         send_control_request(name, ["set=1", f"private_key={secret.hex()}", f"listen_port={port}"])
 
-    def put_peers(self, name: str, peers: Mapping[bytes, Peer]) -> None:
+    def put_peers(self, name: str, peers: Mapping[bytes, DesiredPeer]) -> None:
         """Add or change peers, by public key."""
         send_control_request(
             name, ["set=1", *(line for key, peer in peers.items() for line in _peer_config_lines(key, peer))]
@@ -77,7 +77,7 @@ class UserspaceWireguard:
         )
 
 
-def _peer_config_lines(key: bytes, peer: Peer) -> list[str]:
+def _peer_config_lines(key: bytes, peer: DesiredPeer) -> list[str]:
     endpoint = [f"endpoint={Address.unpack(peer.endpoint, peer.port)}"] if peer.endpoint else []
     return [
         f"public_key={key.hex()}",
@@ -88,9 +88,9 @@ def _peer_config_lines(key: bytes, peer: Peer) -> list[str]:
     ]
 
 
-def parse(
+def parse_device_state(
     lines: Iterable[tuple[str, str]], now: Callable[[], float] = time.time
-) -> tuple[bytes, int, dict[bytes, PeerState]]:
+) -> tuple[bytes, int, dict[bytes, ActualPeerState]]:
     """Parse the answer to "get=1" into the device's public key, port and peers. ``now`` returns Unix time."""
     device, *others = _split_by_peer(lines)
     peers = {bytes.fromhex(attrs["public_key"]): _parse_peer(attrs, now()) for attrs in others}
@@ -109,12 +109,12 @@ def _split_by_peer(lines: Iterable[tuple[str, str]]) -> Iterator[dict[str, str]]
     yield attrs
 
 
-def _parse_peer(attrs: Mapping[str, str], now: float) -> PeerState:
+def _parse_peer(attrs: Mapping[str, str], now: float) -> ActualPeerState:
     host, _, port = attrs.get("endpoint", "").rpartition(":")
     prefixes = (each.partition("/") for each in attrs.get("allowed_ip", "").split())
     allowed = [(ipaddress.ip_address(ip).packed, int(bits)) for ip, _, bits in prefixes]
     at = int(attrs.get("last_handshake_time_sec", 0))
-    return PeerState(
+    return ActualPeerState(
         address=allowed[0][0] if len(allowed) == 1 else b"",
         endpoint=ipaddress.ip_address(host.strip("[]")).packed if host else b"",
         port=int(port or 0),

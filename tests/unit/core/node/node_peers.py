@@ -51,7 +51,7 @@ def record(number, counter=1, routes=()):
 
 
 def expulsion(n, number=1):
-    signature = OPERATOR.sign(hostkeys.expulsion_text(CLUSTER, host(n), number))
+    signature = OPERATOR.sign(hostkeys.expulsion_text_to_sign(CLUSTER, host(n), number))
     return Item(Kind.FORGOTTEN, host(n), Version(number, 1, b"w"), Forgotten("h", "by", 1, number, signature))
 
 

@@ -8,7 +8,7 @@ from node_peers import BOOT, Among, address, host, member, record, underlay
 
 from meshd.alarms import Alarm
 from meshd.core.node import SyncWanted
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.messages import Buckets, Done, News, Ping, Stamp, Stamps, SyncOpen, View, Want
 from meshd.model import NO_PARENT, Forgotten, Grant, Item, Kind, Opaque, Rank, Released, Version
 
@@ -219,8 +219,10 @@ def test_lone_host_with_lost_state_recovers_only_if_all_peers_have_left(other, a
     [
         pytest.param(ended(0), True, id="its endpoint"),
         pytest.param(ended(1), False, id="another's endpoint"),
-        pytest.param(grant_item(Grant(b"n" * 16, 0, 8, host(1), host(0), NO_PARENT)), True, id="given"),
-        pytest.param(grant_item(Grant(b"n" * 16, 0, 8, host(0), host(1), NO_PARENT)), False, id="received"),
+        pytest.param(grant_to_record(Grant(b"n" * 16, 0, 8, host(1), host(0), NO_PARENT)), True, id="given"),
+        pytest.param(
+            grant_to_record(Grant(b"n" * 16, 0, 8, host(0), host(1), NO_PARENT)), False, id="received"
+        ),
         pytest.param(member(0, Rank.FAILED), False, id="a verdict"),
         pytest.param(Item(17, host(0), Version(0, 1, b""), Opaque(b"\xc0")), False, id="an unknown kind"),
         pytest.param(

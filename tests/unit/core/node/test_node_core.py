@@ -20,10 +20,10 @@ from meshd.core.node.fetches import FETCH_AGAIN_S
 from meshd.core.node.sync import SyncSession
 from meshd.core.node.sync_status import ALONE_S
 from meshd.core.spread.rings import RINGS
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.store import Store
 from meshd.core.wire.codec import decode_item, encode_item, encode_message, join_messages
-from meshd.core.wire.items import body_fields
+from meshd.core.wire.items import body_to_plain_list
 from meshd.core.wire.keys import Keyring, RingKey
 from meshd.core.wire.pack import pack
 from meshd.messages import DIGEST_BYTES, Announce, Nack, News, Stamp, Stamps
@@ -438,7 +438,7 @@ def own_item(name, kind):
         facts = HostFacts(name=name, vtep=bytes(4), vxlan_port=1, underlay_mtu=1500)
         return Item(kind, name.encode() * 16, Version(0, 7, name.encode() * 16), facts)
     me = name.encode() * 16
-    return grant_item(Grant(b"n" * 16, 0, 256, me, me, NO_PARENT))
+    return grant_to_record(Grant(b"n" * 16, 0, 256, me, me, NO_PARENT))
 
 
 @pytest.mark.parametrize("kind", [Kind.HOST, Kind.GRANT])
@@ -508,7 +508,11 @@ def newer(kind, number, counter, *more):
 
 
 def test_records_with_unknown_kinds_and_fields_converge_on_all_hosts(net):
-    facts = [*body_fields(HostFacts("x", bytes(4), 1, 1500)), "a field of the next version", {"b": [1]}]
+    facts = [
+        *body_to_plain_list(HostFacts("x", bytes(4), 1, 1500)),
+        "a field of the next version",
+        {"b": [1]},
+    ]
     odd = [newer(31, 1, 1, {"a": "body"}), newer(31, 2, 1, None), newer(Kind.HOST, 3, 1, facts)]
     net.lost = lambda source, destination: destination == "d"
     net.nodes["a"].put(odd, net.now)
@@ -532,7 +536,10 @@ def test_records_with_unknown_kinds_and_fields_converge_on_all_hosts(net):
 
 def test_unknown_member_fields_are_preserved_when_the_member_fails(net):
     """``d`` hears of it first by its being suspected."""
-    facts = [*body_fields(MemberFacts("x", Address("192.0.2.99", 1).packed, 1, b"w" * 16)), "a new field"]
+    facts = [
+        *body_to_plain_list(MemberFacts("x", Address("192.0.2.99", 1).packed, 1, b"w" * 16)),
+        "a new field",
+    ]
     net.lost = lambda source, destination: destination == "d"
     net.nodes["a"].put([newer(Kind.MEMBER, ord("x"), Rank.ALIVE, facts)], net.now)
     net.run(1)

@@ -16,7 +16,7 @@ from meshd.core.node import (
 )
 from meshd.core.state.store import Change
 from meshd.core.swim.events import MemberDegraded, MemberSuspect, Paused, WildClaim
-from meshd.core.wire.codec import encode_item, encode_message, encode_probe, join_messages
+from meshd.core.wire.codec import encode_item, encode_message, encode_mtu_probe, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.header import PayloadType
 from meshd.messages import (
@@ -102,7 +102,7 @@ def test_datagram_with_several_messages_is_limited_to_1232_bytes(size, answers):
 
 def test_single_mtu_probe_may_exceed_the_datagram_size_limit():
     here = Among(1)
-    datagram = here.peer(1).sealer.seal(host(0), encode_probe(8, 8000), probe=True)
+    datagram = here.peer(1).sealer.seal(host(0), encode_mtu_probe(8, 8000), probe=True)
     assert here.receive(1, datagram) == [(1, MtuAck(8))]
 
 

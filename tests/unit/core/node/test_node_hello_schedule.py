@@ -84,7 +84,7 @@ def test_membership_change_advances_the_next_hello_round_and_never_delays_it():
     made, _ = greetings()
     run(made, members(MEMBER="alive"), 3.0)
     for now in (3.0, 3.5):
-        made.advance_round(now)
+        made.expedite_next_round(now)
         assert made.deadline() == 4.0
 
 

@@ -16,7 +16,7 @@ from meshd.core.node.pathmtu import (
     SPOT_CHECK_S,
     WIDE_AGAIN_S,
     MeasuredPath,
-    PathMtu,
+    PathMtuDiscovery,
 )
 from meshd.model import Address
 
@@ -38,7 +38,7 @@ class Wire:
         self.answer_s = 0.0
         self.sent = []
         self.changed = []
-        self.paths = PathMtu(self.random, lambda peer: MTU_MIN_V4, lambda peer: self.answer_s)
+        self.paths = PathMtuDiscovery(self.random, lambda peer: MTU_MIN_V4, lambda peer: self.answer_s)
         for peer in peers:
             self.paths.add(peer, AT, 0.0)
         if mine:

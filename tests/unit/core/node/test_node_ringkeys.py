@@ -9,7 +9,7 @@ from node_peers import Keys
 from meshd.config import INCARNATION_MAX
 from meshd.core.node.ringkeys import KEEP_S, USE_AFTER_S, TrustCredentials, key_fingerprint
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.hostkeys import expulsion_text, public_key
+from meshd.core.wire.hostkeys import expulsion_text_to_sign, public_key
 from meshd.core.wire.key_exchange import (
     KeyRequest,
     KeyRequestStatus,
@@ -38,7 +38,9 @@ def host(name, *keys, operator=OPERATOR):
 
 
 def expelled(name, number=1, operator=OPERATOR):
-    return Forgotten(name, "a", 1, number, operator.sign(expulsion_text(CLUSTER, name.encode() * 16, number)))
+    return Forgotten(
+        name, "a", 1, number, operator.sign(expulsion_text_to_sign(CLUSTER, name.encode() * 16, number))
+    )
 
 
 def expel(keys, name, number=1):

@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.core.node import SessionRenewed
-from meshd.core.wire.header import SOURCE, TAG_SIZE, PayloadType, source_tags
+from meshd.core.wire.header import SOURCE, TAG_SIZE, PayloadType, session_header_tags
 from meshd.model import Kind
 from tests.sim.world import cluster
 
@@ -18,7 +18,9 @@ def test_no_datagram_of_the_old_session_is_sent_after_renewal(seed):
     assert node._sender.datagrams
     node.renew("a test", world.now + 100)
     left = [datagram for datagram, _ in [*node.take_datagrams(), *node.take_probes()]]
-    assert {datagram[SOURCE][:TAG_SIZE] for datagram in left} == {source_tags(node.sealer.session)[:TAG_SIZE]}
+    assert {datagram[SOURCE][:TAG_SIZE] for datagram in left} == {
+        session_header_tags(node.sealer.session)[:TAG_SIZE]
+    }
     assert node.sealer.session != session
     kinds = [datagram[1] for datagram in left]
     assert kinds[:3] == [PayloadType.HELLO] * 3, "greetings go first, so that what follows can be read"

@@ -15,19 +15,19 @@ from meshd.core.plan.desired import (
     network_mtu,
     networks_with_egress,
 )
-from meshd.core.plan.elements import element
-from meshd.core.plan.firewall_elements import link_local
+from meshd.core.plan.elements import build_element
+from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.plan.objects import (
     Addr,
     BridgePortFlags,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelObjects,
     Link,
     NeighKey,
     Route,
-    Vxlan,
-    container_device,
+    VxlanDeviceSettings,
+    lan_endpoint_link,
 )
 from meshd.model import HOST_NETNS, Bridge, Network, Subnet
 from tests.plan_world import (
@@ -61,7 +61,7 @@ def test_two_host_overlay_has_exactly_the_expected_kernel_state():
     alias = "meshd:c1c2c3c4:" + "11" * 16
     bridge, vxlan, veth = "mo11111111", "mv11111111", "mh" + id_of("web").hex()[:8]
     web, db = names.endpoint_mac(id_of("web")), names.endpoint_mac(id_of("db"))
-    assert kernel == Kernel(
+    assert kernel == KernelObjects(
         links={
             bridge: Link(bridge, "bridge", alias, 1450, mac=names.gateway_mac(BLUE)),
             vxlan: Link(
@@ -79,7 +79,7 @@ def test_two_host_overlay_has_exactly_the_expected_kernel_state():
                     neigh_suppress=True,
                     locked=True,
                 ),
-                vxlan=Vxlan(5001, bytes([192, 0, 2, 1]), 4789),
+                vxlan=VxlanDeviceSettings(5001, bytes([192, 0, 2, 1]), 4789),
             ),
             veth: Link(
                 veth,
@@ -117,7 +117,9 @@ def test_dual_stack_endpoint_has_a_neighbour_entry_per_family():
     assert kernel.addrs.keys() == {
         Addr("mo11111111", ip4("10.1.0.1"), 20),
         Addr("mo11111111", bytes.fromhex("fd00" + "00" * 13 + "01"), 64),
-        Addr("mo11111111", link_local(names.gateway_mac(BLUE)), 64),  # else the kernel solicits nobody
+        Addr(
+            "mo11111111", link_local_from_mac(names.gateway_mac(BLUE)), 64
+        ),  # else the kernel solicits nobody
     }
     assert sum(key.where == "self" for key in kernel.fdb) == 1
 
@@ -159,12 +161,12 @@ def test_lan_network_needs_only_the_devices_of_local_endpoints(driver):
     world.endpoint("away", RED, B, "10.9.0.3")
     (link,) = desired_kernel_state(world.view()).links.values()
     ((id_, attachment),) = world.view().attachments.items()
-    assert link == container_device(
+    assert link == lan_endpoint_link(
         attachment.host_if, driver, names.container_device_alias(world.view().cluster, RED, id_)
     )
-    assert names.alias_network(link.alias, world.view().cluster) == RED
-    assert names.alias_endpoint(link.alias, world.view().cluster) == id_
-    assert desired_kernel_state(world.view()) == Kernel(links={link.name: link}), (
+    assert names.network_id_from_alias(link.alias, world.view().cluster) == RED
+    assert names.endpoint_id_from_alias(link.alias, world.view().cluster) == id_
+    assert desired_kernel_state(world.view()) == KernelObjects(links={link.name: link}), (
         "no bridge, no address, no row, no fence"
     )
 
@@ -174,7 +176,7 @@ def test_none_and_host_drivers_need_no_kernel_objects(driver):
     world = World()
     world.networks[RED] = Network("red", driver, (Subnet("10.9.0.0/24", "10.9.0.1"),))
     world.endpoint("job", RED, A, "10.9.0.2")
-    assert desired_kernel_state(world.view()) == Kernel()
+    assert desired_kernel_state(world.view()) == KernelObjects()
 
 
 def test_isolate_ports_blocks_both_bridged_and_routed_endpoint_traffic():
@@ -184,8 +186,8 @@ def test_isolate_ports_blocks_both_bridged_and_routed_endpoint_traffic():
     found = desired_kernel_state(world.view())
     assert [found.links[names.veth(id_)].port for id_ in pair] == [BridgePortFlags(isolated=True)] * 2
     bridge = names.bridge(LAN).encode()
-    assert element("apart", bridge, bridge) in found.elements
-    assert element("same", bridge, bridge) not in found.elements
+    assert build_element("apart", bridge, bridge) in found.elements
+    assert build_element("same", bridge, bridge) not in found.elements
     world.networks[LAN] = BRIDGE
     found = desired_kernel_state(world.view())
     assert [found.links[names.veth(id_)].port for id_ in pair] == [BridgePortFlags()] * 2
@@ -195,7 +197,7 @@ def test_isolate_ports_blocks_both_bridged_and_routed_endpoint_traffic():
 def test_an_overlay_without_a_local_endpoint_is_not_programmed():
     world = blue_on_two_hosts()
     world.release("web")
-    assert desired_kernel_state(world.view()) == Kernel()
+    assert desired_kernel_state(world.view()) == KernelObjects()
 
 
 def test_remote_entries_depend_on_records_not_on_host_liveness():
@@ -372,10 +374,10 @@ def test_virtual_ips_are_allowed_on_every_port_and_disable_arp_suppression():
     kernel = desired_state_by_network(world.view())[BLUE].kernel
     port = ("mh" + id_of("web").hex()[:8]).encode()
     more = {
-        element("ips4", port, names.endpoint_mac(id_of("web")) + b"\x08\x00", ip4("10.1.0.240")),
-        element("targets4", port, ip4("10.1.0.240")),
-        element("vips4", ip4("10.1.0.240")),
-        element("vips6", bytes.fromhex("fd0000000000000000000000000000f0")),
+        build_element("ips4", port, names.endpoint_mac(id_of("web")) + b"\x08\x00", ip4("10.1.0.240")),
+        build_element("targets4", port, ip4("10.1.0.240")),
+        build_element("vips4", ip4("10.1.0.240")),
+        build_element("vips6", bytes.fromhex("fd0000000000000000000000000000f0")),
     }  # web has no v6 address, so it has no business with a v6 one
     assert set(kernel.elements) - set(plain.elements) == more
     tunnel = kernel.links["mv11111111"].port
@@ -401,7 +403,7 @@ def test_dual_stack_network_has_egress_in_both_families():
 def test_lan_bridge_is_a_single_device_with_no_fixed_mtu():
     view = replace(World().view(), bridges={LAN: Bridge("br0", b"\2abcde")})
     link = Link("br0", "bridge", f"meshd:c1c2c3c4:{'33' * 16}:lan", 0, mac=b"\2abcde")
-    assert desired_state_by_network(view)[LAN].kernel == Kernel(links={"br0": link})
+    assert desired_state_by_network(view)[LAN].kernel == KernelObjects(links={"br0": link})
 
 
 @pytest.mark.parametrize(
@@ -429,28 +431,40 @@ def test_host_access_on_an_overlay_uses_a_dedicated_veth_pair():
     kernel = desired_kernel_state(with_the_host(DUAL, "10.1.0.3", OWN_V6).view())
     own, bridge, port = "mox11111111", "mo11111111", names.veth(id_of("own"))
     assert kernel.links[own] == Link(
-        own, "veth", names.alias(MARK, BLUE), 1450, OWN_MAC, peer=port, narrow=True
+        own, "veth", names.ownership_alias(MARK, BLUE), 1450, OWN_MAC, peer=port, narrow=True
     )
     assert (kernel.links[bridge].narrow, kernel.links[bridge].localnet) == (True, False)
     assert kernel.links[port].peer == own
     assert kernel.addrs.keys() == {
-        Addr(bridge, ip4("10.1.0.1"), 32), Addr(own, ip4("10.1.0.3"), 20), Addr(own, OWN_V6, 64), Addr(own, link_local(OWN_MAC), 64),
+        Addr(bridge, ip4("10.1.0.1"), 32), Addr(own, ip4("10.1.0.3"), 20), Addr(own, OWN_V6, 64), Addr(own, link_local_from_mac(OWN_MAC), 64),
     }  # fmt: skip
     name = port.encode()
     assert {of for of in kernel.elements if of.key.startswith(name)} == {
-        element("own", name), element("targets4", name, ip4("10.1.0.3")), element("targets6", name, OWN_V6),
+        build_element("own", name), build_element("targets4", name, ip4("10.1.0.3")), build_element("targets6", name, OWN_V6),
     }  # fmt: skip
     pairs = {
-        element("same", one.encode(), other.encode()) for one in (own, bridge) for other in (own, bridge)
+        build_element("same", one.encode(), other.encode())
+        for one in (own, bridge)
+        for other in (own, bridge)
     }
-    assert pairs | {element(which, own.encode()) for which in ("bridges", "ways")} <= kernel.elements.keys()
+    assert (
+        pairs | {build_element(which, own.encode()) for which in ("bridges", "ways")}
+        <= kernel.elements.keys()
+    )
 
 
 def test_host_access_on_macvlan_adds_a_route_to_each_local_endpoint():
     world = with_the_host(replace(DUAL, driver="macvlan", options={"mode": "vepa"}), "10.1.0.3")
     part, shim, source = desired_state_by_network(world.view())[BLUE], "ms11111111", ip4("10.1.0.3")
     link = Link(
-        shim, "macvlan", names.alias(MARK, BLUE), 1450, OWN_MAC, narrow=True, parent="eth1", mode="vepa"
+        shim,
+        "macvlan",
+        names.ownership_alias(MARK, BLUE),
+        1450,
+        OWN_MAC,
+        narrow=True,
+        parent="eth1",
+        mode="vepa",
     )
     assert (part.kernel.links[shim], [*part.kernel.addrs]) == (link, [Addr(shim, source, 32)])
     assert part.kernel.routes.keys() == {Route(shim, ip4(ip), source) for ip in ("10.1.0.2", "10.1.0.4")}
@@ -464,7 +478,7 @@ def test_unknown_network_gets_firewall_elements_only_for_local_containers():
     world.endpoint("job", BLUE, A, "10.1.0.5")
     parts = desired_state_by_network(world.view())
     assert {of for of in parts[BLUE].kernel.elements if of.set == "ports"} == {
-        element("ports", names.veth(id_of(name)).encode()) for name in ("web", "job")
+        build_element("ports", names.veth(id_of(name)).encode()) for name in ("web", "job")
     }
     assert (parts[RED].unknown, parts[RED].omitted) == (False, {})
 
@@ -481,7 +495,7 @@ def test_network_without_a_default_route_keeps_gateway_and_dns_addresses():
         ip4("10.1.0.1"): 20,
         v4: 32,
         v6: 128,
-        link_local(names.gateway_mac(BLUE)): 64,
+        link_local_from_mac(names.gateway_mac(BLUE)): 64,
     }
     assert [(route.source, route.prefix, route.table) for route in kernel.routes] == [
         (v4, 20, 7953),
@@ -537,7 +551,7 @@ def test_vxlan_devices_and_firewall_use_the_configured_ports():
 def test_long_failed_host_stays_in_the_firewall_member_set():
     world = blue_on_two_hosts()
     world.aged = {B}
-    assert element("members4", ip4("192.0.2.2")) in desired_kernel_state(world.view()).elements
+    assert build_element("members4", ip4("192.0.2.2")) in desired_kernel_state(world.view()).elements
 
 
 def test_bridge_network_and_network_without_a_default_route_have_egress():

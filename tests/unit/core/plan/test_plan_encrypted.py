@@ -7,7 +7,7 @@ import pytest
 
 from meshd.core.plan import tunnel
 from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import BROADCAST, FdbKey
 from tests.plan_world import BLUE, MARK, OVERLAY, A, B, blue_on_two_hosts, facts, ip4
 
@@ -37,8 +37,8 @@ def test_encrypted_network_floods_broadcasts_through_wireguard():
 
 def test_encrypted_vni_is_in_the_firewalls_wireguard_only_set():
     number = (5001).to_bytes(3, "big")
-    assert element("encrypted", number) in desired_kernel_state(world().view()).elements
-    assert element("encrypted", number) not in desired_kernel_state(blue_on_two_hosts().view()).elements
+    assert build_element("encrypted", number) in desired_kernel_state(world().view()).elements
+    assert build_element("encrypted", number) not in desired_kernel_state(blue_on_two_hosts().view()).elements
 
 
 def test_internal_encrypted_network_gets_both_firewall_restrictions():

@@ -22,7 +22,7 @@ def said(found):
     """Elements as text, by set."""
     by_set = {}
     for of in sorted(found):
-        by_set.setdefault(of.set, []).append(elements.text(of, found[of]))
+        by_set.setdefault(of.set, []).append(elements.format_element(of, found[of]))
     return by_set
 
 
@@ -107,7 +107,7 @@ def test_internal_network_is_in_the_internal_set_and_a_bridge_has_no_vni():
 
 @pytest.mark.parametrize("name", ["bridges", "ways"])
 def test_device_name_is_extracted_from_a_set_element(name):
-    assert elements.device(elements.element(name, b"mo11111111")) == "mo11111111"
+    assert elements.device_name_in_key(elements.build_element(name, b"mo11111111")) == "mo11111111"
 
 
 def test_ipv6_member_is_in_a_separate_nftables_set():
@@ -208,7 +208,7 @@ def everything():
 
 @pytest.mark.namespaces
 def test_nft_loads_and_reloads_the_firewall_tables():
-    text = firewall.script(table(), everything())
+    text = firewall.script_with_elements(table(), everything())
     replace = "".join(f"table {f} meshd\ndelete table {f} meshd\n" for f in ("inet", "bridge")) + text
     twice = in_a_namespace("nft -f - ", "nft list ruleset >&2", stdin=replace + replace)
     assert twice.returncode == 0, twice.stderr
@@ -246,7 +246,7 @@ def test_custom_vxlan_port_blocks_gossip_from_containers_of_every_cluster(vxlan,
 def test_set_names_are_unique_and_elements_need_their_tables():
     declared = re.findall(r"\t(?:set|map) (\w+) \{", table())
     assert len(declared) == len({*declared})
-    assert firewall.script("", everything()) == ""
+    assert firewall.script_with_elements("", everything()) == ""
 
 
 def test_publishing_endpoint_gets_hairpin_elements_in_both_families():
@@ -263,9 +263,9 @@ def test_only_a_bridge_network_isolates_its_ports():
 
 
 def test_only_concatenated_set_keys_are_padded():
-    assert elements.element("vnis", b"abc").key == b"abc"
-    port = elements.element("everywhere4", b"\x84", b"\0\x50")
-    assert (port.key, elements.text(port)) == (b"\x84\0\0\0\0\x50\0\0", "sctp . 80")
+    assert elements.build_element("vnis", b"abc").key == b"abc"
+    port = elements.build_element("everywhere4", b"\x84", b"\0\x50")
+    assert (port.key, elements.format_element(port)) == (b"\x84\0\0\0\0\x50\0\0", "sctp . 80")
 
 
 def test_port_published_for_one_family_is_open_only_in_that_family():
@@ -298,7 +298,7 @@ def test_a_port_may_use_the_virtual_addresses_of_both_families():
         - firewall_elements.allowed_source_elements("mh1", web).keys()
     )
     assert {
-        (of.set, elements.key_fields(of)[-1]) for of in [*more, *firewall_elements.vip_elements(vips)]
+        (of.set, elements.unpack_key_fields(of)[-1]) for of in [*more, *firewall_elements.vip_elements(vips)]
     } == {
         (name + family, vip)
         for name in ("ips", "targets", "vips")

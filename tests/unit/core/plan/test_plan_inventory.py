@@ -8,7 +8,13 @@ import sys
 import pytest
 
 from meshd.core.plan import reserved_numbers
-from meshd.core.plan.inventory import IN_CONTAINERS, ON_HOST, ResourceClaim, ResourceKind, priority
+from meshd.core.plan.inventory import (
+    IN_CONTAINERS,
+    ON_HOST,
+    ResourceClaim,
+    ResourceKind,
+    parse_packet_priority,
+)
 from tests.reference.otherprograms import NEIGHBOURS, OVERLAPS
 
 
@@ -58,7 +64,7 @@ def test_every_reserved_kernel_number_is_in_the_inventory():
     listed |= {each.start for each in listed if isinstance(each, range)}
     for name, value in vars(reserved_numbers).items():
         if name.isupper():
-            assert (priority(value) if isinstance(value, str) else value) in listed, name
+            assert (parse_packet_priority(value) if isinstance(value, str) else value) in listed, name
 
 
 @pytest.mark.slow

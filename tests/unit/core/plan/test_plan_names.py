@@ -28,7 +28,7 @@ B2SUM_GATEWAY = "2614eb6795"  # printf gateway, then 16 zero bytes | b2sum -l 40
 def test_a_device_is_named_by_its_kind_and_eight_digits_of_its_id(make, id_, name):
     assert make(id_) == name
     assert len(name) < IFNAMSIZ
-    assert names.is_ours(name)
+    assert names.looks_like_meshd_device(name)
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_a_device_is_named_by_its_kind_and_eight_digits_of_its_id(make, id_, nam
     ["lo", "eth0", "mo0123456", "mo012345678", "mo0123456g", "mz01234567", "mo", "mox0123456", "mx01234567"],
 )
 def test_foreign_device_names_are_not_recognised_as_ours(name):
-    assert not names.is_ours(name)
+    assert not names.looks_like_meshd_device(name)
 
 
 def test_generated_macs_are_unicast_locally_administered_and_distinct():
@@ -60,35 +60,39 @@ def test_macs_are_the_same_in_every_release():
 
 
 def test_device_alias_round_trips_the_cluster_and_network_ids():
-    mark = names.cluster_mark(bytes.fromhex("c1c2c3c4" + "00" * 12))
-    assert names.alias(mark, NETWORK) == "meshd:c1c2c3c4:0123456789abcdef0123456789abcdef"
-    assert names.alias_network(names.alias(mark, NETWORK), mark) == NETWORK
+    mark = names.cluster_alias_mark(bytes.fromhex("c1c2c3c4" + "00" * 12))
+    assert names.ownership_alias(mark, NETWORK) == "meshd:c1c2c3c4:0123456789abcdef0123456789abcdef"
+    assert names.network_id_from_alias(names.ownership_alias(mark, NETWORK), mark) == NETWORK
     assert (
-        names.alias(mark, NETWORK, b"\x77" * 16) == "meshd:c1c2c3c4:0123456789abcdef0123456789abcdef:77777777"
+        names.ownership_alias(mark, NETWORK, b"\x77" * 16)
+        == "meshd:c1c2c3c4:0123456789abcdef0123456789abcdef:77777777"
     )
-    assert names.alias_network(names.alias(mark, NETWORK, b"\x77" * 16), mark) == NETWORK
-    assert names.alias_network(names.alias("00000000", NETWORK), mark) is None
-    assert names.alias_network("meshd:c1c2c3c4:zz", mark) is None
-    assert names.alias_network("uplink to rack 4", mark) is None
+    assert names.network_id_from_alias(names.ownership_alias(mark, NETWORK, b"\x77" * 16), mark) == NETWORK
+    assert names.network_id_from_alias(names.ownership_alias("00000000", NETWORK), mark) is None
+    assert names.network_id_from_alias("meshd:c1c2c3c4:zz", mark) is None
+    assert names.network_id_from_alias("uplink to rack 4", mark) is None
 
 
 def test_nftables_table_name_encodes_a_custom_vxlan_port():
-    assert (names.table(VXLAN_PORT), names.table(8472)) == ("meshd", "meshd-8472")
-    assert [names.vxlan_port_of_table(names.table(port)) for port in (VXLAN_PORT, 8472)] == [VXLAN_PORT, 8472]
+    assert (names.nft_table_name(VXLAN_PORT), names.nft_table_name(8472)) == ("meshd", "meshd-8472")
+    assert [names.vxlan_port_of_table(names.nft_table_name(port)) for port in (VXLAN_PORT, 8472)] == [
+        VXLAN_PORT,
+        8472,
+    ]
 
 
 def test_only_this_clusters_container_device_alias_yields_an_endpoint_id():
     mark = "0badcafe"
     ours = names.container_device_alias(mark, NETWORK, ENDPOINT)
-    assert names.alias_endpoint(ours, mark) == ENDPOINT
+    assert names.endpoint_id_from_alias(ours, mark) == ENDPOINT
     others = (
         names.container_device_alias("deadbeef", NETWORK, ENDPOINT),
-        names.alias(mark, NETWORK),
-        names.alias(mark, NETWORK, ENDPOINT),
+        names.ownership_alias(mark, NETWORK),
+        names.ownership_alias(mark, NETWORK, ENDPOINT),
         names.lan_bridge_alias(mark, NETWORK),
         "",
     )
-    assert {names.alias_endpoint(text, mark) for text in others} == {None}
+    assert {names.endpoint_id_from_alias(text, mark) for text in others} == {None}
 
 
 def test_lan_bridge_is_recognised_by_alias_prefix_and_suffix():

@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from meshd.core.plan.desired import desired_network_state, desired_state_by_network
 from meshd.core.plan.network_state import (
-    add_remote,
-    has_conflict,
+    add_remote_endpoint,
+    has_mac_or_ip_conflict,
     remote_endpoint_entries,
-    remove_local,
-    remove_remote,
+    remove_local_endpoint,
+    remove_remote_endpoint,
 )
 from meshd.model import HOST_NETNS
 from tests.plan_world import BLUE, HOSTS, OVERLAY, A, B, C, blue_on_two_hosts, id_of
@@ -29,7 +29,7 @@ def test_flood_entry_stays_until_the_vteps_last_endpoint_is_removed(third):
     for name in ("db", "cache", "job"):
         rows, before = remote_endpoint_entries(part, id_of(name)), part.kernel.fdb.copy()
         assert len(rows.fdb.items() & before.items()) == 3
-        went = remove_remote(part, id_of(name))
+        went = remove_remote_endpoint(part, id_of(name))
         world.release(name)
         assert part == desired_state_by_network(world.view())[BLUE]
         assert (went.fdb.items(), went.neigh) == (before.items() - part.kernel.fdb.items(), rows.neigh)
@@ -41,10 +41,14 @@ def test_removing_a_local_endpoint_releases_only_its_own_address_claims():
     world.attachments[second] = replace(world.attachments[second], netns_cookie=HOST_NETNS)
     gone = world.endpoints[second] = replace(world.endpoints[second], published=("80:80/tcp",))
     part = desired_state_by_network(world.view())[BLUE]
-    remove_local(part, second)
-    assert (part.host_access, part.publishing, has_conflict(part, id_of("new"), gone)) == (set(), set(), True)
-    remove_local(part, first)
-    assert not has_conflict(part, id_of("new"), gone)
+    remove_local_endpoint(part, second)
+    assert (part.host_access, part.publishing, has_mac_or_ip_conflict(part, id_of("new"), gone)) == (
+        set(),
+        set(),
+        True,
+    )
+    remove_local_endpoint(part, first)
+    assert not has_mac_or_ip_conflict(part, id_of("new"), gone)
 
 
 def test_skipped_endpoints_do_not_block_later_endpoints():
@@ -66,25 +70,25 @@ def test_shared_mac_or_any_shared_address_is_an_endpoint_conflict(host):
     world = blue_on_two_hosts()
     one = world.endpoints[world.endpoint("one", BLUE, host, "10.1.0.7", bytes(16))]
     part = desired_state_by_network(world.view())[BLUE]
-    assert has_conflict(part, id_of("new"), replace(one, ips=()))
-    assert has_conflict(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
+    assert has_mac_or_ip_conflict(part, id_of("new"), replace(one, ips=()))
+    assert has_mac_or_ip_conflict(part, id_of("new"), replace(one, mac=bytes(6), ips=(bytes(4), bytes(16))))
 
 
 def test_updated_remote_endpoint_conflicts_with_others_but_not_itself():
     world = blue_on_two_hosts()
     other = world.endpoints[world.endpoint("other", BLUE, B, "10.1.0.7")]
     part, db = desired_state_by_network(world.view())[BLUE], world.endpoints[id_of("db")]
-    assert not has_conflict(part, id_of("db"), db)
-    assert has_conflict(part, id_of("db"), replace(db, ips=other.ips))
-    assert has_conflict(part, id_of("db"), replace(db, mac=other.mac))
+    assert not has_mac_or_ip_conflict(part, id_of("db"), db)
+    assert has_mac_or_ip_conflict(part, id_of("db"), replace(db, ips=other.ips))
+    assert has_mac_or_ip_conflict(part, id_of("db"), replace(db, mac=other.mac))
 
 
 def test_endpoint_moved_to_another_host_still_claims_its_address():
     world = blue_on_two_hosts()
     part, moved = desired_state_by_network(world.view())[BLUE], replace(world.endpoints[id_of("web")], host=B)
-    add_remote(part, world.view(), id_of("web"), moved)
-    remove_local(part, id_of("web"))
-    assert has_conflict(part, id_of("new"), moved)
+    add_remote_endpoint(part, world.view(), id_of("web"), moved)
+    remove_local_endpoint(part, id_of("web"))
+    assert has_mac_or_ip_conflict(part, id_of("new"), moved)
 
 
 @given(
@@ -100,7 +104,7 @@ def test_bulk_computation_equals_adding_endpoints_in_id_order(endpoints, broadca
     view = world.view()
     part = desired_network_state(view, BLUE, {id_: of for id_, of in view.endpoints.items() if of.host == A})
     for id_ in sorted(view.endpoints):
-        add_remote(part, view, id_, view.endpoints[id_])
+        add_remote_endpoint(part, view, id_, view.endpoints[id_])
     assert part == desired_state_by_network(view)[BLUE]
 
 
@@ -111,5 +115,5 @@ def test_removing_a_skipped_endpoint_clears_its_finding_and_conflict(host):
     twin = world.endpoint("twin", BLUE, host, "10.1.0.2")
     part = desired_state_by_network(world.view())[BLUE]
     assert [*part.omitted] == [twin]
-    remove_remote(part, twin)
+    remove_remote_endpoint(part, twin)
     assert part == before

@@ -7,15 +7,15 @@ import pytest
 from meshd.core.plan.elements import SETS, SetSpec
 from meshd.core.plan.firewall import render
 from meshd.core.plan.host.transit import ForwardingGuardTable
-from meshd.core.plan.pruning import Pruner, nonempty_set_condition
+from meshd.core.plan.pruning import NftScriptPruner, nonempty_set_condition
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.dns.redirect import Redirect
+from meshd.features.dns.redirect import DnsRedirectRuleset
 
 SOME = SetSpec("inet", ("ifname",), optional=True)
 EXAMPLE = {"some": SOME, "seen": SOME._replace(learned=True)}
 SCRIPTS = {
     "main": (render(gossip_port=7947, vxlan_port=4789), SETS),
-    **{each.name: (each.text("t"), each.sets) for each in (Redirect(), ForwardingGuardTable())},
+    **{each.name: (each.text("t"), each.sets) for each in (DnsRedirectRuleset(), ForwardingGuardTable())},
 }
 
 
@@ -25,7 +25,7 @@ def pruned(rule, *holding):
         f"\tchain m_base {{\n\t\ttype filter hook input priority 0;\n\t\t{rule}\n\t}}\n"
         "\tchain m_next {\n\t\tiifname @m_seen drop\n\t}\n"
     )
-    text = Pruner(EXAMPLE).prune(Ruleset("t", EXAMPLE, {"inet": chains}).text("t"), {*holding})
+    text = NftScriptPruner(EXAMPLE).prune(Ruleset("t", EXAMPLE, {"inet": chains}).text("t"), {*holding})
     return " ".join(re.findall(r"\t(?:set|chain) m_(\w+)", text)), "".join(re.findall(r";\s+(.*)", text))
 
 
@@ -49,8 +49,8 @@ def test_nftables_rule_that_cannot_match_is_pruned_with_its_objects(rule, holdin
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_no_rule_is_pruned_when_all_features_are_in_use(name):
     script, sets = SCRIPTS[name]
-    pruner = Pruner(sets)
-    assert pruner.prune(script, pruner.conditions(script)).split() == re.sub("#.*", "", script).split()
+    pruner = NftScriptPruner(sets)
+    assert pruner.prune(script, pruner.script_conditions(script)).split() == re.sub("#.*", "", script).split()
 
 
 @pytest.mark.parametrize("name", SCRIPTS)

@@ -11,11 +11,11 @@ from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.publish import (
     PUBLISHED_RANGE_MAX,
     LocalPublishedPorts,
-    Publication,
+    PublishedPortRange,
     display_ports,
     merge_adjacent,
+    normalize_for_storage,
     parse_all,
-    stored_form,
 )
 from meshd.errors import BadRequest
 from tests.plan_world import blue_on_two_hosts, id_of
@@ -36,8 +36,8 @@ WRITTEN = {
 
 @pytest.mark.parametrize("text", WRITTEN)
 def test_port_mapping_round_trips_through_its_canonical_form(text):
-    assert str(Publication.parse(text)) == WRITTEN[text]
-    assert Publication.parse(WRITTEN[text]) == Publication.parse(text)
+    assert str(PublishedPortRange.parse(text)) == WRITTEN[text]
+    assert PublishedPortRange.parse(WRITTEN[text]) == PublishedPortRange.parse(text)
 
 
 WRONG = {
@@ -63,7 +63,7 @@ WRONG = {
 @pytest.mark.parametrize("text", WRONG)
 def test_invalid_port_mapping_is_refused_with_a_one_line_error(text):
     with pytest.raises(BadRequest, match=WRONG[text]) as refused:
-        Publication.parse(text)
+        PublishedPortRange.parse(text)
     assert "\n" not in refused.value.what
 
 
@@ -83,7 +83,7 @@ CLASHES = {
 
 @pytest.mark.parametrize("pair", CLASHES)
 def test_port_mappings_conflict_on_the_same_host_address_and_port(pair):
-    one, other = map(Publication.parse, pair)
+    one, other = map(PublishedPortRange.parse, pair)
     assert one.clash(other) == other.clash(one) == CLASHES[pair]
 
 
@@ -121,7 +121,7 @@ def test_too_many_non_adjacent_ports_are_refused():
     st.integers(1, 65000), st.integers(1, 65000), st.integers(1, 300), st.sampled_from(("tcp", "udp", "sctp"))
 )
 def test_port_range_maps_host_ports_to_container_ports_in_order(first, inner, count, protocol):
-    one = Publication.parse(f"{first}-{first + count - 1}:{inner}-{inner + count - 1}/{protocol}")
+    one = PublishedPortRange.parse(f"{first}-{first + count - 1}:{inner}-{inner + count - 1}/{protocol}")
     assert list(one.ports()) == [(first + n, inner + n) for n in range(count)]
 
 
@@ -140,18 +140,18 @@ def test_port_conflict_index_matches_a_full_scan(steps, wanted):
     for id_, texts in steps:
         published.put(id_, texts)
         plain[id_] = texts
-    one = Publication.parse(wanted)
+    one = PublishedPortRange.parse(wanted)
     against = sorted(
         (id_, text)
         for id_, texts in plain.items()
         for text in dict.fromkeys(texts)
-        if text != "?" and Publication.parse(text).clash(one) is not None
+        if text != "?" and PublishedPortRange.parse(text).clash(one) is not None
     )
     told = sorted(
         (id_, text)
         for id_, of in published.clashing(one)
         for text in SAID[:-1]
-        if Publication.parse(text) == of
+        if PublishedPortRange.parse(text) == of
     )
     assert told == against
     for id_ in plain:
@@ -186,7 +186,9 @@ def test_adjacent_ports_are_merged_per_address_and_protocol():
         "192.0.2.2:{0}:{0}/tcp",
         "{0}:{0}/udp",
     )
-    found = merge_adjacent(Publication.parse(form.format(port)) for port in (2, 1, 2) for form in forms)
+    found = merge_adjacent(
+        PublishedPortRange.parse(form.format(port)) for port in (2, 1, 2) for form in forms
+    )
     assert [*map(str, found)] == [form.format("1-2") for form in forms]
 
 
@@ -194,16 +196,16 @@ def test_adjacent_ports_are_merged_per_address_and_protocol():
     "other", ["0.0.0.0:3:2", "0.0.0.0:2:3", "0.0.0.0:2:2/udp", "[::]:2:2", "192.0.2.1:2:2"]
 )
 def test_port_with_different_offset_address_or_protocol_does_not_extend_a_range(other):
-    assert not Publication.parse(other).continues_range(Publication.parse("0.0.0.0:1:1"))
+    assert not PublishedPortRange.parse(other).continues_range(PublishedPortRange.parse("0.0.0.0:1:1"))
 
 
 def test_up_to_1024_port_mappings_are_stored_unmerged():
-    said = tuple(Publication(0, None, port, port, 1, 6) for port in range(1, 1025))
-    assert stored_form(said) == said
+    said = tuple(PublishedPortRange(0, None, port, port, 1, 6) for port in range(1, 1025))
+    assert normalize_for_storage(said) == said
 
 
 def test_range_lookup_finds_every_published_port_until_its_endpoint_is_removed():
-    published, wide = LocalPublishedPorts(), Publication.parse("1-100:1-100")
+    published, wide = LocalPublishedPorts(), PublishedPortRange.parse("1-100:1-100")
     published.put(b"e", ["80:1", "81:2"])
     assert [str(one) for _, one in published.clashing(wide)] == ["80:1/tcp", "81:2/tcp"]
     assert [*map(str, published.at(6, 81))] == ["81:2/tcp"]

@@ -13,12 +13,12 @@ from meshd.core.plan.objects import (
     ContainerInterface,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelObjects,
     Link,
     Route,
     made_by_attach,
 )
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.model import HOST_NETNS, text_ip
@@ -40,7 +40,7 @@ def world_of(**asked):
         NetworkRequest("blue", **{"subnets": (V4,), **asked}), BLUE, creator=A, created_ms=1, networks=NetworkResourceIndex(),
         hosts=world.hosts, pools=config.PoolSettings(), secret=b"s",
     )  # fmt: skip
-    layout = Layout.build(BLUE, network)
+    layout = AddressLayout.build(BLUE, network)
     for name, index in (("web", 2), ("db", layout.spaces[-1].start + 3), ("host", 4))[
         : 2 + network.host_access
     ]:
@@ -72,7 +72,7 @@ def recover(kernel, ends):
     again = World(hosts={A: HOSTS[A]})
     again.networks = recovered.rebuild_networks(kernel, MARK, A, 1)
     for each in recovered.running_endpoints(kernel, MARK, ends, {}):
-        id_, layout = recovered.endpoint_id(each), Layout.build(BLUE, again.networks[BLUE])
+        id_, layout = recovered.recover_endpoint_id(each), AddressLayout.build(BLUE, again.networks[BLUE])
         again.endpoints[id_] = recovered.endpoint(each, layout, A, 1)
         again.attachments[id_] = recovered.rebuild_attachment(each, id_, "boot")
     return again
@@ -174,7 +174,7 @@ def test_recovery_ignores_learned_fdb_entries_and_non_endpoint_devices():
     kernel, ends = desired_kernel_state(world.view()), far_ends(world)
     found = recovered.running_endpoints(kernel, MARK, ends, {})
     kernel.fdb[FdbKey(WEB, b"\2" * 6, "master")] = FdbTarget()
-    kernel.links["first"] = Link("first", "veth", names.alias(MARK, BLUE), 1500)
+    kernel.links["first"] = Link("first", "veth", names.ownership_alias(MARK, BLUE), 1500)
     assert len(found) == len(ends)
     assert recovered.running_endpoints(kernel, MARK, {**ends, "first": ends[WEB]}, {}) == found
 
@@ -182,12 +182,12 @@ def test_recovery_ignores_learned_fdb_entries_and_non_endpoint_devices():
 def test_macvlan_with_an_address_is_recovered_with_its_id_and_parent():
     id_, far = id_of("web"), ContainerInterface("lan0", True, ("10.1.0.2",), b"\2" * 6, 7)
     device = names.container_device(id_)
-    kernel = Kernel(
+    kernel = KernelObjects(
         links={device: Link(device, "macvlan", names.container_device_alias(MARK, BLUE, id_), 1500)}
     )
     assert recovered.running_endpoints(kernel, MARK, {device: replace(far, ips=())}, {7: "eth1"}) == []
     (found,) = recovered.running_endpoints(kernel, MARK, {device: far}, {7: "eth1"})
-    assert (recovered.endpoint_id(found), found.mac, found.ips) == (id_, far.mac, packed("10.1.0.2"))
+    assert (recovered.recover_endpoint_id(found), found.mac, found.ips) == (id_, far.mac, packed("10.1.0.2"))
     at = recovered.rebuild_attachment(found, id_, "boot")
     assert (at.ifname, at.host_if, at.peer_if, at.parent, at.parent_index) == (
         "lan0",
@@ -253,7 +253,7 @@ def test_ipv6_address_outside_the_allocatable_range_is_recovered():
 
 @pytest.mark.parametrize(
     "alias",
-    [names.alias(MARK, BLUE), names.alias("0" * len(MARK), BLUE, id_of("web"))],
+    [names.ownership_alias(MARK, BLUE), names.ownership_alias("0" * len(MARK), BLUE, id_of("web"))],
     ids=["network", "cluster"],
 )
 def test_device_with_a_network_or_foreign_alias_is_not_recovered_as_an_endpoint(alias):
@@ -288,7 +288,7 @@ def test_network_is_recovered_only_from_a_bridge_with_matching_name_and_alias(ch
 def test_unrelated_bridge_does_not_affect_network_recovery():
     kernel = desired_kernel_state(world_of().view())
     alone = recovered.rebuild_networks(kernel, MARK, A, 1)
-    bare = Link(names.bridge(RED), "bridge", names.alias(MARK, RED), 1500)
+    bare = Link(names.bridge(RED), "bridge", names.ownership_alias(MARK, RED), 1500)
     port = Link("port", "veth", "", 1500, master=bare.name, port=BridgePortFlags(isolated=True))
     kernel.links = {bare.name: bare, port.name: port, **kernel.links}
     assert recovered.rebuild_networks(kernel, MARK, A, 1) == alone != {}

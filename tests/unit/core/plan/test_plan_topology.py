@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import desired, firewall_elements, lanroutes, tunnel
-from meshd.core.plan.topology import Topology
-from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelChanges, TunnelState
+from meshd.core.plan.topology import NatTopology
+from meshd.core.plan.tunnel import ROUTES, ActualPeerState, ActualTunnelState, TunnelChanges
 from meshd.model import HostFacts, text_ip
 from tests.plan_world import BLUE, MARK, A, B, C, blue_on_two_hosts, ip4
 
@@ -14,9 +14,9 @@ HOSTS = {
     for host, name, address in ((A, "a", "192.168.1.2"), (B, "b", "192.168.1.3"), (C, "c", "192.0.2.1"))
 }
 PUBLIC = ip4("203.0.113.7")
-DIRECT = Topology()
-RELAYED = Topology(True, frozenset({B}), via={B: C}, keepalive=frozenset({B}), relays=frozenset({C}))
-BEHIND_NAT = Topology(True, frozenset({B}), seen_at={B: PUBLIC})
+DIRECT = NatTopology()
+RELAYED = NatTopology(True, frozenset({B}), via={B: C}, keepalive=frozenset({B}), relays=frozenset({C}))
+BEHIND_NAT = NatTopology(True, frozenset({B}), seen_at={B: PUBLIC})
 
 
 def wanted(topology):
@@ -26,36 +26,39 @@ def wanted(topology):
 def kernel(want, **b):
     """Return the state of a kernel that has ``want``, except for these settings of the peer b."""
     peers = {
-        key: PeerState(b"", one.endpoint, one.port, one.keepalive, 5.0, one.allowed)
+        key: ActualPeerState(b"", one.endpoint, one.port, one.keepalive, 5.0, one.allowed)
         if one.relayed
-        else PeerState(one.address, one.endpoint, one.port, one.keepalive, 5.0)
+        else ActualPeerState(one.address, one.endpoint, one.port, one.keepalive, 5.0)
         for key, one in want.peers.items()
     }
     peers[b"b"] = replace(peers[b"b"], **b)
-    return TunnelState(want.device, frozenset(ROUTES), peers, want.relayed)
+    return ActualTunnelState(want.device, frozenset(ROUTES), peers, want.relayed)
 
 
 def written(want, seen, told=None):
     """Return the endpoint that is written for each peer that is written at all."""
-    return {key: peer.endpoint for key, peer in tunnel.steps(want, seen, told, deletions=False).peers.items()}
+    return {
+        key: peer.endpoint
+        for key, peer in tunnel.plan_tunnel_changes(want, seen, told, deletions=False).peers.items()
+    }
 
 
 def test_a_relayed_peer_is_reached_at_its_address_in_the_relays_prefix():
     want = wanted(RELAYED)
-    assert (want.peers[b"b"].endpoint, want.peers[b"b"].keepalive) == (tunnel.relayed(C, B), 25)
+    assert (want.peers[b"b"].endpoint, want.peers[b"b"].keepalive) == (tunnel.address_via_relay(C, B), 25)
     assert want.peers[b"c"].allowed == {(tunnel.address(MARK, C), 128), (tunnel.relay_prefix(C), 80)}
-    assert want.relayed == {tunnel.relayed(C, A)}
+    assert want.relayed == {tunnel.address_via_relay(C, A)}
 
 
 def test_a_relay_accepts_from_each_peer_only_that_peers_address_in_its_prefix():
-    want = wanted(Topology(True, relays=frozenset({A})))
-    assert want.peers[b"b"].allowed == {(tunnel.address(MARK, B), 128), (tunnel.relayed(A, B), 128)}
+    want = wanted(NatTopology(True, relays=frozenset({A})))
+    assert want.peers[b"b"].allowed == {(tunnel.address(MARK, B), 128), (tunnel.address_via_relay(A, B), 128)}
 
 
 @pytest.mark.parametrize("topology", [DIRECT, RELAYED, BEHIND_NAT])
 def test_restarted_daemon_leaves_a_correct_wireguard_device_unchanged(topology):
     want = wanted(topology)
-    assert tunnel.steps(want, kernel(want), None, deletions=True) == TunnelChanges()
+    assert tunnel.plan_tunnel_changes(want, kernel(want), None, deletions=True) == TunnelChanges()
 
 
 def test_wireguard_keeps_the_learned_endpoint_of_a_peer_behind_nat():
@@ -69,19 +72,19 @@ def test_nat_host_applies_a_peers_new_address_unless_wireguard_already_has_it():
     want, moved = wanted(both), wanted(replace(both, seen_at={B: new}))
     assert written(moved, kernel(want), told=want) == {b"b": new}
     assert written(moved, kernel(moved, port=40001), told=want) == {}
-    assert written(want, kernel(want, endpoint=tunnel.relayed(C, B)), told=want) == {b"b": PUBLIC}
+    assert written(want, kernel(want, endpoint=tunnel.address_via_relay(C, B)), told=want) == {b"b": PUBLIC}
     assert written(want, kernel(moved), told=want) == {}, "WireGuard may use the peer's second uplink"
 
 
 def test_peers_new_address_is_applied_even_if_gossip_preceded_its_record():
     heard = wanted(BEHIND_NAT)
     hosts = {**HOSTS, B: replace(HOSTS[B], vtep=PUBLIC)}
-    recorded = tunnel.desired_tunnel(A, b"a", 17947, MARK, hosts, (), Topology(True))
+    recorded = tunnel.desired_tunnel(A, b"a", 17947, MARK, hosts, (), NatTopology(True))
     assert written(recorded, kernel(wanted(DIRECT)), told=heard) == {b"b": PUBLIC}
 
 
 def test_changing_allowed_ips_keeps_the_learned_wireguard_endpoint():
-    before, want = wanted(DIRECT), wanted(Topology(True, relays=frozenset({A})))
+    before, want = wanted(DIRECT), wanted(NatTopology(True, relays=frozenset({A})))
     assert written(want, kernel(before, port=40001), told=before) == {b"b": b"", b"c": b""}
 
 
@@ -94,15 +97,18 @@ def test_wireguard_endpoint_reverted_by_a_late_packet_is_corrected(now, before):
 
 def test_a_peer_may_use_another_relay_only_while_that_host_relays():
     other = b"\xdd" * 16
-    for relays, endpoints in (({C, other}, {}), ({C}, {b"b": tunnel.relayed(C, B)})):
+    for relays, endpoints in (({C, other}, {}), ({C}, {b"b": tunnel.address_via_relay(C, B)})):
         want = wanted(replace(RELAYED, relays=frozenset(relays)))
-        assert written(want, kernel(want, endpoint=tunnel.relayed(other, B)), told=want) == endpoints
+        assert (
+            written(want, kernel(want, endpoint=tunnel.address_via_relay(other, B)), told=want) == endpoints
+        )
 
 
 def test_tunnel_address_for_a_former_relay_is_deleted():
     before = wanted(RELAYED)
     assert (
-        tunnel.steps(wanted(DIRECT), kernel(before), before, deletions=False).old_addresses == before.relayed
+        tunnel.plan_tunnel_changes(wanted(DIRECT), kernel(before), before, deletions=False).old_addresses
+        == before.relayed
     )
 
 
@@ -131,5 +137,5 @@ def test_an_ipvlan_endpoint_at_another_site_gets_no_route_over_this_lan():
         for id_, each in world.endpoints.items()
     }
     direct, hidden = (replace(world.view(), topology=each) for each in (DIRECT, BEHIND_NAT))
-    assert [route.via for route in lanroutes.routes(direct, members)] == [HOSTS[B].vtep]
-    assert not lanroutes.routes(hidden, members)
+    assert [route.via for route in lanroutes.routes_to_remote_endpoints(direct, members)] == [HOSTS[B].vtep]
+    assert not lanroutes.routes_to_remote_endpoints(hidden, members)

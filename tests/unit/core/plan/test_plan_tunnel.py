@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan import names, tunnel
-from meshd.core.plan.tunnel import ROUTES, PeerState, TunnelChanges, TunnelState
+from meshd.core.plan.tunnel import ROUTES, ActualPeerState, ActualTunnelState, TunnelChanges
 from meshd.model import HostFacts
 
 ME, PEER, THIRD = b"\xaa" * 16, b"\xbb" * 16, b"\xcc" * 16
@@ -27,15 +27,15 @@ def wanted(hosts=HOSTS, called=()):
 def as_wanted(want, silent_s=5.0, **peer):
     """What the kernel tells once all is as it should be."""
     peers = {
-        key: PeerState(**{"address": one.address, "endpoint": one.endpoint, "port": one.port,
+        key: ActualPeerState(**{"address": one.address, "endpoint": one.endpoint, "port": one.port,
                          "keepalive": one.keepalive, "silent_s": silent_s} | peer)
         for key, one in want.peers.items()
     }  # fmt: skip
-    return TunnelState(want.device, frozenset(ROUTES), peers)
+    return ActualTunnelState(want.device, frozenset(ROUTES), peers)
 
 
 def steps(want, seen, told=None, *, deletions=False):
-    return tunnel.steps(want, seen, told, deletions=deletions)
+    return tunnel.plan_tunnel_changes(want, seen, told, deletions=deletions)
 
 
 def test_all_other_hosts_become_wireguard_peers():
@@ -72,7 +72,7 @@ def test_wireguard_mtu_follows_the_underlay_with_a_minimum_of_1280(underlay, mtu
 def test_correct_tunnel_needs_no_changes_and_a_missing_tunnel_is_fully_created():
     want = wanted()
     assert not steps(want, as_wanted(want))
-    assert steps(want, TunnelState()) == TunnelChanges(device=True, routes=ROUTES, peers=want.peers)
+    assert steps(want, ActualTunnelState()) == TunnelChanges(device=True, routes=ROUTES, peers=want.peers)
 
 
 def test_roamed_wireguard_endpoint_is_kept_until_the_peer_falls_silent():
@@ -103,7 +103,7 @@ def test_departed_host_is_removed_from_wireguard_immediately():
 def test_tunnel_findings_use_iproute2_syntax():
     want = wanted()
     assert list(tunnel.diff_findings(want, as_wanted(want))) == []
-    told = [f"{one.object} {one.what}" for one in tunnel.diff_findings(want, TunnelState())]
+    told = [f"{one.object} {one.what}" for one in tunnel.diff_findings(want, ActualTunnelState())]
     assert told == [
         "link dev mwaaaaaaaa",
         "addr fd6d:6573:6864:bad:cafe:aaaa:aaaa:aaaa/128 dev mwaaaaaaaa",
@@ -114,19 +114,19 @@ def test_tunnel_findings_use_iproute2_syntax():
         "rule to fd6d:6573:6864:bad:cafe::/80 lookup local",
         "peer fd6d:6573:6864:bad:cafe:bbbb:bbbb:bbbb dev mwaaaaaaaa",
     ]
-    assert next(tunnel.diff_findings(want, TunnelState())).why == "not in the kernel"
+    assert next(tunnel.diff_findings(want, ActualTunnelState())).why == "not in the kernel"
     down = msgspec.structs.replace(as_wanted(want), device=msgspec.structs.replace(want.device, up=False))
     assert [one.why for one in tunnel.diff_findings(want, down)] == ["is configured differently"]
 
 
 def test_wireguard_device_alias_identifies_the_cluster():
-    assert names.alias_network(wanted().device.alias, MARK) == ME
+    assert names.network_id_from_alias(wanted().device.alias, MARK) == ME
 
 
 def test_peer_that_never_answers_keepalives_is_reported():
     want = wanted(MORE, called={PEER})
-    assert tunnel.unanswered(want, as_wanted(want)) == set()
-    assert tunnel.unanswered(want, as_wanted(want, silent_s=float("inf"))) == {b"b" * 32}
+    assert tunnel.unresponsive_peer_keys(want, as_wanted(want)) == set()
+    assert tunnel.unresponsive_peer_keys(want, as_wanted(want, silent_s=float("inf"))) == {b"b" * 32}
 
 
 def test_neither_this_host_nor_its_clone_becomes_a_wireguard_peer():
@@ -149,12 +149,12 @@ def test_wireguard_peer_is_reconfigured_on_a_mismatch_but_not_for_silence_alone(
 
 @pytest.mark.parametrize(("silent_s", "keys"), [(180, set()), (181, {b"b" * 32})])
 def test_only_a_desired_peer_is_reported_after_three_silent_minutes(silent_s, keys):
-    assert tunnel.unanswered(wanted(called={PEER}), as_wanted(wanted(MORE), silent_s)) == keys
+    assert tunnel.unresponsive_peer_keys(wanted(called={PEER}), as_wanted(wanted(MORE), silent_s)) == keys
 
 
 def test_all_silent_misconfigured_and_removed_wireguard_peers_are_listed():
     want = wanted(MORE, called={PEER, THIRD})
-    assert tunnel.unanswered(want, as_wanted(want, 999)) == {b"b" * 32, b"c" * 32}
+    assert tunnel.unresponsive_peer_keys(want, as_wanted(want, 999)) == {b"b" * 32, b"c" * 32}
     assert [one.object for one in tunnel.diff_findings(want, as_wanted(want, keepalive=0))] == [
         "peer",
         "peer",

@@ -30,10 +30,10 @@ def filled(content):
 def test_one_repair_leaves_both_stores_with_the_newest_records(left, right, count):
     a, b = filled(left), filled(right)
     differing = [
-        n for message in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, message)
+        n for message in repair.bucket_hash_messages(a, count) for n in repair.differing_buckets(b, message)
     ]
     for stamps in repair.record_version_messages(b, differing, count, 20):
-        send, want = repair.compare(a, stamps)
+        send, want = repair.records_to_exchange(a, stamps)
         back = repair.requested_records(b, Want(keys=tuple(want)))
         for found in send:
             b.merge(found)
@@ -46,7 +46,9 @@ def test_one_repair_leaves_both_stores_with_the_newest_records(left, right, coun
 @given(contents)
 def test_equal_stores_have_no_differing_digest_bucket(content):
     a, b = filled(content), filled(content)
-    assert not [n for m in repair.bucket_messages(a, a.digests.count) for n in repair.differing_buckets(b, m)]
+    assert not [
+        n for m in repair.bucket_hash_messages(a, a.digests.count) for n in repair.differing_buckets(b, m)
+    ]
 
 
 @given(contents, contents)
@@ -55,10 +57,10 @@ def test_repair_transfers_only_the_differing_record(left, right):
     a, b = filled(both), filled(both)
     b.merge(item(7, 9))
     count = max(a.digests.count, b.digests.count)
-    differing = [n for m in repair.bucket_messages(a, count) for n in repair.differing_buckets(b, m)]
+    differing = [n for m in repair.bucket_hash_messages(a, count) for n in repair.differing_buckets(b, m)]
     assert len(differing) == 1
     (stamps,) = repair.record_version_messages(b, differing, count, 1000)
-    send, want = repair.compare(a, stamps)
+    send, want = repair.records_to_exchange(a, stamps)
     assert (send, want) == ([], [item(7, 9).key])
 
 
@@ -67,13 +69,13 @@ def test_tombstone_is_sent_to_a_host_that_never_had_the_record():
     ended = Item(Kind.NETWORK, b"n" * 16, Version(0, 1, b"w"), Removed("blue"), dead=True)
     knows.merge(ended)
     (stamps,) = repair.record_version_messages(new, [0], 1, 20)
-    assert repair.compare(knows, stamps) == ([ended], [])
+    assert repair.records_to_exchange(knows, stamps) == ([ended], [])
 
 
 def test_differing_bucket_is_found_in_a_later_digest_message():
     count = 4 * repair.HASHES_PER_MESSAGE
     a, b = filled({200: 1}), filled({200: 2})
-    messages = repair.bucket_messages(a, count)
+    messages = repair.bucket_hash_messages(a, count)
     assert [repair.differing_buckets(b, message) for message in messages] == [
         [],
         [],
@@ -84,7 +86,7 @@ def test_differing_bucket_is_found_in_a_later_digest_message():
 
 def test_digest_message_with_out_of_range_buckets_is_ignored():
     store = filled({1: 1})
-    (message,) = repair.bucket_messages(store, 1)
+    (message,) = repair.bucket_hash_messages(store, 1)
     import msgspec
 
     assert repair.differing_buckets(store, msgspec.structs.replace(message, first=5)) == []
@@ -104,7 +106,7 @@ def test_bucket_too_large_for_a_datagram_is_detected_without_reading_records():
 
 def test_equal_stores_match_across_several_digest_messages():
     store = filled({1: 1, 200: 1})
-    messages = repair.bucket_messages(store, 2048)
+    messages = repair.bucket_hash_messages(store, 2048)
     assert [(each.first, len(each.hashes), repair.differing_buckets(store, each)) for each in messages] == [
         (0, 8192, []),
         (1024, 8192, []),
@@ -134,7 +136,10 @@ def test_difference_exactly_at_the_limit_is_repaired_over_udp():
 
 def test_repair_ignores_duplicate_buckets_invalid_buckets_and_unknown_keys():
     store = filled({1: 1})
-    assert repair.compare(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == ([item(1, 1)], [])
+    assert repair.records_to_exchange(store, Stamps(count=1, buckets=(0, 0, 1), stamps=())) == (
+        [item(1, 1)],
+        [],
+    )
     assert repair.requested_records(store, Want((item(2, 1).key, item(1, 1).key))) == [item(1, 1)]
 
 
@@ -142,14 +147,23 @@ def test_repair_ignores_duplicate_buckets_invalid_buckets_and_unknown_keys():
 def test_repair_detects_versions_that_differ_only_in_counter_or_writer(version):
     old, new = filled({1: 1}), filled({})
     new.merge(later := Item(Kind.MEMBER, item(1, 1).id, version, item(1, 1).body))
-    assert repair.compare(old, *repair.record_version_messages(new, [0], 1, 20)) == ([], [later.key])
-    assert repair.compare(new, *repair.record_version_messages(old, [0], 1, 20)) == ([later], [])
+    assert repair.records_to_exchange(old, *repair.record_version_messages(new, [0], 1, 20)) == (
+        [],
+        [later.key],
+    )
+    assert repair.records_to_exchange(new, *repair.record_version_messages(old, [0], 1, 20)) == ([later], [])
     assert old.merge(later)
 
 
 def test_repair_transfers_a_tombstone_that_shares_its_id_with_another_record_kind():
     knows, new = filled({1: 1}), filled({1: 1})
     knows.merge(ended := Item(Kind.NETWORK, item(1, 1).id, Version(0, 1, b"w"), Removed("blue"), dead=True))
-    assert repair.compare(knows, *repair.record_version_messages(new, [0], 1, 20)) == ([ended], [])
-    assert repair.compare(new, *repair.record_version_messages(knows, [0], 1, 20)) == ([], [ended.key])
+    assert repair.records_to_exchange(knows, *repair.record_version_messages(new, [0], 1, 20)) == (
+        [ended],
+        [],
+    )
+    assert repair.records_to_exchange(new, *repair.record_version_messages(knows, [0], 1, 20)) == (
+        [],
+        [ended.key],
+    )
     assert repair.requested_records(knows, Want((ended.key,))) == [ended]

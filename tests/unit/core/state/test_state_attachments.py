@@ -39,7 +39,7 @@ def test_attachment_index_matches_a_full_scan_after_random_changes(steps):
             assert found.pop(id_, None) == plain.pop(id_, None)
         assert found == plain
     for boot in BOOTS:
-        assert found.in_namespace(boot, 7) == {
+        assert found.endpoints_in_namespace(boot, 7) == {
             i for i, a in plain.items() if (a.boot_id, a.netns_cookie) == (boot, 7)
         }
         for at in {namespace_and_ifname(c, i, o) for c in COOKIES for i in ("eth0", "eth1") for o in OWNERS}:

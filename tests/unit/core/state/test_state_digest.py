@@ -76,7 +76,11 @@ def test_bucket_hashes_are_independent_of_the_internal_bucket_count(seed, count)
     assert grown.hashes(count) == small.hashes(count)
     for bucket in {0, count // 2, count - 1}:
         expected = {key for key in entries if bucket_of(key, count) == bucket}
-        assert set(grown.keys_in([bucket], count)) == expected == set(small.keys_in([bucket], count))
+        assert (
+            set(grown.keys_in_buckets([bucket], count))
+            == expected
+            == set(small.keys_in_buckets([bucket], count))
+        )
 
 
 @pytest.mark.long
@@ -135,7 +139,7 @@ def test_records_removed_during_a_bucket_split_stay_removed():
         made.remove(key)
     made.put(*entries[0])
     assert (made.count, made.hashes(8)) == (8, table(entries[:5]).hashes(8))
-    assert [*made.keys_in(range(8), 8)] == [key for key, _ in entries[:5]]
+    assert [*made.keys_in_buckets(range(8), 8)] == [key for key, _ in entries[:5]]
 
 
 def test_hashes_for_equal_or_fewer_buckets_need_no_record_scan(monkeypatch):

@@ -32,7 +32,7 @@ def test_endpoint_index_matches_a_full_scan_after_random_changes(steps):
     for network in NETWORKS:
         there = {id_: e for id_, e in plain.items() if e.network == network}
         assert sorted(roster.on(network)) == sorted(there)
-        assert roster.hosts_on(network) == {e.host for e in there.values()}
+        assert roster.hosts_on_network(network) == {e.host for e in there.values()}
         assert roster.count_by_host(network) == Counter(e.host for e in there.values())
         for host in HOSTS:
             assert sorted(roster.at(network, host)) == sorted(i for i, e in there.items() if e.host == host)

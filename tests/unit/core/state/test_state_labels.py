@@ -11,8 +11,8 @@ from tests.unit.golden.material import ITEMS
 def test_labels_are_deduplicated_and_match_only_whole_values():
     found = labels.parse(["tier=", "example.com/app=web", "tier="])
     assert labels.to_mapping(found) == {"example.com/app": "web", "tier": ""}
-    assert labels.matches(found, ["tier=", "example.com/app=web"])
-    assert not labels.matches(found, ["tier=", "example.com/app=we"])
+    assert labels.matches_selector(found, ["tier=", "example.com/app=web"])
+    assert not labels.matches_selector(found, ["tier=", "example.com/app=we"])
 
 
 @pytest.mark.parametrize(

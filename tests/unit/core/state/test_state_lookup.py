@@ -37,7 +37,7 @@ def display_names(items):
 
 
 def resolve(text, items):
-    found = lookup.resolve(text, indexed(items))
+    found = lookup.resolve_network(text, indexed(items))
     return next(item for item in items if item.id == found)
 
 

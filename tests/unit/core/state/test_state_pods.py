@@ -11,7 +11,7 @@ PODS = st.text("ab-.", min_size=1, max_size=253)
 
 
 def test_pod_endpoint_name_contains_the_pod_name_and_namespace():
-    assert pods.full_name("db-0", "shop") == "db-0.shop.pod"
+    assert pods.pod_endpoint_name("db-0", "shop") == "db-0.shop.pod"
     assert pods.namespace_of("wiki.example.org.bank.pod") == "bank"
 
 
@@ -36,7 +36,7 @@ def test_short_pod_name_resolves_only_in_the_clients_namespace(name, namespace, 
 
 @given(PODS, NAMESPACES)
 def test_pod_name_of_any_length_resolves_in_full_and_truncated_form(pod, namespace):
-    name = pods.full_name(pod, namespace)
+    name = pods.pod_endpoint_name(pod, namespace)
     assert len(name) <= pods.NAME_MAX_CHARS
     assert (
         pods.candidate_endpoint_names(f"{pod}.{namespace}.pod", "")
@@ -46,8 +46,8 @@ def test_pod_name_of_any_length_resolves_in_full_and_truncated_form(pod, namespa
 
 
 def test_long_pod_names_stay_distinct_after_truncation():
-    names = {pods.full_name("p" * 80 + pod, "n" * 60 + space) for pod in "ab" for space in "ab"}
+    names = {pods.pod_endpoint_name("p" * 80 + pod, "n" * 60 + space) for pod in "ab" for space in "ab"}
     assert len(names) == 4
-    neighbour = pods.full_name("client", "n" * 60 + "a")
+    neighbour = pods.pod_endpoint_name("client", "n" * 60 + "a")
     found = pods.candidate_endpoint_names("p" * 80 + "b", pods.namespace_of(neighbour))
-    assert found[0] == pods.full_name("p" * 80 + "b", "n" * 60 + "a")
+    assert found[0] == pods.pod_endpoint_name("p" * 80 + "b", "n" * 60 + "a")

@@ -6,14 +6,14 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.state import checkresults, readiness
-from meshd.core.state.checkresults import Result
+from meshd.core.state.checkresults import HealthCheckResult
 from meshd.core.state.readiness import Flows, ProbeSilenceLevel, RemoteReachability
 from meshd.model import Endpoint, Network, Service
 
 NET, A, B, C = (letter * 16 for letter in (b"n", b"a", b"b", b"c"))
 PLAIN = Network("blue", "overlay", ())
 ENCRYPTED = replace(PLAIN, options={"encrypted": "yes"})
-PASSING, SLOW, FAILING = Result.PASSING, Result.SLOW, Result.FAILING
+PASSING, SLOW, FAILING = HealthCheckResult.PASSING, HealthCheckResult.SLOW, HealthCheckResult.FAILING
 
 
 def ips(number):
@@ -25,7 +25,7 @@ WEB = Service(NET, "web", 99, ips(99), A, ports=("80:80/tcp",), check="tcp")
 
 def endpoint(number, host=A, results=(PASSING, PASSING), **fields):
     made = Endpoint(NET, host, f"e{number}", number, ips(number), bytes(6), "eth0", **fields)
-    return checkresults.with_results(made, ["web"], results)
+    return checkresults.with_check_results(made, ["web"], results)
 
 
 def decide(*endpoints, service=WEB, network=PLAIN, **reach):

@@ -145,9 +145,9 @@ def test_own_sequence_number_is_the_highest_seen_in_any_record():
     one = store()
     for seq in (9, 5):
         one.merge(endpoint(seq, seq=seq))
-    assert one.own_sequence(ME) == 9
+    assert one.highest_own_sequence(ME) == 9
     one.merge(host(12, 1))
-    assert one.own_sequence(ME) == 12
+    assert one.highest_own_sequence(ME) == 12
 
 
 def test_late_record_below_the_sequence_floor_is_ignored():
@@ -176,7 +176,7 @@ def test_garbage_collection_keeps_live_endpoints_and_drops_tombstones_on_all_hos
                 s.merge(item)
     assert mine.digest == theirs.digest == late.digest
     assert {i.id for i in mine.all(Kind.ENDPOINT)} == {i.id for i in alive}
-    assert mine.own_sequence(ME) > max(i.seq for i in dead)
+    assert mine.highest_own_sequence(ME) > max(i.seq for i in dead)
     assert mine.collect(ME) == []
 
 
@@ -238,9 +238,15 @@ def test_tombstone_count_stays_bounded_under_endpoint_churn():
     for _ in range(200):
         for _ in range(10):  # ten come and go between two calls, five stay
             number += 1
-            s.merge(endpoint(number, seq=s.own_sequence(ME) + 1, counter=number % 2, dead=bool(number % 2)))
+            s.merge(
+                endpoint(
+                    number, seq=s.highest_own_sequence(ME) + 1, counter=number % 2, dead=bool(number % 2)
+                )
+            )
         for item in [*s.live(Kind.ENDPOINT)][:5]:
-            dead = endpoint(int.from_bytes(item.id, "big"), counter=99, dead=True, seq=s.own_sequence(ME) + 1)
+            dead = endpoint(
+                int.from_bytes(item.id, "big"), counter=99, dead=True, seq=s.highest_own_sequence(ME) + 1
+            )
             s.merge(dead)
         for item in s.collect(ME):
             s.merge(item)

@@ -206,7 +206,7 @@ class Net:
         for to, message in sends:
             self._send(host.n, int.from_bytes(to), lambda h, m=message, s=host.n: h.receive(s, m))
         for message, exclude in flood:
-            for other in host.swim.alive_ids():
+            for other in host.swim.alive_and_suspect_ids():
                 if other not in (host.swim.me, exclude):
                     to = int.from_bytes(other)
                     self._send(host.n, to, lambda h, m=message, s=host.n: h.receive(s, m))

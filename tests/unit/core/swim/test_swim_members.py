@@ -88,7 +88,7 @@ def test_hosts_with_the_same_name_are_separate_members():
     host.observe(claim(1, name="twin"))
     host.observe(claim(2, name="twin"))
     assert [m.facts.name for m in host.swim.members.values()].count("twin") == 2
-    assert len(host.swim.alive_ids()) == 3
+    assert len(host.swim.alive_and_suspect_ids()) == 3
 
 
 def test_suspicion_of_an_older_incarnation_is_ignored():
@@ -130,11 +130,11 @@ def test_failed_host_leaves_the_live_member_list_until_it_returns():
         host = holder()
         for _ in range(doubts):
             host.receive(2, suspect())
-        assert host_id(ACCUSED) in host.swim.alive_ids()
+        assert host_id(ACCUSED) in host.swim.alive_and_suspect_ids()
         host.observe(claim(ACCUSED, EPOCH, Rank.FAILED))
-        assert host_id(ACCUSED) not in host.swim.alive_ids()
+        assert host_id(ACCUSED) not in host.swim.alive_and_suspect_ids()
         host.observe(claim(ACCUSED, EPOCH + 1))
-        assert host.swim.alive_ids().count(host_id(ACCUSED)) == 1
+        assert host.swim.alive_and_suspect_ids().count(host_id(ACCUSED)) == 1
 
 
 def test_suspicion_of_an_unknown_host_creates_its_member_record():

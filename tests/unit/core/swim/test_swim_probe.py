@@ -471,7 +471,9 @@ def test_departed_member_receives_no_probes_or_probe_requests():
     host.observe(claim(2, EPOCH, Rank.LEFT))
     host.run(20)
     assert {to for to, _ in host.sends} == {host_id(1)}
-    assert host.swim.alive_ids() == [i for i in host.swim.alive_ids() if i != host_id(2)]
+    assert host.swim.alive_and_suspect_ids() == [
+        i for i in host.swim.alive_and_suspect_ids() if i != host_id(2)
+    ]
 
 
 def test_health_never_leaves_its_bounds_however_many_probes_fail():

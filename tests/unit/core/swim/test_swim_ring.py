@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.config import PROBE_PERIOD_S
-from meshd.core.swim.ring import PeriodClock, ProbeRing, ring_offset
+from meshd.core.swim.ring import PeriodClock, ProbeRing, probe_target_offset
 
 
 def rings(ids):
@@ -34,7 +34,7 @@ def test_host_probes_every_peer_over_many_periods():
 
 
 def test_probe_ring_offsets_cover_all_other_members():
-    assert {ring_offset(period, 5) for period in range(-50, 50)} == {1, 2, 3, 4}
+    assert {probe_target_offset(period, 5) for period in range(-50, 50)} == {1, 2, 3, 4}
 
 
 def test_probe_ring_without_peers_has_no_target():

@@ -9,7 +9,7 @@ from meshd.core.swim.suspicion import (
     SUSPICION_MIN_S,
     Suspicion,
     Suspicions,
-    timeout,
+    suspicion_timeout,
     wanted_confirmations,
 )
 
@@ -19,7 +19,7 @@ from meshd.core.swim.suspicion import (
     [(0, 3, 1000), (1, 3, 750), (2, 3, 604), (3, 3, 500), (4, 3, 500), (0, 0, 500), (7, 0, 500), (0, 1, 1000), (1, 1, 500)],
 )  # fmt: skip
 def test_suspicion_timeouts_match_the_values_of_memberlist(confirmations, k, expected_ms):
-    assert round(1000 * timeout(confirmations, k, 0.5, 1.0)) == expected_ms
+    assert round(1000 * suspicion_timeout(confirmations, k, 0.5, 1.0)) == expected_ms
 
 
 @pytest.mark.parametrize("participants,k", [(1, 0), (2, 0), (3, 1), (4, 2), (5, 2), (1000, 2)])

@@ -14,9 +14,9 @@ from meshd.core.wire.codec import (
     decode_messages,
     encode_item,
     encode_message,
-    encode_news,
-    encode_probe,
-    is_probe,
+    encode_mtu_probe,
+    encode_news_message,
+    is_mtu_probe,
     join_messages,
 )
 from meshd.core.wire.errors import REASONS, WireError
@@ -105,13 +105,13 @@ def test_every_message_type_round_trips_through_the_codec(shape):
 
 @given(st.integers(0, 2**63 - 1), st.integers(300, 65535 - 40))
 def test_mtu_probe_has_exactly_the_requested_size(nonce, size):
-    data = encode_probe(nonce, size)
+    data = encode_mtu_probe(nonce, size)
     assert len(data) == size
     (message,) = decode_messages(data)
     assert (type(message), message.nonce) == (MtuProbe, nonce)
-    assert is_probe([message])
-    assert not is_probe([message, message])
-    assert not is_probe([Nack(1)])
+    assert is_mtu_probe([message])
+    assert not is_mtu_probe([message, message])
+    assert not is_mtu_probe([Nack(1)])
 
 
 @given(st.lists(MESSAGES, max_size=20))
@@ -134,12 +134,12 @@ def test_host_local_record_decodes_from_disk_but_not_from_the_wire(item):
     with pytest.raises(WireError) as caught:
         decode_item(encode_item(item))
     assert caught.value.reason == "local-kind"
-    assert reason_of(join_messages([encode_news([encode_item(item)])])) == "local-kind"
+    assert reason_of(join_messages([encode_news_message([encode_item(item)])])) == "local-kind"
 
 
 @given(st.lists(GOSSIPED_ITEMS, max_size=20))
 def test_update_built_from_pre_encoded_records_has_identical_bytes(items):
-    assert encode_news([encode_item(item) for item in items]) == encode_message(News(tuple(items)))
+    assert encode_news_message([encode_item(item) for item in items]) == encode_message(News(tuple(items)))
 
 
 def test_messages_and_records_have_the_documented_layout():
@@ -167,7 +167,7 @@ def test_encoding_more_messages_or_records_than_the_limit_fails():
     with pytest.raises(ValueError):
         join_messages([done] * (ARRAY_MAX + 1))
     with pytest.raises(ValueError):
-        encode_news([encode_item(MEMBER)] * (MAX_ITEMS_PER_MESSAGE + 1))
+        encode_news_message([encode_item(MEMBER)] * (MAX_ITEMS_PER_MESSAGE + 1))
 
 
 def test_encoding_an_oversized_record_raises_bad_request():
@@ -192,7 +192,7 @@ def test_record_of_unknown_kind_is_re_encoded_unchanged():
     assert news.items[1] == MEMBER
     assert (news.items[0].kind, news.items[0].version) == (31, MEMBER.version)
     assert join_messages([encode_message(news)]) == data
-    assert join_messages([encode_news([encode_item(item) for item in news.items])]) == data
+    assert join_messages([encode_news_message([encode_item(item) for item in news.items])]) == data
 
 
 @pytest.mark.parametrize("kind", [0, 256, -1, 2**40])
@@ -522,15 +522,15 @@ def test_record_too_large_to_forward_is_refused_on_receipt():
 
 @pytest.mark.parametrize("count", [15, 16, 256])
 def test_update_with_up_to_256_records_round_trips(count):
-    assert decode_messages(join_messages([encode_news([encode_item(MEMBER)] * count)])) == [
+    assert decode_messages(join_messages([encode_news_message([encode_item(MEMBER)] * count)])) == [
         News((MEMBER,) * count)
     ]
 
 
 def test_mtu_probe_below_the_minimum_padded_size_is_refused():
-    assert len(encode_probe(1, 263)) == 263
+    assert len(encode_mtu_probe(1, 263)) == 263
     with pytest.raises(ValueError, match="no padded probe has 262 bytes"):
-        encode_probe(1, 262)
+        encode_mtu_probe(1, 262)
 
 
 def test_maximum_size_record_and_payload_are_accepted():

@@ -12,8 +12,8 @@ from meshd.core.wire.keys import (
     RING_KEYS_MAX,
     Keyring,
     RingKey,
-    cluster_secret,
-    data_key,
+    derive_datagram_key,
+    derive_digest_key,
     format_key,
     format_keyring,
     hello_key,
@@ -121,9 +121,9 @@ def hkdf(secret: bytes, salt: bytes, info: bytes) -> bytes:
 def test_derived_keys_follow_the_documented_schedule(secret, material):
     key = RingKey(1, secret)
     a, b, c, d, e, f = (material[at : at + 16] for at in range(0, 96, 16))
-    assert data_key(key, a, b) == hkdf(secret, a, b"meshd/1 data" + b)
+    assert derive_datagram_key(key, a, b) == hkdf(secret, a, b"meshd/1 data" + b)
     assert hello_key(key, a[:4]) == hkdf(secret, b"", b"meshd/1 hello" + a[:4])
-    assert cluster_secret(key) == hkdf(secret, b"", b"meshd/1 cluster")
+    assert derive_digest_key(key) == hkdf(secret, b"", b"meshd/1 cluster")
     assert stream_keys(key, (a, b), (c, d), (e, f)) == (
         hkdf(secret, c + d + e + f, b"meshd/1 stream initiator" + a + b),
         hkdf(secret, c + d + e + f, b"meshd/1 stream responder" + a + b),
@@ -134,13 +134,13 @@ def test_derived_keys_differ_by_purpose_session_and_host():
     rng = random.Random(5)
     a, b, c, d = (rng.randbytes(16) for _ in range(4))
     keys = [
-        data_key(KEY, a, c),
-        data_key(KEY, b, c),
-        data_key(KEY, a, d),
-        data_key(OLD_KEY, a, c),
+        derive_datagram_key(KEY, a, c),
+        derive_datagram_key(KEY, b, c),
+        derive_datagram_key(KEY, a, d),
+        derive_datagram_key(OLD_KEY, a, c),
         hello_key(KEY, a[:4]),
         hello_key(KEY, b[:4]),
-        cluster_secret(KEY),
+        derive_digest_key(KEY),
         *stream_keys(KEY, (a, b), (c, d), (a, b)),
         *stream_keys(KEY, (b, a), (c, d), (a, b)),
         *stream_keys(KEY, (a, b), (c, d), (b, a)),

@@ -9,7 +9,7 @@ from wire_material import KEY, OLD_KEY, RING, Host, acquainted
 from meshd.config import DATAGRAM_MAX_BYTES, PLAINTEXT_MAX_BYTES
 from meshd.core.wire import header, sessions
 from meshd.core.wire.errors import REASONS, SessionExhausted, UnknownSession, WireError
-from meshd.core.wire.keys import Keyring, data_key
+from meshd.core.wire.keys import Keyring, derive_datagram_key
 from meshd.core.wire.opened import DecryptedPayload
 from meshd.core.wire.replay import REPLAY_WINDOW
 from meshd.core.wire.seal import KEYS_CACHED, MTU_PROBE_MAX_BYTES, SESSION_PACKETS_MAX
@@ -60,7 +60,7 @@ def test_encrypted_datagram_has_the_documented_layout(pair):
     assert destination == b.sealer.tag
     assert source == a.sealer.tag
     bound = datagram[:24] + b.id + b.session
-    cipher = AESGCM(data_key(KEY, a.session, a.id))
+    cipher = AESGCM(derive_datagram_key(KEY, a.session, a.id))
     assert cipher.decrypt(session + struct.pack(">Q", counter), datagram[24:], bound) == HELLO
 
 
@@ -259,7 +259,7 @@ def test_retired_sessions_are_remembered_up_to_a_bound(monkeypatch):
     host = b"h" * 16
     for n in range(6):
         assert table.set_current(host, bytes([n] * 16))
-    assert [table.is_retired(sessions.source_tags(bytes([n] * 16))) for n in range(6)] == [
+    assert [table.is_retired(sessions.session_header_tags(bytes([n] * 16))) for n in range(6)] == [
         False,
         False,
         True,
@@ -345,7 +345,7 @@ def test_retired_session_cannot_start_a_new_handshake():
     table.set_current(host, old)
     table.set_current(host, new)
     table.add_candidate(host, old)
-    assert table.find(sessions.source_tags(old)) is None
+    assert table.find(sessions.session_header_tags(old)) is None
     assert table.current(host).session == new
 
 
@@ -355,7 +355,7 @@ def test_session_tag_never_equals_the_reserved_zero_tag(monkeypatch):
             return bytes(32)
 
     monkeypatch.setattr(header.hashlib, "sha256", lambda data: Zeros())
-    assert header.source_tags(b"s" * 16)[:4] != header.NOBODY
+    assert header.session_header_tags(b"s" * 16)[:4] != header.NOBODY
 
 
 # --- padded probes ------------------------------------------------------------------------------------------
@@ -397,7 +397,8 @@ def test_key_cache_keeps_the_most_recently_heard_peers(monkeypatch):
     derived = []
     monkeypatch.setattr("meshd.core.wire.seal.KEYS_CACHED", 2)
     monkeypatch.setattr(
-        "meshd.core.wire.seal.data_key", lambda *args: derived.append(args[2]) or data_key(*args)
+        "meshd.core.wire.seal.derive_datagram_key",
+        lambda *args: derived.append(args[2]) or derive_datagram_key(*args),
     )
     for peer in (a, b, a, c, a, c, b):
         here.open(peer.sealer.seal(here.id, HELLO))

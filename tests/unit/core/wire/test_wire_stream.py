@@ -13,7 +13,7 @@ from meshd.core.wire.errors import REASONS, WireError
 from meshd.core.wire.handshake import GREETING_BYTES
 from meshd.core.wire.hello import open_greeting
 from meshd.core.wire.keys import Keyring, stream_keys
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.stream import EncryptedStream
 
 BIG = random.Random(7).randbytes(STREAM_BLOB_MAX_BYTES)
 
@@ -22,14 +22,14 @@ BIG = random.Random(7).randbytes(STREAM_BLOB_MAX_BYTES)
 class Pair:
     a: Host
     b: Host
-    left: Channel
-    right: Channel
+    left: EncryptedStream
+    right: EncryptedStream
 
 
 def pair(expect: bytes | None = None, ring_a: Keyring = RING, ring_b: Keyring = RING) -> Pair:
     a, b = Host("a", ring_a), Host("b", ring_b)
-    left = Channel.initiator(a.id, a.session, ring_a, a.rng.randbytes, expect)
-    right = Channel.responder(b.id, b.session, ring_b, b.rng.randbytes)
+    left = EncryptedStream.initiator(a.id, a.session, ring_a, a.rng.randbytes, expect)
+    right = EncryptedStream.responder(b.id, b.session, ring_b, b.rng.randbytes)
     return Pair(a, b, left, right)
 
 
@@ -59,7 +59,7 @@ def records(stream: bytes) -> list[bytes]:
     return cut
 
 
-def reason(channel: Channel, data: bytes) -> str:
+def reason(channel: EncryptedStream, data: bytes) -> str:
     with pytest.raises(WireError) as caught:
         channel.receive(data)
     assert caught.value.reason in REASONS
@@ -279,7 +279,7 @@ def test_replayed_stream_is_refused():
     p.left.receive(p.right.outgoing())
     first = p.left.outgoing()
     assert p.right.receive(first) == [b"a secret order"]
-    again = Channel.responder(p.b.id, p.b.session, RING, p.b.rng.randbytes)  # the same process, later
+    again = EncryptedStream.responder(p.b.id, p.b.session, RING, p.b.rng.randbytes)  # the same process, later
     assert again.receive(hello) == []
     again.send(b"reply")
     assert len(again.outgoing()) == len(hello)  # never more than what came in
@@ -292,7 +292,7 @@ def test_replayed_handshake_reply_is_refused():
     q = pair()
     q.right.receive(q.left.outgoing())
     answer = q.right.outgoing()
-    fresh = Channel.initiator(p.a.id, p.a.session, RING, random.Random(99).randbytes, None)
+    fresh = EncryptedStream.initiator(p.a.id, p.a.session, RING, random.Random(99).randbytes, None)
     fresh.outgoing()
     assert reason(fresh, answer) == "not-asked"
 
@@ -301,7 +301,7 @@ def test_handshake_reply_for_another_initiator_is_refused():
     c = Host("c")
     p = pair()
     p.right.receive(p.left.outgoing())
-    other = Channel.initiator(c.id, c.session, RING, c.rng.randbytes, None)
+    other = EncryptedStream.initiator(c.id, c.session, RING, c.rng.randbytes, None)
     assert reason(other, p.right.outgoing()) == "bad-tag"
 
 
@@ -309,7 +309,7 @@ def test_reflected_stream_handshake_is_refused():
     p = pair()
     hello = p.left.outgoing()
     assert reason(p.left, hello) == "type"
-    self_to_self = Channel.responder(p.a.id, p.a.session, RING, p.a.rng.randbytes)
+    self_to_self = EncryptedStream.responder(p.a.id, p.a.session, RING, p.a.rng.randbytes)
     assert reason(self_to_self, hello) == "own-id"
 
 
@@ -361,7 +361,7 @@ def test_stream_works_during_key_rotation():
 def test_two_streams_of_the_same_hosts_share_no_key():
     p, q = open_pair(), open_pair()
     q = pair()
-    q.right = Channel.responder(q.b.id, q.b.session, RING, random.Random(3).randbytes)
+    q.right = EncryptedStream.responder(q.b.id, q.b.session, RING, random.Random(3).randbytes)
     q.right.receive(q.left.outgoing())
     q.left.receive(q.right.outgoing())
     q.left.send(b"first")
@@ -373,7 +373,7 @@ def test_two_streams_of_the_same_hosts_share_no_key():
 
 def test_stream_from_an_expelled_host_is_refused():
     p = pair()
-    right = Channel.responder(
+    right = EncryptedStream.responder(
         p.b.id, p.b.session, RING, p.b.rng.randbytes, lambda host, _: "expelled" * (host == p.a.id)
     )
     assert reason(right, p.left.outgoing()) == "expelled"

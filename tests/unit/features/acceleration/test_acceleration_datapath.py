@@ -51,8 +51,8 @@ def rig(monkeypatch):
     monkeypatch.setattr(datapath, "Netlink", lambda: host)
     monkeypatch.setattr(ipsec, "has_policies", lambda: host.has_ipsec)
     monkeypatch.setattr(underlay, "why_nic_unsupported", lambda _: "")
-    monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=False, foreign=False))
-    monkeypatch.setattr(underlay, "source_ports", lambda *_: (40000, 40009))
+    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(attached=False, foreign=False))
+    monkeypatch.setattr(underlay, "vxlan_source_port_range", lambda *_: (40000, 40009))
     monkeypatch.setattr(filters, "qdiscs_by_device", lambda _: {})
     for name in ("attach", "detach"):
         monkeypatch.setattr(filters, name, lambda *_: None)
@@ -82,9 +82,9 @@ def test_an_error_stops_the_programs_and_the_recovery_respects_a_new_ipsec_polic
 def test_a_deleted_filter_is_missing_unless_its_device_is_gone_too(rig, monkeypatch):
     host, path, _ = rig
     devices = {host.index_of("eth0"): SimpleNamespace(name="eth0")}
-    monkeypatch.setattr(datapath.linkdump, "get", lambda _link, _name, index: devices.get(index))
+    monkeypatch.setattr(datapath.linkdump, "read_device", lambda _link, _name, index: devices.get(index))
     assert [each.what for each in path.missing()] == ["filter dev eth0 ingress pref 65000 (acceleration)"]
-    monkeypatch.setattr(filters, "inspect", lambda *_: filters.Seen(attached=True, foreign=False))
+    monkeypatch.setattr(filters, "read_ingress_state", lambda *_: filters.Seen(attached=True, foreign=False))
     assert path.missing() == []
 
 

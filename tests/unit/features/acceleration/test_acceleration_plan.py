@@ -7,9 +7,14 @@ from msgspec.structs import replace
 
 from meshd.core.plan import clamp, names
 from meshd.core.plan.changes.desired_state import DesiredState
-from meshd.core.plan.objects import Kernel
+from meshd.core.plan.objects import KernelObjects
 from meshd.core.plan.rulesets import Ruleset
-from meshd.features.acceleration.plan import EXCLUDING, AcceleratedEndpoint, Plan, exclusion_for_element
+from meshd.features.acceleration.plan import (
+    EXCLUDING,
+    AcceleratedEndpoint,
+    AccelerationPlan,
+    exclusion_for_element,
+)
 from meshd.features.policy.nftables import chains
 from meshd.features.services.balancing import rules
 from meshd.model import HOST_NETNS
@@ -22,8 +27,8 @@ class Planned:
     """A plan that follows a world as the reconciler has it follow the records."""
 
     def __init__(self, world):
-        self.world, self.desired, self.plan, self.entries = world, DesiredState(), Plan(), {}
-        self.kernel = self.desired.recompute(world.view(), Kernel())
+        self.world, self.desired, self.plan, self.entries = world, DesiredState(), AccelerationPlan(), {}
+        self.kernel = self.desired.recompute(world.view(), KernelObjects())
         self.plan.follow(world.view(), self.desired.parts, {BLUE: set()})
 
     def changed(self, name):
@@ -73,7 +78,7 @@ def test_the_hosts_own_endpoint_stays_on_the_bridge():
     [
         (Ruleset("policy", chains.SETS, chains.CHAINS), "watched", names.veth(WEB), DB),
         (rules.services(A), "watched", names.endpoint_mac(DB), WEB),
-        (clamp.ruleset(1), "mss4", names.endpoint_mac(DB), WEB),
+        (clamp.create_clamp_ruleset(1), "mss4", names.endpoint_mac(DB), WEB),
     ],
 )
 def test_an_endpoint_stays_on_the_bridge_while_a_features_rules_name_it(ruleset, name, key, left):

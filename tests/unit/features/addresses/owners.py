@@ -4,10 +4,10 @@ from ipaddress import ip_address
 
 import trio
 
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.features.addresses.obtain import AddressRecipient
-from meshd.features.networks.networks import by_id
+from meshd.features.networks.networks import get_live_network
 from meshd.model import NO_PARENT, Grant, Item, Kind, Network, Subnet, Version
 from tests.support.world import World
 
@@ -30,14 +30,16 @@ def blue(hosts, *subnets, successors=0, granted=True, fakes=None, **fields):
     for host in found:
         host.take(item)
         if granted:
-            host.take(grant_item(Grant(NET, 0, Layout.of(item).end, creator, creator, NO_PARENT, named)))
+            host.take(
+                grant_to_record(Grant(NET, 0, AddressLayout.of(item).end, creator, creator, NO_PARENT, named))
+            )
     return found
 
 
 def give(to, start, size):
     """Hand a block on, and tell all hosts."""
-    donor, block = to.grants.block_of(NET, start)
-    item = grant_item(Grant(NET, start, size, to.me, donor, block.grant))
+    donor, block = to.grants.owner_and_block_at(NET, start)
+    item = grant_to_record(Grant(NET, start, size, to.me, donor, block.grant))
     for host in to.world.hosts:
         host.take(item)
     return item
@@ -50,8 +52,8 @@ def use(host, *indices):
 
 
 def recipient(host, letter=b"e", network=NET):
-    item = by_id(host, network)
-    return AddressRecipient(host.features.addresses.ctx, item, Layout.of(item), letter * 16)
+    item = get_live_network(host, network)
+    return AddressRecipient(host.features.addresses.ctx, item, AddressLayout.of(item), letter * 16)
 
 
 def asked(host):

@@ -14,9 +14,9 @@ from meshd.core.state.addresses.singles import (
 )
 from meshd.errors import BadRequest, InUse, Unavailable
 from meshd.features.addresses.per_family import allocate, allocate_in_range, endpoints_with_address
-from meshd.features.addresses.split import reserve_single
+from meshd.features.addresses.split import reserve_one_family
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.networks.networks import by_id
+from meshd.features.networks.networks import get_live_network
 from meshd.model import Endpoint
 from tests.support.cluster import BOOT
 from tests.support.world import attach
@@ -75,7 +75,11 @@ async def test_an_address_is_refused_for_who_has_it_before_any_host_is_asked():
     found = await attach(one, AttachRequest("blue", Netns(7, BOOT), ips=("10.1.0.9", FAR)))
     use(two, 9)
     ips = packed("10.1.0.9", FAR, "fd00:1::9")
-    assert [endpoints_with_address(two, by_id(two, NET), ip) for ip in ips] == [[found.id], [found.id], []]
+    assert [endpoints_with_address(two, get_live_network(two, NET), ip) for ip in ips] == [
+        [found.id],
+        [found.id],
+        [],
+    ]
     with pytest.raises(InUse) as caught:
         await allocate(recipient(two), packed("10.1.0.20", FAR))
     assert (caught.value.holders, asked(two)) == ((found.id,), [])
@@ -105,9 +109,9 @@ async def test_without_a_whole_index_the_first_split_one_in_the_range_is_taken_w
     use(one, 16)
     one.world.heal()
     for letter, ip in ((b"a", "fd00:1::11"), (b"b", "fd00:1::13")):
-        await reserve_single(recipient(two, letter), *packed(ip))
+        await reserve_one_family(recipient(two, letter), *packed(ip))
     one.usage.reserve(SINGLES, grant_index_of(*packed("fd00:1::11")), b"a" * 16)
-    one.usage.start_cooldown(SINGLES, grant_index_of(*packed("10.1.0.18")), one.clock.now())
+    one.usage.start_reuse_cooldown(SINGLES, grant_index_of(*packed("10.1.0.18")), one.clock.now())
     ips = packed("10.1.0.20", "fd00:1::14")
     assert await allocate(recipient(one)) == Allocation(20, ips, (20, 20))
     assert {*one.usage.indices_of(b"e" * 16)} == {(NET, 20), *((SINGLES, grant_index_of(ip)) for ip in ips)}
@@ -138,7 +142,7 @@ async def test_of_a_range_without_indices_sixteen_addresses_are_tried_that_are_n
     within = ip_network("fd00:1::a:0/112")
     places = [grant_index_of(within[number].packed) for number in range(19)]
     two.usage.reserve(SINGLES, places[1], b"a" * 16)
-    two.usage.start_cooldown(SINGLES, places[2], two.clock.now())
+    two.usage.start_reuse_cooldown(SINGLES, places[2], two.clock.now())
     one.disk.full = True
     with pytest.raises(Unavailable, match=f"no free address in {within}: .* the disk is full"):
         await allocate_in_range(recipient(two), within)

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from meshd.core.node.sync_status import ROLLED_BACK
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.singles import tombstone_index
 from meshd.errors import Conflict, Unavailable
 from meshd.features.addresses import answers
@@ -110,8 +110,8 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
     await one.writer.commit(ended)
     namings = []
     for letter in (b"x", b"y", b"z"):
-        _, first = one.grants.block_of(NET, 0)
-        namings.append(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
+        _, first = one.grants.owner_and_block_at(NET, 0)
+        namings.append(grant_to_record(Grant(NET, 0, 1, one.me, one.me, first.grant, (letter * 16,))))
         one.take(namings[-1])
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, size, exact=True, start=8))
     along = [ended[1], *namings[1:]] if size == 1 else namings[1:]
@@ -122,8 +122,8 @@ async def test_before_an_answer_go_the_last_two_namings_and_of_one_address_the_n
 
 async def test_a_naming_that_is_not_on_disk_yet_is_not_sent_along(hosts):
     one, two, *_ = hosts
-    _, first = one.grants.block_of(NET, 0)
-    one.grants.add(grant_item(Grant(NET, 0, 1, one.me, one.me, first.grant, (b"x" * 16,))))
+    _, first = one.grants.owner_and_block_at(NET, 0)
+    one.grants.add(grant_to_record(Grant(NET, 0, 1, one.me, one.me, first.grant, (b"x" * 16,))))
     await answers.answer(one.features.addresses.ctx, two.me, BlockAsk(7, NET, 2, exact=True, start=8))
     assert one.said == [("host2", [BlockAnswer(7, tuple(one.disk.batches[-1]))])]
 
@@ -170,7 +170,7 @@ async def test_grant_is_confirmed_only_if_uncontested_before_and_after_the_disk_
         if meanwhile == "doubt begins":
             three.alarms.report(ROLLED_BACK("state lost"))
         if meanwhile == "given twice":
-            three.take(grant_item(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
+            three.take(grant_to_record(Grant(NET, 8, 4, four.me, one.me, grant.body.parent)))
 
     three.writer.on_disk = on_disk
     if meanwhile == "doubt ends":
@@ -183,8 +183,8 @@ async def test_confirmation_lists_all_known_grants_and_each_networks_successors(
     one, two, three, _ = hosts
     keys, namings = [], set()
     for network in (b"a" * 16, b"b" * 16):
-        first = grant_item(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
-        naming = grant_item(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
+        first = grant_to_record(Grant(network, 0, 256, one.me, one.me, NO_PARENT))
+        naming = grant_to_record(Grant(network, 0, 1, one.me, one.me, first.id, (three.me,)))
         await three.writer.commit([first, naming])
         keys.append(first.id)
         namings.add(naming.id)

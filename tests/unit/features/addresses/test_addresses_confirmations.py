@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from meshd.core.node import FeatureMessageReceived
 from meshd.core.node.sync_status import ROLLED_BACK
-from meshd.core.state.addresses.grants import grant_id, grant_item
+from meshd.core.state.addresses.grants import grant_id, grant_to_record
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.addresses import answers
@@ -44,7 +44,7 @@ async def test_an_address_moves_among_all_hosts_by_way_of_its_blocks_owner():
     others = [host for host in world.hosts if host is not owner]
     for number, (here, to) in enumerate(pairwise([owner, *others * 4])):
         found = await attach(to, ask(cookie=number + 1, ips=("10.1.0.200",)))
-        depth = to.grants.block_of(network.id, 200)[1].depth
+        depth = to.grants.owner_and_block_at(network.id, 200)[1].depth
         assert depth <= 2, (number, here.name, to.name)
         await detach(to.features.endpoints.ctx, found.id)
     asked = {of for host in world.hosts for of, index in host.asked if index == 200}
@@ -84,7 +84,7 @@ def said(cluster):
 
 def told(cluster, *grants):
     for grant in grants:
-        cluster.node.take_fetched(grant_item(grant), OTHER, cluster.clock.now())
+        cluster.node.take_fetched(grant_to_record(grant), OTHER, cluster.clock.now())
         cluster.gossip.pump()
 
 
@@ -123,7 +123,7 @@ async def test_with_an_address_goes_who_had_it_last(cluster, said, monkeypatch):
         for n in (10, 11)
     ]
     await cluster.writer.commit(ended)
-    answer = BlockAnswer(7, (grant_item(Grant(NET, 10, 1, PEER, ME, grant_id(MINE))),))
+    answer = BlockAnswer(7, (grant_to_record(Grant(NET, 10, 1, PEER, ME, grant_id(MINE))),))
 
     async def give(*_):
         return answer
@@ -139,7 +139,7 @@ async def test_confirmation_carries_newly_appointed_successors(cluster, said, au
     told(cluster, GENESIS, MINE, named)
     cluster.on_event(FeatureMessageReceived(PEER, Hold((grant_id(MINE),))))
     await answered(cluster)
-    assert said == [(PEER, [News((grant_item(named),)), Held((grant_id(MINE),))])]
+    assert said == [(PEER, [News((grant_to_record(named),)), Held((grant_id(MINE),))])]
 
 
 async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_said_so_or_after_a_while(
@@ -150,13 +150,17 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     async def ask(within_s):
         silent.append(
             await cluster.features.networks.grant_requests.held_by(
-                {PEER: [grant_item(MINE), grant_item(GENESIS)]}, within_s
+                {PEER: [grant_to_record(MINE), grant_to_record(GENESIS)]}, within_s
             )
         )
 
     question = (
         PEER,
-        [News((grant_item(MINE),)), News((grant_item(GENESIS),)), Hold((grant_id(MINE), grant_id(GENESIS)))],
+        [
+            News((grant_to_record(MINE),)),
+            News((grant_to_record(GENESIS),)),
+            Hold((grant_id(MINE), grant_id(GENESIS))),
+        ],
     )
     nursery.start_soon(ask, 0.4)
     await trio.sleep(0.1)
@@ -165,7 +169,7 @@ async def test_hosts_are_asked_whether_they_hold_grants_again_only_when_one_has_
     assert said == [question]
     cluster.on_event(FeatureMessageReceived(PEER, Held((grant_id(MINE),))))
     await trio.sleep(0.1)
-    assert said == [question, (PEER, [News((grant_item(GENESIS),)), Hold((grant_id(GENESIS),))])]
+    assert said == [question, (PEER, [News((grant_to_record(GENESIS),)), Hold((grant_id(GENESIS),))])]
     await trio.sleep(0.2)
     assert silent == [[PEER]]
     nursery.start_soon(ask, 0.4)

@@ -10,7 +10,7 @@ from meshd.config import COOLDOWN_S
 from meshd.core.state.store import Change
 from meshd.features.addresses import former
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
-from meshd.features.endpoints.request import Requester
+from meshd.features.endpoints.request import RequestingContainer
 from meshd.features.networks import networks
 from meshd.model import ContainerRef, Kind, text_ip
 from tests.support.attaching import ask, made
@@ -23,11 +23,11 @@ PODMAN = {"meshd/netavark": {}}
 async def start(host, name, *, restartable=True, **more):
     container = ContainerRef("cni", f"id of {name}", name, restartable, automatic=True)
     formers = host.features.addresses.former_addresses.of(
-        networks.resolve(host, "blue").id, container, "eth0"
+        networks.find_by_name_or_id(host, "blue").id, container, "eth0"
     )
     cookie = int.from_bytes(host.entropy(4), "big") + 1
     request = ask(cookie=cookie, boot="", name=name, **more)
-    return await attach(host, request, requester=Requester(container, formers))
+    return await attach(host, request, requester=RequestingContainer(container, formers))
 
 
 async def ran(host, name, **more):

@@ -9,12 +9,12 @@ import trio
 
 from meshd.core.node import FeatureMessageReceived
 from meshd.core.state.addresses.allocation import free_space_by_owner
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Unavailable
 from meshd.features.addresses import space
-from meshd.features.addresses.obtain import reserve, reserve_in_range, unreachable_owners
+from meshd.features.addresses.obtain import reserve_in_range, reserve_index, unreachable_owners
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
@@ -47,7 +47,7 @@ async def test_an_owner_that_refuses_is_passed_over_for_the_next():
     world.cut_off.add(asker.me)  # so it was dealt nothing
     network = await networks.create_network(owners[0], NetworkRequest("blue", "overlay", ("10.1.0.0/24",)))
     world.heal()
-    (whole,) = Layout.of(network).spaces
+    (whole,) = AddressLayout.of(network).spaces
     first, second = (holding.owner for holding in free_space_by_owner(whole, asker.grants, asker.usage))
     world.named(first).disk.full = True  # it cannot write a grant down, so it must not give one
     found = await attach(asker, AttachRequest("blue", Netns(7, BOOT)))
@@ -74,7 +74,7 @@ async def test_what_is_granted_is_on_disk_before_who_asked_goes_on_and_silence_n
         (request,) = cluster.features.networks.grant_requests._open
         cluster.on_event(FeatureMessageReceived(PEER, BlockAnswer(request, (grant,))))
 
-    grant = grant_item(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
+    grant = grant_to_record(Grant(b"n" * 16, 0, 4, ME, PEER, b"p" * 16))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(answers)
         assert await cluster.features.networks.grant_requests.block(PEER, b"n" * 16, 4) == [grant]
@@ -99,7 +99,7 @@ async def test_an_address_that_rests_goes_to_another_host_only_if_that_one_asks_
     mine = [index for index in range(2, 255) if owner.grants.owner_of(network.id, index) == owner.me]
     await attach(asker, AttachRequest("blue", Netns(7, BOOT)))  # it uses what it was given before
     for index in mine:
-        owner.usage.start_cooldown(network.id, index, owner.clock.now())
+        owner.usage.start_reuse_cooldown(network.id, index, owner.clock.now())
     with pytest.raises(Unavailable):
         await space.grant_addresses(
             owner.features.addresses.ctx, asker.me, BlockAsk(1, network.id, 1, exact=False, start=mine[0])
@@ -135,7 +135,7 @@ async def test_of_two_hosts_that_ask_for_one_address_at_the_same_moment_one_gets
 async def test_an_index_outside_the_network_is_not_reserved():
     (one,) = blue(1)
     with pytest.raises(ValueError, match="not in this network"):
-        await reserve(recipient(one), 256)
+        await reserve_index(recipient(one), 256)
 
 
 async def test_a_network_is_not_called_full_while_a_host_that_is_away_has_addresses():
@@ -144,22 +144,22 @@ async def test_a_network_is_not_called_full_while_a_host_that_is_away_has_addres
     use(one, *range(2, 255))
     one.world.down.add(two.me)
     with pytest.raises(Unavailable, match="is reachable: host2 has 253"):
-        await reserve(recipient(one))
+        await reserve_index(recipient(one))
     assert (asked(one), unreachable_owners(one, NET)) == ([], {two.me})
     one.world.down.clear()
-    assert await reserve(recipient(one)) == 480
+    assert await reserve_index(recipient(one)) == 480
 
 
 async def test_own_space_is_used_while_another_attach_asks_for_more(autojump_clock):
     (one,) = blue(1)
     async with one.locks.block_request_lock(NET):
-        assert await reserve(recipient(one)) == 2
+        assert await reserve_index(recipient(one)) == 2
     assert one.usage.of(NET).holders == {2: (b"e" * 16,)}
 
 
 async def test_one_block_serves_all_attaches_that_wait_for_it():
     _, two = blue(2)
-    found = await at_once(*(reserve(recipient(two, letter)) for letter in (b"a", b"b", b"c")))
+    found = await at_once(*(reserve_index(recipient(two, letter)) for letter in (b"a", b"b", b"c")))
     assert (found, asked(two)) == ([224, 225, 226], ["host1"])
 
 
@@ -176,7 +176,7 @@ async def test_an_owner_is_asked_again_four_times_where_other_attaches_use_up_it
         return [give(two, index, 1)]
 
     two.asks.block = block
-    assert await reserve(recipient(two)) == owned(two)[-1][0]
+    assert await reserve_index(recipient(two)) == owned(two)[-1][0]
     assert asked(two) == owners
 
 
@@ -189,7 +189,7 @@ async def test_an_owner_that_answers_without_the_address_is_asked_once():
 
     two.asks.block = block
     with pytest.raises(Unavailable, match="in a block owned by host1, which did not transfer it"):
-        await reserve(recipient(two), 9)
+        await reserve_index(recipient(two), 9)
     assert asked(two) == ["host1"]
 
 
@@ -199,7 +199,7 @@ async def test_the_owner_that_an_address_was_just_given_back_to_is_asked_though_
     give(three, 9, 1)
     four.world.gossip = False  # so only the asker tells it that it is the owner again
     four.alive = lambda: [one.me, three.me, four.me] if len(four.asked) < 2 else one.alive()
-    assert await reserve(recipient(four), 9) == 9
+    assert await reserve_index(recipient(four), 9) == 9
     assert asked(four) == ["host3", "host2"]
 
 

@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import pseudo_network_id
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, MeshdError, Unavailable
 from meshd.features.addresses import obtain, space
@@ -216,7 +216,7 @@ async def _nothing(*_):
     return None
 
 
-class EarlierUsage(Usage):
+class EarlierUsage(IndexUsageTracker):
     """What an earlier version makes of records: it reads ``index`` alone."""
 
     def observe(self, item, now):
@@ -272,12 +272,14 @@ class Trial:
     async def attach_earlier(self, host, wanted):
         """What the released version does: one index, or nothing."""
         (item,) = networks.live(host)
-        layout = Layout.of(item)
-        index = layout.shared_index(layout.parse_requested(wanted))
+        layout = AddressLayout.of(item)
+        index = layout.common_index_of_ips(layout.parse_requested_ips(wanted))
         if wanted and index is None:
             raise BadRequest("they do not go together")
         id_ = host.entropy(16)
-        await obtain.reserve(obtain.AddressRecipient(host.features.addresses.ctx, item, layout, id_), index)
+        await obtain.reserve_index(
+            obtain.AddressRecipient(host.features.addresses.ctx, item, layout, id_), index
+        )
         body = Endpoint(
             item.id,
             host.me,
@@ -295,7 +297,7 @@ class Trial:
                     Version(1, 0, host.me),
                     body,
                     origin=host.me,
-                    seq=host.writer.next_seq(),
+                    seq=host.writer.next_endpoint_sequence(),
                 )
             ]
         )
@@ -312,7 +314,7 @@ class Trial:
         """A daemon starts anew from its disk, perhaps in another version."""
         host.earlier = earlier
         host.grants = GrantBook()
-        host.usage = EarlierUsage() if earlier else Usage()
+        host.usage = EarlierUsage() if earlier else IndexUsageTracker()
         for item in host.store.everything():
             host.grants.add(item)
             host.usage.observe(item, host.clock.now())
@@ -403,7 +405,7 @@ async def test_nor_on_a_bridge_network(seed):
 async def test_a_part_of_a_subnet_without_whole_indices_gives_its_addresses_one_by_one():
     (host,) = World().hosts
     network = await blue(host)
-    layout, within, got = Layout.of(network), ip_network("fd00:1::1:0/126"), []
+    layout, within, got = AddressLayout.of(network), ip_network("fd00:1::1:0/126"), []
     for number in range(4):
         to = AddressRecipient(host.features.addresses.ctx, network, layout, bytes([number]) * 16)
         got += (await allocate_in_range(to, within)).ips

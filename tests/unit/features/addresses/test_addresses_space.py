@@ -8,7 +8,7 @@ from meshd.core.state.addresses.singles import grant_index_of, pseudo_network_id
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.addresses.space import grant_addresses, prefetch_blocks, prefetch_if_low, request_block
-from meshd.features.networks.networks import by_id, create_network, ensure_default_bridge
+from meshd.features.networks.networks import create_network, ensure_default_bridge, get_live_network
 from meshd.features.networks.removal import remove_network
 from meshd.features.networks.update import NetworkUpdate
 from meshd.messages import BlockAsk
@@ -41,9 +41,13 @@ async def test_more_is_fetched_once_any_subnet_runs_low_and_never_for_a_bridge()
     _, two = blue(2, V4, SECOND)
     give(two, 8, 2)
     give(two, 264, 2)
-    assert fetched(prefetch_if_low, two, two.features.networks.grant_requests, by_id(two, NET)) == []
+    assert (
+        fetched(prefetch_if_low, two, two.features.networks.grant_requests, get_live_network(two, NET)) == []
+    )
     use(two, 264, 265)
-    assert fetched(prefetch_if_low, two, two.features.networks.grant_requests, by_id(two, NET)) == [NET]
+    assert fetched(
+        prefetch_if_low, two, two.features.networks.grant_requests, get_live_network(two, NET)
+    ) == [NET]
     assert (
         fetched(prefetch_if_low, two, two.features.networks.grant_requests, await ensure_default_bridge(two))
         == []

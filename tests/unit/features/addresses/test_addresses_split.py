@@ -4,13 +4,13 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.singles import find_pair_split_grant, grant_index_of, pseudo_network_id
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import InUse, Unavailable
 from meshd.features.addresses.per_family import allocate
 from meshd.features.addresses.space import grant_addresses
-from meshd.features.addresses.split import reserve_single, split_pair_for_peer, write_root_grant
+from meshd.features.addresses.split import reserve_one_family, split_pair_for_peer, write_root_grant
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.messages import BlockAsk
@@ -42,20 +42,22 @@ async def test_on_a_bridge_an_address_is_in_use_by_who_has_it_alone_or_with_its_
     both = (await allocate(whole)).ips
     for ip, holder in ((FOUR, half), (FAR, half), (both[1], whole)):
         with pytest.raises(InUse) as caught:
-            await reserve_single(other, ip)
+            await reserve_one_family(other, ip)
         assert caught.value.holders == (holder.endpoint,)
-        await reserve_single(other._replace(mine={holder.endpoint}), ip)
-    await reserve_single(other, SIX)
+        await reserve_one_family(other._replace(mine={holder.endpoint}), ip)
+    await reserve_one_family(other, SIX)
     one.usage.reserve(network.id, 9, b"x" * 16)
     with pytest.raises(InUse) as caught:
-        await reserve_single(other, FOUR)
+        await reserve_one_family(other, FOUR)
     assert {*caught.value.holders} == {half.endpoint, b"x" * 16}
     assert one.disk.batches == [[network]]
 
 
 async def test_a_free_index_is_fetched_and_split_once_for_two_that_take_its_addresses_at_once():
     one, two = blue(2, V4, V6)
-    await at_once(reserve_single(recipient(two, b"a"), FOUR), reserve_single(recipient(two, b"b"), SIX))
+    await at_once(
+        reserve_one_family(recipient(two, b"a"), FOUR), reserve_one_family(recipient(two, b"b"), SIX)
+    )
     assert (splits(one), splits(two)) == ([], [9])
     assert two.usage.of(SINGLES).holders == {
         grant_index_of(FOUR): (b"a" * 16,),
@@ -68,7 +70,7 @@ async def test_a_free_index_is_fetched_and_split_once_for_two_that_take_its_addr
 async def test_the_owner_splits_an_index_of_which_its_endpoint_uses_half_and_keeps_that_half(taker):
     hosts = blue(3, V4, V6)
     found = await half_used(hosts[1])
-    await reserve_single(recipient(hosts[taker]), SIX)
+    await reserve_one_family(recipient(hosts[taker]), SIX)
     assert splits(hosts[1]) == splits(hosts[taker]) == [9]
     assert [hosts[0].grants.owner_of(SINGLES, grant_index_of(ip)) for ip in (FOUR, SIX)] == [
         hosts[1].me,
@@ -85,9 +87,9 @@ async def test_an_index_is_not_split_without_its_owner():
     with pytest.raises(
         Unavailable, match="fd00:1::9 of network blue belong to host host2, which is not alive"
     ):
-        await reserve_single(recipient(one), SIX)
+        await reserve_one_family(recipient(one), SIX)
     with pytest.raises(Unavailable, match="in a block owned by host2, which did not transfer it"):
-        await reserve_single(recipient(one), *packed("fd00:1::8"))
+        await reserve_one_family(recipient(one), *packed("fd00:1::8"))
     assert asked(one) == []
 
 
@@ -95,9 +97,9 @@ async def test_an_index_that_was_given_twice_is_not_split():
     one, two, three = blue(3, V4, V6)
     grant = give(two, 9, 1)
     await half_used(two)
-    two.take(grant_item(Grant(NET, 9, 1, three.me, one.me, grant.body.parent)))
+    two.take(grant_to_record(Grant(NET, 9, 1, three.me, one.me, grant.body.parent)))
     with pytest.raises(Unavailable, match="quarantined"):
-        await reserve_single(recipient(two), SIX)
+        await reserve_one_family(recipient(two), SIX)
 
 
 async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_its_index():
@@ -105,7 +107,7 @@ async def test_an_address_is_not_used_where_the_owner_answers_and_has_not_split_
     found = await half_used(two)
     two.usage.forget(found.id, two.clock.now())
     with pytest.raises(Unavailable, match="cannot be allocated separately"):
-        await reserve_single(recipient(one), SIX)
+        await reserve_one_family(recipient(one), SIX)
 
 
 async def test_an_index_whose_endpoint_has_both_addresses_is_split_only_for_that_endpoint():
@@ -113,17 +115,17 @@ async def test_an_index_whose_endpoint_has_both_addresses_is_split_only_for_that
     await allocate(recipient(one, b"w"), (FOUR,))
     assert await split_pair_for_peer(one.features.addresses.ctx, NET, 9) is None
     with pytest.raises(InUse, match="and fd00:1::9 are in use") as caught:
-        await reserve_single(recipient(one), SIX)
+        await reserve_one_family(recipient(one), SIX)
     assert (caught.value.holders, splits(one)) == ((b"w" * 16,), [])
-    await reserve_single(recipient(one)._replace(mine={b"w" * 16}), FOUR)
+    await reserve_one_family(recipient(one)._replace(mine={b"w" * 16}), FOUR)
     assert splits(one) == [9]
 
 
 async def test_a_host_that_has_not_heard_of_a_split_is_told_by_the_owner():
     one, two = blue(2, V4, V6)
     one.world.gossip = False
-    await reserve_single(recipient(one), FOUR)
-    await reserve_single(recipient(two), SIX)
+    await reserve_one_family(recipient(one), FOUR)
+    await reserve_one_family(recipient(two), SIX)
     assert (splits(one), splits(two)) == ([9], [9])
     assert find_pair_split_grant(two.grants, NET, 9) == find_pair_split_grant(one.grants, NET, 9)
 
@@ -150,7 +152,7 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
         told.append(await split_pair_for_peer(one.features.addresses.ctx, NET, 9))
 
     one.writer.commit = slowly
-    nursery.start_soon(reserve_single, recipient(one), SIX)
+    nursery.start_soon(reserve_one_family, recipient(one), SIX)
     await wait_all_tasks_blocked()
     nursery.start_soon(answer)
     await wait_all_tasks_blocked()
@@ -162,15 +164,15 @@ async def test_a_split_counts_at_once_and_is_told_when_it_is_on_disk(nursery):
 
 async def test_index_split_by_another_host_is_reported_and_its_free_address_is_usable():
     one, two, _ = blue(3, V4, V6, successors=1)
-    await reserve_single(recipient(two), FOUR)
+    await reserve_one_family(recipient(two), FOUR)
     assert [await split_pair_for_peer(one.features.addresses.ctx, NET, 9)] == two.disk.batches[-1]
-    await reserve_single(recipient(one), SIX)
+    await reserve_one_family(recipient(one), SIX)
 
 
 async def test_no_single_address_is_given_before_the_creator_is_known():
     (one,) = blue(1, V4, V6, granted=False)
     with pytest.raises(Unavailable, match="which host created the network") as caught:
-        await reserve_single(recipient(one), FAR)
+        await reserve_one_family(recipient(one), FAR)
     assert caught.value.hint == "retry once this host has synced with the other hosts"
     with pytest.raises(Unavailable, match="which host created the network"):
         await write_root_grant(one, NET)
@@ -180,7 +182,7 @@ async def test_a_creator_that_is_away_is_named_and_not_asked():
     one, two = blue(2, V4, V6)
     one.world.down.add(one.me)
     with pytest.raises(Unavailable, match=r"host1, which created the network .* is not alive") as caught:
-        await reserve_single(recipient(two), FAR)
+        await reserve_one_family(recipient(two), FAR)
     assert caught.value.hint.endswith("meshctl forget host1 --fenced")
     assert asked(two) == []
 

@@ -209,14 +209,14 @@ async def test_prune_refuses_an_empty_file_and_a_network_in_use(site):
 
 async def test_prune_accepts_that_a_network_is_removed_during_planning(site, monkeypatch):
     await site.apply(BLUE)
-    plan_settings = networks.plan_settings
+    plan_settings = networks.settings_from_request
 
     async def after_removal(*args):
-        monkeypatch.setattr(networks, "plan_settings", plan_settings)
+        monkeypatch.setattr(networks, "settings_from_request", plan_settings)
         await removal.remove_network(site.cluster, "blue")
         return await plan_settings(*args)
 
-    monkeypatch.setattr(networks, "plan_settings", after_removal)
+    monkeypatch.setattr(networks, "settings_from_request", after_removal)
     await site.apply("[network.red]", prune=True)
     assert [each.name for each in site.cluster.networks.values()] == ["red"]
 
@@ -290,13 +290,17 @@ async def test_every_write_keeps_shared_flows_and_exposes_no_backend(site, monke
     async def check(source, items):
         await committed(source, items)
         seen.append(items)
-        assert judging.judge(other.features.policy.policy_ctx, "web", "db", "5432", "").allowed
-        assert not judging.judge(other.features.policy.policy_ctx, "cache", "db", "5432", "").allowed
+        assert judging.run_policy_test(other.features.policy.policy_ctx, "web", "db", "5432", "").allowed
+        assert not judging.run_policy_test(
+            other.features.policy.policy_ctx, "cache", "db", "5432", ""
+        ).allowed
         for service in other.features.services.service_table.values():
             port = service.ports[0].partition(":")[0]
             assert not (
                 service.published
-                and judging.judge(other.features.policy.policy_ctx, "outside", service.name, port, "").allowed
+                and judging.run_policy_test(
+                    other.features.policy.policy_ctx, "outside", service.name, port, ""
+                ).allowed
             )
 
     monkeypatch.setattr(site.world, "committed", check)

@@ -200,7 +200,7 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
     with pytest.raises(NotFound, match="no bridge 'x0'"):
         await bridges.remove(site.cluster, "x0")
     site.kernel.nics["x0"] = Nic("x0", kind=kind)
-    monkeypatch.setattr(managers, "owner", lambda nic: owner)
+    monkeypatch.setattr(managers, "find_interface_manager", lambda nic: owner)
     for change, said in ((bridges.create, BridgeRequest("x0")), (bridges.remove, "x0")):
         with pytest.raises(Conflict) as caught:
             await change(site.cluster, said)
@@ -211,7 +211,10 @@ async def test_a_device_of_the_hosts_is_neither_made_nor_removed_and_its_manager
 
 
 async def test_neither_a_recorded_bridge_nor_a_networks_device_is_taken_back(site):
-    for nic in (site.kernel.nics["br0"], Nic("eth0.10", alias=names.alias(site.cluster.mark, b"n" * 16))):
+    for nic in (
+        site.kernel.nics["br0"],
+        Nic("eth0.10", alias=names.ownership_alias(site.cluster.mark, b"n" * 16)),
+    ):
         assert bridges.unrecorded_bridge_id(site.cluster, nic) is None
 
 

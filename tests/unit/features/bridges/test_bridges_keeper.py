@@ -239,7 +239,7 @@ async def test_what_is_removed_while_the_keeper_waits_is_not_put_back(site, remo
     async with trio.open_nursery() as nursery, site.cluster.locks.lan_bridge_lock:
         nursery.start_soon(keeper.check_ports)
         await trio.testing.wait_all_tasks_blocked()
-        await bridges.save(site.cluster, id_, replace(bridge, ports=()))
+        await bridges.commit_bridge_record(site.cluster, id_, replace(bridge, ports=()))
         if removed == "bridge":
             await bridges.forget(site.cluster.writer, id_)
     assert site.kernel.moves == []

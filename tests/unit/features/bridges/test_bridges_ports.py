@@ -192,17 +192,17 @@ async def test_a_restart_undoes_what_was_recorded_and_not_done(site, autojump_cl
     async def lost(*_):
         raise Killed
 
-    saved = ports.save
+    saved = ports.commit_bridge_record
 
     async def save_once(*args):
-        monkeypatch.setattr(ports, "save", lost)  # nothing more gets to the disk
+        monkeypatch.setattr(ports, "commit_bridge_record", lost)  # nothing more gets to the disk
         await saved(*args)
 
-    monkeypatch.setattr(ports, "save", save_once)
+    monkeypatch.setattr(ports, "commit_bridge_record", save_once)
     with pytest.raises(Killed):
         await site.add()
     assert (site.ports, site.master()) == ([("eth0", True)], "")
-    monkeypatch.setattr(ports, "save", saved)
+    monkeypatch.setattr(ports, "commit_bridge_record", saved)
     await ports.recover_unconfirmed_port(site.cluster)
     assert (site.ports, site.reverted()) == ([], ["the daemon exited while the port was being added"])
     assert site.kernel.moves[-1][0] == "leave"
@@ -270,7 +270,9 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
     site, autojump_clock, monkeypatch, program
 ):
     monkeypatch.setattr(
-        managers, "owner", lambda nic: InterfaceManager(program, "/etc/x") if nic.name == "eth0" else None
+        managers,
+        "find_interface_manager",
+        lambda nic: InterfaceManager(program, "/etc/x") if nic.name == "eth0" else None,
     )
     with pytest.raises(Conflict, match=f"{program}.* manages eth0 and would undo") as caught:
         await site.add()
@@ -280,7 +282,7 @@ async def test_a_card_of_a_manager_that_keeps_at_it_is_refused_with_its_lines(
 
 async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autojump_clock, monkeypatch):
     owner = InterfaceManager("systemd-networkd", "/etc/systemd/network/all.network")
-    monkeypatch.setattr(managers, "owner", lambda nic: owner if nic.name == "br0" else None)
+    monkeypatch.setattr(managers, "find_interface_manager", lambda nic: owner if nic.name == "br0" else None)
     with pytest.raises(Conflict, match="manages br0 too") as caught:
         await site.add()
     assert "Unmanaged=yes" in caught.value.hint
@@ -289,7 +291,9 @@ async def test_a_bridge_that_a_manager_takes_for_its_own_is_refused(site, autoju
 
 async def test_ifupdown_is_warned_of(site, autojump_clock, monkeypatch):
     monkeypatch.setattr(
-        managers, "owner", lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces", dhcp=True)
+        managers,
+        "find_interface_manager",
+        lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces", dhcp=True),
     )
     site.kernel.on[2] = DeviceConfiguration(b"", 3, leased=("192.0.2.5",))
     added = await site.add()
@@ -302,12 +306,12 @@ async def test_a_card_that_network_manager_watches_is_refused_with_the_lines_tha
     site, autojump_clock, monkeypatch
 ):
     owner = InterfaceManager("NetworkManager", "uuid", watches=True)
-    monkeypatch.setattr(managers, "owner", lambda nic: owner)
+    monkeypatch.setattr(managers, "find_interface_manager", lambda nic: owner)
     with pytest.raises(Conflict, match="watches eth0, and would reconfigure it once it leaves br0") as caught:
         await site.add()
     assert "unmanaged-devices+=interface-name:br0;interface-name:eth0" in caught.value.hint
     assert caught.value.lines == ["nmcli general reload"]
-    monkeypatch.setattr(managers, "owner", lambda nic: owner if nic.name == "br0" else None)
+    monkeypatch.setattr(managers, "find_interface_manager", lambda nic: owner if nic.name == "br0" else None)
     await site.add()  # what is watched on the bridge alone hurts nothing
     assert site.ports
 
@@ -412,7 +416,7 @@ async def test_record_and_moves_carry_what_card_bridge_and_other_ports_had(site,
 
 async def test_a_bridge_keeps_its_mac_when_a_card_with_another_leaves(site, autojump_clock):
     found = (await site.add()).found
-    await bridges.save(site.cluster, found.id, replace(found.bridge, mac=OTHER_MAC))
+    await bridges.commit_bridge_record(site.cluster, found.id, replace(found.bridge, mac=OTHER_MAC))
     await ports.remove(site.cluster, "br0", "eth0")
     assert site.cluster.bridges[found.id].mac == OTHER_MAC
 
@@ -480,7 +484,7 @@ async def test_ports_of_the_hosts_own_bridge_are_left_to_whoever_manages_it(
     site, autojump_clock, monkeypatch, owner, adds, removes
 ):
     site.kernel.nics["lan0"] = Nic("lan0", kind="bridge")
-    monkeypatch.setattr(managers, "owner", lambda nic: owner)
+    monkeypatch.setattr(managers, "find_interface_manager", lambda nic: owner)
     with pytest.raises(Conflict) as adding:
         await site.add(bridge="lan0")
     with pytest.raises(Conflict) as removing:
@@ -493,7 +497,9 @@ async def test_a_lease_that_is_not_the_managers_and_rules_that_name_the_card_are
     site, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(
-        managers, "owner", lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces")
+        managers,
+        "find_interface_manager",
+        lambda nic: InterfaceManager("ifupdown", "/etc/network/interfaces"),
     )
     site.kernel.on[2] = DeviceConfiguration(b"", 1, leased=("192.0.2.5",))
     _, lease, rules = (await site.add()).warnings
@@ -563,7 +569,7 @@ async def test_of_two_ports_the_one_that_is_named_is_meant(site, autojump_clock)
 async def test_a_bridge_takes_as_many_cards_as_its_record_holds(site):
     id_, bridge = recorded(site.cluster, "br0")
     others = tuple(BridgePort(f"card{n}", OTHER_MAC, BOOT, 100 + n) for n in range(63))
-    await bridges.save(site.cluster, id_, replace(bridge, ports=others))
+    await bridges.commit_bridge_record(site.cluster, id_, replace(bridge, ports=others))
     await site.add()
     await ports.confirm(site.cluster)
     with pytest.raises(Conflict, match="bridge br0 already has the maximum of 64 interfaces"):

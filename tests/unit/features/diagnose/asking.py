@@ -35,11 +35,11 @@ async def ends(host, source, target):
 def judge(evidence):
     """Return the verdict on one path from a container."""
     found = path.check_container_path(evidence)
-    return faults.verdict([*found, *path.reply_findings(evidence, found)])
+    return faults.build_verdict([*found, *path.reply_findings(evidence, found)])
 
 
 def judge_hosts(evidence, *, endpoint):
-    return faults.verdict(path.check_host_path(evidence, endpoint=endpoint))
+    return faults.build_verdict(path.check_host_path(evidence, endpoint=endpoint))
 
 
 class Tcp:

@@ -93,7 +93,7 @@ async def test_a_former_address_leads_to_its_container(hosts, wiki):
 
 @pytest.mark.parametrize("name, selector", [("db", ()), ("sql", ("com.docker.compose.service=db",))])
 async def test_a_service_without_backends_names_the_last_one(hosts, name, selector):
-    host, network = hosts[0], networks.resolve(hosts[0], "wiki").id
+    host, network = hosts[0], networks.find_by_name_or_id(hosts[0], "wiki").id
     await Container(host, "wiki/app").start()
     for each in ("wiki/db", "wiki/cron", "blog/db"):
         await (await Container(hosts[1], each).start()).stop()

@@ -19,7 +19,7 @@ UNANSWERED = ("warn", "host2: no answer to queries over TCP", "meshctl ping host
 
 @pytest.fixture(autouse=True)
 def _ignore_this_machines_rules(monkeypatch):
-    monkeypatch.setattr("meshd.features.diagnose.collisions.findings", list)
+    monkeypatch.setattr("meshd.features.diagnose.collisions.find_rule_collisions", list)
 
 
 @pytest.mark.parametrize(
@@ -57,11 +57,11 @@ def test_failed_hosts_are_named_in_order_and_the_first_is_to_be_pinged():
     here, *others = World(9).hosts
     ranked(here, others.pop(), Rank.LEFT)
     here.members[others[0].me].suspicion = SimpleNamespace()
-    assert doctor.hosts(here) == Finding("hosts", "ok", "8 alive")
+    assert doctor.check_failed_hosts(here) == Finding("hosts", "ok", "8 alive")
     for host in reversed(others[1:]):
         ranked(here, host, Rank.FAILED)
     detail = "2 alive; failed: host3, host4, host5, host6, host7 and 1 more"
-    assert doctor.hosts(here) == Finding("hosts", "warn", detail, "meshctl ping host3")
+    assert doctor.check_failed_hosts(here) == Finding("hosts", "warn", detail, "meshctl ping host3")
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_a_minute_without_agreement_is_a_warning(hosts, ago_s, line):
     here = World(hosts).hosts[0]
     here.world.time += 900
     here.node.anti_entropy.agreed_at = here.clock.now() - ago_s
-    assert doctor.agreement(here) == Finding("agreement", *line)
+    assert doctor.check_records_in_sync(here) == Finding("agreement", *line)
 
 
 def test_a_host_that_has_just_found_a_peer_gets_a_minute_to_agree():
@@ -85,9 +85,9 @@ def test_a_host_that_has_just_found_a_peer_gets_a_minute_to_agree():
     here.sees(other, Rank.FAILED)
     here.world.time += 900
     here.sees(other, Rank.ALIVE)
-    assert doctor.agreement(here).state == "ok"
+    assert doctor.check_records_in_sync(here).state == "ok"
     here.world.time += 60
-    assert doctor.agreement(here).state == "warn"
+    assert doctor.check_records_in_sync(here).state == "warn"
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_the_versions_of_hosts_that_are_alive_are_compared(theirs, line):
     ranked(here, others[-1], Rank.FAILED)
     for id_ in reversed([*here.members]):
         here.members[id_] = here.members.pop(id_)
-    assert doctor.versions(here) == Finding("versions", *line)
+    assert doctor.check_same_version(here) == Finding("versions", *line)
 
 
 def test_a_cluster_without_an_operators_key_is_warned():
@@ -117,13 +117,13 @@ def test_a_cluster_without_an_operators_key_is_warned():
 
 def test_what_the_kernel_has_wrong_is_counted():
     (here,) = World().hosts
-    assert doctor.kernel(here) == Finding("kernel", "ok", "matches the desired state")
+    assert doctor.check_kernel_drift(here) == Finding("kernel", "ok", "matches the desired state")
     here.reconciler.found["stale"] = ["a", "b"]
-    assert doctor.kernel(here) == Finding(
+    assert doctor.check_kernel_drift(here) == Finding(
         "kernel", "warn", "differs from the desired state: 2 stale", "meshctl diff"
     )
     here.reconciler.found["missing"] = ["c"]
-    assert doctor.kernel(here).detail == "differs from the desired state: 1 missing, 2 stale"
+    assert doctor.check_kernel_drift(here).detail == "differs from the desired state: 1 missing, 2 stale"
 
 
 def test_little_room_is_a_warning_and_no_folder_a_failure(disk, monkeypatch, tmp_path):
@@ -227,5 +227,5 @@ async def test_hosts_examine_themselves_and_one_that_is_silent_has_failed():
 async def test_neither_records_nor_clock_are_compared_with_a_failed_host():
     here, there = connected(2)
     ranked(here, there, Rank.FAILED)
-    assert doctor.agreement(here).detail == "no other live host to compare with"
+    assert doctor.check_records_in_sync(here).detail == "no other live host to compare with"
     assert (await doctor.check_clock_and_tcp(here))[0].detail == "no other host to compare with"

@@ -7,7 +7,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.diagnose import causes, firewalls, kubernetes
 from meshd.features.diagnose.facts import Device, Route, Rule, Seen
 from meshd.features.diagnose.faults import FaultLocation
-from meshd.features.diagnose.legs import Traffic
+from meshd.features.diagnose.legs import TrafficToAccept
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
@@ -38,7 +38,7 @@ async def nodes(count=1):
 
 
 def failed(host):
-    return {check.check: check for check in kubernetes.checks(host) if check.state != "ok"}
+    return {check.check: check for check in kubernetes.run_node_checks(host) if check.state != "ok"}
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ async def test_only_a_pods_primary_network_needs_the_option(plugins, name, ifnam
             in failed(host)["Kubernetes network"].detail
         )
     else:
-        assert list(kubernetes.checks(host)) == []
+        assert list(kubernetes.run_node_checks(host)) == []
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,9 @@ async def test_a_host_without_an_address_is_named(plugins):
 )
 def test_no_remedy_changes_kube_proxys_rules(table, chain, advised):
     seen = Seen(dropped="'reject'", dropped_by=Rule("ip", table, chain, 7))
-    (fault,) = firewalls.dropping_rule_faults(FaultLocation("host1"), seen, "the packets", Traffic.udp(53))
+    (fault,) = firewalls.dropping_rule_faults(
+        FaultLocation("host1"), seen, "the packets", TrafficToAccept.udp(53)
+    )
     assert (bool(fault.command), "that rule" in fault.remedy) == (advised, advised)
 
 

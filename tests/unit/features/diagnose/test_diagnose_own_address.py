@@ -3,7 +3,7 @@
 import pytest
 
 from meshd.features.diagnose import causes
-from meshd.features.diagnose.facts import Device, End, Path, Qdisc, Reply, Route, Survey
+from meshd.features.diagnose.facts import Device, End, PathEvidence, Qdisc, Reply, Route, Survey
 from meshd.features.diagnose.faults import FaultLocation
 from tests.unit.features.diagnose.asking import judge
 
@@ -23,7 +23,9 @@ HOST, CONTAINER = FaultLocation("host1"), FaultLocation.of(WEB)
 def test_a_closed_port_of_the_source_itself_is_no_routing_fault(listening, ending):
     route = Route(WEB.ip, "local", "lo", subnet="10.1.0.0/20", subnet_device="eth0")
     inside = {WEB.id: Survey(routes={"out": route}, listening=listening)}
-    found = judge(Path(WEB, WEB, "blue", 1450, 50, 81, reply=Reply("refused"), inside=inside, looped=True))
+    found = judge(
+        PathEvidence(WEB, WEB, "blue", 1450, 50, 81, reply=Reply("refused"), inside=inside, looped=True)
+    )
     assert found.verdict == f"nothing listens on port 81 of web{ending}"
     assert not any(step.command for step in found.steps)
 
@@ -33,7 +35,7 @@ def test_a_closed_port_of_the_source_itself_is_no_routing_fault(listening, endin
 @pytest.mark.parametrize("to_endpoint", [False, True])
 def test_only_another_endpoints_address_on_a_containers_loopback_is_deleted(place, device, to_endpoint):
     route = Route("10.1.0.3", "local", "lo", subnet_device=device)
-    (step,) = causes.misrouted(place, route, to_endpoint=to_endpoint)
+    (step,) = causes.misrouting_faults(place, route, to_endpoint=to_endpoint)
     assert bool(step.command) == ((place, device, to_endpoint) == (CONTAINER, "lo", True))
 
 

@@ -7,9 +7,10 @@ from meshd.features.diagnose.facts import (
     Device,
     End,
     HostEvidence,
+    HostUnderlayInfo,
     Interface,
     NoAnswerReason,
-    Path,
+    PathEvidence,
     Qdisc,
     Reply,
     Route,
@@ -17,7 +18,6 @@ from meshd.features.diagnose.facts import (
     Seen,
     Step,
     Survey,
-    Underlay,
 )
 from tests.unit.features.diagnose.asking import judge, judge_hosts
 
@@ -34,7 +34,7 @@ THERE = HostEvidence(
     VERSIONS, {"bb": Interface(True, "eth0", True, ("10.1.0.3",))}, carried=1500, answer="answered",
     seen={"out": CAME, "back": LEFT, **GOSSIP[1]},
 )  # fmt: skip
-PATH = Path(WEB, DB, "blue", 1450, 50, facts={"h1": HERE, "h2": THERE})
+PATH = PathEvidence(WEB, DB, "blue", 1450, 50, facts={"h1": HERE, "h2": THERE})
 SILENT = Reply("silent")
 RULE = "'udp dport 4789 drop' in chain input of table inet other"
 
@@ -101,7 +101,7 @@ BROKEN = {
     "host2's card computes wrong checksums": broken(there={"checksums": "host2's card computes wrong checksums"}),
     "host2 drops packets from web to db: bridged": broken(there=seen(THERE, out_bare=Seen(dropped="bridged"))),
     "db does not answer web; the cause is unknown; ruled out: the containers' interfaces": broken(),
-    "host1 uses the VXLAN port 4789, and host2 uses 8472": broken(underlays={"h1": Underlay(vxlan_port=4789), "h2": Underlay(vxlan_port=8472)}),
+    "host1 uses the VXLAN port 4789, and host2 uses 8472": broken(underlays={"h1": HostUnderlayInfo(vxlan_port=4789), "h2": HostUnderlayInfo(vxlan_port=8472)}),
     "host2's end of the encrypted tunnel (WireGuard) is down: no device": broken(there={"tunnel": ("no device", "")}, wireguard_port=17947),
     "host2's conntrack table is full": broken(there={**ARRIVES, "survey": Survey(settings=CONNTRACK)}),
     "host2 drops UDP 4789: the policy of chain INPUT": broken(there={**ARRIVES, "survey": Survey(legacy=LEGACY)}),
@@ -153,7 +153,9 @@ def test_a_rate_limit_that_drops_large_packets_is_told_from_a_narrow_path(kind, 
 
 
 def test_a_refusal_from_outside_is_not_blamed_on_a_missing_service_alone():
-    found = judge(Path(WEB, OUTSIDE, "blue", 1450, 50, 8080, facts={"h1": HERE}, reply=Reply("refused")))
+    found = judge(
+        PathEvidence(WEB, OUTSIDE, "blue", 1450, 50, 8080, facts={"h1": HERE}, reply=Reply("refused"))
+    )
     assert found.verdict.startswith("192.0.2.9 refuses connections to port 8080")
     assert "NAT rule" in found.verdict
     assert found.remedy.endswith("nft list ruleset")

@@ -118,11 +118,11 @@ async def test_a_frozen_cgroup_names_the_runtime(hosts, cgroup, remedy):
 async def test_doctor_lists_only_this_hosts_paused_containers(hosts):
     one, two = hosts
     await pause(two)
-    (found,) = await paused.findings(two)
+    (found,) = await paused.paused_container_findings(two)
     assert (found.state, found.remedy) == ("warn", "docker unpause shop-1")
-    assert not await paused.findings(one)
+    assert not await paused.paused_container_findings(one)
     await pause(two, undo=True)
-    assert not await paused.findings(two)
+    assert not await paused.paused_container_findings(two)
 
 
 @pytest.mark.parametrize(

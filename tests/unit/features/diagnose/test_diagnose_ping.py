@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.features.diagnose import relay
 from meshd.features.diagnose.evidence import LOOK
-from meshd.features.diagnose.facts import End, HostEvidence, Path, Seen
+from meshd.features.diagnose.facts import End, HostEvidence, PathEvidence, Seen
 from tests.support.world import World
 from tests.unit.features.diagnose.asking import judge_hosts
 
@@ -17,7 +17,7 @@ BANNED = Seen(frozenset({"arrives"}), "'tcp dport 7947 drop' in chain input of t
 
 
 def ping(here, there, **more):
-    path = Path(WEB, DB, "blue", 1450, 50, facts={"h1": here, "h2": there})
+    path = PathEvidence(WEB, DB, "blue", 1450, 50, facts={"h1": here, "h2": there})
     return judge_hosts(replace(path, **more), endpoint=False)
 
 
@@ -52,7 +52,7 @@ async def test_rate_limited_rejections_are_not_taken_for_packet_loss(
     async def connect(*_):
         return next(turns)
 
-    monkeypatch.setattr(relay, "connect", connect)
+    monkeypatch.setattr(relay, "probe_tcp_port", connect)
     hosts = relay.Hosts(here, [there.me.hex()])
     assert not await hosts.ask(LOOK, {there.me.hex(): None})
     assert (hosts.connections_lost is not None) == lossy

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.api.status import UnhealthyShape, unhealthy
+from meshd.api.status import UnhealthyShape, unhealthy_containers
 from meshd.features.diagnose import stopped
-from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, collect
+from meshd.features.diagnose.stopped import StoppedContainer, StoppedContainers, list_stopped_containers
 from meshd.features.endpoints.detach import release_from_earlier_boots
 from tests.support.stopping import Container, docker_hosts
 
@@ -23,18 +23,18 @@ async def test_every_host_lists_a_container_until_it_runs_again_or_is_removed(ho
     await db.stop(FinishedAt="2023-11-14T22:13:20.500000001Z")
     entry = StoppedContainer("wiki-db-1", ["db"], "wiki", "db", "host2", "wiki", [db.ip], 1700000000.5, 137)
     for host in hosts:
-        assert await collect(host) == StoppedContainers([], [entry])
+        assert await list_stopped_containers(host) == StoppedContainers([], [entry])
     await db.start()
-    assert await collect(hosts[0]) == NOTHING
+    assert await list_stopped_containers(hosts[0]) == NOTHING
     await db.stop()
     db.remove()
-    assert await collect(hosts[0]) == NOTHING
+    assert await list_stopped_containers(hosts[0]) == NOTHING
 
 
 @pytest.mark.parametrize("options", [{"one_off": True}, {"runtime": "cni"}])
 async def test_one_offs_and_containers_that_may_have_been_removed_are_not_listed(hosts, options):
     await (await Container(hosts[1], "wiki/db", **options).start()).stop()
-    assert await collect(hosts[0]) == NOTHING
+    assert await list_stopped_containers(hosts[0]) == NOTHING
 
 
 async def test_a_disconnected_container_is_not_listed_even_after_it_stops(hosts):
@@ -42,7 +42,7 @@ async def test_a_disconnected_container_is_not_listed_even_after_it_stops(hosts)
     db.network = "bridge"
     for running in (True, False):
         await db.stop(Running=running)
-        assert await collect(hosts[0]) == NOTHING
+        assert await list_stopped_containers(hosts[0]) == NOTHING
 
 
 @pytest.mark.parametrize(
@@ -58,13 +58,13 @@ async def test_a_disconnected_container_is_not_listed_even_after_it_stops(hosts)
 )
 async def test_only_a_job_that_succeeds_by_itself_is_finished(hosts, health, state, finished):
     await (await Container(hosts[1], "wiki/db").start(health=health)).stop(**state)
-    assert [each.finished for each in (await collect(hosts[0])).containers] == [finished]
+    assert [each.finished for each in (await list_stopped_containers(hosts[0])).containers] == [finished]
 
 
 async def test_a_container_that_fails_before_it_is_described_still_has_its_names(hosts):
     db = await Container(hosts[1], "wiki/db").start(name="x", aliases=(), labels=(), labels_pending=True)
     await db.stop(1)
-    (found,) = (await collect(hosts[0])).containers
+    (found,) = (await list_stopped_containers(hosts[0])).containers
     assert (found.name, found.aliases, found.project) == ("wiki-db-1", ["db"], "wiki")
 
 
@@ -73,7 +73,7 @@ async def test_after_a_power_cut_the_time_and_exit_code_are_unknown(hosts):
     (await Container(host, "wiki/db").start()).save(ExitCode=255, FinishedAt="2023-11-15T00:00:00Z")
     host.boot_id = "next"
     await release_from_earlier_boots(host, host.features.addresses.former_addresses)
-    (found,) = (await collect(hosts[0])).containers
+    (found,) = (await list_stopped_containers(hosts[0])).containers
     assert (found.stopped_at, found.exit_code, found.finished) == (None, None, False)
 
 
@@ -83,7 +83,7 @@ async def test_hosts_that_cannot_answer_get_a_warning_each(hosts):
     one.features.docker.ctx.requesters._installation = None
     del two.peers.handlers[stopped.LAST_RUNS.name]
     one.world.down.add(three.me)
-    unreadable, old, down = (await collect(one)).warnings
+    unreadable, old, down = (await list_stopped_containers(one)).warnings
     assert "host1: the unit meshd-docker-names cannot read" in unreadable
     assert "host2: its meshd version" in old
     assert "host3 does not answer" in down
@@ -96,10 +96,10 @@ async def test_only_a_pause_or_a_failed_health_check_makes_a_container_unhealthy
     await Container(hosts[1], "wiki/old").start(health="unhealthy", draining=True)
     web = await Container(hosts[2], "wiki/web").start(failing=("web",))
     db = UnhealthyShape("wiki-db-1", "host2")
-    assert unhealthy(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3")]
+    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-web-1", "host3")]
     await web.stop()
     await Container(hosts[2], "wiki/job").start(health="paused")
-    assert unhealthy(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3")]
+    assert unhealthy_containers(hosts[0]) == [db, UnhealthyShape("wiki-job-1", "host3")]
 
 
 async def test_for_recent_stops_only_hosts_that_lost_an_endpoint_are_asked(hosts):

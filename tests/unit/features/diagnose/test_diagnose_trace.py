@@ -14,10 +14,10 @@ from meshd.features.diagnose.evidence import BEGIN, END, EXAMINE, LOOK
 from meshd.features.diagnose.facts import Device, End, HostEvidence, Reply, Seen, Survey
 from meshd.features.diagnose.requests import Ends, TraceRequest
 from meshd.features.diagnose.stopped import LAST_RUNS
-from meshd.features.endpoints.detach import detach_all
+from meshd.features.endpoints.detach import detach_in_batches
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.queries import NoReplyError
-from meshd.features.monitor.prober import Outage, Prober
+from meshd.features.monitor.prober import DataPathProber, PathOutage
 from meshd.features.networks.networks import create_network
 from meshd.model import Address, Forgotten, Rank
 from tests.support.cluster import BOOT
@@ -59,7 +59,9 @@ async def test_of_several_endpoints_of_one_name_the_one_on_the_same_network_is_m
 @pytest.mark.parametrize("names", [("a", "c"), ("c", "a")])
 async def test_the_hint_says_where_and_when_an_endpoint_was_removed(names):
     host = await cluster()
-    await detach_all(host.features.endpoints.ctx, [bytes.fromhex((await ends(host, "c", "b")).source.id)])
+    await detach_in_batches(
+        host.features.endpoints.ctx, [bytes.fromhex((await ends(host, "c", "b")).source.id)]
+    )
     with pytest.raises(NotFound, match="no endpoint 'c'") as removed:
         await ends(host, *names)
     assert removed.value.hint.startswith("its endpoint on host1 was removed from network green at 1970-01-01")
@@ -413,7 +415,7 @@ async def test_a_ping_tests_both_transports_and_starts_with_the_broken_one(site,
     site.put("there", 2, site.two, network=secret.id)
     await site.ping("host2")
     assert (site.asked.count(("host2", BEGIN)), site.question.network) == (2, secret.id.hex())
-    monkeypatch.setattr(Prober, "outages", lambda _: [Outage(site.two.me, site.one.me, True)])
+    monkeypatch.setattr(DataPathProber, "outages", lambda _: [PathOutage(site.two.me, site.one.me, True)])
     found = await site.ping("host2")
     assert site.question.network == site.blue.hex()
     assert found.steps[-1].detail == "the path monitor reports that WireGuard with host2 is broken"

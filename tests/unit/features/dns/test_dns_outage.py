@@ -38,7 +38,7 @@ async def test_the_alarm_needs_lasting_evidence(
         return period == "d"
 
     monkeypatch.setattr(outage, "any_server_answers", any_answers)
-    nursery.start_soon(outage.watch, host, relay, lambda: ["192.0.2.53"] * servers)
+    nursery.start_soon(outage.watch_resolver_outage, host, relay, lambda: ["192.0.2.53"] * servers)
     await trio.sleep(outage.PERIOD_S / 2)
     for period in periods:
         relay.asked, relay.answered = period != ".", period == "a"

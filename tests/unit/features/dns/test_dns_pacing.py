@@ -6,7 +6,7 @@ import socket
 import pytest
 import trio
 
-from meshd.features.dns.pacing import PAUSE_S, Pacer
+from meshd.features.dns.pacing import PAUSE_S, QueryFloodThrottle
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ async def queue(nursery):
     with sock, sender, select.epoll() as epoll:
         sender.send(b"query")
         epoll.register(sock, select.EPOLLIN)
-        pacer = Pacer(epoll)
+        pacer = QueryFloodThrottle(epoll)
         nursery.start_soon(pacer.run)
         pacer.relayed(sock, 2, drops=7)
         yield pacer, sock, lambda: bool(epoll.poll(0))

@@ -18,7 +18,7 @@ from meshd.errors import KernelError
 from meshd.features.dns import directory, outage, relay, resolvconf, server, shares, tcp, udp
 from meshd.features.dns.server import Resolver
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.agent.sockets import bind
 from tests.support.cluster import BOOT
 from tests.support.world import World
@@ -304,7 +304,7 @@ async def test_a_change_of_lo_is_repaired_at_once_but_not_in_a_tight_loop(rig, m
     await rig.start()
     rig.host.kernel.names.open = lambda **_: [("addr", "169.254.53.53/32 dev lo")]
     for device, repairs in (("eth0", 0), ("lo", 1), ("lo", 1)):
-        rig.resolver.device_changed(DevicesChanged(device))
+        rig.resolver.device_changed(ForeignDevicesChanged(device))
         await settle()
         assert reported() == repairs
     mock_clock.jump(server.REPAIR_PAUSE_S)

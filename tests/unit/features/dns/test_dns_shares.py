@@ -1,11 +1,11 @@
 """Fair sharing of slots between clients."""
 
-from meshd.features.dns.shares import PATIENCE_S, FairSlots
+from meshd.features.dns.shares import PATIENCE_S, FairSlotPool
 
 
 def full(**held):
     evicted = []
-    shares = FairSlots(sum(held.values()), evicted.append)
+    shares = FairSlotPool(sum(held.values()), evicted.append)
     assert all(shares.admit(client, f"{client}{n}", 0) for client in held for n in range(held[client]))
     return shares, evicted
 

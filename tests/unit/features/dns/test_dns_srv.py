@@ -9,7 +9,7 @@ from meshd.core.state.names import Names
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.readiness import RemoteReachability
 from meshd.features.dns import message
-from meshd.features.dns.zone import Client, Zone
+from meshd.features.dns.zone import QuerySender, Zone
 from meshd.features.networks import networks
 from meshd.features.services import manage
 from meshd.features.services.dnsnames import DnsNames
@@ -43,7 +43,7 @@ class Site:
             RemoteReachability(),
             DnsNames(host.features.services.service_table),
         )
-        if (found := zone.answer(name, kind, Client((self.network.id,) if on is None else on))) is None:
+        if (found := zone.answer(name, kind, QuerySender((self.network.id,) if on is None else on))) is None:
             return None
         query = dns.message.make_query(name, kind).to_wire()
         reply = dns.message.from_wire(message.Reply(message.read(query), found, 65535).pack(query))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from meshd.core.state.names import Names
 from meshd.core.state.readiness import RemoteReachability
 from meshd.features.dns import message
-from meshd.features.dns.zone import Client, Zone
+from meshd.features.dns.zone import QuerySender, Zone
 from meshd.model import Endpoint, Network, Subnet
 
 BLUE, RED, HERE, THERE = b"b" * 16, b"r" * 16, b"h" * 16, b"t" * 16
@@ -34,7 +34,7 @@ def site(*endpoints, records=(), failed=()):
 
 def reply(zone, name, kind=message.A, on=(BLUE,), **client):
     """Return the reply as dnspython reads it, or None if the query is relayed."""
-    found = zone.answer(name, kind, Client(on, **client))
+    found = zone.answer(name, kind, QuerySender(on, **client))
     query = dns.message.make_query(name or ".", kind).to_wire()
     return found and dns.message.from_wire(message.Reply(message.read(query), found, 65535).pack(query))
 
@@ -130,7 +130,7 @@ def test_names_follow_endpoints_that_change_and_go():
 
 def test_a_name_with_a_dot_stands_before_a_networks_and_an_address_is_told_once_for_five_seconds():
     zone = site((BLUE, "web.blue", "10.1.0.5"), (BLUE, "web.blue", "10.1.0.5"), (BLUE, "web", "10.1.0.6"))
-    assert zone.answer("web.blue", message.A, Client((BLUE,))).count == 1
+    assert zone.answer("web.blue", message.A, QuerySender((BLUE,))).count == 1
     assert reply(zone, "web.blue").answer[0].to_text() == "web.blue. 5 IN A 10.1.0.5"
 
 

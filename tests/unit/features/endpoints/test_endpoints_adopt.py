@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.endpoints.adopt import adopt, endpoints_without_attachment
+from meshd.features.endpoints.adopt import endpoints_without_attachment, finish_adoptions
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.model import UNKNOWN_NETNS, Key, Kind
@@ -23,7 +23,7 @@ async def test_endpoints_whose_devices_stand_are_taken_over_and_the_others_are_r
     for each in ended:
         del one.kernel.links[each.attachment.host_if]
     assert {*endpoints_without_attachment(one)} == {each.id for each in made}
-    await adopt(one.features.endpoints.ctx)
+    await finish_adoptions(one.features.endpoints.ctx)
     assert {*one.endpoints} == {each.id for each in here}
     assert one.attachments == {
         each.id: replace(
@@ -42,5 +42,5 @@ async def test_endpoints_of_other_hosts_and_those_with_an_attachment_are_left_al
     for host in (one, two):
         await attach(host, AttachRequest("blue", Netns(1, BOOT)))
     one.disk.full = True
-    await adopt(one.features.endpoints.ctx)
+    await finish_adoptions(one.features.endpoints.ctx)
     assert (endpoints_without_attachment(one), len(one.endpoints)) == ([], 2)

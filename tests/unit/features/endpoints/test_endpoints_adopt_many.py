@@ -10,7 +10,7 @@ from meshd.core.plan import names, tunnel
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints import adopt, hostaccess
-from meshd.features.endpoints.detach import detach_all
+from meshd.features.endpoints.detach import detach_in_batches
 from meshd.features.networks import networks
 from meshd.features.networks.update import NetworkUpdate
 from meshd.model import MOVED, Item, Kind, Removed, Version, text_ip
@@ -93,7 +93,7 @@ async def test_all_of_the_backup_that_have_ended_since_are_released(one, autojum
             await networks.create_network(cluster, request)
         stays, *old = await run_on_both(one, cluster)
         one.save()
-        await detach_all(cluster.features.endpoints.ctx, [each.id for each in old])
+        await detach_in_batches(cluster.features.endpoints.ctx, [each.id for each in old])
         web = await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
@@ -151,10 +151,10 @@ async def test_the_tunnel_is_kept_for_as_long_as_the_encrypted_one_of_two_unknow
     monkeypatch.setattr(Tunnels, "ensure", lambda *_, **__: [])  # this kernel has no WireGuard
     monkeypatch.setattr(Tunnels, "drop", lambda *_, **__: None)
     async with one.up() as cluster:
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert cluster.tunnel() is not None
         end(one, *(each for each in made if each.network.id == network))
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert (cluster.tunnel(), len(cluster.kept)) == (None, 1)
 
 
@@ -269,7 +269,10 @@ async def test_a_subnet_that_a_network_of_the_backup_has_is_not_added_and_the_st
         await one.run(cluster, "web")
     one.restore()
     async with one.up() as cluster:
-        assert (len(cluster.attachments), len(networks.resolve(cluster, "blue").body.subnets)) == (1, 1)
+        assert (len(cluster.attachments), len(networks.find_by_name_or_id(cluster, "blue").body.subnets)) == (
+            1,
+            1,
+        )
 
 
 async def test_a_network_gets_its_name_back_only_with_all_options_that_the_kernel_told(one, autojump_clock):

@@ -11,7 +11,7 @@ from meshd.core.plan import names
 from meshd.core.plan.objects import ContainerInterface, Link
 from meshd.errors import Unavailable
 from meshd.features.endpoints import adopt, hostaccess
-from meshd.features.endpoints.detach import release
+from meshd.features.endpoints.detach import write_endpoint_tombstones
 from meshd.features.networks import networks
 from meshd.model import Item, Kind, Version
 from meshd.system.agent.writer import RecordWriter
@@ -40,7 +40,9 @@ def here(request):
 
 async def tombstones(cluster, made):
     """Release endpoints; return their tombstones."""
-    await release(cluster, cluster.features.addresses.former_addresses, [each.id for each in made])
+    await write_endpoint_tombstones(
+        cluster, cluster.features.addresses.former_addresses, [each.id for each in made]
+    )
     return [cluster.store.get(Kind.ENDPOINT, each.id) for each in made]
 
 
@@ -50,7 +52,7 @@ async def test_a_start_with_all_records_reads_no_more_than_the_devices(here, aut
         await here.run(cluster, "web")
         await here.run(cluster, "db")
     here.state.links["other"] = Link("other", "bridge", "", 1500)
-    here.state.links["stray"] = Link("stray", "vxlan", names.alias(cluster.mark, b"n" * 16), 1500)
+    here.state.links["stray"] = Link("stray", "vxlan", names.ownership_alias(cluster.mark, b"n" * 16), 1500)
     here.held_elements = lambda: pytest.fail("the firewall was read")
     async with here.up() as cluster:
         assert cluster.alarms == {}
@@ -97,7 +99,7 @@ async def test_one_container_without_a_tombstone_is_enough_to_stop_giving_addres
         await tombstones(cluster, [made[which]])
     here.state = kernel
     async with here.up() as cluster:
-        assert "no record of" in cluster.alarms.allocation_stopped
+        assert "no record of" in cluster.alarms.allocation_stop_reason
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -106,11 +108,13 @@ async def test_what_several_detaches_left_is_deleted(here, autojump_clock, drive
         await networks.create_network(cluster, replace(BLUE, driver=driver))
         made = [await here.run(cluster, name) for name in ("a", "b", "c")]
         before = copy.deepcopy(here.state)
-        await release(cluster, cluster.features.addresses.former_addresses, [each.id for each in made])
+        await write_endpoint_tombstones(
+            cluster, cluster.features.addresses.former_addresses, [each.id for each in made]
+        )
         await cluster.reconciler.settled()
     here.state = before
     async with here.up() as cluster:
-        assert not cluster.alarms.allocation_stopped
+        assert not cluster.alarms.allocation_stop_reason
         await in_sync(cluster)
         assert len(cluster.endpoints) == 0
         assert not {each.attachment.host_if for each in made} & here.state.links.keys()
@@ -164,7 +168,7 @@ async def test_a_network_that_the_disk_refused_at_the_start_is_written_later(
         async with trio.open_nursery() as nursery:
             cluster.tasks.start(nursery)
             nursery.start_soon(cluster.disk.run, cluster.store.everything)
-            await adopt.adopt(cluster.features.endpoints.ctx)
+            await adopt.finish_adoptions(cluster.features.endpoints.ctx)
             nursery.cancel_scope.cancel()
         assert [*cluster.networks] == [blue.id]
 
@@ -199,7 +203,7 @@ async def test_the_hosts_own_endpoint_outlives_the_containers_only_on_a_known_ne
     async with here.up() as cluster:
         await cluster.writer.commit(both if known else [])
         end(here, *made)
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert (len(cluster.attachments), cluster.kept) == (2 if known else 0, frozenset())
 
 
@@ -259,7 +263,7 @@ async def test_macvlans_hold_their_parents_while_they_wait_and_an_address_of_the
             True,
             False,
         ]
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert cluster.kept == frozenset()
 
 
@@ -278,5 +282,5 @@ async def test_running_macvlans_keep_the_records_that_a_peer_has(here, autojump_
         here.configured[device] = here.configured[each.attachment.host_if]
     async with here.up() as cluster:
         await cluster.writer.commit([THERE, *map(told_by_peer, made)])
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert {cluster.endpoints[id_].name for id_ in cluster.attachments} == {"db", "web"}

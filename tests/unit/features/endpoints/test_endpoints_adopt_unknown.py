@@ -14,8 +14,8 @@ from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.endpoints import adopt
 from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
-from meshd.features.endpoints.detach import detach, detach_all, release
-from meshd.features.endpoints.records import next_version
+from meshd.features.endpoints.detach import detach, detach_in_batches, write_endpoint_tombstones
+from meshd.features.endpoints.records import next_record_version
 from meshd.features.networks import networks
 from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Item, Kind, Removed, Version, text_ip, text_mac
@@ -52,7 +52,7 @@ async def test_a_network_gets_its_name_back_when_it_is_created_as_before(host, a
     web = await lose_network(host, asked)
     async with host.up() as cluster:
         with pytest.raises(NotFound) as caught:
-            networks.resolve(cluster, "blue")
+            networks.find_by_name_or_id(cluster, "blue")
         assert "(10.1.0.0/24), whose name was lost" in caught.value.hint
         with pytest.raises(Conflict, match="internal is no, not yes; nothing was changed"):
             await ensure_network(cluster, replace(asked, internal=True))
@@ -145,11 +145,11 @@ async def test_what_a_detach_left_that_was_cut_short_is_deleted_without_an_alarm
         await networks.create_network(cluster, BLUE)
         web = await host.run(cluster, "web")
         before = copy.deepcopy(host.state)
-        await release(cluster, cluster.features.addresses.former_addresses, [web.id])
+        await write_endpoint_tombstones(cluster, cluster.features.addresses.former_addresses, [web.id])
         await cluster.reconciler.settled()
     host.state = before
     async with host.up() as cluster:
-        assert not cluster.alarms.allocation_stopped
+        assert not cluster.alarms.allocation_stop_reason
         await in_sync(cluster)
         assert (host.state.links, len(cluster.endpoints), cluster.alarms) == ({}, 0, {})
 
@@ -246,7 +246,7 @@ async def test_a_network_that_others_may_know_is_kept_and_used_once_its_record_c
     async with host.up() as cluster:
         await in_sync(cluster)
         assert web.network.id.hex() in cluster.alarms["unknown-networks"]
-        assert ([*cluster.store.all(Kind.GRANT)], cluster.alarms.allocation_stopped) == ([], "")
+        assert ([*cluster.store.all(Kind.GRANT)], cluster.alarms.allocation_stop_reason) == ([], "")
         assert host.state.links == before.links
         assert {of.set for of in before.elements.keys() - host.state.elements.keys()} == {"members4"}
         await cluster.writer.commit([THERE, web.network])
@@ -261,7 +261,7 @@ async def test_a_kept_network_that_is_encrypted_keeps_the_tunnel_until_the_host_
     host.state.links[vxlan.name] = replace(vxlan, vxlan=in_tunnel)
     async with host.up() as cluster:
         assert cluster.tunnel() is None
-        await adopt.adopt(cluster.features.endpoints.ctx)
+        await adopt.finish_adoptions(cluster.features.endpoints.ctx)
         assert cluster.tunnel() is not None
         adopt.stop_adoption(cluster, cluster.features.endpoints.adoption)
         assert (cluster.tunnel(), cluster.kept) == (None, frozenset())
@@ -303,7 +303,7 @@ async def test_an_adopted_container_that_restarts_with_its_address_keeps_its_mac
             await detach(cluster.features.endpoints.ctx, *cluster.endpoints)
             await host.run(cluster, "other", mac=text_mac(web.endpoint.mac))
         for _ in range(2):
-            await detach_all(
+            await detach_in_batches(
                 cluster.features.endpoints.ctx,
                 endpoints_with_address(cluster, web.network, web.endpoint.ips[0]),
             )
@@ -322,8 +322,10 @@ async def test_an_endpoint_that_docker_deletes_by_a_lost_id_is_known_by_its_devi
             host.save()
         web = await host.run(cluster, "web")
         plugged = cluster.store.get(Kind.ATTACHMENT, web.id)
-        joined = replace(web.attachment, owner=binding.owner("d0c", "earlier"), netns_path="docker:/x")
-        await cluster.writer.commit([next_version(cluster, plugged, joined)])
+        joined = replace(
+            web.attachment, owner=binding.attachment_owner("d0c", "earlier"), netns_path="docker:/x"
+        )
+        await cluster.writer.commit([next_record_version(cluster, plugged, joined)])
         if in_backup:
             host.save()
     host.restore()
@@ -385,7 +387,7 @@ async def test_all_containers_that_were_attached_again_outlive_their_tombstones(
     ips = ("10.1.0.8", "10.1.0.9")
     async with host.up() as cluster:
         await networks.create_network(cluster, BLUE)
-        await detach_all(
+        await detach_in_batches(
             cluster.features.endpoints.ctx, [(await host.run(cluster, f"a{ip}", ips=(ip,))).id for ip in ips]
         )
         host.save()

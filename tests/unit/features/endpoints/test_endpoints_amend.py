@@ -5,11 +5,11 @@ import trio
 from msgspec.structs import replace
 
 from meshd.core.plan.changes.ops import DelElement, DelLink, PutElement, SetFirewall
-from meshd.core.plan.elements import element
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.elements import build_element
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.errors import Conflict, KernelError, NotFound
 from meshd.features.endpoints import amend
-from meshd.features.endpoints.amend import publish_ports, update
+from meshd.features.endpoints.amend import replace_published_ports, update_endpoint_record
 from meshd.features.endpoints.detach import detach
 from meshd.model import Kind
 from meshd.system.kernel.host.sockets import Listener
@@ -19,11 +19,14 @@ from tests.support.world import World, attach
 from tests.unit.interleave import after, before, waits_for
 
 WEB = b"w" * 16
-OLD, NEW = (Publication.parse("80:80"),), (Publication.parse("80:80"), Publication.parse("443:443"))
+OLD, NEW = (
+    (PublishedPortRange.parse("80:80"),),
+    (PublishedPortRange.parse("80:80"), PublishedPortRange.parse("443:443")),
+)
 
 
 async def rename(host, id_, name, aliases):
-    await update(host, id_, lambda endpoint: replace(endpoint, name=name, aliases=aliases))
+    await update_endpoint_record(host, id_, lambda endpoint: replace(endpoint, name=name, aliases=aliases))
 
 
 @pytest.fixture
@@ -58,7 +61,7 @@ async def test_what_changes_nothing_writes_nothing(host):
     await rename(host, WEB, "web", ())
     await amend.update_attachment(host, WEB, netns_path="/run/netns/7")
     await amend.update_attachment(host, b"?" * 16, netns_path="/run/netns/7")
-    await publish_ports(host, host.features.services.served, WEB, OLD)
+    await replace_published_ports(host, host.features.services.served, WEB, OLD)
     assert host.disk.batches == []
 
 
@@ -67,13 +70,13 @@ async def test_only_a_live_endpoint_of_this_host_is_changed(host):
         await rename(host.world.hosts[1], WEB, "shop", ())
     await detach(host.features.endpoints.ctx, WEB)
     with pytest.raises(NotFound):
-        await publish_ports(host, host.features.services.served, WEB, NEW)
+        await replace_published_ports(host, host.features.services.served, WEB, NEW)
 
 
 async def test_an_endpoints_own_ports_are_not_in_its_way_and_the_firewall_is_waited_for(host):
     programmed = []
     before(host.reconciler, "settled", lambda: programmed.append(host.endpoints[WEB].published))
-    await publish_ports(host, host.features.services.served, WEB, NEW)
+    await replace_published_ports(host, host.features.services.served, WEB, NEW)
     assert programmed == [("80:80/tcp", "443:443/tcp")]
 
 
@@ -84,14 +87,16 @@ async def test_none_is_published_where_one_port_is_taken(host, holder):
     else:
         await attach(host, ask(cookie=8, published=("443:443",)))
     with pytest.raises(Conflict, match=f"port 443/tcp .* {holder}"):
-        await publish_ports(host, host.features.services.served, WEB, NEW)
+        await replace_published_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ()
 
 
-@pytest.mark.parametrize("op", [SetFirewall(""), PutElement(element("everywhere4", b"\6", b"\0P"), b"")])
+@pytest.mark.parametrize(
+    "op", [SetFirewall(""), PutElement(build_element("everywhere4", b"\6", b"\0P"), b"")]
+)
 async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_caller_has_gone(host, op):
     host.reconciler.refused = {DelLink("mh00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
-    await publish_ports(host, host.features.services.served, WEB, ())
+    await replace_published_ports(host, host.features.services.served, WEB, ())
 
     def goes():
         caller.cancel()
@@ -99,18 +104,18 @@ async def test_ports_that_the_firewall_refuses_are_taken_back_also_when_the_call
 
     after(host.reconciler, "settled", goes)
     with trio.CancelScope() as caller, pytest.raises(KernelError):
-        await publish_ports(host, host.features.services.served, WEB, NEW)
+        await replace_published_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ()
 
 
 @pytest.mark.parametrize(
     "op",
     [
-        DelElement(element("everywhere4", b"\6", b"\0P")),
-        PutElement(element("forwarding", b"mh00000000", bytes(6)), b""),
+        DelElement(build_element("everywhere4", b"\6", b"\0P")),
+        PutElement(build_element("forwarding", b"mh00000000", bytes(6)), b""),
     ],
 )
 async def test_other_refusals_of_the_kernel_keep_no_port_from_being_published(host, op):
     host.reconciler.refused = {op: REFUSED_BY_KERNEL}
-    await publish_ports(host, host.features.services.served, WEB, NEW)
+    await replace_published_ports(host, host.features.services.served, WEB, NEW)
     assert host.endpoints[WEB].published == ("80:80/tcp", "443:443/tcp")

@@ -22,7 +22,7 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.messages import BlockAnswer, BlockAsk
 from meshd.model import MOVED, Attachment, Endpoint, Kind, Version, text_ip
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from tests.support.attaching import ask, made
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
@@ -47,7 +47,7 @@ async def test_attach_makes_one_endpoint_with_its_link_its_records_and_its_rows_
     assert found.endpoint.aliases == ("a", "b")
     assert found.endpoint.host == host.me
     birth = host.kernel.links[found.attachment.host_if]
-    assert birth == PeerSpec(found.attachment.peer_if, found.endpoint.mac, 1450)
+    assert birth == VethPeerSpec(found.attachment.peer_if, found.endpoint.mac, 1450)
     assert len(host.disk.batches) == batches + 1  # both records in one batch: all or nothing
     assert [item.kind for item in host.disk.batches[-1]] == [Kind.ENDPOINT, Kind.ATTACHMENT]
     endpoint = host.disk.batches[-1][0]
@@ -145,7 +145,9 @@ async def test_what_an_endpoint_may_send_besides_its_own_is_this_host_s_record_a
     await made(host)
     found = await attach(host, ask(allow=("dhcp-server,forwarding", "forwarding")))
     assert found.attachment.allow == ("forwarding", "dhcp-server")
-    guarded = host_veth_objects(host.view(), found.id, found.endpoint, networks.facts(found.network)).elements
+    guarded = host_veth_objects(
+        host.view(), found.id, found.endpoint, networks.settings_from_record(found.network)
+    ).elements
     assert {of.set for of in guarded} >= {"forwarding", "dhcp"}
     assert "advertising" not in {of.set for of in guarded}
 

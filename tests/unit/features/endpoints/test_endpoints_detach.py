@@ -11,12 +11,12 @@ from meshd.errors import Conflict, MeshdError, NotFound, Unavailable
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.detach import (
     detach,
-    detach_all,
     detach_all_nowait,
+    detach_in_batches,
     detach_nowait,
-    find,
+    detach_vanished_endpoints,
+    find_endpoint_by_hex_id,
     release_from_earlier_boots,
-    release_vanished,
 )
 from meshd.features.networks import networks
 from meshd.model import Attachment, Endpoint, Key, Kind, Released
@@ -44,7 +44,7 @@ async def test_detach_ends_the_record_the_link_and_the_attachment_and_is_idempot
     assert again.endpoint.index != found.endpoint.index  # released addresses rest
 
 
-@pytest.mark.parametrize("end", [detach_all, detach_all_nowait])
+@pytest.mark.parametrize("end", [detach_in_batches, detach_all_nowait])
 async def test_many_that_end_together_are_one_record_each_turn_and_the_links_go_too(
     end, monkeypatch, nursery
 ):
@@ -110,7 +110,7 @@ async def test_a_link_that_vanished_releases_its_endpoint():
     await made(host)
     found, other = [await attach(host, ask(cookie=cookie)) for cookie in (7, 8)]
     host.kernel.links.clear()
-    await release_vanished(host.features.endpoints.ctx, [b"?" * 16, found.id, other.id])
+    await detach_vanished_endpoints(host.features.endpoints.ctx, [b"?" * 16, found.id, other.id])
     assert (host.endpoints, host.attachments) == ({}, {})
 
 
@@ -129,7 +129,7 @@ async def test_an_endpoint_that_came_back_while_others_vanished_ones_were_releas
         assert (await attach(host, ask(cookie=9, ips=("10.1.0.7",)))).id == second.id
 
     host.reconciler.settled = meanwhile
-    await release_vanished(host.features.endpoints.ctx, [first.id, second.id])
+    await detach_vanished_endpoints(host.features.endpoints.ctx, [first.id, second.id])
     assert [attachment.netns_cookie for attachment in host.attachments.values()] == [9]
 
 
@@ -170,10 +170,10 @@ async def test_find_wants_a_whole_id_of_a_live_endpoint():
     (host,) = World().hosts
     await made(host)
     found = await attach(host, ask())
-    assert find(host, found.id.hex()) == found.id
+    assert find_endpoint_by_hex_id(host, found.id.hex()) == found.id
     for text in ("", "zz", found.id.hex()[:8], "00" * 16):
         with pytest.raises(NotFound):
-            find(host, text)
+            find_endpoint_by_hex_id(host, text)
     assert isinstance(found.endpoint, Endpoint)
     assert isinstance(found.attachment, Attachment)
     assert Key(Kind.ATTACHMENT, found.id) == host.store.get(Kind.ATTACHMENT, found.id).key
@@ -237,7 +237,7 @@ async def test_an_attachment_without_an_endpoint_is_forgotten_and_nothing_is_wri
     del host.endpoints[found.id]
     host.disk.batches.clear()
     assert [await detach(host.features.endpoints.ctx, found.id) for _ in range(2)] == [False, False]
-    await detach_all(host.features.endpoints.ctx, [found.id])
+    await detach_in_batches(host.features.endpoints.ctx, [found.id])
     assert (host.disk.batches, host.kernel.links) == ([[Key(Kind.ATTACHMENT, found.id)]], {})
 
 
@@ -246,7 +246,7 @@ async def test_fifty_endpoints_end_in_one_record():
     await made(host)
     ids = [(await attach(host, ask(cookie=cookie))).id for cookie in range(1, 52)]
     host.disk.batches.clear()
-    await detach_all(host.features.endpoints.ctx, ids)
+    await detach_in_batches(host.features.endpoints.ctx, ids)
     assert [len(batch) for batch in host.disk.batches] == [100, 2]
 
 
@@ -273,14 +273,14 @@ async def test_all_places_are_locked_and_then_all_ids_each_in_ascending_order():
     locked, place, plugging = [], host.locks.interface_lock, host.locks.endpoint_lock
     host.locks.interface_lock = lambda key: locked.append(key) or place(key)
     host.locks.endpoint_lock = lambda key: locked.append(key) or plugging(key)
-    await detach_all(host.features.endpoints.ctx, sorted(ids, reverse=True))
+    await detach_in_batches(host.features.endpoints.ctx, sorted(ids, reverse=True))
     assert locked == [(cookie, "eth0") for cookie in range(1, 7)] + sorted(ids)
 
 
 async def test_one_of_many_that_moves_to_another_namespace_meanwhile_keeps_its_link():
     host, ids = await several_attached(2)
     async with trio.open_nursery() as nursery, host.locks.interface_lock((1, "eth0")):
-        nursery.start_soon(detach_all, host.features.endpoints.ctx, ids)
+        nursery.start_soon(detach_in_batches, host.features.endpoints.ctx, ids)
         await trio.testing.wait_all_tasks_blocked()
         await detach(host.features.endpoints.ctx, ids[1])
         moved = await attach(host, ask(cookie=9, ips=("10.1.0.3",)))
@@ -295,9 +295,11 @@ async def test_endpoints_are_ended_together_as_often_as_they_are_written_anew():
     async def overtaken_twice(items, forget=()):
         for item in live if len(host.disk.batches) < 2 else ():
             version = item.version._replace(counter=items[0].version.counter + 1)
-            host.take(msgspec.structs.replace(item, version=version, seq=host.writer.next_seq()))
+            host.take(
+                msgspec.structs.replace(item, version=version, seq=host.writer.next_endpoint_sequence())
+            )
         await commit(items, forget)
 
     host.writer.commit = overtaken_twice
-    await detach_all(host.features.endpoints.ctx, ids)
+    await detach_in_batches(host.features.endpoints.ctx, ids)
     assert (host.endpoints, [len(batch) for batch in host.disk.batches]) == ({}, [4, 2, 2])

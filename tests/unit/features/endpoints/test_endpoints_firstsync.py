@@ -15,7 +15,7 @@ async def world():
     """The second host knows the network blue, and has not finished its first sync."""
     world = World(2)
     await made(world.hosts[0])
-    world.hosts[1].node.freshness.start_empty(world.time)
+    world.hosts[1].node.freshness.note_empty_start(world.time)
     return world
 
 
@@ -59,7 +59,7 @@ async def test_a_rebooted_host_attaches_while_the_others_are_off(autojump_clock)
 
 def test_a_first_sync_that_a_reboot_interrupted_is_still_awaited():
     before = Among(1)
-    before.node.freshness.start_empty(before.now)
+    before.node.freshness.note_empty_start(before.now)
     after = Among(1, disk=before.store.snapshot())
     after.node.freshness.require_comparison(after.now)
     assert after.node.freshness.lacks_initial_sync
@@ -70,7 +70,7 @@ def test_a_first_sync_that_a_reboot_interrupted_is_still_awaited():
 
 def test_agreeing_with_one_peer_is_not_enough_while_another_is_sending_records():
     among = Among(1, 2)
-    among.node.freshness.start_empty(among.now)
+    among.node.freshness.note_empty_start(among.now)
     among.greeted(1)
     assert [each.peer for each in among.events(SyncWanted)] == [host(1)]
     among.ping(2, agrees=True)

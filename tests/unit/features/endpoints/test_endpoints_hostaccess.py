@@ -60,7 +60,7 @@ async def test_under_the_name_of_an_earlier_version_it_stays_who_it_is_and_is_ca
     new = msgspec.structs.replace
     await one.writer.commit(
         [
-            new(told, version=told.version._replace(counter=1), body=new(told.body, ifname=former), seq=one.writer.next_seq()),
+            new(told, version=told.version._replace(counter=1), body=new(told.body, ifname=former), seq=one.writer.next_endpoint_sequence()),
             new(plugged, version=plugged.version._replace(counter=1),
                 body=new(plugged.body, ifname=former, peer_if=former)),
         ]
@@ -124,7 +124,7 @@ async def test_a_network_without_an_address_for_the_host_keeps_housekeeping_from
     async def refuse(_cluster, _network):
         raise Unavailable("network is full")
 
-    monkeypatch.setattr(hostaccess, "_create", refuse)
+    monkeypatch.setattr(hostaccess, "_create_host_endpoint", refuse)
     with pytest.raises(Unavailable, match="full"):
         await hostaccess.reconcile_all_endpoints(one.features.endpoints.ctx)
     assert own(one) == []

@@ -6,13 +6,13 @@ import pytest
 
 from meshd.core.plan import names
 from meshd.core.plan.changes.ops import DelLink, PutAddr, PutElement, PutFdb, PutLink, SetFirewall
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Link
 from meshd.errors import Conflict, KernelError
 from meshd.features.endpoints.attach import delete_leftover_interface
-from meshd.features.endpoints.kernel_errors import failures_of
+from meshd.features.endpoints.kernel_errors import failed_ops_of_endpoint
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from tests.support.attaching import ask, made
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
@@ -48,15 +48,15 @@ def link(name):
         (PutFdb(FdbKey(MINE, bytes(6), "master"), FdbTarget(local=True)), True),
         (PutFdb(FdbKey(VXLAN, bytes(6), "self"), FdbTarget(dst=bytes(4))), False),
         (SetFirewall(""), True),
-        (PutElement(element("everywhere4", b"\6", b"\0P"), b""), True),
-        (PutElement(element("forwarding", MINE.encode(), bytes(6)), b""), True),
-        (PutElement(element("forwarding", b"mh00000000", bytes(6)), b""), False),
+        (PutElement(build_element("everywhere4", b"\6", b"\0P"), b""), True),
+        (PutElement(build_element("forwarding", MINE.encode(), bytes(6)), b""), True),
+        (PutElement(build_element("forwarding", b"mh00000000", bytes(6)), b""), False),
     ],
 )
 async def test_only_what_an_endpoint_needs_on_this_host_counts(host, op, needed):
     found = await attach(host, ask())
     host.reconciler.refused = {link("mo00000000"): REFUSED_BY_KERNEL, op: REFUSED_BY_KERNEL}
-    assert [*failures_of(host.reconciler, found.network, found.attachment)] == [
+    assert [*failed_ops_of_endpoint(host.reconciler, found.network, found.attachment)] == [
         (op, REFUSED_BY_KERNEL)
     ] * needed
 
@@ -84,7 +84,7 @@ async def test_what_is_in_the_way_of_a_vxlan_device_is_named(host):
 
 
 async def test_an_attach_deletes_the_interface_that_a_killed_daemon_left_and_tries_again(host):
-    host.kernel.links["mh0badf00d"] = PeerSpec("eth0", b"", 1450, 4711)
+    host.kernel.links["mh0badf00d"] = VethPeerSpec("eth0", b"", 1450, 4711)
     host.kernel.fail_create = KernelError("device", errno=errno.EEXIST)
     after(host.reconciler, "in_kernel_thread", lambda: setattr(host.kernel, "fail_create", None))
     await attach(host, INSIDE)
@@ -92,7 +92,7 @@ async def test_an_attach_deletes_the_interface_that_a_killed_daemon_left_and_tri
 
 
 async def test_an_attach_tries_again_only_once(host):
-    host.kernel.links["mh0badf00d"] = PeerSpec("eth0", b"", 1450, 4711)
+    host.kernel.links["mh0badf00d"] = VethPeerSpec("eth0", b"", 1450, 4711)
     host.kernel.fail_create = host.kernel.fail_delete = KernelError("device", errno=errno.EEXIST)
     with pytest.raises(Conflict, match="/run/netns/web already has an interface eth0"):
         await attach(host, INSIDE)
@@ -101,7 +101,7 @@ async def test_an_attach_tries_again_only_once(host):
 
 async def test_all_strays_are_deleted_and_no_endpoints_link(host):
     await attach(host, INSIDE)
-    host.kernel.links |= dict.fromkeys(("mh00000001", "mh00000002"), PeerSpec("eth0", b"", 1450, 4711))
+    host.kernel.links |= dict.fromkeys(("mh00000001", "mh00000002"), VethPeerSpec("eth0", b"", 1450, 4711))
     assert [await delete_leftover_interface(host, 4711, "eth0") for _ in range(2)] == [
         True,
         False,

@@ -19,14 +19,14 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.features.endpoints import hostaccess, inherited, lan
 from meshd.features.endpoints.adopt import stop_adoption
-from meshd.features.endpoints.detach import detach, detach_all
-from meshd.features.endpoints.orphans import OrphanedEndpointReporter, namespace_ended
+from meshd.features.endpoints.detach import detach, detach_in_batches
+from meshd.features.endpoints.orphans import OrphanedEndpointReporter, is_namespace_path_gone
 from meshd.features.endpoints.reclaim import reclaim_and_retry
 from meshd.features.endpoints.records import fresh_endpoint_id
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import HOST_NETNS, Attachment, text_ip
-from meshd.system.kernel.devices.lan import ContainerDevice
+from meshd.system.kernel.devices.lan import LanDeviceSpec
 from tests.support.alarms import text_of
 from tests.support.cluster import BOOT
 from tests.support.kernel import REFUSED_BY_KERNEL
@@ -40,7 +40,7 @@ async def test_an_endpoint_is_a_device_on_its_parent_with_its_own_mark_and_mac(a
     network = await make(cluster)
     made = await attach(cluster, ask())
     container_device = cluster.kernel.links[names.container_device(made.id)]
-    assert container_device == ContainerDevice(
+    assert container_device == LanDeviceSpec(
         names.container_device(made.id), "macvlan", "bridge", names.container_device_alias(cluster.mark, network.id, made.id),
         ETH.index, 1500, names.endpoint_mac(made.id),
     )  # fmt: skip
@@ -187,7 +187,7 @@ async def test_a_vlan_sub_interface_is_made_when_missing_and_goes_with_its_last_
     cluster = lab()
     network = await make(cluster, parent="eth0.10")
     ends = [await attach(cluster, ask(cookie=n)) for n in (1, 2)]
-    assert cluster.kernel.links["eth0.10"] == names.alias(cluster.mark, network.id)
+    assert cluster.kernel.links["eth0.10"] == names.ownership_alias(cluster.mark, network.id)
     assert cluster.kernel.links[ends[0].attachment.host_if].parent == 10
     await detach(cluster.features.endpoints.ctx, ends[0].id)
     assert "eth0.10" in cluster.kernel.links
@@ -439,10 +439,10 @@ async def test_who_lost_a_device_is_told_of_once_and_released_with_its_namespace
 
 
 def test_a_namespace_named_by_a_process_or_not_to_be_looked_at_counts_as_there(tmp_path):
-    assert namespace_ended(str(tmp_path / "gone"))
-    assert not namespace_ended(str(tmp_path))
-    assert not namespace_ended("/proc/4194305/ns/net")
-    assert not namespace_ended("")
+    assert is_namespace_path_gone(str(tmp_path / "gone"))
+    assert not is_namespace_path_gone(str(tmp_path))
+    assert not is_namespace_path_gone("/proc/4194305/ns/net")
+    assert not is_namespace_path_gone("")
 
 
 async def test_a_host_reaches_its_own_containers_on_the_lan_by_a_device_of_its_own(autojump_clock):
@@ -650,7 +650,7 @@ async def test_a_vlan_sub_interface_goes_where_its_last_user_ends_together_with_
     cluster = lab()
     await make(cluster, parent="eth0.10")
     await networks.create_network(cluster, NetworkRequest("blue"))
-    await detach_all(
+    await detach_in_batches(
         cluster.features.endpoints.ctx, [(await attach(cluster, each)).id for each in (ask(), ask("blue", 6))]
     )
     assert cluster.kernel.links == {}

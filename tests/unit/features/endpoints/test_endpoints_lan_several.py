@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, InUse
 from meshd.features.endpoints import lan
-from meshd.features.endpoints.detach import detach_all
+from meshd.features.endpoints.detach import detach_in_batches
 from meshd.features.networks.networks import create_network
 from tests.support.lan import ETH, STRANGER, ask, lab, make, packed
 from tests.support.world import attach
@@ -64,7 +64,9 @@ async def test_each_missing_vlan_sub_interface_is_made_again_whose_card_is_there
 
 async def test_each_vlan_sub_interface_goes_that_is_not_in_use(autojump_clock):
     cluster, made = await attached(yard="eth0.10", barn="eth0.12", shed="eth0.13")
-    await detach_all(cluster.features.endpoints.ctx, [made[name].id for name in ("blue", "barn", "shed")])
+    await detach_in_batches(
+        cluster.features.endpoints.ctx, [made[name].id for name in ("blue", "barn", "shed")]
+    )
     assert [*cluster.kernel.links] == ["eth0.10", made["yard"].attachment.host_if]
 
 

@@ -9,9 +9,9 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.endpoints.limits import (
     BRIDGE_PORTS_MAX,
-    NeighbourWatch,
-    check_ports,
-    neighbour_alarm,
+    NeighbourLimitWatch,
+    check_bridge_port_limit,
+    neighbour_limit_alarm,
     neighbours_needed,
 )
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -54,10 +54,10 @@ def test_a_network_that_is_the_lan_has_no_bridge_and_no_limit_of_ports():
         host.endpoints[id_] = Endpoint(network, host.me, f"e{number}", number, (bytes(4),), bytes(6), "eth0")
         host.attachments[id_] = Attachment(BOOT, 1000 + number, "", "eth0", f"mu{number}", f"mu{number}")
     for driver in ("macvlan", "ipvlan"):
-        check_ports(host, network, "yard", driver)
-    check_ports(host, b"o" * 16, "other", "bridge")
+        check_bridge_port_limit(host, network, "yard", driver)
+    check_bridge_port_limit(host, b"o" * 16, "other", "bridge")
     with pytest.raises(Unavailable):
-        check_ports(host, network, "yard", "bridge")
+        check_bridge_port_limit(host, network, "yard", "bridge")
 
 
 async def test_other_hosts_and_own_endpoints_count_as_neighbours_to_learn():
@@ -73,16 +73,18 @@ async def test_other_hosts_and_own_endpoints_count_as_neighbours_to_learn():
 
 def test_a_small_table_is_named_with_the_setting_that_makes_it_larger():
     limits = {V4: NeighLimit(1024, 0), V6: NeighLimit(1024, 0)}
-    assert text_of(neighbour_alarm({V4: 819, V6: 0}, limits, limits)) == ""
-    assert "820 hosts" in text_of(neighbour_alarm({V4: 820, V6: 0}, limits, limits))
-    assert "net.ipv6.neigh.default.gc_thresh3" in text_of(neighbour_alarm({V4: 0, V6: 900}, limits, limits))
-    assert text_of(neighbour_alarm({V4: 900}, {V4: NeighLimit(32768, 0)}, {})) == ""
+    assert text_of(neighbour_limit_alarm({V4: 819, V6: 0}, limits, limits)) == ""
+    assert "820 hosts" in text_of(neighbour_limit_alarm({V4: 820, V6: 0}, limits, limits))
+    assert "net.ipv6.neigh.default.gc_thresh3" in text_of(
+        neighbour_limit_alarm({V4: 0, V6: 900}, limits, limits)
+    )
+    assert text_of(neighbour_limit_alarm({V4: 900}, {V4: NeighLimit(32768, 0)}, {})) == ""
 
 
 def test_a_table_that_was_full_is_named_but_not_for_what_was_before_the_start():
     before = {V4: NeighLimit(1024, 5)}
-    assert text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 5)}, before)) == ""
-    assert "has overflowed 2 times" in text_of(neighbour_alarm({}, {V4: NeighLimit(1024, 7)}, before))
+    assert text_of(neighbour_limit_alarm({}, {V4: NeighLimit(1024, 5)}, before)) == ""
+    assert "has overflowed 2 times" in text_of(neighbour_limit_alarm({}, {V4: NeighLimit(1024, 7)}, before))
 
 
 def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighbour(monkeypatch):
@@ -90,21 +92,21 @@ def test_an_endpoint_without_an_attachment_has_no_port_and_the_reverse_no_neighb
     (host,) = World().hosts
     host.endpoints[b"e" * 16] = Endpoint(b"n" * 16, host.me, "web", 2, (bytes(4),), bytes(6), "eth0")
     host.attachments[b"a" * 16] = Attachment(BOOT, 1, "", "eth0", "mh1", "mp1")
-    check_ports(host, b"n" * 16, "blue", "bridge")
+    check_bridge_port_limit(host, b"n" * 16, "blue", "bridge")
     assert neighbours_needed(host) == {V4: 0, V6: 0}
 
 
 def test_tables_of_other_families_and_overflows_of_unknown_age_are_passed_over():
     limits = {socket.AF_BRIDGE: NeighLimit(0, 0), V4: NeighLimit(1000, 9)}
-    assert text_of(neighbour_alarm({V4: 799}, limits, {})) == ""
+    assert text_of(neighbour_limit_alarm({V4: 799}, limits, {})) == ""
     assert "limit is 1000; raise net.ipv4.neigh.default.gc_thresh3" in text_of(
-        neighbour_alarm({V4: 800}, limits, {})
+        neighbour_limit_alarm({V4: 800}, limits, {})
     )
 
 
 async def test_an_overflow_is_reported_until_the_limit_is_raised(monkeypatch):
     (host,) = World().hosts
-    watch, reported = NeighbourWatch(host), []
+    watch, reported = NeighbourLimitWatch(host), []
     for limit in ((1024, 0), (1024, 3), (1024, 3), (32768, 5), (32768, 5), (32768, 6)):
         monkeypatch.setattr(
             host.kernel, "neighbour_limits", lambda now=limit: {V4: NeighLimit(*now)}, raising=False

@@ -9,7 +9,7 @@ from meshd.core.plan import names
 from meshd.core.plan.objects import Link
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
-from meshd.features.endpoints.records import next_version
+from meshd.features.endpoints.records import next_record_version
 from meshd.features.networks import networks
 from meshd.model import Item, Kind, Released, Version
 from tests.support.lost_records import BLUE, THERE, end, host, in_sync, lose_endpoint, told_by_peer  # noqa: F401
@@ -51,7 +51,7 @@ async def test_what_docker_has_reported_meanwhile_is_kept(here, autojump_clock):
     reported = {"name": "renamed", "labels": ("tier=front",), "health": "unhealthy", "aliases": ()}
     async with here.up() as cluster:
         await in_sync(cluster)
-        await amend.update(cluster, adopted_id(cluster), lambda old: replace(old, **reported))
+        await amend.update_endpoint_record(cluster, adopted_id(cluster), lambda old: replace(old, **reported))
         await cluster.writer.commit([original])
         await in_sync(cluster)
         both = reported | {"labels": ("app=web", "tier=front")}
@@ -79,7 +79,7 @@ async def test_the_original_of_a_former_identity_is_copied_once(here, autojump_c
         await in_sync(cluster)
         id_ = adopted_id(cluster)
         assert cluster.endpoints[id_] == replace(web.endpoint, **LOST)
-        await amend.update(cluster, id_, lambda old: replace(old, draining=False))
+        await amend.update_endpoint_record(cluster, id_, lambda old: replace(old, draining=False))
         await in_sync(cluster)
         assert not cluster.endpoints[id_].draining
 
@@ -149,5 +149,5 @@ async def test_a_change_after_a_restore_never_repeats_a_version(here, autojump_c
     for _ in range(2):
         async with here.up() as cluster:
             item = cluster.store.get(Kind.ENDPOINT, adopted_id(cluster))
-            versions.add(next_version(cluster, item, item.body).version)
+            versions.add(next_record_version(cluster, item, item.body).version)
     assert len(versions) == 2

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.errors import Conflict
-from meshd.features.endpoints.detach import release
-from meshd.features.endpoints.orphans import OrphanedEndpointReporter, namespace_ended
+from meshd.features.endpoints.detach import write_endpoint_tombstones
+from meshd.features.endpoints.orphans import OrphanedEndpointReporter, is_namespace_path_gone
 from tests.support.alarms import text_of
 from tests.support.lan import ETH, ask, lab, make
 from tests.support.world import attach
@@ -56,7 +56,7 @@ async def test_one_that_is_released_meanwhile_gets_no_device(autojump_clock):
     before(
         cluster.reconciler,
         "in_kernel_thread",
-        lambda: release(cluster, cluster.features.addresses.former_addresses, [made.id]),
+        lambda: write_endpoint_tombstones(cluster, cluster.features.addresses.former_addresses, [made.id]),
     )
     with pytest.raises(Conflict, match="endpoint e0 was detached in the meantime"):
         await attach(cluster, ask(cookie=1))
@@ -66,12 +66,12 @@ async def test_one_that_is_released_meanwhile_gets_no_device(autojump_clock):
 def test_a_namespace_has_ended_only_where_its_path_surely_leads_nowhere(tmp_path):
     (tmp_path / "file").touch()
     (tmp_path / "loop").symlink_to("loop")
-    assert [namespace_ended(f"{tmp_path}/{name}") for name in ("file/ns", "loop", "a\0")] == [
+    assert [is_namespace_path_gone(f"{tmp_path}/{name}") for name in ("file/ns", "loop", "a\0")] == [
         True,
         False,
         False,
     ]
-    assert not namespace_ended("docker:3f2a")
+    assert not is_namespace_path_gone("docker:3f2a")
 
 
 async def test_each_is_released_with_its_namespace_or_else_an_event(autojump_clock, tmp_path):

@@ -11,7 +11,7 @@ from meshd.core.plan import names
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints.detach import detach
-from meshd.features.endpoints.propagation import WAIT_S, Propagation, unreachable_hosts
+from meshd.features.endpoints.propagation import WAIT_S, PropagationAckTracker, unreachable_hosts
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.messages import News, RowsAsk, RowsTold
@@ -47,7 +47,7 @@ async def waited(reach, endpoint):
 
 async def test_the_hosts_on_the_network_are_asked_and_the_last_word_ends_the_wait(world, autojump_clock):
     one, two, _ = world.hosts
-    reach, item = Propagation(one), item_of(world)
+    reach, item = PropagationAckTracker(one), item_of(world)
     async with trio.open_nursery() as nursery:
 
         @nursery.start_soon
@@ -66,7 +66,7 @@ async def test_the_hosts_on_the_network_are_asked_and_the_last_word_ends_the_wai
 
 async def test_who_is_silent_is_asked_again_and_named_in_the_end(world, autojump_clock):
     one, two, _ = world.hosts
-    silent, took = await waited(Propagation(one), world.found[0].id)
+    silent, took = await waited(PropagationAckTracker(one), world.found[0].id)
     assert silent == [two.me]
     assert took == pytest.approx(WAIT_S)
     assert {to for to, _ in world.said} == {two.me}
@@ -77,7 +77,7 @@ async def test_the_wait_goes_on_while_hosts_keep_answering(nursery, autojump_clo
     one, *others = (world := World(5)).hosts
     await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
     found, *_ = [await attach(host, ask(cookie=n + 1)) for n, host in enumerate(world.hosts)]
-    reach, item = Propagation(one), one.store.get(Kind.ENDPOINT, found.id)
+    reach, item = PropagationAckTracker(one), one.store.get(Kind.ENDPOINT, found.id)
     one.peers.send = lambda to, messages: None
 
     @nursery.start_soon
@@ -103,7 +103,7 @@ async def test_the_loop_goes_on_while_many_hosts_are_asked(autojump_clock):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(somebody_else)
-        nursery.start_soon(Propagation(one).wait, found.id)
+        nursery.start_soon(PropagationAckTracker(one).wait, found.id)
         while len({*turns} - {None}) < len(others):
             await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
@@ -113,7 +113,7 @@ async def test_the_loop_goes_on_while_many_hosts_are_asked(autojump_clock):
 
 async def test_two_that_wait_for_one_endpoint_are_both_told(world, autojump_clock):
     one, two, _ = world.hosts
-    reach, item, took = Propagation(one), item_of(world), []
+    reach, item, took = PropagationAckTracker(one), item_of(world), []
 
     async def waits():
         took.append(await waited(reach, item.id))
@@ -141,7 +141,7 @@ async def test_hosts_on_an_overlay_whose_daemon_is_not_there_are_named(world):
 async def test_nobody_is_waited_for_who_is_down_or_not_on_the_network(world, autojump_clock):
     one, two, _ = world.hosts
     world.down.add(two.me)
-    assert await waited(Propagation(one), world.found[0].id) == ([], pytest.approx(0))
+    assert await waited(PropagationAckTracker(one), world.found[0].id) == ([], pytest.approx(0))
     assert world.said == []
 
 
@@ -150,7 +150,7 @@ async def test_a_bridge_networks_endpoint_is_waited_for_until_its_port_passes_fr
     network = await create_network(one, NetworkRequest("local", driver="bridge"))
     found = await attach(one, AttachRequest("local", Netns(9, BOOT)))
     one.kernel.slow = 3
-    assert (await Propagation(one).wait(found.id)) == []
+    assert (await PropagationAckTracker(one).wait(found.id)) == []
     assert one.kernel.looked == [(found.attachment.host_if, names.bridge(network.id))] * 4
     assert world.said == []
 
@@ -161,22 +161,22 @@ async def test_a_port_that_passes_nothing_is_waited_for_no_longer_and_looked_at_
     one = world.hosts[0]
     world.down.add(world.hosts[1].me)
     one.kernel.slow = 1_000_000
-    assert await waited(Propagation(one), world.found[0].id) == ([], pytest.approx(WAIT_S))
+    assert await waited(PropagationAckTracker(one), world.found[0].id) == ([], pytest.approx(WAIT_S))
     assert len(one.kernel.looked) < 10
 
 
 async def test_another_hosts_endpoint_is_not_waited_for(world, autojump_clock):
     with pytest.raises(Conflict, match=r"is on host host2$"):
-        await Propagation(world.hosts[0]).wait(world.found[1].id)
+        await PropagationAckTracker(world.hosts[0]).wait(world.found[1].id)
 
 
 async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_about_what_is_not_there(
     world, autojump_clock
 ):
     one, two, _ = world.hosts
-    reach, item = Propagation(two), item_of(world)
+    reach, item = PropagationAckTracker(two), item_of(world)
     settled = two.reconciler.settles
-    await reach.handle_request(one.me, RowsAsk(item.id, item.seq))
+    await reach.handle_ack_request(one.me, RowsAsk(item.id, item.seq))
     assert two.reconciler.settles == settled + 1
     assert world.said == [(one.me, [RowsTold(item.id, item.seq)])]
     world.said.clear()
@@ -185,9 +185,9 @@ async def test_a_host_answers_once_its_kernel_has_what_was_asked_about_and_not_a
         (one.me, item.id, item.seq + 1),
         (one.me, b"?" * 16, 1),
     ):
-        await reach.handle_request(peer, RowsAsk(endpoint, seq))
+        await reach.handle_ack_request(peer, RowsAsk(endpoint, seq))
     await detach(one.features.endpoints.ctx, item.id)
-    await reach.handle_request(one.me, RowsAsk(item.id, item.seq))
+    await reach.handle_ack_request(one.me, RowsAsk(item.id, item.seq))
     assert world.said == []
 
 
@@ -196,7 +196,7 @@ async def test_a_host_that_has_answered_is_not_asked_again_and_the_other_every_t
 ):
     one, two, three = world.hosts
     await attach(three, ask(3))
-    reach, item, asked = Propagation(one), item_of(world), {two.me: [], three.me: []}
+    reach, item, asked = PropagationAckTracker(one), item_of(world), {two.me: [], three.me: []}
 
     def send(to, messages):
         asked[to].append(round(trio.current_time(), 3))
@@ -221,7 +221,9 @@ async def test_nobody_is_away_who_is_no_member_or_where_the_network_is_the_lan(w
 async def test_a_tombstone_is_not_said_to_be_in_the_kernel(world):
     one, two, _ = world.hosts
     await detach(one.features.endpoints.ctx, world.found[0].id)
-    await Propagation(two).handle_request(one.me, RowsAsk(world.found[0].id, item_of(world).seq))
+    await PropagationAckTracker(two).handle_ack_request(
+        one.me, RowsAsk(world.found[0].id, item_of(world).seq)
+    )
     assert world.said == []
 
 
@@ -233,7 +235,7 @@ async def test_nothing_is_kept_of_a_wait_that_has_ended(world, autojump_clock):
             return hash(bytes(self))
 
     world.down.add(world.hosts[1].me)
-    reach, id_ = Propagation(world.hosts[0]), Id(world.found[0].id)
+    reach, id_ = PropagationAckTracker(world.hosts[0]), Id(world.found[0].id)
     kept = weakref.ref(id_)
     await reach.wait(id_)
     del id_
@@ -245,7 +247,7 @@ async def test_silent_hosts_and_those_that_are_away_are_named_in_the_order_of_th
     await create_network(one, NetworkRequest("blue"))
     found, *_ = [await attach(host, ask(1)) for host in (one, *others)]
     one.peers.send, ids = lambda to, messages: None, sorted(host.me for host in others)
-    assert await Propagation(one).wait(found.id) == ids
+    assert await PropagationAckTracker(one).wait(found.id) == ids
     for id_ in ids:
         one.knows(id_, Rank.FAILED, one.members[id_].facts)
     assert unreachable_hosts(one, found.id) == ids

@@ -5,8 +5,8 @@ import trio
 
 from meshd.config import parse
 from meshd.core.plan.changes.ops import PutElement, SetFirewall
-from meshd.core.plan.elements import element
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.elements import build_element
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, Unavailable
 from meshd.features.endpoints.detach import detach
@@ -16,18 +16,18 @@ from meshd.features.endpoints.publish import (
     choose_host_ports,
     read,
     reserve_ports,
-    unsupported_error,
+    unsupported_network_error,
 )
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import Network, text_ip
-from meshd.system.kernel.firewall.nft import ForeignPort
+from meshd.system.kernel.firewall.nft import OtherClusterPort
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
 TCP, UDP = 6, 17
-EVERY_PORT = [Publication(0, None, 1, 1, 65535, protocol) for protocol in (TCP, UDP)]
+EVERY_PORT = [PublishedPortRange(0, None, 1, 1, 65535, protocol) for protocol in (TCP, UDP)]
 HERE, LOOPBACK = bytes((192, 0, 2, 1)), bytes((127, 0, 0, 1))
 
 
@@ -82,7 +82,7 @@ async def test_the_vxlan_port_is_never_published_for_all_that_comes_by_it_would_
         for one in await choose_host_ports(
             host,
             host.features.services.served,
-            [DynamicPortRequest(Publication.parse(f"{port}:80/udp"), port + 1, False)],
+            [DynamicPortRequest(PublishedPortRange.parse(f"{port}:80/udp"), port + 1, False)],
         )
     ] == [port + 1]
 
@@ -180,12 +180,12 @@ async def test_another_hosts_own_address_is_refused():
 
 async def test_a_port_that_another_cluster_publishes_here_is_refused_and_never_chosen():
     host = await host_with_network()
-    host.kernel.elsewhere = [ForeignPort("meshd-8472", TCP, (4,), None, port) for port in (22, 8080)]
+    host.kernel.elsewhere = [OtherClusterPort("meshd-8472", TCP, (4,), None, port) for port in (22, 8080)]
     await refused(
         host, Conflict, r"port 8080/tcp .* another cluster's .* \(table inet meshd-8472\)", "8080:80"
     )
     await attach(host, ask("8080:80/udp"))
-    (wanted,) = (Publication.parse("8080:80"),)
+    (wanted,) = (PublishedPortRange.parse("8080:80"),)
     (chosen,) = await choose_host_ports(
         host, host.features.services.served, [DynamicPortRequest(wanted, 8081, anywhere=False)]
     )
@@ -202,7 +202,7 @@ async def test_nothing_leads_into_an_internal_network():
 
 
 @pytest.mark.parametrize(
-    "op", [SetFirewall("text"), PutElement(element("everywhere4", b"\x06", b"\x1f\x90"), b"")]
+    "op", [SetFirewall("text"), PutElement(build_element("everywhere4", b"\x06", b"\x1f\x90"), b"")]
 )
 async def test_an_endpoint_that_the_firewall_does_not_know_goes_again(op):
     host = await host_with_network()
@@ -245,11 +245,11 @@ async def test_only_the_address_of_another_living_host_cannot_come_here():
 async def chosen_ports(host, *inner, last=9009, anywhere=False, fixed=()):
     """Choose a host port from 9000 on for each port of a container. A random choice begins at the ninth."""
     host.entropy = lambda size: (8).to_bytes(size, "big")
-    wanted = [DynamicPortRequest(Publication.parse(f"9000:{port}"), last, anywhere) for port in inner]
+    wanted = [DynamicPortRequest(PublishedPortRange.parse(f"9000:{port}"), last, anywhere) for port in inner]
     return {
         str(one)
         for one in await choose_host_ports(
-            host, host.features.services.served, wanted, map(Publication.parse, fixed)
+            host, host.features.services.served, wanted, map(PublishedPortRange.parse, fixed)
         )
     }
 
@@ -263,7 +263,7 @@ async def test_a_chosen_port_is_the_first_that_nobody_has_or_is_about_to_have():
         Listener(UDP, (4,), None, 9004, 0),
     ]
     await attach(host, ask("9001:80"))
-    with reserve_ports(host, host.features.services.served, [Publication.parse("9002:80")], b"e" * 16):
+    with reserve_ports(host, host.features.services.served, [PublishedPortRange.parse("9002:80")], b"e" * 16):
         assert await chosen_ports(host, 80, 81, fixed=["9003:22"]) == {"9003:22/tcp", "9004-9005:80-81/tcp"}
 
 
@@ -305,7 +305,7 @@ async def test_a_port_from_a_named_range_does_not_part_random_ones():
     host = await host_with_network()
     host.entropy = bytes
     wanted = [
-        DynamicPortRequest(Publication.parse(text), 9999, anywhere)
+        DynamicPortRequest(PublishedPortRange.parse(text), 9999, anywhere)
         for text, anywhere in (("9000:80", True), ("22:22", False), ("9000:81", True))
     ]
     assert {*map(str, await choose_host_ports(host, host.features.services.served, wanted))} == {
@@ -323,7 +323,7 @@ async def test_a_port_that_is_published_on_two_addresses_must_be_free_on_both(ad
 
 def test_ports_are_published_on_every_network_that_is_not_the_lan():
     drivers = ("overlay", "bridge", "macvlan", "ipvlan")
-    assert [each for each in drivers if unsupported_error(Network("blue", each, ())) is None] == [
+    assert [each for each in drivers if unsupported_network_error(Network("blue", each, ())) is None] == [
         "overlay",
         "bridge",
     ]

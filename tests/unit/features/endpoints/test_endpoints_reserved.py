@@ -28,14 +28,14 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
     world = World()
     (host,) = world.hosts
     network = await dual(world)
-    first = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
+    first = await reserved.reserve_address(host.features.endpoints.ctx, network, V4, None)
     half = next(ip for ip in first.allocation.ips if len(ip) == 16)
     elsewhere = ip_network("fd00:1::ff00/120")
     assert ip_address(half) not in elsewhere
-    second = await reserved.reserve(host.features.endpoints.ctx, network, V6, half, elsewhere)
+    second = await reserved.reserve_address(host.features.endpoints.ctx, network, V6, half, elsewhere)
     assert (second.endpoint, second.families) == (first.endpoint, {4, 6})
-    third = await reserved.reserve(host.features.endpoints.ctx, network, V4, None)
-    fourth = await reserved.reserve(host.features.endpoints.ctx, network, V6, None, elsewhere)
+    third = await reserved.reserve_address(host.features.endpoints.ctx, network, V4, None)
+    fourth = await reserved.reserve_address(host.features.endpoints.ctx, network, V6, None, elsewhere)
     assert fourth.endpoint != third.endpoint, "any address must be in the range"
     assert all(ip_address(ip) in elsewhere for ip in fourth.allocation.ips if len(ip) == 16)
 
@@ -43,10 +43,10 @@ async def test_an_address_asked_for_by_name_goes_with_its_other_half_wherever_th
 async def test_an_address_whose_endpoint_never_comes_is_free_again():
     world = World()
     (host,) = world.hosts
-    await reserved.reserve(host.features.endpoints.ctx, await dual(world), V4, None)
-    reserved.expire(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S - 1)
+    await reserved.reserve_address(host.features.endpoints.ctx, await dual(world), V4, None)
+    reserved.expire_reservations(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S - 1)
     assert free_counts(host)
-    reserved.expire(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S)
+    reserved.expire_reservations(host, host.features.endpoints.adoption, host.clock.now() + RESERVED_S)
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -59,7 +59,7 @@ async def host():
 
 
 async def reserve(host, subnet, want=None, within=None, network=None):
-    return await reserved.reserve(
+    return await reserved.reserve_address(
         host.features.endpoints.ctx,
         network or host.blue,
         subnet,
@@ -98,7 +98,7 @@ async def test_the_other_half_is_that_of_the_newest_reservation_on_the_same_netw
     _, newest = [await reserve(host, V4) for _ in range(2)]
     await reserve(host, ip_network("10.2.0.0/24"), network=red)
     assert (await reserve(host, V6)).endpoint == newest.endpoint
-    assert reserved.find(host.locks, red.id, newest.allocation.ips) == []
+    assert reserved.find_reservations(host.locks, red.id, newest.allocation.ips) == []
 
 
 async def test_an_address_is_of_the_subnet_that_is_asked_for_until_that_is_full(host):
@@ -140,7 +140,7 @@ async def test_addresses_that_were_reserved_one_by_one_become_one_endpoints(host
     )
     assert (both.endpoint, ips(both), both.named) == (first.endpoint, ["10.1.0.2", "fd00:1::9"], True)
     assert host.usage.of(host.blue.id).holders == {2: (both.endpoint,), 9: (both.endpoint,)}
-    reserved.free(host, host.features.endpoints.adoption, host.blue.id, both.endpoint)
+    reserved.cancel_reservation(host, host.features.endpoints.adoption, host.blue.id, both.endpoint)
     assert free_counts(host) == host.locks.reserved == {}
 
 
@@ -178,7 +178,7 @@ async def test_an_endpoint_has_its_reservations_id_or_the_former_one_of_a_named_
     earlier = await reserve(host, ip_network("10.2.0.0/30"), want, network=red)
     found = await attach(host, request, reserved=earlier)
     assert found.id == (former.id if want else earlier.endpoint)
-    reserved.free(host, host.features.endpoints.adoption, red.id, found.id)
+    reserved.cancel_reservation(host, host.features.endpoints.adoption, red.id, found.id)
     assert free_counts(host) == {red.id: 1}
 
 
@@ -197,7 +197,7 @@ async def test_on_the_lan_strangers_are_passed_over_and_the_vlan_sub_interface_g
 async def test_a_reservation_expires_also_where_its_network_is_gone(host):
     await reserve(host, V4)
     del host.networks[host.blue.id]
-    reserved.expire(host, host.features.endpoints.adoption, 1060)
+    reserved.expire_reservations(host, host.features.endpoints.adoption, 1060)
     assert free_counts(host) == {}
 
 
@@ -232,12 +232,12 @@ async def test_no_vlan_sub_interfaces_are_listed_for_a_reservation_that_can_have
     yard = await make(host, driver, **more)
     await reserve(host, ip_network("10.44.0.0/24"), network=yard)
     host.tasks.background = lambda *job: jobs.append(job)
-    reserved.expire(host, host.features.endpoints.adoption, 1060)
+    reserved.expire_reservations(host, host.features.endpoints.adoption, 1060)
     assert jobs == []
 
 
 async def test_all_reservations_expire_that_are_due_and_no_other(host):
     for host.world.time in (1000, 1001, 1002):
         last = await reserve(host, V4)
-    reserved.expire(host, host.features.endpoints.adoption, 1061)
+    reserved.expire_reservations(host, host.features.endpoints.adoption, 1061)
     assert ([*host.locks.reserved.values()], free_counts(host)) == ([last], {host.blue.id: 1})

@@ -10,7 +10,7 @@ from meshd.features.hosts.address_checks import (
     AddressChecks,
     DuplicateAddressDetector,
     NatDetector,
-    RepeatFilter,
+    SeenTwiceFilter,
     mixed_families_alarm,
     tcp_only_alarms,
 )
@@ -151,7 +151,7 @@ def test_what_answers_by_tcp_alone_is_told_with_the_way_on_which_datagrams_are_l
 
 
 def test_what_was_seen_twice_lasts_for_a_minute():
-    lasting = RepeatFilter()
+    lasting = SeenTwiceFilter()
     assert [lasting.check(found, now) for found, now in (("a", 0), ("a", 1), ("", 61), ("", 62))] == [
         [],
         ["a"],

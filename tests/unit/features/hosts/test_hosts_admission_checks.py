@@ -15,7 +15,7 @@ JOIN = "meshctl join TOKEN"
 
 
 def said(host):
-    admission_checks.update_alarm(host)
+    admission_checks.update_admission_alarm(host)
     return host.alarms.get(admission_checks.REFUSED.code, "")
 
 
@@ -112,4 +112,4 @@ def test_a_seed_in_cluster_toml_that_is_no_address_is_refused(tmp_path, seed):
     (tmp_path / "keyring").write_text(f"0001:{'A' * 43}=\n")
     (tmp_path / "cluster.toml").write_text(f'seeds = ["{seed}"]\n')
     with pytest.raises(ConfigError, match="each must be ADDRESS:PORT"):
-        admission_checks.read_token(tmp_path / "keyring")
+        admission_checks.read_rejoin_token(tmp_path / "keyring")

@@ -14,9 +14,9 @@ from meshd.features.hosts.checksums import (
     ALARM,
     OFFLOAD_TRIES,
     ChecksumOffloadTester,
-    check_path,
+    check_path_checksums,
     checksum_alarm,
-    is_answered,
+    send_checksum_probe,
 )
 from meshd.features.networks import networks
 from meshd.model import Attachment, Endpoint, text_ip
@@ -56,7 +56,7 @@ async def test_wrong_is_only_what_fails_again_and_again_while_packets_without_a_
     whole, bare, outcome
 ):
     ask, _ = kernel(whole=whole, bare=bare)
-    assert await check_path(b"\x0a\0\0\1", b"\x0a\0\0\2", ask) == outcome
+    assert await check_path_checksums(b"\x0a\0\0\1", b"\x0a\0\0\2", ask) == outcome
 
 
 async def overlay(*, host_access=True, hosts=3):
@@ -152,7 +152,7 @@ async def test_the_family_is_named_where_the_other_one_fares_otherwise():
 
 async def test_a_verdict_of_wrong_takes_four_packets_of_each_kind():
     ask, asked = kernel(whole=[False], bare=[True])
-    await check_path(bytes(4), bytes(4), ask)
+    await check_path_checksums(bytes(4), bytes(4), ask)
     assert [checksum for *_, checksum in asked] == [True, False] * 4
 
 
@@ -163,7 +163,7 @@ async def test_one_way_is_tried_every_five_seconds(autojump_clock, monkeypatch):
         times.append(trio.current_time())
         return True
 
-    monkeypatch.setattr(checksums, "is_answered", ask)
+    monkeypatch.setattr(checksums, "send_checksum_probe", ask)
     with trio.move_on_after(11):
         await ChecksumOffloadTester().run(world.hosts[0])
     assert times == [0, 5, 10]
@@ -220,7 +220,7 @@ async def test_a_service_that_has_the_port_counts_only_where_it_replies(monkeypa
         async with trio.open_nursery() as nursery:
             if replies:
                 nursery.start_soon(echo)
-            assert await is_answered(bytes((127, 0, 0, 2)), loopback, offload=True) is replies
+            assert await send_checksum_probe(bytes((127, 0, 0, 2)), loopback, offload=True) is replies
 
 
 async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeypatch):
@@ -230,7 +230,7 @@ async def test_over_ipv4_the_packet_that_no_card_touches_has_no_checksum(monkeyp
         monkeypatch.setattr(checksums, "OFFLOAD_PORT", service.getsockname()[1])
         monkeypatch.setattr(checksums, "OFFLOAD_ANSWER_S", 0)
         monkeypatch.setattr(trio.socket, "socket", lambda *_: trio.socket.from_stdlib_socket(sender.dup()))
-        await is_answered(loopback, loopback, offload=False)
+        await send_checksum_probe(loopback, loopback, offload=False)
         assert sender.getsockopt(socket.SOL_SOCKET, so_no_check)
 
 

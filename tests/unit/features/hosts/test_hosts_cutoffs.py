@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.config import parse
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts.cutoffs import connectivity_loss_warnings
@@ -58,7 +58,7 @@ async def test_a_harmless_setting_has_no_warning(text):
 async def test_advertising_does_not_harm_an_overlay_that_nat_has_cut_already():
     one, two = World(2).hosts
     await share_blue(one, two)
-    one.node.routes.topology = Topology(indirect=frozenset({two.me}))
+    one.node.routes.topology = NatTopology(indirect=frozenset({two.me}))
     assert not warnings(one, ADVERTISE)
 
 

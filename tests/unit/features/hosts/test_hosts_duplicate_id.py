@@ -37,7 +37,7 @@ def record(at, rank=Rank.ALIVE):
     ],
 )
 def test_a_host_asks_where_it_was_last_if_it_is_elsewhere_now(last, asked):
-    assert duplicate_id.former_address(last, HERE) == asked
+    assert duplicate_id.stored_own_address(last, HERE) == asked
 
 
 def free_port(host="127.0.0.1"):
@@ -80,7 +80,7 @@ async def test_only_its_own_identity_with_the_clusters_key_tells_a_copy_that_it_
         async with trio.open_nursery() as nursery:
             if host is not None:
                 nursery.start_soon(answer, asked, host, ring)
-            assert await duplicate_id.duplicate_answers(asking, ME, RING, there) == found
+            assert await duplicate_id.probe_for_duplicate(asking, ME, RING, there) == found
             nursery.cancel_scope.cancel()
 
 
@@ -93,12 +93,12 @@ async def test_an_address_without_a_route_is_asked_four_times_and_is_no_twins(au
             raise OSError(errno.ENETUNREACH, "no route")
 
     with NoRoute(type=socket.SOCK_DGRAM) as udp:
-        assert not await duplicate_id.duplicate_answers(udp, ME, RING, THERE)
+        assert not await duplicate_id.probe_for_duplicate(udp, ME, RING, THERE)
     assert (asked, trio.current_time()) == ([THERE] * 4, pytest.approx(1.6))
 
 
 def test_another_port_is_another_address():
-    assert duplicate_id.former_address(record(HERE), HERE._replace(port=7000)) == HERE
+    assert duplicate_id.stored_own_address(record(HERE), HERE._replace(port=7000)) == HERE
 
 
 @pytest.mark.parametrize("yields", [True, False])

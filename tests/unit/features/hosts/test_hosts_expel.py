@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.core.wire.hostkeys import expulsion_text
+from meshd.core.wire.hostkeys import expulsion_text_to_sign
 from meshd.core.wire.rolls import HostPublicKeys
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
 from meshd.features.hosts import expel, ringkeys
@@ -117,7 +117,7 @@ async def test_a_host_is_expelled_though_one_whose_clock_is_ahead_has_forgotten_
 
 async def test_a_host_that_lacks_the_roll_of_an_expulsion_makes_no_key_until_it_is_repeated(tmp_path):
     host, _, thief = keyed(tmp_path)
-    signature = OPERATOR.sign(expulsion_text(host.cluster_id, thief.me, 1))
+    signature = OPERATOR.sign(expulsion_text_to_sign(host.cluster_id, thief.me, 1))
     body = Forgotten("host3", "host2", 1, 1, signature, b"r" * 16)
     host.take(Item(Kind.FORGOTTEN, thief.me, Version(1, 1, OTHER), body))
     with pytest.raises(Unavailable, match="has not received all records"):

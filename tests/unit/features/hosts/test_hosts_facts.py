@@ -5,7 +5,7 @@ import ipaddress
 import pytest
 
 from meshd.config import parse
-from meshd.core.state.networks.pools import ula48
+from meshd.core.state.networks.pools import cluster_ula_prefix
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.hosts.ownaddress import HOST_ROUTES_MAX, host_facts
 from meshd.features.networks.networks import create_network
@@ -52,7 +52,7 @@ def test_routes_in_a_pool_are_told_where_there_is_no_room_for_all(pool):
     """``pool`` None: the cluster's own IPv6 prefix."""
     (host,) = World().hosts
     host.settings = parse('[pools]\nv6 = ["fd77::/48"]', "f")
-    prefix = ipaddress.ip_network(pool) if pool else ula48(host.secret)
+    prefix = ipaddress.ip_network(pool) if pool else cluster_ula_prefix(host.secret)
     inside = [str(ipaddress.ip_network(prefix[number])) for number in (0, 2)]
     outside = [f"172.16.{2 * number}.0/24" for number in range(HOST_ROUTES_MAX)]
     assert {*inside} < {*host_facts(host, Underlay("192.0.2.1", "eth0", 1500, (*outside, *inside))).routes}

@@ -10,7 +10,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.hosts import health, mtuwatch, vm_snapshot
-from meshd.features.hosts.health import STATUS_S, status_line, update_status_line
+from meshd.features.hosts.health import STATUS_S, systemd_status_line, update_status_line
 from meshd.features.networks.networks import create_network
 from meshd.model import Network, Rank, Subnet
 from tests.support.world import World, attach
@@ -20,14 +20,14 @@ def test_the_managers_line_counts_hosts_that_have_not_left_and_what_there_is_to_
     world = World(4)
     host = world.hosts[0]
     assert (
-        status_line(host, host.features.hosts.mtu_watch)
+        systemd_status_line(host, host.features.hosts.mtu_watch)
         == "STATUS=host1: hosts: 4 alive; 0 endpoints here; kernel in sync"
     )
     for other, rank in zip(world.hosts[2:], (Rank.FAILED, Rank.LEFT), strict=True):
         host.sees(other, rank)
     host.alarms.report(AlarmKind("disk")("full"))
     host.reconciler.found |= {"missing": ["a", "b"], "stale": ["c"]}
-    assert status_line(host, host.features.hosts.mtu_watch) == (
+    assert systemd_status_line(host, host.features.hosts.mtu_watch) == (
         "STATUS=host1: hosts: 2 alive, 1 failed; 0 endpoints here; kernel 2 missing, 1 stale; 1 needing attention (meshctl status)"
     )
 
@@ -52,7 +52,7 @@ async def test_the_manager_is_told_what_has_changed_and_again_what_did_not_reach
     assert told == []
     host.alarms.report(AlarmKind("disk")("full"))
     await trio.sleep(3 * STATUS_S)
-    assert told == [status_line(host, host.features.hosts.mtu_watch)]
+    assert told == [systemd_status_line(host, host.features.hosts.mtu_watch)]
 
 
 def test_a_narrow_path_is_told_of_once_and_once_more_when_it_is_mended():
@@ -139,10 +139,10 @@ async def test_health_has_a_line_from_each_source():
         line[: len(start)]
         for line, start in zip(health.health(host, host.features.hosts.mtu_watch), starts, strict=True)
     ] == starts
-    assert "; 3 endpoints here; kernel in sync; 7 needing attention" in status_line(
+    assert "; 3 endpoints here; kernel in sync; 7 needing attention" in systemd_status_line(
         host, host.features.hosts.mtu_watch
     )
-    assert "; 0 endpoints here" in status_line(other, other.features.hosts.mtu_watch)
+    assert "; 0 endpoints here" in systemd_status_line(other, other.features.hosts.mtu_watch)
 
 
 @pytest.mark.parametrize(("narrow", "more"), [(5, []), (6, ["the MTU of 1 more paths is also too small"])])

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from meshd.core.node import JoinRequested, TrustCredentials
-from meshd.core.node.gate import next_token_record, token_key
+from meshd.core.node.gate import next_token_record, token_record_key
 from meshd.core.node.ringkeys import RingKeys
 from meshd.core.wire.items import decode_item, encode_item
 from meshd.core.wire.key_exchange import KeyRequestStatus
@@ -37,7 +37,9 @@ async def present(host, token, newcomer=A, public=None):
     """Return the answer to a newcomer with this token, or None."""
     trust = TrustCredentials(newcomer * 2, host.cluster_id, lambda: [OPERATORS_KEY])
     asking, at = RingKeys(newcomer, trust, Keyring((token,)), os.urandom, 0.0), Address("192.0.2.9", 7947)
-    await invitations.admit(host, JoinRequested(asking.ask_to_join(token, public or newcomer * 2, 0.0), at))
+    await invitations.answer_admission_request(
+        host, JoinRequested(asking.ask_to_join(token, public or newcomer * 2, 0.0), at)
+    )
     answers = [asking.answered(datagram, 0.0) for datagram, to in host.node.take_datagrams() if to == at]
     if not answers:
         return None
@@ -117,7 +119,9 @@ async def test_a_token_of_an_earlier_version_works_unless_it_is_older_than_the_r
 ):
     await ringkeys.create_ring_key(host, host.features.hosts.ring_file)
     token, version = RingKey(7, b"i" * 32), Version(0, host.clock.wall_ms() + made_ms, host.me)
-    host.take(Item(Kind.INVITATION, token_key(token), version, Invitation(token.id, token.secret, True)))
+    host.take(
+        Item(Kind.INVITATION, token_record_key(token), version, Invitation(token.id, token.secret, True))
+    )
     await invitations.bind_old_tokens(host)
     assert await present(host, token) is answer
     await ringkeys.create_ring_key(host, host.features.hosts.ring_file)
@@ -158,7 +162,7 @@ async def test_a_token_admits_more_hosts_than_its_record_holds(host):
 async def test_a_revoked_token_is_listed_so_and_refused_also_to_a_host_that_it_admitted(host):
     token, other = await invite(host, expires_s=60), await invite(host, once=True)
     await present(host, token)
-    assert (await invitations.revoke(host, token_key(token).hex()[:8])).joined == [A.hex()[:8]]
+    assert (await invitations.revoke_token(host, token_record_key(token).hex()[:8])).joined == [A.hex()[:8]]
     listed = {each.kind: each.state for each in (await invitations.list_tokens(host)).tokens}
     assert listed == {"shared": "valid", "expiring": "revoked", "once": "valid"}
     assert [await present(host, each) for each in (token, other)] == [KeyRequestStatus.REVOKED, JOINED]
@@ -166,10 +170,10 @@ async def test_a_revoked_token_is_listed_so_and_refused_also_to_a_host_that_it_a
 
 async def test_the_shared_token_and_an_unknown_one_are_not_revoked(host):
     with pytest.raises(Conflict) as refused:
-        await invitations.revoke(host, (await invitations.list_tokens(host)).tokens[0].id)
+        await invitations.revoke_token(host, (await invitations.list_tokens(host)).tokens[0].id)
     assert refused.value.hint.endswith("meshctl key rotate")
     with pytest.raises(NotFound):
-        await invitations.revoke(host, "00000000")
+        await invitations.revoke_token(host, "00000000")
 
 
 async def test_a_host_that_does_not_answer_is_named_since_it_may_have_the_token(tmp_path):
@@ -180,4 +184,4 @@ async def test_a_host_that_does_not_answer_is_named_since_it_may_have_the_token(
     host.peers.streams = SimpleNamespace(query=unreachable)
     assert (await invitations.list_tokens(host)).unanswered == ["host2"]
     with pytest.raises(Unavailable, match="no answer from host2"):
-        await invitations.revoke(host, "00000000")
+        await invitations.revoke_token(host, "00000000")

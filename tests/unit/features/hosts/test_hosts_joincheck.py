@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.features.hosts import admission_checks
-from meshd.features.hosts.joincheck import may_join
+from meshd.features.hosts.joincheck import allows_first_sync
 from meshd.model import Address, Forgotten, Item, Kind, MemberFacts, Rank, Version
 from tests.support.world import World
 
@@ -36,7 +36,7 @@ class Members:
 
     async def outcome(self):
         host = self.host
-        if await may_join(host, next(iter(self.seen)), host.node.hello_schedule.seeds[0]):
+        if await allows_first_sync(host, next(iter(self.seen)), host.node.hello_schedule.seeds[0]):
             assert not host.alarms
             return "hidden" if host.members[host.me].facts.hidden else "ordinary"
         return admission_checks.join_refusal(host).error

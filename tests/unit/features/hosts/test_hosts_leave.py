@@ -415,13 +415,15 @@ async def test_a_host_that_was_forgotten_ends_once_it_has_learnt_all_and_taken_d
     await stop_after_removal(cluster, cluster.features.endpoints.adoption, Forgotten("h", "p", 0))
     assert steps == [("taken down", True), ("left", True)]
     assert cluster.left.is_set()
-    assert "its addresses now belong to other hosts" in cluster.alarms.allocation_stopped
+    assert "its addresses now belong to other hosts" in cluster.alarms.allocation_stop_reason
 
 
 async def test_a_host_that_hears_that_it_was_forgotten_does_not_write_its_endpoints_anew(cluster):
     endpoint = Endpoint(b"n" * 16, ME, "web", 5, (bytes((10, 1, 0, 5)),), b"\2" + bytes(5), "eth0")
     version, plugged = Version(1, 0, ME), Attachment("b", 7, "", "eth0", "mh1", "mp1")
-    written = Item(Kind.ENDPOINT, b"e" * 16, version, endpoint, origin=ME, seq=cluster.writer.next_seq())
+    written = Item(
+        Kind.ENDPOINT, b"e" * 16, version, endpoint, origin=ME, seq=cluster.writer.next_endpoint_sequence()
+    )
     await cluster.writer.commit([written, Item(Kind.ATTACHMENT, written.id, version, plugged)])
     gone = Item(Kind.FORGOTTEN, ME, Version(0, 1, PEER), Forgotten("h", "p", 0))
     cluster.node.records.accept(gone, PEER, cluster.clock.now())

@@ -54,7 +54,9 @@ async def test_many_measured_paths_share_one_walk_over_the_members(autojump_cloc
     assert walks.call_count == 1
 
 
-@pytest.mark.parametrize("collect", [paths.collect_paths, doctor.run_checks_on_hosts, report.collect])
+@pytest.mark.parametrize(
+    "collect", [paths.collect_paths, doctor.run_checks_on_hosts, report.collect_files_from_hosts]
+)
 async def test_collecting_large_answers_from_too_many_hosts_is_refused(collect):
     host = host_among(queries.SURVEYED_MAX)
     with pytest.raises(

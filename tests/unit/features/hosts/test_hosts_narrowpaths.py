@@ -7,11 +7,11 @@ import trio
 
 from meshd.core.node.pathmtu import MeasuredPath
 from meshd.core.plan.service_devices import ServiceIndex, forwarding_source_mac
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.pathcheck import PathMtuLimit
 from meshd.features.hosts.narrowpaths import PEERS_PER_ROUND, PathMtuAdjuster
-from meshd.features.hosts.pathlimits import PathLimits
+from meshd.features.hosts.pathlimits import PathMtuEnforcer
 from meshd.features.networks.networks import create_network
 from tests.support.world import World
 
@@ -35,7 +35,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
         hosts={0: SimpleNamespace(underlay_mtu=1500, vtep=bytes(4))},
         node=SimpleNamespace(
             paths=dict.fromkeys(range(peers), SimpleNamespace(mtu=1400)),
-            routes=SimpleNamespace(topology=Topology()),
+            routes=SimpleNamespace(topology=NatTopology()),
         ),
         reconciler=SimpleNamespace(in_kernel_thread=nothing_held),
         kernel=SimpleNamespace(tunnel_routes=SimpleNamespace(held=None)),
@@ -45,7 +45,7 @@ async def test_a_large_cluster_batches_path_changes_but_not_icmp_errors(
     nursery.start_soon(paths.run)
     for _ in range(25):
         await trio.sleep(0.09)
-        paths.path_changed(SimpleNamespace(peer=1))
+        paths.on_path_mtu_changed(SimpleNamespace(peer=1))
     await trio.sleep(0.01)
     assert len(rounds) == expected
     paths.received([b"\x45" + bytes(47)])
@@ -77,7 +77,7 @@ async def test_only_networks_in_use_on_this_host_make_a_path_narrow():
 async def test_a_published_service_clamps_the_clients_of_hosts_on_wide_paths_too():
     host, narrow, wide = World(3).hosts
     blue, served = await create_network(host, NetworkRequest("blue")), ServiceIndex()
-    limits = PathLimits(host, served)
+    limits = PathMtuEnforcer(host, served)
     rules = limits.ruleset
     for published in (False, True, False):
         served.networks[blue.id] = published
@@ -96,7 +96,7 @@ async def test_tcp_is_clamped_behind_a_relay_and_a_host_behind_nat_is_limited_at
     host.kernel.second_pass = lambda *_: None
     blue = await create_network(host, NetworkRequest("blue", options={"encrypted": "yes"}))
     host.networks_in_use, paths = lambda: {blue.id}, PathMtuAdjuster(host, ServiceIndex())
-    host.node.routes.topology = Topology(True, seen_at={server.me: public}, via={far.me: server.me})
+    host.node.routes.topology = NatTopology(True, seen_at={server.me: public}, via={far.me: server.me})
     await paths.look()
     assert {key: limit.room for key, limit in paths._limits.limits.items()} == {(far.me, blue.id): 1290}
     host.node.paths[server.me] = MeasuredPath(server.me, 1492, 1500)

@@ -20,7 +20,7 @@ def hears(host, keys):
 
 
 def signatures(host):
-    shown = operators.operator(host)
+    shown = operators.trusted_operator_key(host)
     return {each.id: NEW.sign(bytes.fromhex(each.text)).hex() for each in (*shown.expelled, *shown.rolls)}
 
 
@@ -94,14 +94,14 @@ async def test_a_host_without_a_key_takes_the_only_one_and_differences_raise_an_
     host, *_ = keyed(tmp_path)
     host.operator = mine
     hears(host, [mine, *theirs])
-    await operators.learn_operator(host, host.features.hosts.own_record)
+    await operators.adopt_peers_operator_key(host, host.features.hosts.own_record)
     assert (host.operator, bool(host.alarms)) == (trusted, alarm)
 
 
 async def test_the_alarm_names_keys_hosts_and_the_command_and_ends_with_the_difference(tmp_path):
     host, *_ = keyed(tmp_path)
     hears(host, [OPERATORS_KEY, NEW_KEY, NEW_KEY])
-    operators.update_alarm(host)
+    operators.update_key_mismatch_alarm(host)
     assert f"{NEW_KEY.hex()} on host2, host3" in host.alarms["operators"]
     assert host.alarms["operators"].endswith("meshctl key trust KEY")
     await operators.trust_new_key(

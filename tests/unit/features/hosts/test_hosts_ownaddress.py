@@ -19,7 +19,7 @@ from meshd.features.hosts.ownaddress import (
     OwnAddressWatch,
     address_criteria,
     find_initial_underlay,
-    own_facts,
+    stored_own_host_facts,
 )
 from meshd.model import Address, HostFacts, Item, Kind, MemberFacts, Rank, Version, text_ip
 from meshd.system.kernel.host.underlay import Underlay
@@ -149,7 +149,7 @@ class NoAddressYet:
 def test_a_daemon_starts_before_its_address_is_there(bind):
     known = store((PEER, OTHER))
     found = find_initial_underlay(
-        NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark"
+        NoAddressYet(), address_criteria(known, ME, bind, []), stored_own_host_facts(known, ME), "mark"
     )
     assert found == Underlay("192.0.2.1", "eth1", 1450, ("192.0.2.0/24",), up=False)
 
@@ -159,7 +159,7 @@ def test_an_address_that_it_never_had_is_an_error_at_once(bind):
     known = store((PEER, OTHER))
     with pytest.raises(ConfigError):
         find_initial_underlay(
-            NoAddressYet(), address_criteria(known, ME, bind, []), own_facts(known, ME), "mark"
+            NoAddressYet(), address_criteria(known, ME, bind, []), stored_own_host_facts(known, ME), "mark"
         )
     with pytest.raises(ConfigError):
         find_initial_underlay(NoAddressYet(), address_criteria(Store(b"secret"), ME, None, []), None, "mark")

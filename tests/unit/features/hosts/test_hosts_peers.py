@@ -7,10 +7,16 @@ import pytest
 import trio.testing
 
 from meshd.config import SOLITUDE_TOLD_S
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.swim.members import hosts_by_name
 from meshd.core.swim.suspicion import Suspicion
-from meshd.features.hosts.peers import NO_TCP, TCP_FAILURES, NoPeersWatch, check_tcp, duplicate_names_alarm
+from meshd.features.hosts.peers import (
+    NO_TCP,
+    TCP_FAILURES,
+    NoPeersWatch,
+    duplicate_names_alarm,
+    update_tcp_failure_alarm,
+)
 from meshd.model import Rank
 from tests.support.alarms import text_of
 from tests.support.world import World
@@ -159,7 +165,7 @@ async def test_tcp_is_retried_only_after_a_failure_and_a_lasting_failure_is_repo
 
     async def rounds(count):
         for _ in range(count):
-            check_tcp(here, set())
+            update_tcp_failure_alarm(here, set())
             await trio.testing.wait_all_tasks_blocked()
         return here.alarms.get(NO_TCP.code, "")
 
@@ -189,7 +195,7 @@ async def test_connections_that_fail_while_a_peers_daemon_is_down_raise_no_alarm
     for number in range(2 * TCP_FAILURES):
         if number == TCP_FAILURES + 1:
             member.restart_until, member.suspicion, here.peers.streams.silent = 0.0, None, set()
-        check_tcp(here, set())
+        update_tcp_failure_alarm(here, set())
         await trio.testing.wait_all_tasks_blocked()
         assert not here.alarms.is_active(NO_TCP)
     assert not here.peers.streams.failures
@@ -197,8 +203,8 @@ async def test_connections_that_fail_while_a_peers_daemon_is_down_raise_no_alarm
 
 def test_tcp_across_nat_is_reported_only_if_it_still_fails_in_a_later_round():
     here, there = World(2).hosts
-    here.node.routes.topology, retried = Topology(indirect=frozenset({there.me})), set()
+    here.node.routes.topology, retried = NatTopology(indirect=frozenset({there.me})), set()
     for reported in (False, True):
         here.peers.streams.failures[there.me] = TCP_FAILURES
-        check_tcp(here, retried)
+        update_tcp_failure_alarm(here, retried)
         assert here.alarms.is_active(NO_TCP) == reported

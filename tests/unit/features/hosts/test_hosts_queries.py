@@ -31,7 +31,7 @@ async def text(size):
 def host_with(function=text, send=None):
     """Return a host that answers TEXT by ``function``, and whose streams are ``send``."""
     (host,) = World().hosts
-    host.hooks.add(Hooks(queries=[TEXT.answered_by(function)]))
+    host.hooks.add(Hooks(queries=[TEXT.make_handler(function)]))
     if send is not None:
         host.node.address_of, host.peers.streams = lambda _: THERE, SimpleNamespace(query=send)
     return host
@@ -79,8 +79,8 @@ async def test_a_query_gets_more_time_if_the_cluster_becomes_overloaded(autojump
         await trio.sleep(2 * TEXT.timeout_s)
         return "done"
 
-    two.hooks.add(Hooks(queries=[TEXT.answered_by(slow)]))
-    answers, _ = await queries.ask_live(one, [two.me], TEXT, 3)
+    two.hooks.add(Hooks(queries=[TEXT.make_handler(slow)]))
+    answers, _ = await queries.query_live_hosts(one, [two.me], TEXT, 3)
     assert answers == ({two.me: "done"} if slowdown > 1 else {})
 
 
@@ -108,7 +108,7 @@ async def test_each_host_has_its_whole_timeout_however_long_the_queue_is(autojum
         return [Reply(b'"fine"')]
 
     async def command():
-        results.append(await queries.ask_all(host, MANY[:100], TEXT, 1))
+        results.append(await queries.query_hosts(host, MANY[:100], TEXT, 1))
 
     host = host_with(send=send)
     async with trio.open_nursery() as nursery:
@@ -124,7 +124,7 @@ async def test_a_command_that_asks_many_slow_hosts_does_not_delay_another(nurser
         return [Reply(b'"fine"')]
 
     host = host_with(send=send)
-    nursery.start_soon(queries.ask_all, host, MANY[1:], TEXT, 1)
+    nursery.start_soon(queries.query_hosts, host, MANY[1:], TEXT, 1)
     await trio.sleep(1)
     assert (await queries.ask(host, MANY[0], TEXT, 1), trio.current_time()) == ("fine", 1)
 
@@ -138,7 +138,7 @@ async def test_the_hosts_that_are_asked_first_get_as_long_to_recover_as_the_last
 
     host = host_with(send=send)
     host.alive = lambda: MANY[:100]
-    answers, errors = await queries.ask_live(host, MANY[:100], TEXT, 1)
+    answers, errors = await queries.query_live_hosts(host, MANY[:100], TEXT, 1)
     assert (len(answers), [*errors]) == (99, [MANY[7]])
 
 
@@ -146,9 +146,9 @@ async def test_a_host_that_is_down_is_reported_without_being_asked():
     world = World(3)
     one, two, three = world.hosts
     for host in world.hosts:
-        host.hooks.add(Hooks(queries=[TEXT.answered_by(text)]))
+        host.hooks.add(Hooks(queries=[TEXT.make_handler(text)]))
     world.down.add(three.me)
-    found = await queries.ask_live(one, [two.me, three.me], TEXT, 3)
+    found = await queries.query_live_hosts(one, [two.me, three.me], TEXT, 3)
     assert found == ({two.me: "x"}, {three.me: "host host3 is down"})
 
 
@@ -169,9 +169,9 @@ async def test_more_queries_than_a_daemon_has_streams_are_all_answered_over_tcp(
     for host in hosts:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         addresses[host.me], host.node.address_of = Address(*listener.socket.getsockname()), addresses.get
-        host.hooks.add(Hooks(queries=[patient.answered_by(together)]))
+        host.hooks.add(Hooks(queries=[patient.make_handler(together)]))
         channel, answer = partial(startup._new_stream_channel, host.node), partial(queries.answer, host.peers)
-        host.peers.streams = streams.Streams(
+        host.peers.streams = streams.PeerStreamManager(
             host.gossip, channel, listener, answer, lambda _, to: ("127.0.0.1", to)
         )
         nursery.start_soon(host.peers.streams.serve)

@@ -12,7 +12,7 @@ from meshd.features.networks import networks
 from meshd.features.services import manage, routes
 from meshd.features.services.model import labelspec
 from meshd.features.services.model.spec import ServiceRequest, ServiceUpdate
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.kernel.host.lanaddresses import Nic, Survey
 from tests.support.applying import apply, export
 from tests.support.attaching import ask
@@ -93,7 +93,7 @@ async def holders(world, after_s=5):
 
 def state(host, name="web"):
     table = host.features.services.service_table
-    (found,) = routes.show(host, table, manage.find(host, table, name)).lan_holders
+    (found,) = routes.describe_service(host, table, manage.find(host, table, name)).lan_holders
     return found.host, found.state
 
 
@@ -357,7 +357,7 @@ async def test_a_holder_that_may_have_lost_records_keeps_its_address(world, auto
 
 def test_the_label_has_one_spelling():
     declared = labelspec.parse("80 lan-address=2001:DB8::0050 publish=80 lan-address=192.0.2.50", "web")
-    assert labelspec.text("web", declared.settings) == (
+    assert labelspec.format_label("web", declared.settings) == (
         "web 80:80/tcp publish=80:80/tcp lan-address=192.0.2.50 lan-address=2001:db8::50"
     )
 
@@ -369,7 +369,7 @@ async def test_a_deleted_address_is_missing_until_any_host_holds_it(world, autoj
     assert (await holders(world), await one.hooks.missing()) == ([one], [])
     one.kernel.lan_addresses.delete(IP, 2)
     one.kernel.lan_addresses.connected = connected
-    one.hooks.on_event(DevicesChanged("eth0"))
+    one.hooks.on_event(ForeignDevicesChanged("eth0"))
     assert await holders(world, 0.1) == []
     assert [each.what for each in await one.hooks.missing()] == [f"{ADDRESS}/32"]
     (holder,) = await holders(world)

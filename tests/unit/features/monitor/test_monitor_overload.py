@@ -12,7 +12,7 @@ from tests.support.world import World, attach
 @pytest.fixture
 async def pair(monkeypatch):
     """Two hosts that share a network. ``sent`` lists the first one's messages, which nobody answers."""
-    monkeypatch.setattr(frames, "send_frame", lambda *_: None)
+    monkeypatch.setattr(frames, "send_vxlan_frame", lambda *_: None)
     one, two = World(2).hosts
     await made(one)
     for host in (one, two):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.features.monitor.schedule import NEW_PER_ROUND, Path, Schedule
+from meshd.features.monitor.schedule import NEW_PER_ROUND, Path, PathProbeSchedule
 
 
 def paths(hosts, transports=(False,)):
@@ -10,7 +10,7 @@ def paths(hosts, transports=(False,)):
 
 
 def established(wanted):
-    schedule = Schedule(bytes(16))
+    schedule = PathProbeSchedule(bytes(16))
     schedule.update(wanted)
     while schedule.take_untested_paths():
         pass
@@ -28,7 +28,7 @@ def test_new_paths_are_tested_once_in_bounded_bursts():
 def test_hosts_start_their_tests_with_different_peers():
     everyone, firsts = paths(3 * NEW_PER_ROUND), set()
     for own in everyone:
-        schedule = Schedule(own.host)
+        schedule = PathProbeSchedule(own.host)
         schedule.update(everyone - {own})
         firsts.add(schedule.take_untested_paths()[0])
     assert firsts == everyone
@@ -53,6 +53,6 @@ def test_broken_paths_are_tested_again_without_delaying_the_others():
 
 def test_a_path_that_is_no_longer_used_is_not_tested():
     schedule = established(paths(2))
-    schedule.retest(paths(1))
+    schedule.schedule_immediate_test(paths(1))
     schedule.update(set())
     assert (schedule.take_untested_paths(), schedule.take_round_paths(paths(2))) == ([], [])

@@ -24,11 +24,11 @@ def pair():
 
 async def test_a_host_without_wireguard_takes_no_encrypted_network(pair):
     one, _ = pair
-    await encryption.check(one, RED)
+    await encryption.require_wireguard_support(one, RED)
     one.wireguard.kind = lambda name: ""
-    await encryption.check(one, Network("blue", "overlay", ()))
+    await encryption.require_wireguard_support(one, Network("blue", "overlay", ()))
     with pytest.raises(Unavailable, match=r"host host1 cannot join encrypted network red") as caught:
-        await encryption.check(one, RED)
+        await encryption.require_wireguard_support(one, RED)
     assert "wireguard-go" in caught.value.hint
 
 
@@ -87,7 +87,7 @@ def test_status_and_doctor_name_each_missing_barrier_and_warn_when_both_are_lost
 
     one.reconciler.refused = {SetFirewall("rules"): KernelError("nft refused")}
     assert texts_of(encryption.health(one)) == checks() == [], "no encrypted network is on this host"
-    monkeypatch.setattr(encryption, "in_use", lambda cluster: True)
+    monkeypatch.setattr(encryption, "uses_encrypted_network", lambda cluster: True)
     (line,) = texts_of(encryption.health(one))
     assert "firewall barrier against clear text (the other barrier still holds): nft refused" in line
     one.reconciler.tunnels.barrier_fault = "routing table 52 sends the tunnel's packets to eth0"

@@ -10,7 +10,7 @@ from meshd.errors import BadRequest, InUse
 from meshd.features.endpoints import hostaccess
 from meshd.features.endpoints.detach import detach, release_from_earlier_boots
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.networks.networks import create_network, facts
+from meshd.features.networks.networks import create_network, settings_from_record
 from meshd.features.networks.removal import finish_removals, keep_if_in_use, remove_network
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -47,8 +47,8 @@ async def test_a_pod_network_is_an_overlay_that_nodes_reach(more, words):
 
 async def test_asking_again_compares_the_option():
     network, _ = await cluster_of(1)
-    assert differences(facts(network), NetworkRequest("pods", options=OPTIONS)) == []
-    assert differences(facts(network), NetworkRequest("pods", host_access=True)) == [
+    assert differences(settings_from_record(network), NetworkRequest("pods", options=OPTIONS)) == []
+    assert differences(settings_from_record(network), NetworkRequest("pods", host_access=True)) == [
         "opt is kubernetes=yes, not none"
     ]
 

@@ -11,7 +11,7 @@ import trio
 from meshd.config import PoolSettings, Settings
 from meshd.core.plan.names import NAME_HEX
 from meshd.core.state import edits
-from meshd.core.state.networks.pools import ula48
+from meshd.core.state.networks.pools import cluster_ula_prefix
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.swim.suspicion import Suspicion
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
@@ -91,7 +91,11 @@ async def test_two_creations_at_once_do_not_share_a_name_or_a_prefix():
 
     async def make(name):
         try:
-            outcomes.append(networks.facts(await create_network(host, NetworkRequest(name))).subnets[0].cidr)
+            outcomes.append(
+                networks.settings_from_record(await create_network(host, NetworkRequest(name)))
+                .subnets[0]
+                .cidr
+            )
         except Conflict:
             outcomes.append("refused")
 
@@ -136,7 +140,7 @@ async def test_removing_a_network_leaves_a_tombstone_everywhere():
     for host in world.hosts:
         assert edits.without_metadata(host.store.get(Kind.NETWORK, item.id)).body == Removed("blue")
         with pytest.raises(NotFound):
-            networks.resolve(host, "blue")
+            networks.find_by_name_or_id(host, "blue")
     assert (await create_network(one, NetworkRequest("blue"))).id != item.id
 
 
@@ -186,8 +190,11 @@ async def test_a_live_endpoint_attached_at_the_moment_of_removal_wins_and_the_ne
     await both_sides(world, item)
     world.heal()
     for host in world.hosts:
-        assert networks.facts(networks.resolve(host, "blue")).removing
-        assert networks.facts(networks.resolve(host, "blue")).subnets == item.body.subnets
+        assert networks.settings_from_record(networks.find_by_name_or_id(host, "blue")).removing
+        assert (
+            networks.settings_from_record(networks.find_by_name_or_id(host, "blue")).subnets
+            == item.body.subnets
+        )
     with pytest.raises(Conflict, match="being removed"):
         await attach(three, ask(cookie=8))
     again = await attach(two, ask())  # what is attached stays so
@@ -273,12 +280,12 @@ async def test_blocks_of_a_network_say_who_owns_how_many_free_addresses():
     item = await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24",)))
     await attach(one, ask())
     free = {}
-    for block in networks.blocks(one, item):
+    for block in networks.list_address_blocks(one, item):
         free[block.owner] = free.get(block.owner, 0) + block.free
     assert sum(free.values()) == 256 - 3 - 1  # network, gateway, broadcast; one endpoint
     assert set(free) == {one.me, two.me}
     bridge = await ensure_default_bridge(one)
-    assert sum(block.free for block in networks.blocks(one, bridge)) == 253
+    assert sum(block.free for block in networks.list_address_blocks(one, bridge)) == 253
 
 
 async def test_a_new_network_keeps_clear_of_numbers_that_strangers_devices_have_at_our_port():
@@ -293,7 +300,10 @@ async def test_a_new_network_keeps_clear_of_numbers_that_strangers_devices_have_
     with pytest.raises(Conflict, match="vni 79 is used by device vx2 of this host"):
         await create_network(host, NetworkRequest("sealed", vni=79, options={"encrypted": ""}))
     for name, vni in (("red", 78), ("green", 79)):
-        assert networks.facts(await create_network(host, NetworkRequest(name, vni=vni))).vni == vni
+        assert (
+            networks.settings_from_record(await create_network(host, NetworkRequest(name, vni=vni))).vni
+            == vni
+        )
 
 
 async def test_networks_in_each_others_way_are_an_alarm_until_one_is_gone():
@@ -337,7 +347,7 @@ async def test_two_networks_that_two_halves_of_a_cluster_made_of_one_lan_are_an_
 
 async def test_two_networks_of_one_vni_are_both_named_where_a_host_is_to_be_on_both():
     one, two = World(2).hosts
-    network = networks.facts(await create_network(one, NetworkRequest("blue", vni=77)))
+    network = networks.settings_from_record(await create_network(one, NetworkRequest("blue", vni=77)))
     red = b"r" * 16  # made in the other half of the cluster
     two.networks[red] = msgspec.structs.replace(network, name="red")
     two.kernel.vxlans = [ForeignVxlan("vx0", 77, 4789, 4, external=False)]
@@ -360,7 +370,7 @@ async def test_two_networks_of_one_vni_are_both_named_where_a_host_is_to_be_on_b
 )
 async def test_what_stands_in_a_vxlan_devices_way_is_named(number, vxlans, line):
     (host,) = World().hosts
-    network = networks.facts(await create_network(host, NetworkRequest("blue", vni=77)))
+    network = networks.settings_from_record(await create_network(host, NetworkRequest("blue", vni=77)))
     host.kernel.vxlans = vxlans
     error = KernelError("device mv", errno=number, words="the kernel's words")
     assert line in (await explain_vxlan_error(host, network, error)).what
@@ -380,12 +390,12 @@ def test_a_network_that_this_version_cannot_read_is_found_only_for_its_endpoints
     assert networks.with_granted_subnets(host, later) == later
     for text in ("later", later.id.hex()):
         with pytest.raises(Conflict, match="network later cannot be used here: unknown driver 'geneve'"):
-            networks.resolve(host, text)
+            networks.find_by_name_or_id(host, text)
         assert networks.endpoint_network_id(host, text) == later.id
     with pytest.raises(NotFound):
-        networks.by_id(host, later.id)
+        networks.get_live_network(host, later.id)
     with pytest.raises(NotFound, match="no network 'blue'"):
-        networks.resolve(host, "blue")
+        networks.find_by_name_or_id(host, "blue")
     with pytest.raises(Conflict, match="abcd is ambiguous: it is a prefix of 2 network ids"):
         networks.endpoint_network_id(host, "abcd")
 
@@ -397,7 +407,11 @@ def test_a_name_or_a_whole_id_is_found_without_a_walk_and_the_name_goes_first():
     for item in (red, odd):
         host.take(item)
     host.store.live = lambda _: pytest.fail("all networks were looked at")
-    assert [networks.resolve(host, text) for text in ("red", odd.id.hex(), red.id.hex())] == [red, odd, odd]
+    assert [networks.find_by_name_or_id(host, text) for text in ("red", odd.id.hex(), red.id.hex())] == [
+        red,
+        odd,
+        odd,
+    ]
 
 
 def test_a_host_that_lost_its_state_takes_no_endpoints():
@@ -410,7 +424,7 @@ def test_a_host_that_lost_its_state_takes_no_endpoints():
 def test_a_host_relies_on_itself_though_it_is_suspected():
     one, two, three = World(3).hosts
     suspect(one, one, three)
-    assert networks.grant_recipients(one) == sorted([one.me, two.me])
+    assert networks.eligible_block_owners(one) == sorted([one.me, two.me])
 
 
 async def test_an_overlay_comes_from_this_hosts_pools_and_clock_and_waits_for_no_device():
@@ -422,14 +436,14 @@ async def test_an_overlay_comes_from_this_hosts_pools_and_clock_and_waits_for_no
         host.me,
         host.clock.wall_ms(),
     )
-    assert ip_network(network.subnets[1].cidr).subnet_of(ula48(host.secret))
+    assert ip_network(network.subnets[1].cidr).subnet_of(cluster_ula_prefix(host.secret))
     assert host.reconciler.settles == 0
 
 
 async def test_each_subnet_of_a_new_network_is_dealt_out():
     one, two = World(2).hosts
     item = await create_network(one, NetworkRequest("blue", subnets=("10.1.0.0/24", "10.2.0.0/24")))
-    assert [view.block for view in networks.blocks(one, item) if view.owner == two.me] == [
+    assert [view.block for view in networks.list_address_blocks(one, item) if view.owner == two.me] == [
         "10.1.0.128/25",
         "10.2.0.128/25",
     ]
@@ -468,4 +482,4 @@ async def test_the_clusters_networks_and_this_hosts_own_are_live_and_more_than_a
     both = [await create_network(host, NetworkRequest("blue")), await ensure_default_bridge(host)]
     assert [*map(unsigned, networks.live(host))] == both
     with pytest.raises(NotFound):
-        networks.resolve(host, both[0].id.hex() + "x")
+        networks.find_by_name_or_id(host, both[0].id.hex() + "x")

@@ -8,8 +8,8 @@ from meshd.config import DockerSettings
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints.request import AttachRequest, Netns
-from meshd.features.networks.networks import create_network, facts
-from meshd.features.networks.overlaps import OVERLAP, OverlapWatch, find
+from meshd.features.networks.networks import create_network, settings_from_record
+from meshd.features.networks.overlaps import OVERLAP, OverlapWatch, find_overlapping_routes
 from meshd.model import HostFacts, Network, Subnet
 from meshd.system.kernel.host.underlay import HostRoute
 from tests.support.cluster import BOOT
@@ -38,7 +38,7 @@ def route(prefix, device, via="", *, connected=True):
 )
 def test_only_a_route_that_takes_a_networks_packets_is_reported(found, options, advice):
     network = Network("blue", "overlay", SUBNETS, options=options)
-    texts = [each.alarm.text for each in find([found], [network], DockerSettings().socket)]
+    texts = [each.alarm.text for each in find_overlapping_routes([found], [network], DockerSettings().socket)]
     assert [text.endswith(advice) for text in texts] == [True] * bool(advice), texts
 
 
@@ -84,7 +84,7 @@ async def test_a_default_subnet_avoids_a_route_that_the_host_has_not_published_y
         publish(host)
         host.kernel.host_routes = routes
         made = await create_network(host, NetworkRequest("blue"), network_id=bytes(range(16)))
-        return ip_network(facts(made).subnets[0].cidr)
+        return ip_network(settings_from_record(made).subnets[0].cidr)
 
     usual = await default()
     assert not (await default(route(usual, DOCKERS))).overlaps(usual)

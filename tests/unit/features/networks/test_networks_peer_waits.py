@@ -5,7 +5,7 @@ import pytest
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Unavailable
 from meshd.features.hosts import forget, leave, succession
-from meshd.features.networks.networks import create_network, grant_recipients
+from meshd.features.networks.networks import create_network, eligible_block_owners
 from meshd.model import Rank
 from tests.support.attaching import ask
 from tests.support.world import World, attach
@@ -33,7 +33,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=cookie))
     await forget_host(heir, "host3")
     await succession.take_over_inherited_blocks(heir)
-    assert forget.awaited_members(heir) == ["host2"]
+    assert forget.members_blocking_takeover(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
         Unavailable, match=r"host3 has 3 free and was forgotten; .* waits for host2"
@@ -44,7 +44,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await forget_host(heir, "host2")
     await succession.take_over_inherited_blocks(heir)
     await attach(heir, ask(cookie=3))
-    assert (forget.awaited_members(heir), heir.alarms.active(), heir.grants.provisional) == (
+    assert (forget.members_blocking_takeover(heir), heir.alarms.active(), heir.grants.provisional) == (
         [],
         [],
         set(),
@@ -99,4 +99,4 @@ async def test_a_forgotten_host_that_is_running_again_gets_no_share_of_a_new_net
     world.down.add(three.me)
     await forget_host(one, "host3")
     one.sees(three, Rank.ALIVE)
-    assert {*grant_recipients(one)} == {one.me, two.me}
+    assert {*eligible_block_owners(one)} == {one.me, two.me}

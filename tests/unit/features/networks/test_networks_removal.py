@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.errors import InUse, NotFound
-from meshd.features.networks.networks import by_id, facts
+from meshd.features.networks.networks import get_live_network, settings_from_record
 from meshd.features.networks.removal import finish_removals, keep_if_in_use, on_endpoint_gone, remove_network
 from meshd.features.networks.update import NetworkUpdate
 from meshd.model import Endpoint, Kind, Version
@@ -40,12 +40,12 @@ async def test_of_two_removals_at_once_one_writes_the_tombstone():
         await at_once(remove_network(one, "blue"), remove_network(one, "blue"))
     ((tombstone,),) = one.disk.batches
     with pytest.raises(TypeError):
-        facts(tombstone)
+        settings_from_record(tombstone)
 
 
 async def test_a_peers_overlay_that_is_called_bridge_is_removed_by_its_id():
     (one,) = blue(1)
-    item = by_id(one, NET)
+    item = get_live_network(one, NET)
     odd = replace(item, id=b"o" * 16, body=replace(item.body, name="bridge"))
     one.take(odd)
     assert await remove_network(one, odd.id.hex()) == odd
@@ -53,7 +53,7 @@ async def test_a_peers_overlay_that_is_called_bridge_is_removed_by_its_id():
 
 async def test_only_a_host_with_an_endpoint_keeps_a_network_and_all_versions_follow_from_the_first():
     one, two, three = blue(3)
-    before = replace(by_id(one, NET), version=Version(0, 5, one.me))
+    before = replace(get_live_network(one, NET), version=Version(0, 5, one.me))
     await one.writer.commit([before])
     put_endpoint(three, three)
     put_endpoint(one, three)
@@ -88,6 +88,6 @@ async def test_a_kept_record_has_all_first_subnets_no_added_one_and_the_writer_t
 
 async def test_all_removals_are_finished_also_of_a_network_of_this_host_alone():
     (one,) = blue(1, removing=True)
-    one.take(replace(by_id(one, NET), kind=Kind.LOCAL_NETWORK, id=b"l" * 16))
+    one.take(replace(get_live_network(one, NET), kind=Kind.LOCAL_NETWORK, id=b"l" * 16))
     await finish_removals(one)
     assert not one.networks

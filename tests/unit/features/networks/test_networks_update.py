@@ -38,7 +38,10 @@ def more(*subnets, **fields):
 
 
 def subnets(host, name="blue"):
-    return [subnet.cidr for subnet in networks.facts(networks.resolve(host, name)).subnets]
+    return [
+        subnet.cidr
+        for subnet in networks.settings_from_record(networks.find_by_name_or_id(host, name)).subnets
+    ]
 
 
 async def made(world, *cidrs, host=0, **fields):
@@ -50,12 +53,16 @@ async def test_any_host_adds_a_subnet_and_every_host_sees_it_with_its_blocks():
     one, two, three = world.hosts
     network = await made(world, "10.1.0.0/24", "fd00:1::/64")
     item = await update_network(two, "blue", more("10.2.0.0/24", gateways=("10.2.0.9",)))
-    assert [s.gateway for s in networks.facts(item).subnets] == ["10.1.0.1", "fd00:1::1", "10.2.0.9"]
+    assert [s.gateway for s in networks.settings_from_record(item).subnets] == [
+        "10.1.0.1",
+        "fd00:1::1",
+        "10.2.0.9",
+    ]
     for host in world.hosts:
         assert subnets(host) == ["10.1.0.0/24", "fd00:1::/64", "10.2.0.0/24"]
         shown = [
             view
-            for view in networks.blocks(host, networks.resolve(host, "blue"))
+            for view in networks.list_address_blocks(host, networks.find_by_name_or_id(host, "blue"))
             if view.block.startswith("10.2.")
         ]
         assert {view.owner for view in shown} == {one.me, two.me, three.me}
@@ -274,7 +281,7 @@ async def test_a_bridge_network_grows_on_its_own_host():
     await create_network(one, NetworkRequest("lan", "bridge", subnets=("10.1.0.0/30",)))
     await update_network(one, "lan", more("10.2.0.0/24", labels={"a": "b"}))
     assert subnets(one, "lan") == ["10.1.0.0/30", "10.2.0.0/24"]
-    assert networks.facts(networks.resolve(one, "lan")).labels == {"a": "b"}
+    assert networks.settings_from_record(networks.find_by_name_or_id(one, "lan")).labels == {"a": "b"}
     given = [(await attach(one, ask("lan", cookie))).endpoint.ips[0] for cookie in (1, 2)]
     assert [text_ip(ip) for ip in given] == ["10.1.0.2", "10.2.0.2"]
 
@@ -299,7 +306,11 @@ async def test_labels_are_set_replaced_and_removed_by_any_host():
     await made(world, "10.1.0.0/24", labels={"a": "1", "b": "2", "d": "4", "e": "5"})
     await update_network(two, "blue", NetworkUpdate(labels={"a": "3", "c": ""}, remove_labels=("b", "e")))
     for host in (one, two):
-        assert networks.facts(networks.resolve(host, "blue")).labels == {"a": "3", "c": "", "d": "4"}
+        assert networks.settings_from_record(networks.find_by_name_or_id(host, "blue")).labels == {
+            "a": "3",
+            "c": "",
+            "d": "4",
+        }
 
 
 @pytest.mark.parametrize("driver", ["overlay", "bridge"])
@@ -309,7 +320,7 @@ async def test_the_same_change_again_is_no_error(driver):
     wanted = more("10.2.0.0/24", gateways=("10.2.0.9",), labels={"b": "2"}, remove_labels=("a",))
     for host in (one, one, two if driver == "overlay" else one):
         await update_network(host, "blue", wanted)
-        network = networks.facts(networks.resolve(host, "blue"))
+        network = networks.settings_from_record(networks.find_by_name_or_id(host, "blue"))
         assert ([subnet.cidr for subnet in network.subnets], network.labels) == (
             ["10.1.0.0/24", "10.2.0.0/24"],
             {"b": "2"},
@@ -339,7 +350,7 @@ async def test_hosts_that_keep_a_removed_network_agree_on_it_though_one_had_not_
     before = [host.store.get(network.kind, network.id) for host in (one, two)]
     world.heal()
     world.gossip = False
-    gone = removal._tombstone(before[0])
+    gone = removal._build_tombstone(before[0])
     for host in world.hosts:
         host.take(gone)
     for host, was in zip((one, two), before, strict=True):
@@ -361,7 +372,7 @@ async def test_a_network_that_is_removed_over_an_attach_is_kept_as_its_record_wa
     async def and_then_the_removal_comes(items, forget=()):
         await commit(items, forget)
         if items[0].kind == Kind.ENDPOINT:
-            two.take(removal._tombstone(network))
+            two.take(removal._build_tombstone(network))
 
     monkeypatch.setattr(two.writer, "commit", and_then_the_removal_comes)
     await attach(two, ask())
@@ -417,7 +428,7 @@ async def test_a_network_that_is_being_removed_changes_no_more():
     (one,) = world.hosts
     network = await made(world, "10.1.0.0/24")
     await attach(one, ask())
-    await one.writer.commit([removal._tombstone(one.store.get(Kind.NETWORK, network.id))])
+    await one.writer.commit([removal._build_tombstone(one.store.get(Kind.NETWORK, network.id))])
     await keep_if_in_use(one, network)
     with pytest.raises(Conflict, match="network blue is being removed"):
         await update_network(one, "blue", NetworkUpdate(labels={"a": "b"}))
@@ -490,7 +501,7 @@ async def test_the_version_of_new_labels_is_the_clocks_above_the_last_and_below_
     before, clock_s, after
 ):
     one, two = blue(2)
-    two.take(msgspec.structs.replace(networks.by_id(two, NET), version=Version(0, before, one.me)))
+    two.take(msgspec.structs.replace(networks.get_live_network(two, NET), version=Version(0, before, one.me)))
     two.clock.wall_ms = lambda: clock_s * 1000
     assert (await update_network(two, "blue", more(labels={"a": "b"}))).version == Version(0, after, two.me)
 

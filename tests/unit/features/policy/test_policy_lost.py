@@ -4,7 +4,7 @@ import pytest
 
 from meshd.core.plan import recovered
 from meshd.features.networks import networks, update
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from tests.support.attaching import made
 from tests.support.policy import NET, Model, port
 from tests.support.policy_site import PolicySite, file
@@ -29,7 +29,7 @@ def lost():
     model.isolate("c3")
     model.allow("c2", "c3")
     model.tables.take_changes()
-    inherited, model.policies = model.tables.wanted(), Policies()
+    inherited, model.policies = model.tables.wanted(), PoliciesByNetwork()
     model.tables = model.restarted()
     return model, inherited
 
@@ -65,17 +65,19 @@ async def adopted_site():
     """Return a site whose only network has lost its name, and that network's id."""
     site = PolicySite()
     await made(site.cluster)
-    item = networks.resolve(site.cluster, "blue")
-    await site.cluster.writer.commit([update.next_record(site.cluster, item, name=recovered.name(item.id))])
+    item = networks.find_by_name_or_id(site.cluster, "blue")
+    await site.cluster.writer.commit(
+        [update.build_updated_record(site.cluster, item, name=recovered.placeholder_name(item.id))]
+    )
     return site, item.id
 
 
 @pytest.mark.parametrize("prune", [False, True])
 async def test_apply_gives_an_adopted_network_its_name_and_settings_back(prune):
     site, id_ = await adopted_site()
-    await site.run("db", network=recovered.name(id_))
+    await site.run("db", network=recovered.placeholder_name(id_))
     planned = await site.apply(SAVED, prune=prune, dry_run=True)
-    assert planned["changes"][0]["detail"] == f"name (was {recovered.name(id_)})"
+    assert planned["changes"][0]["detail"] == f"name (was {recovered.placeholder_name(id_)})"
     assert networks.nameless_networks(site.cluster) == [id_]
     assert (await site.apply(SAVED, prune=prune))["changes"] == planned["changes"]
     assert [host.networks.named("blue") for host in site.world.hosts] == [id_] * len(site.world.hosts)
@@ -92,5 +94,7 @@ async def test_apply_gives_an_adopted_network_its_name_and_settings_back(prune):
 )
 async def test_apply_does_not_rename_an_adopted_network_if_the_file_contradicts_that(more, error):
     site, id_ = await adopted_site()
-    answer = await site.refused("POST", "apply", file(SAVED + more.format(name=recovered.name(id_))))
+    answer = await site.refused(
+        "POST", "apply", file(SAVED + more.format(name=recovered.placeholder_name(id_)))
+    )
     assert error in answer["what"]

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from meshd.core.state.internet import NOT_PUBLIC
 from meshd.features.policy.model import records
-from meshd.features.policy.model.peers import address_peer
+from meshd.features.policy.model.peers import peer_from_address
 from meshd.features.policy.model.requests import build_rule
 from meshd.features.policy.model.selectors import matches, parse_operator_selector
-from meshd.features.policy.nftables.classes import address_ranges
+from meshd.features.policy.nftables.classes import disjoint_address_ranges
 from meshd.model import Rule
 from tests.lab.labtools import unpack_released
 from tests.support.policy import NET, NETWORK
@@ -34,7 +34,9 @@ class Site(PolicySite):
     async def earlier_rule(self, source, to):
         """Write a rule as a version without the keyword did."""
         rule = Rule(self.cluster.networks.named("blue"), source, to)
-        await self.cluster.writer.commit([records.entry_record(rule, None, self.cluster.me, local=False)])
+        await self.cluster.writer.commit(
+            [records.build_policy_record(rule, None, self.cluster.me, local=False)]
+        )
 
 
 @pytest.fixture
@@ -74,7 +76,10 @@ def test_the_kernels_ranges_agree_with_the_selectors():
     )
     edges = [*NOT_PUBLIC, *subnets, *map(ipaddress.ip_network, ("8.8.8.8", "8.0.0.0/7", "2001:db8::/32"))]
     for prefix in edges:
-        ranges, size = [*address_ranges(prefix.version, selectors, subnets, hosts)], prefix.max_prefixlen
+        ranges, size = (
+            [*disjoint_address_ranges(prefix.version, selectors, subnets, hosts)],
+            prefix.max_prefixlen,
+        )
         for number in (
             int(prefix[0]) - 1,
             int(prefix[0]),
@@ -84,7 +89,9 @@ def test_the_kernels_ranges_agree_with_the_selectors():
         ):
             ip = (number % 2**size).to_bytes(size // 8)
             found = {each for first, last, peers in ranges if first <= ip <= last for each in peers.selectors}
-            assert found == {each for each in selectors if matches(each, address_peer(NETWORK, ip, hosts))}
+            assert found == {
+                each for each in selectors if matches(each, peer_from_address(NETWORK, ip, hosts))
+            }
 
 
 async def test_a_test_of_a_domain_judges_the_name(site):

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan import names
-from meshd.core.plan.elements import DynamicElementStats, Element
+from meshd.core.plan.elements import DynamicElementStats, SetElementKey
 from meshd.errors import BadRequest, Conflict, NotFound
 from meshd.features.policy.enforce import enforceable
 from meshd.features.policy.model import requests
@@ -28,7 +28,7 @@ def admit(cluster, new):
 
 
 def update_alarms(cluster):
-    enforceable.update_alarms(cluster, cluster.features.policy.policies)
+    enforceable.update_evasion_alarms(cluster, cluster.features.policy.policies)
     return {code: text for code, text in cluster.alarms.items() if code.startswith("policy")}
 
 
@@ -242,14 +242,14 @@ async def test_packets_are_counted_from_the_daemons_start_not_from_the_first_hou
 
     async def learned(_, name):
         return {
-            Element(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): DynamicElementStats(
+            SetElementKey(name, OUTCOMES[IN, False].to_bytes(4, sys.byteorder)): DynamicElementStats(
                 counts.pop(0), 0
             )
         }
 
     monkeypatch.setattr(site.cluster.reconciler, "learned", learned, raising=False)
     await enforcer.start()
-    await enforcer.maintain()
+    await enforcer.run_periodic_maintenance()
     assert enforcer.denied_packet_totals()["ingress", False] == 3
 
 
@@ -257,5 +257,5 @@ async def test_the_advice_for_too_many_flows_names_this_clusters_table(site, mon
     cluster = site.cluster
     cluster.settings = replace(cluster.settings, vxlan=replace(cluster.settings.vxlan, port=4790))
     monkeypatch.setattr(cluster.features.policy.enforcer, "_full_at", cluster.clock.now())
-    await cluster.features.policy.enforcer.maintain()
+    await cluster.features.policy.enforcer.run_periodic_maintenance()
     assert "nft list table bridge meshd-4790_policy |" in cluster.alarms["policy-flows-full"]

@@ -11,7 +11,7 @@ from meshd.features.endpoints.detach import detach
 from meshd.features.networks.networks import create_network
 from meshd.features.networks.removal import keep_if_in_use, remove_network
 from meshd.features.policy.model import records
-from meshd.features.policy.twins import Merger
+from meshd.features.policy.twins import TwinNetworkMerger
 from meshd.features.services import manage
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import Isolation, Kind
@@ -131,7 +131,7 @@ async def test_what_is_removed_after_a_merge_stays_removed(autojump_clock):
     await settle(world)
     await apply(one, "version = 1\n[network.shop]", prune=True)
     for host in (one, two):  # as after a restart
-        await Merger(
+        await TwinNetworkMerger(
             host,
             host.features.services.ctx,
             host.features.networks.cluster_lock,
@@ -175,7 +175,7 @@ async def test_a_rule_that_was_removed_from_the_twin_stays_on_the_keeper(autojum
         await host.features.policy.editor.allow("shop", "app", "db", ())
     await trio.sleep(1)
     (rule,) = two.store.live(Kind.RULE)
-    await two.writer.commit([records.tombstone(rule, two.me, now_ms=two.clock.wall_ms())])
+    await two.writer.commit([records.build_tombstone(rule, two.me, now_ms=two.clock.wall_ms())])
     await settle(world)
     assert ([*one.networks], contents(one, HIGH)[1]) == ([HIGH], ["app db"])
 
@@ -185,7 +185,7 @@ async def test_policy_from_an_earlier_version_is_not_merged_into_a_network_in_us
     one, two = await split(world)
     await run(one)
     await two.writer.commit(
-        [edits.without_metadata(records.entry_record(Isolation(LOW, "*"), None, two.me, local=False))]
+        [edits.without_metadata(records.build_policy_record(Isolation(LOW, "*"), None, two.me, local=False))]
     )
     await settle(world)
     assert "from an earlier version" in alarms(one)[0]
@@ -208,7 +208,7 @@ async def test_a_twin_with_other_subnets_stays_after_its_last_container_stops(au
 
 async def test_a_failing_merge_syncs_only_with_the_twins_hosts_and_backs_off(autojump_clock, monkeypatch):
     world = World(3)
-    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter())
+    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter_host_id())
     world.hosts.sort(key=lambda host: host is not arbiter)
     one, two = await split(world, LOW, HIGH)
     world.heal()
@@ -262,7 +262,7 @@ async def test_twins_that_cannot_be_merged_stay_and_are_reported(cause, why, aut
 
 async def test_a_twin_whose_endpoint_is_still_on_its_way_is_not_removed(autojump_clock):
     world = World(2)
-    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter())
+    arbiter = world.named(world.hosts[0].features.networks.cluster_lock.arbiter_host_id())
     world.hosts.sort(key=lambda host: host is not arbiter)
     one, two = await split(world, LOW, HIGH)
     await run(two)
@@ -273,7 +273,7 @@ async def test_a_twin_whose_endpoint_is_still_on_its_way_is_not_removed(autojump
     await one.features.policy.merger.round()
     assert HIGH in one.networks
     one.peers.streams.silent.clear()
-    await Merger(
+    await TwinNetworkMerger(
         one,
         one.features.services.ctx,
         one.features.networks.cluster_lock,
@@ -336,7 +336,7 @@ async def test_a_recreated_network_inherits_nothing_from_the_removed_one(autojum
         await remove_network(source, "shop")
         other.take(await create_network(source, NetworkRequest("shop"), network_id=new))
         world.gossip = True
-        await Merger(
+        await TwinNetworkMerger(
             other,
             other.features.services.ctx,
             other.features.networks.cluster_lock,

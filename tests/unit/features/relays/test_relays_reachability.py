@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import PeerReachability
-from meshd.core.plan.topology import Topology
+from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
-from meshd.features.relays.reachability import NO_PATH_S, PathWatch
+from meshd.features.relays.reachability import NO_PATH_S, PeerPathAlarms
 from meshd.model import Rank
 from tests.support.world import World, attach
 
@@ -21,7 +21,7 @@ class Home:
         self.world = World(3)
         self.host, self.server, self.far = self.world.hosts
         self.paths = {self.server.me: {"kind": "nat"}, self.far.me: {"kind": "none"}}
-        self.watch = PathWatch(self.host)
+        self.watch = PeerPathAlarms(self.host)
         for each in (self.host, self.far):
             self.describe(each, hidden=True)
 
@@ -34,7 +34,7 @@ class Home:
         routes.reach = lambda peer: PeerReachability(
             address=self.host.members[peer].address, **self.paths[peer]
         )
-        routes.topology = Topology(needs_tunnel=True, indirect=frozenset(self.paths))
+        routes.topology = NatTopology(needs_tunnel=True, indirect=frozenset(self.paths))
         self.watch.check()
         self.world.time += after_s
         self.watch.check()

@@ -3,10 +3,10 @@
 import pytest
 import trio.testing
 
-from meshd.core.state.addresses.allocation import choose
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.allocation import choose_address_index
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import SERVICES
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.wire import proofs
 from meshd.errors import BadRequest, Conflict, NotFound, Unavailable
@@ -135,19 +135,21 @@ async def test_the_grants_alone_keep_every_host_from_assigning_the_address(world
     """A version without services knows the grants, but not that the address is in use."""
     made = await create(world.hosts[0])
     for host in world.hosts:
-        (space,) = Layout.of(networks.resolve(host, "blue")).spaces
+        (space,) = AddressLayout.of(networks.find_by_name_or_id(host, "blue")).spaces
         with pytest.raises(Unavailable):
-            choose(space, host.grants, Usage(), host.me, host.clock.now(), want=made.index)
+            choose_address_index(
+                space, host.grants, IndexUsageTracker(), host.me, host.clock.now(), want=made.index
+            )
 
 
 @pytest.mark.parametrize("name", ["blue", "local"])
 async def test_asking_for_a_services_address_names_the_service(world, name):
     one = world.hosts[0]
     await network(one, "local", "bridge")
-    made, item = await create(one, network=name), networks.resolve(one, name)
+    made, item = await create(one, network=name), networks.find_by_name_or_id(one, name)
     with pytest.raises(Conflict, match="is the address of service web"):
         await per_family.allocate(
-            AddressRecipient(one.features.addresses.ctx, item, Layout.of(item), b"e" * 16), made.ips
+            AddressRecipient(one.features.addresses.ctx, item, AddressLayout.of(item), b"e" * 16), made.ips
         )
 
 

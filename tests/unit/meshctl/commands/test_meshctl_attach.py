@@ -476,7 +476,7 @@ def test_a_failure_inside_the_namespace_reaches_the_caller_as_it_is(site):
         netns.open_namespace(f"/run/netns/{site.netns}") as namespace,
         pytest.raises(Failed, match="as it is"),
     ):
-        netns.inside(namespace.fd, namespace.path, fail)
+        netns.call_in_namespace(namespace.fd, namespace.path, fail)
 
 
 def test_opening_a_namespace_leaves_no_descriptor_behind(site):

@@ -26,4 +26,4 @@ def test_it_needs_the_systems_python_and_a_folder(meshctl, programs, tmp_path, a
 def test_it_needs_the_plugins_text(monkeypatch, found):
     monkeypatch.setattr("importlib.util.find_spec", lambda _: found)
     with pytest.raises(Failed, match="not installed beside meshctl"):
-        cni.source()
+        cni.plugin_source_path()

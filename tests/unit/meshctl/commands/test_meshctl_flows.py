@@ -63,7 +63,7 @@ def test_a_filter_matches_whole_words(meshctl, wanted, ports):
 def test_following_keeps_the_failing_flows_on_a_short_screen(meshctl, monkeypatch):
     monkeypatch.setattr("meshctl.terminal.width", lambda: 80)
     monkeypatch.setenv("LINES", "13")
-    monkeypatch.setattr("meshctl.commands.flows._next_update", lambda _: sys.exit())
+    monkeypatch.setattr("meshctl.commands.flows._wait_for_next_flows", lambda _: sys.exit())
     result = meshctl("flows", "--follow")
     assert result.stdout.splitlines()[-1].endswith("unanswered")
     assert "only 1 of 2 flows" in result.stderr

@@ -94,5 +94,5 @@ def test_drain_says_how_many_endpoints_are_still_here(daemon, meshctl):
 
 def test_each_successor_that_is_away_is_named_once_and_in_order():
     blocks = [{"to": "b", "away": "left"}, {"to": "a", "away": "failed"}, {"to": "b", "away": "left"}]
-    lines = lifecycle.handover_lines({"blocks": blocks})
+    lines = lifecycle.block_handover_lines({"blocks": blocks})
     assert [line.partition(":")[0] for line in lines] == [*["transferred"] * 3, "a has failed", "b has left"]

@@ -125,7 +125,7 @@ def test_a_container_is_attached_by_cni_and_podman_told_what_it_has_inside(monke
     }
     monkeypatch.setattr(plugin.posix, "environ", {})
     monkeypatch.setitem(plugin.COMMANDS, "ADD", lambda config, raw: raw)
-    config = json.loads(netavark.call("ADD", asked, "/run/netns/c1", "/run/x/api.sock"))
+    config = json.loads(netavark.run_cni_operation("ADD", asked, "/run/netns/c1", "/run/x/api.sock"))
     assert (config["name"], config["network"], config["socket"]) == ("podman1", "blue", "/run/x/cni.sock")
     assert config["runtimeConfig"]["ips"] == ["10.1.0.9"]
     assert plugin.posix.environ[b"CNI_ARGS"] == b"IgnoreUnknown=1;K8S_POD_NAME=web"

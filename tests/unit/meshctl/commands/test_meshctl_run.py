@@ -102,7 +102,7 @@ def test_a_command_begins_after_the_network_and_has_its_own_options(
         print(on, wanted["name"], *argv)
         return 0
 
-    monkeypatch.setattr("meshctl.commands.run.execute", execute)
+    monkeypatch.setattr("meshctl.commands.run.run_on_network", execute)
     assert meshctl("run", *words.split()).output == f"{network} {name} echo -n --name x -- y\n"
 
 

@@ -81,7 +81,7 @@ def test_root_on_the_sources_host_tries_the_path_and_goes_on_while_the_daemons_w
     monkeypatch.setattr(
         probe, "endpoint_namespace_runner", lambda end: contextlib.nullcontext(namespaces.get(end["mac"]))
     )
-    monkeypatch.setattr(probe, "try_path", lambda *path, udp: {"answer": [*path], "full": None})
+    monkeypatch.setattr(probe, "probe_path", lambda *path, udp: {"answer": [*path], "full": None})
     monkeypatch.setattr(probe, "source_address_for", lambda _target: "")
     monkeypatch.setattr(probe, "probe_in_background", going_on)
     monkeypatch.setattr(evidence, "_inspect_containers", lambda *_, udp: {})

@@ -7,7 +7,7 @@ import pytest
 
 from meshctl.compose import balance, networks
 from meshd.config import PoolSettings
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.request import NetworkRequest, plan_network
 from meshd.features.services.model import labelspec
@@ -46,7 +46,7 @@ def created(config, fixed=(), *, encrypted=False):
 )
 def test_no_fixed_address_is_assigned_automatically(pools, fixed, at_least):
     network = created({"ipam": {"config": pools}, "enable_ipv6": SIX in pools}, fixed)
-    layout = Layout.build(ID, network)
+    layout = AddressLayout.build(ID, network)
     indices = range(*layout.spaces[0].auto)
     automatic = {ip_address(ip) for index in indices for ip in layout.ips(index)}
     assert automatic.isdisjoint(map(ip_address, fixed))

@@ -7,13 +7,13 @@ import pytest
 
 from meshctl.setup import join
 from meshctl.setup.existing_config import read_existing
-from meshctl.setup.token import Token, decode, encode, new_key
-from meshd.core.wire.keys import cluster_secret, parse_keyring
-from meshd.features.hosts.admission_checks import read_token
+from meshctl.setup.token import Token, decode, encode, new_ring_key_text
+from meshd.core.wire.keys import derive_digest_key, parse_keyring
+from meshd.features.hosts.admission_checks import read_rejoin_token
 from meshd.system.storage import founding
 from meshd.system.storage.founding import ClusterJoinInfo
 
-KEY = new_key(bytes(34))
+KEY = new_ring_key_text(bytes(34))
 TOKEN = encode(Token(("127.0.2.1:7947",), KEY, ("fd00:1:2::/48",)))
 ME = {"name": "host2", "state": "alive", "self": True}
 
@@ -101,7 +101,7 @@ def test_other_flags_are_refused_and_the_difference_is_named(meshctl, etc, comma
 
 
 def test_a_host_of_another_cluster_joins_none_and_founds_none(meshctl, etc):
-    other = encode(Token(("127.0.2.9:7947",), new_key(bytes(range(34)))))
+    other = encode(Token(("127.0.2.9:7947",), new_ring_key_text(bytes(range(34)))))
     assert meshctl("join", TOKEN, "--config-dir", str(etc)).exit_code == 0
     for command in (["join", other], ["init", "--bind", "127.0.0.1"]):
         result = meshctl(*command, "--config-dir", str(etc))
@@ -174,16 +174,16 @@ def test_a_file_by_hand_may_have_no_seeds_several_pools_and_its_keyring_beside_i
 
 def test_a_later_token_of_the_same_cluster_replaces_the_token_and_keeps_the_configuration(meshctl, etc):
     meshctl("join", TOKEN, "--config-dir", str(etc))
-    before, secret = written(etc), cluster_secret(parse_keyring(KEY, "").primary).hex()
-    later = Token(("127.0.2.9:7947",), new_key(b"l" * 34), (), "6f" * 32, secret, ("66" * 32,))
+    before, secret = written(etc), derive_digest_key(parse_keyring(KEY, "").primary).hex()
+    later = Token(("127.0.2.9:7947",), new_ring_key_text(b"l" * 34), (), "6f" * 32, secret, ("66" * 32,))
     assert meshctl("join", encode(later._replace(secret="00" * 32)), "--config-dir", str(etc)).exit_code == 1
     assert written(etc) == before, "a token of another cluster changes nothing"
     assert meshctl("join", encode(later), "--config-dir", str(etc)).exit_code == 0
     assert written(etc)["meshd.toml"] == before["meshd.toml"]
-    assert founding.read(etc / "keyring") == ClusterJoinInfo(
+    assert founding.read_cluster_toml(etc / "keyring") == ClusterJoinInfo(
         later.operator, secret, later.former, later.seeds, later.seeds
     )
-    assert read_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("127.0.2.9", 7947)])
+    assert read_rejoin_token(etc / "keyring") == (parse_keyring(later.key, "").primary, [("127.0.2.9", 7947)])
 
 
 MOVED = Token(("127.0.2.9:7947",), KEY)
@@ -211,15 +211,19 @@ def test_a_token_with_a_known_key_adds_its_addresses_and_changes_nothing_else(
     meshctl, request, etc, command, known
 ):
     meshctl(*command, "--bind", "127.0.0.1", "--config-dir", str(etc))
-    before, told = written(etc), founding.read(etc / "keyring")
+    before, told = written(etc), founding.read_cluster_toml(etc / "keyring")
     token = encode(MOVED._replace(key=before["keyring"].strip()))
     runs(request.getfixturevalue("daemon"), known, [BACK])
     result = meshctl("join", token, "--config-dir", str(etc))
     assert (result.exit_code, result.stdout) == (0, "meshd runs\njoined: this host sees host1\n")
     assert result.stderr.endswith("already in that cluster; meshd now also tries 127.0.2.9:7947\n")
-    assert founding.read(etc / "keyring") == ClusterJoinInfo(told.operator, extra_seeds=MOVED.seeds)
+    assert founding.read_cluster_toml(etc / "keyring") == ClusterJoinInfo(
+        told.operator, extra_seeds=MOVED.seeds
+    )
     assert all(written(etc)[name] == before[name] for name in ("keyring", "meshd.toml"))
-    assert read_token(etc / "keyring") is None, "the keyring file's key may be outdated, and is not presented"
+    assert read_rejoin_token(etc / "keyring") is None, (
+        "the keyring file's key may be outdated, and is not presented"
+    )
 
 
 def test_added_addresses_outlast_earlier_tokens_and_a_new_key(meshctl, etc):
@@ -230,9 +234,9 @@ def test_added_addresses_outlast_earlier_tokens_and_a_new_key(meshctl, etc):
         result = meshctl("join", token, "--config-dir", str(etc))
         assert (result.exit_code, result.stderr) == (0, "note: this host is already in that cluster\n")
         assert written(etc) == before
-    later = Token(("127.0.2.8:7947",), new_key(b"l" * 34), secret=MOVED.cluster_secret)
+    later = Token(("127.0.2.8:7947",), new_ring_key_text(b"l" * 34), secret=MOVED.cluster_secret)
     meshctl("join", encode(later), "--config-dir", str(etc))
-    assert founding.read(etc / "keyring").extra_seeds == (*later.seeds, *MOVED.seeds)
+    assert founding.read_cluster_toml(etc / "keyring").extra_seeds == (*later.seeds, *MOVED.seeds)
 
 
 def test_a_token_with_the_addresses_of_known_members_changes_nothing(meshctl, request, etc):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.setup.files import NewFile, build_config_files, replace_atomically, write_new
+from meshctl.setup.files import NewFile, build_config_files, replace_atomically, write_new_files
 from meshctl.setup.token import Token
 
 KEYRING = NewFile("keyring", 0o600, "key\n")
@@ -38,14 +38,14 @@ def test_content_is_synced_before_it_has_its_name_and_the_name_afterwards(tmp_pa
 
     monkeypatch.setattr(os, "fsync", fsync)
     before = set(os.listdir("/proc/self/fd"))
-    write_new(tmp_path, [KEYRING])
+    write_new_files(tmp_path, [KEYRING])
     assert synced == [("key\n", False), (tmp_path, True)]
     assert set(os.listdir("/proc/self/fd")) <= before
 
 
 def test_nobody_else_can_open_a_key_while_it_is_written(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fchmod", lambda *_: None)
-    write_new(tmp_path, [KEYRING])
+    write_new_files(tmp_path, [KEYRING])
     assert (tmp_path / "keyring").stat().st_mode & 0o777 == 0o600
 
 
@@ -57,14 +57,14 @@ def test_nobody_else_can_open_a_key_while_it_is_written(tmp_path, monkeypatch):
 def test_root_gives_what_it_makes_to_the_daemons_user(tmp_path, monkeypatch, user, folder, owners):
     monkeypatch.setattr(pwd, "getpwnam", {"meshd": SimpleNamespace(pw_uid=71, pw_gid=72)}.__getitem__)
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    write_new(tmp_path / folder, [KEYRING])
+    write_new_files(tmp_path / folder, [KEYRING])
     found = [(tmp_path / folder / name).stat() for name in ("", "keyring")]
     assert [(each.st_uid, each.st_gid) for each in found] == owners
 
 
 def test_a_failure_leaves_the_empty_directory_that_was_there(tmp_path):
     with pytest.raises(Failed, match="keyring already exists"):
-        write_new(tmp_path, [KEYRING, NewFile("cluster.toml", 0o600, ""), KEYRING])
+        write_new_files(tmp_path, [KEYRING, NewFile("cluster.toml", 0o600, ""), KEYRING])
     assert os.listdir(tmp_path) == []
 
 
@@ -75,14 +75,14 @@ def test_a_failure_is_told_and_undone_also_where_somebody_has_removed_a_file_mea
         yield NewFile("cluster.toml", 0o600, "")
 
     with pytest.raises(Failed, match=r"cluster\.toml already exists"):
-        write_new(tmp_path, files())
+        write_new_files(tmp_path, files())
     assert os.listdir(tmp_path) == []
 
 
 def test_a_file_in_place_of_the_directory_is_no_configuration(tmp_path):
     (tmp_path / "etc").touch()
     with pytest.raises(Failed, match="etc cannot be written: file exists"):
-        write_new(tmp_path / "etc", [KEYRING])
+        write_new_files(tmp_path / "etc", [KEYRING])
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_a_name_that_cannot_be_given_is_not_taken_for_one_that_exists(tmp_path, 
 
     monkeypatch.setattr(os, "link", refuse)
     with pytest.raises(Failed, match="cannot be written: no;") as caught:
-        write_new(tmp_path, [KEYRING])
+        write_new_files(tmp_path, [KEYRING])
     assert caught.value.hint == hint
 
 
@@ -115,5 +115,5 @@ def test_nothing_is_written_through_a_link_that_has_the_drafts_name(tmp_path, mo
     monkeypatch.setattr("secrets.token_hex", lambda _: "00")
     (tmp_path / ".keyring.00").symlink_to("elsewhere")
     with pytest.raises(Failed, match="cannot be written"):
-        write_new(tmp_path, [KEYRING])
+        write_new_files(tmp_path, [KEYRING])
     assert os.listdir(tmp_path) == []

@@ -225,7 +225,7 @@ def test_who_is_still_counted_on(rows, name):
 def test_a_runtimes_executable_that_is_installed_already_is_said_to_be(
     meshctl, tmp_path, monkeypatch, runtime
 ):
-    monkeypatch.setattr("meshctl.commands.cni.build", Path.read_bytes)
+    monkeypatch.setattr("meshctl.commands.cni.build_executable", Path.read_bytes)
     for said in ("", f"note: {tmp_path}/meshd is already installed\n"):
         done = meshctl("-o", "json", runtime, "install", "--dir", str(tmp_path))
         assert (done.exit_code, done.stderr) == (0, said)

@@ -63,7 +63,7 @@ def test_setup_and_the_watcher_accept_a_ca_without_key_usage(setup, folder, url,
         return context
 
     async def status():
-        async with httpx.AsyncClient(transport=api.https(folder / "ca.crt")) as client:
+        async with httpx.AsyncClient(transport=api.create_https_transport(folder / "ca.crt")) as client:
             return (await client.get(url, headers={"Authorization": "Bearer the-token"})).status_code
 
     monkeypatch.setattr(ssl, "create_default_context", as_in_python_313)

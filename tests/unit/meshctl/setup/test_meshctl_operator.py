@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from meshctl.errors import Failed, WrongUsage
-from meshctl.setup.operator import code_lines, new_code, public_key, read_code
+from meshctl.setup.operator import format_new_code_notice, new_code, public_key, read_code
 
 CODE = "AAAQ-EAYE-AUDA-OCAJ-BIFQ-YDIO"
 PUBLIC = "06f9b9fb89d12464b0bf9b05e6ae18caf8b17565fe63bed805bd57c1c83ac2be"
@@ -54,5 +54,5 @@ def test_another_operators_code_is_refused(monkeypatch):
 
 
 def test_a_new_code_is_shown_with_the_advice_to_write_it_down():
-    advice, code = code_lines(CODE)
+    advice, code = format_new_code_notice(CODE)
     assert (advice.endswith("write it down:"), code) == (True, f"  {CODE}")

@@ -23,7 +23,13 @@ def test_each_outermost_closed_folder_is_named_once_with_the_trees_in_it():
             word.removeprefix(f"{top}/") for word in private_paths.script_arguments([*trees, top / "link"])
         ]
         assert words == ["a", "a/inner/one", "a/three", "/", "b", "b/two", "/"]
-        assert [*map(private_paths.reachable, [*trees, top / "b"])] == [False, False, False, True, False]
+        assert [*map(private_paths.is_world_readable, [*trees, top / "b"])] == [
+            False,
+            False,
+            False,
+            True,
+            False,
+        ]
 
 
 @pytest.mark.namespaces
@@ -53,4 +59,4 @@ def test_of_a_closed_folder_only_the_needed_trees_are_shown(tmp_path):
 def test_others_reach_a_file_that_they_may_read_or_run(mode, reachable):
     with tempfile.NamedTemporaryFile(dir="/tmp") as file:
         os.chmod(file.name, mode)
-        assert private_paths.reachable(Path(file.name)) is reachable
+        assert private_paths.is_world_readable(Path(file.name)) is reachable

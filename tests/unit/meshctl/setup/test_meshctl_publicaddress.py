@@ -7,11 +7,11 @@ import pytest
 
 from meshctl.setup import join
 from meshctl.setup.ownaddress import ChosenAddress
-from meshctl.setup.token import Token, decode, encode, new_key
-from meshd.features.hosts.admission_checks import read_token
+from meshctl.setup.token import Token, decode, encode, new_ring_key_text
+from meshd.features.hosts.admission_checks import read_rejoin_token
 from meshd.system.storage import founding
 
-PRIVATE = Token(("10.0.0.2:7000", "[fd00::2]:7000"), new_key(bytes(34)))
+PRIVATE = Token(("10.0.0.2:7000", "[fd00::2]:7000"), new_ring_key_text(bytes(34)))
 LOCAL = PRIVATE._replace(seeds=("127.0.2.1:7947",))
 ME = {"self": True, "address": "10.0.0.2", "port": 7000}
 HOME = {"address": "198.51.100.2", "port": 7947, "behind_nat": True}
@@ -104,9 +104,9 @@ def test_a_name_stays_a_name_in_the_seeds(meshctl, tmp_path, name):
 
 def test_a_member_keeps_a_later_tokens_name_and_presents_a_new_key_there(meshctl, tmp_path):
     named = LOCAL._replace(names=("home.example:7947",))
-    rotated = named._replace(key=new_key(b"l" * 34), secret=LOCAL.cluster_secret)
+    rotated = named._replace(key=new_ring_key_text(b"l" * 34), secret=LOCAL.cluster_secret)
     meshctl("join", encode(LOCAL), "--config-dir", str(tmp_path))
     for token in (named, LOCAL._replace(seeds=("127.0.2.2:7947",)), rotated):
         meshctl("join", encode(token), "--config-dir", str(tmp_path))
-        assert founding.read(tmp_path / "keyring").extra_names == named.names
-    assert "203.0.113.9:7947" in map(str, read_token(tmp_path / "keyring").seeds)
+        assert founding.read_cluster_toml(tmp_path / "keyring").extra_names == named.names
+    assert "203.0.113.9:7947" in map(str, read_rejoin_token(tmp_path / "keyring").seeds)

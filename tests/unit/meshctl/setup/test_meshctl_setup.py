@@ -18,10 +18,10 @@ import pytest
 from meshctl.setup import files, join, ownaddress
 from meshctl.setup.interfaces import Address, Interface
 from meshctl.setup.operator import public_key
-from meshctl.setup.token import Token, decode, encode, new_key
+from meshctl.setup.token import Token, decode, encode, new_ring_key_text
 from tests.lab.labtools import long_except
 
-KEY = new_key(bytes(34))
+KEY = new_ring_key_text(bytes(34))
 FOR_THIS_MACHINE = (
     "warning: other hosts cannot reach 127.0.0.1, so they cannot join through this host or discover it\n"
 )
@@ -79,7 +79,7 @@ class Kernel:
 def kernel(monkeypatch):
     """What this machine has does not matter."""
     made = Kernel()
-    monkeypatch.setattr(ownaddress, "host_network", lambda: made)
+    monkeypatch.setattr(ownaddress, "open_host_network", lambda: made)
     return made
 
 
@@ -173,7 +173,7 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
     etc, state = tmp_path / "etc", tmp_path / "state"
     monkeypatch.setattr(join, "CONFIG_DIR", str(etc))
     state.mkdir()
-    (state / "keyring").write_text(new_key(bytes(range(34))) + "\n")
+    (state / "keyring").write_text(new_ring_key_text(bytes(range(34))) + "\n")
     for command in (["init", "--bind", "127.0.0.1"], ["join", encode(CARRIED)]):
         result = meshctl(*command, "--config-dir", str(etc))
         assert (result.exit_code, result.stdout) == (1, "")
@@ -187,7 +187,9 @@ def test_another_clusters_state_is_told_of_before_anything_is_written(meshctl, t
         in meshctl("join", encode(CARRIED), "--config-dir", str(etc)).stderr
     )
     assert not etc.exists()
-    (state / "keyring").write_text(f"{new_key(bytes(range(34)))}\n{KEY}\n")  # back into the same cluster
+    (state / "keyring").write_text(
+        f"{new_ring_key_text(bytes(range(34)))}\n{KEY}\n"
+    )  # back into the same cluster
     assert meshctl("join", encode(CARRIED), "--config-dir", str(etc)).exit_code == 0
 
 
@@ -383,7 +385,7 @@ def test_join_says_when_the_token_has_only_private_addresses(
     daemon, meshctl, monkeypatch, seeds, own, advice
 ):
     monkeypatch.setattr(join, "SEEN_WITHIN_S", 0.0)
-    monkeypatch.setattr(join, "check_join", lambda *_: None)
+    monkeypatch.setattr(join, "check_seeds_routable", lambda *_: None)
     daemon.answers |= {"GET /v1/members": (200, [{**ME, "address": own, "port": 7947}]), **NOT_REFUSED}
     said = meshctl("join", encode(Token(seeds, KEY))).stderr
     assert ("only private addresses" in said) == ("token --address" in said) == bool(advice)
@@ -666,7 +668,7 @@ def test_a_relative_folder_is_told_absolute(meshctl, monkeypatch, tmp_path):
 
 def test_a_token_may_name_this_host_before_one_that_its_cards_second_address_reaches(kernel):
     kernel.held += ["10.0.0.2/24 eth1", "fd00::2/64 eth1"]
-    ownaddress.check_join(["[2001:db8::8]:7947", "[2001:db8::1]:7947"], "eth1", 7947)
+    ownaddress.check_seeds_routable(["[2001:db8::8]:7947", "[2001:db8::1]:7947"], "eth1", 7947)
 
 
 def test_join_reads_the_token_from_a_file_but_not_from_two_places(meshctl, tmp_path):

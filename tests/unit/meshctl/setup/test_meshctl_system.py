@@ -21,7 +21,7 @@ from meshctl.namespaces import resolver
 from meshctl.namespaces.interface import loopback_up
 from meshctl.setup import distribution, install, join, uninstall
 from meshctl.setup.operator import public_key
-from meshctl.setup.token import Token, encode, new_key
+from meshctl.setup.token import Token, encode, new_ring_key_text
 
 pytestmark = [
     pytest.mark.kernel,
@@ -42,7 +42,7 @@ APPLIED = [
     f"/bin/sh {SCRIPTS}/check-docker",
 ]
 MEMBERS = [{"name": "host1", "state": "alive", "self": True}, {"name": "host2", "state": "alive"}]
-TOKEN = encode(Token(("127.0.0.2:7947",), new_key(bytes(34))))
+TOKEN = encode(Token(("127.0.0.2:7947",), new_ring_key_text(bytes(34))))
 
 
 def make(path, text=""):
@@ -331,7 +331,7 @@ def test_join_waits_half_a_minute_for_the_daemon_that_it_started(meshctl, clock,
 
 
 def test_another_clusters_state_stops_only_the_daemon_that_would_read_it(meshctl, tmp_path):
-    make(tmp_path / "var/lib/meshd/keyring", new_key(bytes(range(34))))
+    make(tmp_path / "var/lib/meshd/keyring", new_ring_key_text(bytes(range(34))))
     assert meshctl("join", TOKEN).stderr.startswith(
         "error: /var/lib/meshd holds the state of this host's previous cluster"
     )
@@ -359,7 +359,7 @@ def test_on_a_host_of_a_lab_the_lab_starts_and_stops_the_daemon(
     ("runtime", "path"), [("cni", "/opt/cni/bin/meshd"), ("netavark", "/usr/local/lib/netavark/meshd")]
 )
 def test_a_plugin_goes_where_its_runtime_looks(meshctl, monkeypatch, runtime, path):
-    monkeypatch.setattr("meshctl.commands.cni.source", lambda: Path("/srv/bin/meshd"))
+    monkeypatch.setattr("meshctl.commands.cni.plugin_source_path", lambda: Path("/srv/bin/meshd"))
     monkeypatch.setattr("meshctl.commands.netavark.meshctl_command_line", lambda: ["meshctl"])
     assert meshctl(runtime, "install").output == f"installed {path}\n"
 

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshctl.errors import WrongUsage
-from meshctl.setup.token import Token, decode, encode, new_key, read
+from meshctl.setup.token import Token, decode, encode, new_ring_key_text, read
 
-KEY = new_key(bytes(range(34)))
+KEY = new_ring_key_text(bytes(range(34)))
 TOKEN = Token(("192.0.2.1:7947", "[2001:db8::1]:7947"), KEY, ("fd00:1:2::/48",))
 TEXT = encode(TOKEN)
 ALPHABET = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
@@ -84,7 +84,7 @@ def test_what_a_token_was_copied_with_is_no_part_of_it(pasted):
 
 
 def test_hyphens_that_an_editor_wrote_otherwise_are_hyphens():
-    texts = (encode(Token(TOKEN.seeds, new_key(n.to_bytes(34)))) for n in range(100_000))
+    texts = (encode(Token(TOKEN.seeds, new_ring_key_text(n.to_bytes(34)))) for n in range(100_000))
     text = next(text for text in texts if "--" in text)  # only a checksum has any
     for plain, others in {"--": "\u2013\u2014", "-": "\u2010\u2011\u2212"}.items():
         assert {decode(text.replace(plain, other)) for other in others} == {decode(text)}
@@ -129,7 +129,7 @@ SEEDS = st.lists(
 
 @given(SEEDS, st.integers(1, 65535), st.binary(min_size=34, max_size=34))
 def test_every_token_comes_back(hosts, port, entropy):
-    token = Token(tuple(f"{host}:{port}" for host in hosts), new_key(entropy))
+    token = Token(tuple(f"{host}:{port}" for host in hosts), new_ring_key_text(entropy))
     assert decode(encode(token)) == token
 
 
@@ -214,7 +214,7 @@ def test_a_token_is_written_as_every_version_reads_it():
         {"seeds": ["192.0.2.1:1"] * 17}, {"seeds": ["[::11:1"]}, {"seeds": ["1::1]:1"]}, {"key": f"{KEY}\n"},
         {"key": f"0{KEY}"}, {"v6": ["10.0.0.0/8"]}, {"operator": "a" * 63}, {"secret": "g" * 64}, {"newer": "x" * 3000},
         {"seeds": ["192.0.2.1:1", "host:1"]}, {"seeds": ["192.0.2.1:1_0"]}, {"v6": ["fd00::/48", "fd00::1/48"]},
-        {"seeds": 1}, {"key": 1}, {"key": new_key(bytes(35))}, {"operator": "a" * 65}, {"secret": "b" * 65},
+        {"seeds": 1}, {"key": 1}, {"key": new_ring_key_text(bytes(35))}, {"operator": "a" * 65}, {"secret": "b" * 65},
     ],
 )  # fmt: skip
 def test_one_wrong_field_spoils_a_token(wrong):

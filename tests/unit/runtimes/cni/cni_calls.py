@@ -6,18 +6,18 @@ import json
 import struct
 
 from meshcni import plugin
-from meshd.runtimes.cni.operations import Cni
-from meshd.system.http.credentials import Peer
+from meshd.runtimes.cni.operations import CniRequestHandler
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.http.exchange import Request
 from meshd.system.kernel.netlink import frames
 
-ROOT = Peer(0, 0, 1, (0,))
+ROOT = PeerCredentials(0, 0, 1, (0,))
 NETNS = "/run/netns/c1"
 
 
 def link_answer(mac, index=4, up=True):
     """RTM_NEWLINK, as the kernel answers a question about one link."""
-    body = struct.pack("=BxHiII", 0, 1, index, 1 if up else 0, 0) + frames.attribute(1, mac)
+    body = struct.pack("=BxHiII", 0, 1, index, 1 if up else 0, 0) + frames.pack_attribute(1, mac)
     return frames.HEADER.pack(16 + len(body), 16, 0, 1, 7) + body
 
 
@@ -25,7 +25,9 @@ def address_dump(*addresses, index=4):
     """RTM_NEWADDR of each (packed, prefix length)."""
     dump = b""
     for ip, prefix in addresses:
-        body = struct.pack("=BBBBi", 2 if len(ip) == 4 else 10, prefix, 0, 0, index) + frames.attribute(1, ip)
+        body = struct.pack("=BBBBi", 2 if len(ip) == 4 else 10, prefix, 0, 0, index) + frames.pack_attribute(
+            1, ip
+        )
         dump += frames.HEADER.pack(16 + len(body), 20, 2, 1, 7) + body
     return dump
 
@@ -35,8 +37,8 @@ def default_dump(*defaults):
     dump = b""
     for via, index, metric in defaults:
         body = struct.pack("=BBBBBBBBI", 2 if len(via) == 4 else 10, 0, 0, 0, 254, 3, 0, 1, 0)
-        body += frames.attribute(5, via) + frames.attribute(4, struct.pack("=I", index))
-        body += frames.attribute(6, struct.pack("=I", metric)) if metric else b""
+        body += frames.pack_attribute(5, via) + frames.pack_attribute(4, struct.pack("=I", index))
+        body += frames.pack_attribute(6, struct.pack("=I", metric)) if metric else b""
         dump += frames.HEADER.pack(16 + len(body), 24, 2, 1, 7) + body
     return dump
 
@@ -46,7 +48,7 @@ class Runtime:
     ``routes``: what the executable sees in the namespace."""
 
     def __init__(self, cluster, run_dir):
-        self.cni = Cni(cluster.features.cni.ctx, run_dir)
+        self.cni = CniRequestHandler(cluster.features.cni.ctx, run_dir)
         self.link, self.addresses, self.routes = b"", b"", b""
         self.cookie, self.turn, self.pid = 7, 1, 0
         self.own_sockets = b""  # whose sockets are the container's own: not asked yet

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from meshd.core.plan import recovered
 from meshd.core.state.networks.request import NetworkRequest
-from meshd.features.endpoints.adopt import adopt
+from meshd.features.endpoints.adopt import finish_adoptions
 from meshd.features.networks import networks
-from meshd.features.networks.update import next_record
+from meshd.features.networks.update import build_updated_record
 from meshd.model import Key, Kind
 from tests.support.cni import attached, host, mine, runtime, world
 from tests.unit.runtimes.cni.cni_calls import NETNS, address_dump, link_answer
@@ -22,7 +22,7 @@ async def adopted(host, runtime):
     (id_,) = host.attachments
     host.store.drop(Key(Kind.ATTACHMENT, id_))
     del host.attachments[id_]
-    await adopt(host.features.endpoints.ctx)
+    await finish_adoptions(host.features.endpoints.ctx)
     return told
 
 
@@ -54,8 +54,10 @@ async def test_a_del_for_a_network_that_nobody_knows_finds_only_one_that_has_los
     host, runtime, name_lost
 ):
     await adopted(host, runtime)
-    blue = networks.resolve(host, "blue")
-    await host.writer.commit([next_record(host, blue, name=recovered.name(blue.id) if name_lost else "red")])
+    blue = networks.find_by_name_or_id(host, "blue")
+    await host.writer.commit(
+        [build_updated_record(host, blue, name=recovered.placeholder_name(blue.id) if name_lost else "red")]
+    )
     runtime.turn = 2
     await runtime.call("DEL", {"network": "blue"})
     assert len(mine(host)) == (0 if name_lost else 1)
@@ -84,7 +86,7 @@ async def test_a_check_claims_its_own_among_several_by_any_of_its_addresses(host
     for id_ in ids:
         host.store.drop(Key(Kind.ATTACHMENT, id_))
         del host.attachments[id_]
-    await adopt(host.features.endpoints.ctx)
+    await finish_adoptions(host.features.endpoints.ctx)
     endpoint = host.endpoints[ids[which]]
     runtime.link = link_answer(endpoint.mac)
     runtime.addresses = address_dump((bytes((192, 168, 9, 9)), 24), (endpoint.ips[1], 64))

@@ -12,7 +12,7 @@ from meshd.runtimes.cni.config import (
     ifname,
     parse_add,
     parse_cni_args,
-    quoted,
+    quote_for_error,
     read_config,
     valid_attachments,
 )
@@ -69,7 +69,7 @@ def test_the_longest_names_and_the_deepest_nesting_are_taken():
 
 
 def test_an_error_shows_eighty_characters_of_what_was_said():
-    assert [quoted("x" * count) for count in (78, 79)] == [f"'{'x' * 78}'", f"'{'x' * 79}..."]
+    assert [quote_for_error("x" * count) for count in (78, 79)] == [f"'{'x' * 78}'", f"'{'x' * 79}..."]
 
 
 def test_arguments_are_read_without_blanks_and_empty_pairs():

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from structlog.testing import CapturingLogger
 
 from meshcni import plugin
-from meshd.core.plan.firewall_elements import link_local
+from meshd.core.plan.firewall_elements import link_local_from_mac
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import BadRequest, Conflict, KernelError, NotFound, Unavailable
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -19,10 +19,10 @@ from meshd.features.networks import networks
 from meshd.model import Key, Kind
 from meshd.runtimes.cni import records
 from meshd.runtimes.cni.config import VERSIONS
-from meshd.runtimes.cni.operations import Cni
+from meshd.runtimes.cni.operations import CniRequestHandler
 from meshd.system.http.exchange import Request
 from meshd.system.kernel.devices import inside
-from meshd.system.kernel.devices.links import PeerSpec
+from meshd.system.kernel.devices.links import VethPeerSpec
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.cluster import BOOT
 from tests.support.cni import configured, host, mine, runtime, world
@@ -142,7 +142,7 @@ async def test_an_interface_that_is_not_ours_is_looked_at_twice_and_then_an_erro
 
 async def test_what_a_killed_daemon_had_made_is_cleared_away_and_what_is_attached_is_not(host, runtime):
     runtime.pid, runtime.link = 4711, link_answer(b"\2ours..")
-    host.kernel.links["mh0badf00d"] = PeerSpec("eth0", b"", 1450, 4711)
+    host.kernel.links["mh0badf00d"] = VethPeerSpec("eth0", b"", 1450, 4711)
     config = b'{"cniVersion":"1.1.0","name":"blue","type":"meshd"}'
     assert await runtime.raw("ADD", config) == [(b"a", b""), (b".", b"")]
     assert host.kernel.links == {}
@@ -445,16 +445,18 @@ async def test_nothing_is_left_where_the_answer_cannot_be_made(host, runtime, mo
     def broken(*_):
         raise ValueError("a fault")
 
-    monkeypatch.setattr("meshd.runtimes.cni.add.result", broken)
+    monkeypatch.setattr("meshd.runtimes.cni.add.encode_add_result", broken)
     assert (await runtime.code("ADD"))[0] == 102
     assert (mine(host), host.kernel.links) == ([], {})
 
 
 async def test_a_fault_is_no_success_in_the_audit(runtime, monkeypatch):
     results = []
-    monkeypatch.setattr("meshd.runtimes.cni.operations.audit", lambda *said: results.append(said[-2]))
+    monkeypatch.setattr(
+        "meshd.runtimes.cni.operations.write_audit_entry", lambda *said: results.append(said[-2])
+    )
     await runtime.call("ADD")
-    monkeypatch.setattr("meshd.runtimes.cni.add.result", lambda *_: 1 / 0)
+    monkeypatch.setattr("meshd.runtimes.cni.add.encode_add_result", lambda *_: 1 / 0)
     await runtime.code("ADD")
     assert results == ["ok", 102]
 
@@ -467,7 +469,7 @@ async def test_an_endpoint_that_was_there_stays_where_the_answer_to_a_repeated_a
 
     await runtime.call("ADD")
     before = dict(host.attachments)
-    monkeypatch.setattr("meshd.runtimes.cni.add.result", broken)
+    monkeypatch.setattr("meshd.runtimes.cni.add.encode_add_result", broken)
     assert (await runtime.code("ADD"))[0] == 102
     assert host.attachments == before
 
@@ -498,11 +500,11 @@ async def test_if_the_start_takes_long_add_and_check_are_to_be_tried_again_and_a
 async def test_another_protocol_or_path_is_refused(runtime):
     for newer in ([(b"V", b"2")], [(b"V", b"1"), (b"Z", b"what the next version sends")]):
         with pytest.raises(BadRequest, match="different versions") as different:
-            records.read(plugin.pack_records([*newer, (b"E", b""), (b"C", b"")]))
+            records.parse_request(plugin.pack_records([*newer, (b"E", b""), (b"C", b"")]))
         assert different.value.hint == "run meshctl cni install again"
     for cut in (b"V", b"V\0\0\0\5a"):
         with pytest.raises(Exception, match="truncated"):
-            records.read(cut)
+            records.parse_request(cut)
     with pytest.raises(plugin.CniError) as caught:
         plugin.stdout_from_response(await runtime.raw("FOO", b"{}"))
     assert caught.value.code == 4
@@ -530,7 +532,7 @@ async def test_the_socket_answers_nothing_but_the_executables_request(runtime, m
 
 async def test_changes_refusals_faults_and_queued_requests_are_logged(host, runtime, tmp_path):
     log = CapturingLogger()
-    runtime.cni = Cni(host.features.cni.ctx, tmp_path, log=log)
+    runtime.cni = CniRequestHandler(host.features.cni.ctx, tmp_path, log=log)
     (tmp_path / "cni-del/1").write_bytes(b"rubbish")
     for command in ("ADD", "STATUS", "DEL", "CHECK", "GC"):
         await runtime.code(command, {"cni.dev/valid-attachments": []})
@@ -553,12 +555,12 @@ async def test_the_interface_gets_name_mtu_and_address_and_route_of_both_familie
     told = await runtime.raw("ADD", configured())
     (attachment,) = host.attachments.values()
     addresses = [(ip_address("10.1.0.2").packed, 24), (ip_address("fd00:1::2").packed, 64)]
-    addresses += [(link_local(endpoint.mac), 64) for endpoint in host.endpoints.values()]
+    addresses += [(link_local_from_mac(endpoint.mac), 64) for endpoint in host.endpoints.values()]
     routes = [
         inside.Route(ip_network(dst), ip_address(via).packed)
         for dst, via in (("0.0.0.0/0", "10.1.0.1"), ("::/0", "fd00:1::1"))
     ]
-    steps = inside.plumb(attachment.peer_if, "eth0", 1450, addresses, routes, moved=False)
+    steps = inside.move_and_configure_steps(attachment.peer_if, "eth0", 1450, addresses, routes, moved=False)
     assert told[:-2] == plugin.unpack_records(records.success_response(b"result", steps))[:-2]
 
 
@@ -672,6 +674,6 @@ async def test_an_attachment_without_an_endpoint_is_unknown_and_publishes_nothin
 async def test_an_add_that_fails_as_its_caller_goes_leaves_no_link(host, runtime, monkeypatch):
     runtime.cni.log = CapturingLogger()
     with trio.CancelScope() as caller:
-        monkeypatch.setattr("meshd.runtimes.cni.add.result", lambda *_: caller.cancel() or 1 / 0)
+        monkeypatch.setattr("meshd.runtimes.cni.add.encode_add_result", lambda *_: caller.cancel() or 1 / 0)
         await runtime.code("ADD")
     assert (mine(host), host.kernel.links) == ([], {})

@@ -132,7 +132,7 @@ def not_supported(device):
 async def test_status_speaks_of_the_network_that_is_asked_about(host, runtime):
     assert await runtime.code("STATUS", container="", ifname="") == (0, "")
     assert (await runtime.code("STATUS", {"network": "nowhere"}))[0] == 50
-    blue = networks.resolve(host, "blue")
+    blue = networks.find_by_name_or_id(host, "blue")
     host.reconciler.refused = not_supported("mo1234567")
     assert (await runtime.code("STATUS"))[0] == 0
     host.reconciler.refused = not_supported(names.vxlan(blue.id))

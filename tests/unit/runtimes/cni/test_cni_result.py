@@ -6,7 +6,7 @@ from ipaddress import ip_network
 import pytest
 
 from meshd.runtimes.cni.config import Config, Dns
-from meshd.runtimes.cni.result import ContainerNetworkConfig, Interface, parse_result, result
+from meshd.runtimes.cni.result import ContainerNetworkConfig, Interface, encode_add_result, parse_result
 from meshd.system.kernel.devices.inside import Route
 
 
@@ -19,7 +19,7 @@ def test_a_result_leaves_out_what_is_not_known_and_what_its_version_lacks(versio
         interfaces, [("10.1.0.2/24", "")], [Route(ip_network("10.2.0.0/24"), None, 0)], Dns(domain="test")
     )
     earlier = {"cniVersion": "0.4.0", "ips": None, "dns": {}}
-    told = result(Config(version, "blue", "blue", {"prevResult": earlier}), given)
+    told = encode_add_result(Config(version, "blue", "blue", {"prevResult": earlier}), given)
     assert told.endswith(b"}\n")
     assert json.loads(told) == {
         "cniVersion": version,

@@ -72,7 +72,7 @@ async def test_a_disconnect_succeeds_even_if_the_ports_cannot_be_moved(host, run
 
     for number, network in enumerate(("blue", "four")):
         await runtime.call("ADD", podman(network, PORT), ifname=f"eth{number}")
-    monkeypatch.setattr("meshd.features.endpoints.amend.redistribute_ports", disk_full)
+    monkeypatch.setattr("meshd.features.endpoints.amend.replace_container_ports", disk_full)
     await runtime.call("DEL", podman("blue", PORT))
     assert [each.ifname for each in host.endpoints.values()] == ["eth1"]
 

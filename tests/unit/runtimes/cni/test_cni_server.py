@@ -19,7 +19,7 @@ from tests.unit.runtimes.cni.cni_calls import ROOT
 
 async def open_cni(*args, **more):
     (host,) = World().hosts
-    return await server.open_cni(host.features.cni.ctx, *args, **more)
+    return await server.open_cni_server(host.features.cni.ctx, *args, **more)
 
 
 @pytest.mark.parametrize("restarted", [False, True])

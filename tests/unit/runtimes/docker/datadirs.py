@@ -4,7 +4,7 @@ import hashlib
 import json
 import time
 
-from meshd.runtimes.docker.datadir import ContainerFiles, Installation
+from meshd.runtimes.docker.datadir import ContainerFiles, DockerdInfo
 from tests.unit.runtimes.docker.dockerd import NET
 
 
@@ -14,7 +14,7 @@ def id_of(name):
 
 class DataDir:
     def __init__(self, root, version="26.1.5", driver="overlay2"):
-        self.root, self.installation = root, Installation(str(root), driver, version)
+        self.root, self.installation = root, DockerdInfo(str(root), driver, version)
         (root / "containers").mkdir(parents=True)
         self.networks = {}
         self.names = {}  # for containers whose name in Docker differs from their name here

@@ -8,14 +8,14 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.networks import networks
 from meshd.model import text_ip
 from meshd.runtimes.docker.plugin import CnmApi
-from meshd.system.http.credentials import AccessPolicy, Peer
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials
 from meshd.system.http.exchange import Request
 from tests.support.api_site import Log
 from tests.support.lan import FakeLan
 from tests.support.world import World
 
 OWN = 64747
-ROOT = Peer(0, 0, 99)
+ROOT = PeerCredentials(0, 0, 99)
 NET, NET2 = "a1b2c3d4e5f6" + "0" * 52, "b1b2c3d4e5f6" + "0" * 52
 EP, EP2, EP3 = "e" * 64, "f" * 64, "d" * 64
 GENERIC = "com.docker.network.generic"

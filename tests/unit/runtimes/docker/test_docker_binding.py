@@ -5,7 +5,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.networks.docker import CreateArguments
 from meshd.errors import Conflict, NotFound, Unavailable
 from meshd.features.networks.removal import remove_network
@@ -14,8 +14,8 @@ from meshd.runtimes.docker import binding
 from meshd.runtimes.docker.binding import (
     binding_of,
     ensure_bound_network,
-    ensure_subnet,
     find_network_by_subnets,
+    find_or_recreate_by_subnet,
     network_of,
     reserve_all_aux_addresses,
     unbind,
@@ -29,7 +29,9 @@ NAMED, BY_SUBNET = CreateArguments(NET, {"network": "blue"}, ()), CreateArgument
 
 
 async def bind(host, wanted):
-    return await binding.bind(host.features.endpoints.ctx, host.features.networks.cluster_lock, wanted)
+    return await binding.bind_docker_network(
+        host.features.endpoints.ctx, host.features.networks.cluster_lock, wanted
+    )
 
 
 @pytest.fixture
@@ -63,7 +65,9 @@ async def test_a_network_that_differs_takes_a_removed_ones_place_only_when_docke
     await remove_network(host, "blue")
     new = await blue(host, **{"subnets": BOTH} | other)
     reserve_all_aux_addresses(host)
-    assert unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, V4.cidr)) == new
+    assert (
+        unsigned(await find_or_recreate_by_subnet(host, host.features.networks.cluster_lock, V4.cidr)) == new
+    )
     with pytest.raises(NotFound, match="was removed"):
         network_of(host, NET)
     await bind(host, replace(NAMED, options={"network": new.body.name}))
@@ -109,7 +113,7 @@ async def test_docker_networks_of_one_subnet_share_a_network_that_goes_with_the_
     shared = network_of(host, NET)
     assert (
         binding_of(host, NET).network,
-        unsigned(await ensure_subnet(host, host.features.networks.cluster_lock, "10.9.0.0/24")),
+        unsigned(await find_or_recreate_by_subnet(host, host.features.networks.cluster_lock, "10.9.0.0/24")),
     ) == (b"", apart)
     await unbind(host.features.endpoints.ctx, NET)
     assert [*host.networks] == [apart.id, own.id, shared.id]
@@ -191,7 +195,9 @@ async def test_any_subnet_of_any_docker_network_has_it_made_anew_and_a_part_does
     await blue(host)
     assert network_of(host, NET) is None
     await remove_network(host, "blue")
-    assert (await ensure_subnet(host, host.features.networks.cluster_lock, V6.cidr)).body.subnets == (V4, V6)
+    assert (
+        await find_or_recreate_by_subnet(host, host.features.networks.cluster_lock, V6.cidr)
+    ).body.subnets == (V4, V6)
 
 
 async def test_all_lans_that_have_a_subnet_are_named(host):
@@ -208,7 +214,7 @@ async def test_all_aux_addresses_of_all_docker_networks_are_kept_over_a_restart_
     for docker_id, ips in aux.items():
         await bind(host, replace(NAMED, docker_id=docker_id, aux=ips))
     assert host.locks.reserved == {}
-    host.usage = Usage()
+    host.usage = IndexUsageTracker()
     reserve_all_aux_addresses(host)
     for docker_id, kept in ((NET, 4), (NET2, 2)):
         assert [*free_counts(host).values()] == [kept, kept], "as indices and as single addresses"

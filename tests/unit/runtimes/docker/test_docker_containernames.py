@@ -22,7 +22,7 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker import containernames, namesender, sandboxes
-from meshd.runtimes.docker.containernames import ContainerNames
+from meshd.runtimes.docker.containernames import ContainerNameSync
 from meshd.runtimes.docker.engine import BODY_MAX_BYTES
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
@@ -117,7 +117,7 @@ async def site():
 
 
 def new_reader(cluster):
-    return ContainerNames(
+    return ContainerNameSync(
         cluster,
         cluster.features.endpoints.ctx,
         cluster.features.dns.resolver,
@@ -258,14 +258,14 @@ async def test_an_endpoint_that_cannot_be_named_keeps_no_other_of_its_container_
         (first,) = cluster.endpoints
         more = AttachRequest("blue", Netns(UNKNOWN_NETNS, BOOT), "eth", name="second")
         second = await attach(cluster, more, f"docker/{NET}/{'f' * 64}")
-        update = amend.update
+        update = amend.update_endpoint_record
 
         async def refuses(cluster, id_, *said):
             if id_ == first:
                 raise Unavailable("the disk is full")
             await update(cluster, id_, *said)
 
-        monkeypatch.setattr(amend, "update", refuses)
+        monkeypatch.setattr(amend, "update_endpoint_record", refuses)
         both = shown("/web")
         both["NetworkSettings"]["Networks"]["red"] = {"EndpointID": "f" * 64}
         engine.containers["c1"] = both
@@ -287,7 +287,7 @@ async def test_without_the_setting_a_program_of_its_own_reads_the_names_once_the
 
         async def program():
             connection, _ = await listener.accept()  # systemd does, and starts the program
-            await namesender.send(engine.path, socket.socket(fileno=connection.detach()))
+            await namesender.stream_container_names(engine.path, socket.socket(fileno=connection.detach()))
             ended.set()
 
         nursery.start_soon(program)

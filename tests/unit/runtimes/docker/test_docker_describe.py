@@ -128,7 +128,9 @@ async def test_one_label_creates_the_service_on_each_network_and_publishes_it_on
 
 
 async def test_a_lan_address_does_not_keep_the_service_off_the_other_networks(host, monkeypatch):
-    monkeypatch.setattr("meshd.features.services.lancheck.check", AsyncMock(return_value=[]))
+    monkeypatch.setattr(
+        "meshd.features.services.lancheck.check_new_lan_addresses", AsyncMock(return_value=[])
+    )
     container = await Container.on(host, "back", "front")
     await container.has({"meshd.service": "web 80 publish=8080:80 lan-address=192.0.2.50"})
     assert services(host)["back", "web"].lan_addresses == ()

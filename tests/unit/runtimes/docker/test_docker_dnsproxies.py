@@ -13,7 +13,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import NotFound
 from meshd.features.diagnose.ends import ends
 from meshd.features.dns import projectnames
-from meshd.features.dns.snapshot import Snapshot
+from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
@@ -24,7 +24,7 @@ from meshd.features.services.model.spec import ServiceRequest
 from meshd.model import UNKNOWN_NETNS
 from meshd.runtimes.docker import dnsproxies
 from meshd.runtimes.docker.engine import ContainerFacts
-from meshd.runtimes.docker.sandboxes import Sandbox
+from meshd.runtimes.docker.sandboxes import ContainerDnsInfo
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -61,7 +61,7 @@ async def test_who_answers(autojump_clock, internal, networks_seen, forwarders, 
     container = dnsproxies._Container("key", proxies)
     container.endpoints, container.forwarders = frozenset([made.id]), forwarders
     if networks_seen is not None:
-        proxies.sandboxes.put(Sandbox("c1", "key", networks_seen))
+        proxies.sandboxes.put(ContainerDnsInfo("c1", "key", networks_seen))
     reply = await container.reply(dns.message.make_query(name, "A").to_wire(), tcp=False)
     assert (reply and dns.rcode.to_text(dns.message.from_wire(reply).rcode())) == answer
 
@@ -79,7 +79,7 @@ async def run(cluster, name, labels, dockers_names):
     )
     proxies._containers[name] = dnsproxies._Container(name, proxies)
     proxies._containers[name].endpoints = frozenset([made.id])
-    proxies.sandboxes.put(Sandbox(name, name, dockers_names))
+    proxies.sandboxes.put(ContainerDnsInfo(name, name, dockers_names))
     return made.id
 
 
@@ -134,7 +134,7 @@ async def test_the_standby_gets_the_clusters_names_and_the_current_answers(autoj
         await detach(there.features.endpoints.ctx, first, force=True)
         second = await run(there, "db", {}, {})
         await directory.load()
-        snapshot = msgspec.json.decode(await anext(snapshots), type=Snapshot)
+        snapshot = msgspec.json.decode(await anext(snapshots), type=NameSnapshot)
     standby = StandbyDnsServer("cron", None, snapshot, lambda name: proxies.sandboxes.knows("cron", name))
 
     def query(name, kind="A"):
@@ -211,7 +211,7 @@ async def test_a_stopped_containers_name_is_not_searched_for_even_by_the_standby
     assert await records(here, "db.other.example") is DOCKER
     async with aclosing(resolver.directory.snapshots(proxies._containers)) as snapshots:
         standby = StandbyDnsServer(
-            "cron", None, msgspec.json.decode(await anext(snapshots), type=Snapshot), bool
+            "cron", None, msgspec.json.decode(await anext(snapshots), type=NameSnapshot), bool
         )
     assert await standby.reply(dns.message.make_query("db.corp.example", "A").to_wire(), tcp=False)
     assert standby.wants(dns.message.make_query("db.blue", "A").to_wire())
@@ -249,11 +249,13 @@ async def test_a_first_lookup_waits_for_the_callers_project(hosts, autojump_cloc
     own = await run(there, "db", SHOP, {})
     await run(here, "db", BLOG, {NET: ["db"]})
     cron, replace = await run(here, "cron", {}, {NET: []}), msgspec.structs.replace
-    await amend.update(here, cron, lambda each: replace(each, labels_pending=True))
+    await amend.update_endpoint_record(here, cron, lambda each: replace(each, labels_pending=True))
 
     async def describe():
         await trio.sleep(1)
-        await amend.update(here, cron, lambda each: replace(each, labels=here.endpoints[own].labels))
+        await amend.update_endpoint_record(
+            here, cron, lambda each: replace(each, labels=here.endpoints[own].labels)
+        )
 
     nursery.start_soon(describe)
     assert await records(here, "db") == ips(here, own)
@@ -263,14 +265,16 @@ async def test_a_first_lookup_waits_for_the_callers_project(hosts, autojump_cloc
 def test_a_damaged_file_of_names_is_ignored(tmp_path, damage):
     (tmp_path / projectnames.FILE).write_bytes(damage)
     names = projectnames.ProjectNames(bytes(16), str(tmp_path), lambda: None)
-    assert not names.reserved_for(("com.docker.compose.project=shop",))
+    assert not names.names_reserved_for(("com.docker.compose.project=shop",))
 
 
 async def test_tasks_lists_starting_replicas_and_all_does_unless_they_are_a_service(hosts):
     here, there = hosts
     await run(here, "cron", SHOP, {NET: []})
     ready, starting = [await run(host, "api", SHOP | BACKEND, {NET: ["api"]}) for host in hosts]
-    await amend.update(there, starting, lambda each: msgspec.structs.replace(each, health="starting"))
+    await amend.update_endpoint_record(
+        there, starting, lambda each: msgspec.structs.replace(each, health="starting")
+    )
     for name in ("all.api", "tasks.api", "all.api.blue", "tasks.api.blue.mesh.internal"):
         assert await records(here, name, caller="api") == ips(here, ready, starting), name
     await manage.create(here.features.services.ctx, ServiceRequest("blue", "api", ("80",), ("app=api",)))

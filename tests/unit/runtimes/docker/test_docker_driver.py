@@ -10,7 +10,7 @@ import trio.testing
 
 from meshd import config
 from meshd.core.plan.changes.ops import PutElement
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.publish import parse_all
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import KernelError
@@ -24,7 +24,7 @@ from meshd.runtimes.docker import plugin
 from meshd.runtimes.docker.binding import reserve_all_aux_addresses
 from meshd.runtimes.docker.plugin import METHODS
 from meshd.runtimes.docker.ports import PORTS
-from meshd.system.http.credentials import Peer
+from meshd.system.http.credentials import PeerCredentials
 from meshd.system.kernel.host.sockets import Listener
 from tests.support.lan import OTHERS
 from tests.support.world import World, free_counts
@@ -79,10 +79,10 @@ async def test_a_method_that_is_not_here_is_said_to_be_so_in_dockers_words():
 async def test_only_root_and_the_daemons_own_user_may_call():
     engine = Engine(World().hosts[0])
     for method in METHODS:
-        answer = await engine.post(method[1:], {}, peer=Peer(1000, 1000, 7))
+        answer = await engine.post(method[1:], {}, peer=PeerCredentials(1000, 1000, 7))
         assert "uid 1000 may not use this socket" in answer["Err"]
     assert {line["result"] for line in engine.log.lines} == {"forbidden"}
-    assert "Implements" in await engine.post("Plugin.Activate", peer=Peer(OWN, OWN, 7))
+    assert "Implements" in await engine.post("Plugin.Activate", peer=PeerCredentials(OWN, OWN, 7))
 
 
 # --- bad input ------------------------------------------------------------------------------------------------
@@ -418,7 +418,7 @@ async def test_an_endpoint_that_was_renamed_meanwhile_is_the_same_when_docker_as
     engine = await site()
     await engine.run()
     (id_,) = engine.cluster.endpoints
-    await amend.update(
+    await amend.update_endpoint_record(
         engine.cluster, id_, lambda old: msgspec.structs.replace(old, name="web", aliases=("www",))
     )
     body = {
@@ -633,10 +633,14 @@ async def test_an_address_whose_endpoint_never_comes_is_free_again():
     pool = engine.pools[NET, 4]
     first = await engine.well("IpamDriver.RequestAddress", {"PoolID": pool})
     assert first["Address"] == "10.1.0.2/20"
-    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now())
+    reserved.expire_reservations(
+        engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now()
+    )
     assert len(engine.cluster.locks.reserved) == 1
     engine.cluster.world.time += reserved.RESERVED_S
-    reserved.expire(engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now())
+    reserved.expire_reservations(
+        engine.cluster, engine.cluster.features.endpoints.adoption, engine.cluster.clock.now()
+    )
     assert engine.cluster.locks.reserved == {}
     assert free_counts(engine.cluster) == {}
     assert (await engine.well("IpamDriver.RequestAddress", {"PoolID": pool}))["Address"] == "10.1.0.2/20"
@@ -914,7 +918,9 @@ async def test_ports_that_the_firewall_refuses_are_not_published():
     engine = await site()
     await engine.run()
     full = KernelError("set", errno=28, words="no room")
-    engine.cluster.reconciler.refused = {PutElement(element("everywhere4", b"\x06", b"\x1f\x90"), b""): full}
+    engine.cluster.reconciler.refused = {
+        PutElement(build_element("everywhere4", b"\x06", b"\x1f\x90"), b""): full
+    }
     port = {"Proto": 6, "Port": 80, "HostPort": 8080}
     body = {"NetworkID": NET, "EndpointID": EP, "Options": {"com.docker.network.portmap": [port]}}
     assert "no room" in await engine.refused("NetworkDriver.ProgramExternalConnectivity", body)

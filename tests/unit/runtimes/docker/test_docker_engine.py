@@ -111,7 +111,7 @@ async def test_the_sender_tries_the_engine_again_and_ends_with_a_daemon_that_was
     daemon, to = socket.socketpair()
     async with trio.open_nursery() as nursery:
         with daemon:
-            nursery.start_soon(namesender.send, "engine", to)
+            nursery.start_soon(namesender.stream_container_names, "engine", to)
             await trio.sleep(10.5)
             assert len(canned.asked) == tries
             canned.answers["/events"] = OK

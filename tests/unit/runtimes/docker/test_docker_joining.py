@@ -54,7 +54,7 @@ class Dockerd:
 @pytest.fixture
 def dockerd(tmp_path, monkeypatch):
     made = Dockerd(tmp_path)
-    monkeypatch.setattr(engine, "fetch", made.fetch)
+    monkeypatch.setattr(engine, "get_bytes", made.fetch)
     return made
 
 
@@ -92,5 +92,5 @@ async def test_a_dockerd_that_does_not_answer_is_given_up(autojump_clock, docker
 
 def test_a_starting_containers_service_is_only_an_alias():
     facts = ContainerFacts("e1", labels={"meshd.service": "shop 80 publish=80:80", "meshd.label.app": "web"})
-    reduced = containerlabels.without_service(facts, Network("blue", "overlay", ()))
+    reduced = containerlabels.demote_service_to_alias(facts, Network("blue", "overlay", ()))
     assert (reduced.aliases, reduced.labels) == (("shop",), {"meshd.label.app": "web"})

@@ -7,7 +7,7 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.runtimes.docker import binding, driver
-from meshd.runtimes.docker.protocol import Addresses, CreateEndpoint, EndpointIdRequest
+from meshd.runtimes.docker.protocol import CreateEndpoint, EndpointIdRequest, InterfaceAddresses
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -24,7 +24,9 @@ async def host():
 
 @pytest.mark.parametrize("given", [{"Address": "10.2.0.9/24"}, {"AddressIPv6": "fd00:2::9/64"}], ids=str)
 async def test_a_new_container_finds_its_network_again_by_an_address_of_either_family(host, given):
-    await driver.create_endpoint(host.features.docker.ctx, CreateEndpoint("d0c", "e1", Addresses(**given)))
+    await driver.create_endpoint(
+        host.features.docker.ctx, CreateEndpoint("d0c", "e1", InterfaceAddresses(**given))
+    )
     assert binding.network_of(host, "d0c").body.name == "red"
     assert [host.networks[each.network].name for each in host.endpoints.values()] == ["red"]
 
@@ -35,7 +37,7 @@ async def test_of_a_backups_endpoints_all_are_released_that_docker_has_put_back(
     for id_ in ids:  # their devices are in the host's namespace
         host.attachments[id_] = replace(
             host.attachments[id_],
-            owner=binding.owner("other" if spared == "another network's" else "d0c", id_.hex()),
+            owner=binding.attachment_owner("other" if spared == "another network's" else "d0c", id_.hex()),
             netns_path="" if spared == "not joined" else "docker:/x",
         )
     host.features.endpoints.adoption.inherited = (

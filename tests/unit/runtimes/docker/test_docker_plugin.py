@@ -5,7 +5,7 @@ import json
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import BadRequest
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.request import AttachRequest, Netns
@@ -230,7 +230,7 @@ async def test_a_forgotten_endpoint_ends_although_another_hosts_has_its_address_
     here, there = engine.cluster.world.hosts
     await engine.run(EP2, ip="10.1.0.7")
     (item,) = here.store.live(Kind.ENDPOINT)
-    here.usage = Usage()  # as at a start that reads the other's record first
+    here.usage = IndexUsageTracker()  # as at a start that reads the other's record first
     here.take(replace(item, id=bytes(16), body=replace(item.body, host=there.me, name="far")))
     here.usage.observe(item, here.clock.now())
     await engine.well("NetworkDriver.Leave", IDS | {"EndpointID": EP2})

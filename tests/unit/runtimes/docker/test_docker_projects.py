@@ -34,7 +34,7 @@ def listed(monkeypatch, tmp_path):
             await trio.sleep_forever()
         return json.dumps(containers).encode()
 
-    monkeypatch.setattr(engine, "fetch", fetch)
+    monkeypatch.setattr(engine, "get_bytes", fetch)
     monkeypatch.setattr(projectsurvey, "COMPOSE_DIR", tmp_path)
     return containers
 
@@ -188,4 +188,4 @@ async def test_only_a_project_on_dockers_unshared_networks_of_several_hosts_is_r
         host, network, project = each.split(":")
         request = AttachRequest(network, Netns(cookie, BOOT), "eth0", labels={compose.PROJECT: project})
         await attach(hosts[int(host) - 1], request)
-    assert [host.name for host in hosts if splitprojects.alarm(host)] == alarmed
+    assert [host.name for host in hosts if splitprojects.split_project_alarm(host)] == alarmed

@@ -9,7 +9,7 @@ import trio.testing
 
 from meshd.core.state import compose
 from meshd.features.addresses import changed
-from meshd.features.endpoints.detach import release_vanished
+from meshd.features.endpoints.detach import detach_vanished_endpoints
 from meshd.model import text_ip
 from meshd.runtimes.docker.engine import ContainerFacts
 from meshd.runtimes.docker.helperlink import HelperError
@@ -116,7 +116,9 @@ async def test_a_container_keeps_its_address_on_each_network(tmp_path):
 
 def warning(one):
     host = one.host
-    found = changed.alarm(host, host.features.endpoints.ctx.former_addresses, host.clock.wall_ms())
+    found = changed.changed_address_alarm(
+        host, host.features.endpoints.ctx.former_addresses, host.clock.wall_ms()
+    )
     return found.summary if found else ""
 
 
@@ -278,7 +280,7 @@ async def test_a_container_is_held_although_meshd_releases_its_endpoint_before_d
     await one.start("a")
     ids = {"NetworkID": NET, "EndpointID": one.running["a"][0][0]}
     await one.engine.well("NetworkDriver.Leave", ids)
-    await release_vanished(one.host.features.endpoints.ctx, [*one.host.attachments])
+    await detach_vanished_endpoints(one.host.features.endpoints.ctx, [*one.host.attachments])
     await one.engine.well("NetworkDriver.DeleteEndpoint", ids)
     assert [id_of("a")] in one.held
 

@@ -10,23 +10,23 @@ import pytest
 
 from meshd.runtimes.docker import dnswarning, engine, sandboxes
 from meshd.runtimes.docker.dnswarning import FailingContainer
-from meshd.runtimes.docker.sandboxes import Sandbox, Sandboxes
+from meshd.runtimes.docker.sandboxes import ContainerDnsInfo, ContainerNameIndex
 
 MESHD, SITE, IP = "169.254.53.53", "192.0.2.53", bytes([10, 1, 0, 2])
 
 
 def test_a_name_is_known_on_its_network_until_its_last_container_has_left():
-    known, asker = Sandboxes(), Sandbox("c0", "k0", {"front": []})
+    known, asker = ContainerNameIndex(), ContainerDnsInfo("c0", "k0", {"front": []})
 
     def holders(name):
         return sorted(each.key for _, each in known.holders(asker, name))
 
-    known.put(Sandbox("c1", "k1", {"front": ["web"], "back": ["db"]}))
-    known.put(Sandbox("c2", "k2", {"front": ["web"]}))
+    known.put(ContainerDnsInfo("c1", "k1", {"front": ["web"], "back": ["db"]}))
+    known.put(ContainerDnsInfo("c2", "k2", {"front": ["web"]}))
     assert (holders("web"), holders("db")) == (["k1", "k2"], [])
-    known.put(Sandbox("c1", "k1", {"back": ["db"]}))
+    known.put(ContainerDnsInfo("c1", "k1", {"back": ["db"]}))
     assert holders("web") == ["k2"]
-    known.put(Sandbox("c2"))
+    known.put(ContainerDnsInfo("c2"))
     assert holders("web") == []
     assert [*known.by_key] == ["k1"]
 
@@ -50,8 +50,8 @@ async def test_forwarders_come_from_dockers_comment_or_else_from_the_flag(
     async def fetch(_path, what):
         return archive.getvalue() if "/archive" in what else json.dumps({"HostConfig": {"Dns": flag}})
 
-    monkeypatch.setattr(engine, "fetch", fetch)
-    assert await sandboxes.forwarders("socket", "c1") == found
+    monkeypatch.setattr(engine, "get_bytes", fetch)
+    assert await sandboxes.read_upstream_resolvers("socket", "c1") == found
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ async def test_forwarders_come_from_dockers_comment_or_else_from_the_flag(
 def test_whether_forwarded_queries_reach_meshd(forwarders, own, asked, internal, reached):
     directory = SimpleNamespace(askers={"10.1.0.2"} if asked else set())
     resolver = SimpleNamespace(directory=directory, own_resolvers=[own], redirected=[SITE])
-    assert dnswarning.is_forwarded(resolver, forwarders, [IP], internal=internal) == reached
+    assert dnswarning.forwarders_reach_meshd(resolver, forwarders, [IP], internal=internal) == reached
 
 
 def test_only_a_regular_file_is_read_as_a_containers_resolv_conf(tmp_path):
@@ -80,7 +80,7 @@ def test_only_a_regular_file_is_read_as_a_containers_resolv_conf(tmp_path):
     )
     os.mkfifo(tmp_path / "pipe")
     file, *others = (
-        sandboxes.read_resolv_conf(Sandbox("c", resolv_conf=str(tmp_path / name)))
+        sandboxes.read_resolv_conf(ContainerDnsInfo("c", resolv_conf=str(tmp_path / name)))
         for name in ("file", "pipe", "missing", "")
     )
     assert (sandboxes.name_servers(file), others) == (["192.0.2.2", "::1"], [None] * 3)
@@ -97,7 +97,12 @@ def test_only_a_regular_file_is_read_as_a_containers_resolv_conf(tmp_path):
 )
 def test_whether_a_containers_resolv_conf_bypasses_meshd(name_servers, bypass):
     directory = SimpleNamespace(is_on_network=lambda address: address.startswith("10.1."))
-    assert dnswarning.bypass(SimpleNamespace(directory=directory, redirected=[SITE]), name_servers) == bypass
+    assert (
+        dnswarning.bypassing_name_server(
+            SimpleNamespace(directory=directory, redirected=[SITE]), name_servers
+        )
+        == bypass
+    )
 
 
 def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():
@@ -105,9 +110,9 @@ def test_the_alarm_names_a_few_containers_and_the_remedy_for_them():
         FailingContainer("walled", True, ""),
         [FailingContainer(f"c{n}", False, "no way in") for n in range(7)],
     )
-    assert dnswarning.alarm([]) is None
-    assert dnswarning.alarm([probed]).remedy == "meshctl trace walled walled.mesh.internal"
-    found = dnswarning.alarm([probed, *unhelped])
+    assert dnswarning.dns_failure_alarm([]) is None
+    assert dnswarning.dns_failure_alarm([probed]).remedy == "meshctl trace walled walled.mesh.internal"
+    found = dnswarning.dns_failure_alarm([probed, *unhelped])
     assert "(c0, c1, c2, c3, c4 and 2 more)" in found.summary
     assert found.summary.endswith("failed: no way in")
     assert found.remedy == "meshctl docker dns"

@@ -84,7 +84,7 @@ async def test_networks_are_found_by_name_and_those_with_a_fixed_address_are_lef
     async def fetch(_socket, _what):
         return msgspec.json.encode([{"Id": NET, "Name": "blue"}, {"Id": "r", "Name": "red"}])
 
-    monkeypatch.setattr(starts.engine, "fetch", fetch)
+    monkeypatch.setattr(starts.engine, "get_bytes", fetch)
     data = DataDir(tmp_path)
     data.create("new", {"blue": {}, "red": {"NetworkID": "r", "IPAMConfig": {"IPv4Address": "10.2.0.9"}}})
     data.begin("new")
@@ -123,9 +123,9 @@ async def test_a_locked_container_is_one_that_a_responsive_engine_does_not_descr
     async def fetch(_socket, what):
         await trio.sleep(delays.get(what, 9))
 
-    monkeypatch.setattr(starts.engine, "fetch", fetch)
-    assert await starts.locked("", ["idle", "busy", "slow"], 1) == ["busy"]
-    assert await starts.locked("", ["idle"], 1) == []
+    monkeypatch.setattr(starts.engine, "get_bytes", fetch)
+    assert await starts.find_locked_containers("", ["idle", "busy", "slow"], 1) == ["busy"]
+    assert await starts.find_locked_containers("", ["idle"], 1) == []
     del delays["/_ping"]
     with pytest.raises(trio.TooSlowError):
-        await starts.locked("", ["busy"], 1)
+        await starts.find_locked_containers("", ["busy"], 1)

@@ -10,7 +10,7 @@ from meshd.core.plan import names
 from meshd.core.plan.elements import PROTOCOLS, set_name_for_ip
 from meshd.model import Endpoint
 from meshd.runtimes.kubernetes.chains import WAYS
-from meshd.runtimes.kubernetes.pods import Pods
+from meshd.runtimes.kubernetes.pods import PodPolicyState
 from meshd.runtimes.kubernetes.ports import Ports
 from meshd.runtimes.kubernetes.protocol import (
     ANYWHERE,
@@ -23,7 +23,7 @@ from meshd.runtimes.kubernetes.protocol import (
     Rule,
     Update,
 )
-from meshd.runtimes.kubernetes.tables import PodTables
+from meshd.runtimes.kubernetes.tables import PodPolicyNftTables
 from tests.lab.labtools import long_except
 
 NETWORK, HOST = b"n" * 16, b"h" * 16
@@ -44,8 +44,8 @@ class Node:
     """Pod N has the address N. The first ``local`` pods run on this node."""
 
     def __init__(self, count=PODS, local=LOCAL):
-        self.tables, self.local = PodTables(), local
-        self.pods = Pods(self.tables)
+        self.tables, self.local = PodPolicyNftTables(), local
+        self.pods = PodPolicyState(self.tables)
         for number in range(count):
             self.attach(number)
 
@@ -275,7 +275,7 @@ def test_an_ipblock_admits_a_node_by_any_of_its_addresses_unless_it_excepts_a_ni
     steps = [
         lambda: node.pods.apply(Update(True, {"x": Policy((Rule((), (*blocks,)),))}, {key(0): pod})),
         lambda: node.pods.put_endpoint(b"e" * 16, endpoint),
-        lambda: node.pods.put_host(HOST, (*own,)),
+        lambda: node.pods.set_node_addresses(HOST, (*own,)),
     ]
     for step in steps if rules_first else reversed(steps):
         step()

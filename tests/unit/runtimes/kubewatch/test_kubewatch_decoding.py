@@ -8,7 +8,7 @@ import pytest
 from meshd.runtimes.kubernetes.protocol import NamedPort
 from meshd.runtimes.kubewatch import objects, selectors
 from meshd.runtimes.kubewatch.decoding import decode, decode_envelope
-from meshd.runtimes.kubewatch.inventory import Pod
+from meshd.runtimes.kubewatch.inventory import PodPolicyFields
 from meshd.runtimes.kubewatch.policies import translate
 from tests.support.netpolicies import policy
 
@@ -61,7 +61,9 @@ def test_null_is_the_same_as_absent():
 def test_a_pod_keeps_the_ports_that_a_rule_can_name():
     ports = [{"containerPort": 80}, {"containerPort": 70000}, {"containerPort": 81, "protocol": "QUIC"}]
     pod = {"metadata": {}, "spec": {"containers": [{"ports": [each | {"name": "a"} for each in ports]}]}}
-    assert Pod.of(decode(json.dumps(pod).encode(), objects.Pod)).ports == (NamedPort("a", "TCP", 80),)
+    assert PodPolicyFields.of(decode(json.dumps(pod).encode(), objects.Pod)).ports == (
+        NamedPort("a", "TCP", 80),
+    )
 
 
 @pytest.mark.parametrize("depth", [*range(900, 1000, 20), 10_000])
@@ -74,9 +76,9 @@ def test_deeply_nested_fields_are_skipped(depth):
 
 
 def test_long_lists_of_values_do_not_multiply_in_the_index():
-    many = (selectors.Requirement("a", "In", tuple(sorted(map(str, range(300))))),)
+    many = (selectors.LabelRequirement("a", "In", tuple(sorted(map(str, range(300))))),)
     index, labels = selectors.SelectorIndex(), dict.fromkeys(map(str, range(300)), "")
-    index.add("group", selectors.Selector(many, many))
+    index.add("group", selectors.PodSelector(many, many))
     assert len(index._buckets) == 1
     assert index.matching(labels | {"a": "7"}, labels | {"a": "299"}) == {"group"}
     assert index.matching({"a": "7"}, {"a": "300"}) == set()

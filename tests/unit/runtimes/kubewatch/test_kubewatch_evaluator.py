@@ -6,10 +6,10 @@ from ipaddress import ip_address, ip_network
 import msgspec
 import pytest
 
-from meshd.core.state.pods import full_name
+from meshd.core.state.pods import pod_endpoint_name
 from meshd.runtimes.kubernetes.protocol import IpBlock, NamedPort, Rule, Update
 from meshd.runtimes.kubewatch import objects, selectors
-from meshd.runtimes.kubewatch.evaluator import Evaluator
+from meshd.runtimes.kubewatch.evaluator import PolicyEvaluator
 from tests.support.netpolicies import PORTS, Generator, Model, Party, pod_object, policy
 
 EVERY_POD = [{"from": [{"namespaceSelector": {}}]}]
@@ -19,7 +19,7 @@ class Node:
     """An evaluator, and what its updates add up to."""
 
     def __init__(self, *tracked):
-        self.evaluator = Evaluator()
+        self.evaluator = PolicyEvaluator()
         self.told = Update(True)
         for key in tracked:
             self.evaluator.track(key)
@@ -77,7 +77,7 @@ class Node:
 
 
 def key_of(party):
-    return full_name(party.name, party.namespace)
+    return pod_endpoint_name(party.name, party.namespace)
 
 
 def namespace(name, labels=None):
@@ -198,7 +198,7 @@ def test_named_ports_include_those_of_sidecars_but_not_of_other_init_containers(
 @pytest.mark.parametrize("how", ["untracked", "deleted"])
 def test_nothing_remains_of_a_pod_that_is_gone(node, how):
     node.update(pod("other"), policy("x", "p", ingress=EVERY_POD))
-    node.evaluator.untrack("own.x.pod") if how == "untracked" else node.delete(pod("own"))
+    node.evaluator.untrack_pod("own.x.pod") if how == "untracked" else node.delete(pod("own"))
     node.update()
     assert node.told == Update(True)
 

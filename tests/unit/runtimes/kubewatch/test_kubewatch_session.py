@@ -16,7 +16,7 @@ import trio.testing
 from meshd.runtimes.kubernetes import protocol
 from meshd.runtimes.kubernetes.protocol import ApiServerStatus, Hello, Track, TrackReply, Untrack, Update
 from meshd.runtimes.kubewatch import api, reflector
-from meshd.runtimes.kubewatch.session import Session
+from meshd.runtimes.kubewatch.session import WatcherSession
 from tests.support.netpolicies import policy
 
 
@@ -158,7 +158,7 @@ def watching(server, token):
 
         async def serve():
             async with far:
-                await Session(client, far).run()
+                await WatcherSession(client, far).run()
 
         async with trio.open_nursery() as nursery, near:
             daemon = Daemon(near)

@@ -6,7 +6,7 @@ import pytest
 
 from meshd import shell
 from meshd.alarms import AlarmKind
-from meshd.system.agent.alarms import Alarms
+from meshd.system.agent.alarms import ActiveAlarms
 
 DISK = AlarmKind("disk")
 LOST = AlarmKind("lost", stops_allocation=True, doubts_state=True)
@@ -22,7 +22,7 @@ def events():
 
 @pytest.fixture
 def alarms(events):
-    return Alarms(lambda kind, **fields: events.append({"kind": kind, **fields}))
+    return ActiveAlarms(lambda kind, **fields: events.append({"kind": kind, **fields}))
 
 
 def test_an_alarm_is_published_once_for_each_text(alarms, events):
@@ -46,13 +46,13 @@ def test_allocation_resumes_when_the_last_reason_has_ended(alarms):
     alarms.suspend_allocation("leaving")
     for alarm in (DISK("full"), LOST("lost"), WAITING("waiting")):
         alarms.report(alarm)
-    assert alarms.allocation_stopped == "leaving"
+    assert alarms.allocation_stop_reason == "leaving"
     alarms.resume_allocation()
-    assert (alarms.allocation_stopped, alarms.state_in_doubt) == ("lost", True)
+    assert (alarms.allocation_stop_reason, alarms.state_in_doubt) == ("lost", True)
     alarms.report(FOUND("all is back"))
-    assert (alarms.allocation_stopped, alarms.state_in_doubt) == ("waiting", False)
+    assert (alarms.allocation_stop_reason, alarms.state_in_doubt) == ("waiting", False)
     alarms.clear(WAITING)
-    assert (alarms.allocation_stopped, [*alarms]) == ("", ["disk"])
+    assert (alarms.allocation_stop_reason, [*alarms]) == ("", ["disk"])
 
 
 def test_the_text_has_the_summary_the_hint_and_the_remedy():
@@ -63,5 +63,5 @@ def test_the_text_has_the_summary_the_hint_and_the_remedy():
 
 @pytest.mark.parametrize("name", ["host2", "my host", "a;b", "$(x)", "it's", "-x"])
 def test_a_name_is_one_argument_of_the_forget_command(name):
-    words = [word for word in shlex.split(shell.forget(name)) if word != "--"]
+    words = [word for word in shlex.split(shell.forget_host_command(name)) if word != "--"]
     assert sorted(words) == sorted(["meshctl", "forget", name, "--fenced"])

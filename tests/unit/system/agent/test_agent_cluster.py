@@ -10,9 +10,9 @@ import trio.testing
 from meshd.config import TOMBSTONES_MIN, parse
 from meshd.core.node import FeatureMessageReceived
 from meshd.core.node.sync_status import RELEARNT, ROLLED_BACK
-from meshd.core.plan.publish import Publication
+from meshd.core.plan.publish import PublishedPortRange
 from meshd.core.state.addresses.blocks import create_root_grant
-from meshd.core.state.addresses.grants import grant_item
+from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.store import Store
 from meshd.core.swim.events import Cloned
@@ -82,13 +82,13 @@ async def test_a_host_that_drains_already_tells_nobody_again(cluster):
 
 async def test_a_host_whose_state_was_rolled_back_gives_nothing_until_it_has_learnt_what_it_gave(cluster):
     cluster.on_event(ROLLED_BACK("lost"))
-    assert cluster.alarms.allocation_stopped == "lost"
+    assert cluster.alarms.allocation_stop_reason == "lost"
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.alarms.allocation_stopped == ""
+    assert cluster.alarms.allocation_stop_reason == ""
     assert health(cluster, cluster.features.hosts.mtu_watch) == []
     cluster.on_event(ROLLED_BACK("lost"))
-    assert cluster.alarms.allocation_stopped == "lost", "a second time is no less than the first"
+    assert cluster.alarms.allocation_stop_reason == "lost", "a second time is no less than the first"
 
 
 async def test_what_a_newer_host_says_is_kept_and_followed_by_nothing(cluster):
@@ -120,7 +120,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     id_ = b"n" * 16
     item = Item(Kind.NETWORK, id_, Version(0, 0, PEER), network)
     root = create_root_grant(id_, 256, PEER, ())
-    twice = [grant_item(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
+    twice = [grant_to_record(Grant(id_, 8, 8, host, PEER, root.id)) for host in (ME, OTHER)]
     for each in (item, root, *twice):
         cluster.node.records.accept(decode_item(encode_item(each)), PEER, cluster.clock.now())
         cluster.gossip.pump()
@@ -128,7 +128,7 @@ async def test_a_peers_network_of_which_nothing_can_be_made_is_kept_and_followed
     assert id_ not in cluster.networks
     assert networks.live(cluster) == []
     with pytest.raises(Conflict) as caught:
-        networks.resolve(cluster, "odd")
+        networks.find_by_name_or_id(cluster, "odd")
     assert why in caught.value.what
     assert networks.endpoint_network_id(cluster, "odd") == id_, "they can be listed, and detached"
     with pytest.raises(Conflict, match="network odd already exists"):
@@ -160,7 +160,7 @@ async def test_a_clone_gives_nothing_whatever_it_learns_and_is_told_how_to_becom
     assert "systemctl stop meshd; rm -r /var/lib/meshd /run/meshd/state; systemctl start meshd" in copied
     cluster.on_event(ROLLED_BACK("lost"))
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.alarms.allocation_stopped == copied
+    assert cluster.alarms.allocation_stop_reason == copied
 
 
 async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_that_one_gave(cluster):
@@ -172,24 +172,24 @@ async def test_a_host_goes_on_once_its_twin_is_silent_and_it_has_learnt_what_tha
         cluster.node.take_fetched(item, PEER, cluster.clock.now())
         cluster.gossip.pump()
         time[0] += CLONE_QUIET_S / 2
-        cluster.features.hosts.own_record.check_clone()
-        assert "runs at 192.0.2.2" in cluster.alarms.allocation_stopped
+        cluster.features.hosts.own_record.expire_duplicate_id_alarm()
+        assert "runs at 192.0.2.2" in cluster.alarms.allocation_stop_reason
     time[0] += CLONE_QUIET_S
-    cluster.features.hosts.own_record.check_clone()
-    assert "does not know yet which addresses it gave away" in cluster.alarms.allocation_stopped
+    cluster.features.hosts.own_record.expire_duplicate_id_alarm()
+    assert "does not know yet which addresses it gave away" in cluster.alarms.allocation_stop_reason
     assert cluster.alarms.state_in_doubt
     cluster.on_event(RELEARNT("learnt"))
-    assert cluster.alarms.allocation_stopped == ""
+    assert cluster.alarms.allocation_stop_reason == ""
     assert health(cluster, cluster.features.hosts.mtu_watch) == []
 
 
 async def test_a_copy_ends_when_the_host_that_was_here_first_answers_and_begins_anew(tmp_path):
-    identity.load(tmp_path, b"s" * 32, os.urandom, "machine")
+    identity.load_or_create(tmp_path, b"s" * 32, os.urandom, "machine")
     with pytest.raises(
         StateError, match=r"the same identity as the host at 192\.0\.2\.2, which was running first"
     ):
         await duplicate_id.stop_as_duplicate(str(tmp_path), "192.0.2.2")
-    assert identity.load(tmp_path, b"s" * 32, os.urandom, "machine").cloned
+    assert identity.load_or_create(tmp_path, b"s" * 32, os.urandom, "machine").cloned
 
 
 async def test_only_the_host_that_was_asked_answers_and_a_second_answer_is_nothing(cluster):
@@ -294,7 +294,9 @@ async def attached_below_the_floor(cluster):
     """Attach an endpoint, then hear from a peer of a floor that this host had before it was rolled back."""
     id_, version = b"e" * 16, Version(cluster.clock.wall_ms(), 0, ME)
     endpoint = Endpoint(b"n" * 16, ME, "web", 5, (bytes((10, 1, 0, 5)),), b"\2" + bytes(5), "eth0")
-    written = Item(Kind.ENDPOINT, id_, version, endpoint, origin=ME, seq=cluster.writer.next_seq())
+    written = Item(
+        Kind.ENDPOINT, id_, version, endpoint, origin=ME, seq=cluster.writer.next_endpoint_sequence()
+    )
     plugged = Item(Kind.ATTACHMENT, id_, version, Attachment("b", 7, "", "eth0", "mh1", "mp1"))
     await cluster.writer.commit([written, plugged])
     facts = cluster.store.get(Kind.HOST, ME)
@@ -345,7 +347,7 @@ async def test_a_port_is_taken_by_an_endpoint_of_this_host_and_not_by_anothers(c
         )
     cluster.gossip.pump()
     assert cluster.endpoints.keys() == {ME, PEER}
-    assert [id_ for id_, _ in cluster.published.clashing(Publication.parse("80:8080"))] == [ME]
+    assert [id_ for id_, _ in cluster.published.clashing(PublishedPortRange.parse("80:8080"))] == [ME]
 
 
 async def test_a_host_is_called_by_its_id_once_another_has_its_name(cluster):
@@ -388,7 +390,7 @@ async def test_a_leave_releases_what_was_being_attached_when_it_began(cluster, m
             cluster.attachments[late] = Attachment("boot", 8, "", "eth0", "mh2", "mp2")
 
     cluster.attachments[b"e" * 16] = Attachment("boot", 7, "", "eth0", "mh1", "mp1")
-    monkeypatch.setattr(leave, "detach_all", release)
+    monkeypatch.setattr(leave, "detach_in_batches", release)
     monkeypatch.setattr(leave, "_announce_and_stop", lambda _: None)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(slowly)
@@ -403,7 +405,7 @@ async def test_a_leave_gives_up_on_an_attach_that_does_not_end_with_nothing_rele
         pytest.raises(Unavailable, match="nothing was released"),
     ):
         await leave.leave(cluster, cluster.features.endpoints.ctx)
-    assert cluster.alarms.allocation_stopped == ""
+    assert cluster.alarms.allocation_stop_reason == ""
 
 
 async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch):
@@ -411,7 +413,7 @@ async def test_a_leave_that_fails_leaves_a_host_that_works(cluster, monkeypatch)
         raise Unavailable("the disk is full")
 
     cluster.attachments[b"e" * 16] = Attachment("boot", 7, "", "eth0", "mh1", "mp1")
-    monkeypatch.setattr(leave, "detach_all", refuse)
+    monkeypatch.setattr(leave, "detach_in_batches", refuse)
     with pytest.raises(Unavailable):
         await leave.leave(cluster, cluster.features.endpoints.ctx)
-    assert cluster.alarms.allocation_stopped == ""
+    assert cluster.alarms.allocation_stop_reason == ""

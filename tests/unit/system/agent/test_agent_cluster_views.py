@@ -228,14 +228,14 @@ async def test_tombstones_go_in_two_steps_whose_numbers_no_attach_gets_meanwhile
     bodies = [endpoint(0, ME), endpoint(1, ME), *(Released(NET, n) for n in range(2, TOMBSTONES_MIN + 3))]
     await cluster.writer.commit(
         [
-            Item(Kind.ENDPOINT, body.index.to_bytes(16), Version(1, 0, ME), body, body.index > 1, ME, cluster.writer.next_seq())
+            Item(Kind.ENDPOINT, body.index.to_bytes(16), Version(1, 0, ME), body, body.index > 1, ME, cluster.writer.next_endpoint_sequence())
             for body in bodies
         ]
     )  # fmt: skip
     meanwhile = []
-    cluster.journal.append = lambda _: meanwhile.append(cluster.writer.next_seq())
+    cluster.journal.append = lambda _: meanwhile.append(cluster.writer.next_endpoint_sequence())
     for _ in range(2):
-        await cluster.writer.collect_tombstones()
+        await cluster.writer.garbage_collect_tombstones()
     assert (sorted(item.seq for item in cluster.store.all(Kind.ENDPOINT)), meanwhile) == ([68, 69], [70, 71])
 
 

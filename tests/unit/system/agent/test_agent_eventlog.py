@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan.changes.ops import DelLink
-from meshd.core.plan.objects import Chain
+from meshd.core.plan.objects import ForeignChain
 from meshd.core.state.addresses.singles import pseudo_network_id
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
@@ -22,7 +22,7 @@ from meshd.model import (
     Subnet,
     Version,
 )
-from meshd.system.agent.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, EventLog
+from meshd.system.agent.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, ClusterEventReporter
 from tests.support.events import ABOUT, NET, endpoint, events
 from tests.support.single import FACTS, ME, OTHER, PEER, cluster
 from tests.support.world import World
@@ -116,15 +116,15 @@ def test_events_of_members_have_their_fields(host):
         (MemberDegraded(PEER, degraded=False), "degraded", {"degraded": False}),
         (swim.MemberRestarting(PEER, 30.0), "restarting", {"duration_s": 30.0}),
     ):
-        EventLog(host).report_membership_change(event)
+        ClusterEventReporter(host).report_membership_change(event)
         assert events(host)[-1] == {"kind": f"member-{kind}", "host": "70707070", "id": PEER.hex(), **fields}
 
 
 def test_no_rest_is_counted_where_all_are_named(host):
     known(host, *map(endpoint, range(32)))
-    EventLog(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    ClusterEventReporter(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     assert [event["name"] for event in events(host, "member-failed")] == [f"e{n}" for n in range(32)]
-    EventLog(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
+    ClusterEventReporter(host).report_flapping({("link", name): 0 for name in "hgfedcba"}.keys())
     objects = [f"link {name}" for name in "abcdefgh"]
     (alarm,) = host.alarms.active()
     assert (
@@ -134,9 +134,9 @@ def test_no_rest_is_counted_where_all_are_named(host):
 
 
 def test_accepts_in_another_firewall_are_told_as_they_come_and_go(host):
-    chain = Chain("ip", "filter", "FORWARD")
+    chain = ForeignChain("ip", "filter", "FORWARD")
     for added in (True, False):
-        EventLog(host).accept_rules_changed(chain, added)
+        ClusterEventReporter(host).accept_rules_changed(chain, added)
     assert events(host) == [
         {"kind": kind, "chain": "ip filter FORWARD"} for kind in ("forward-opened", "forward-left")
     ]
@@ -177,7 +177,7 @@ def test_a_record_that_changes_is_one_event_at_most(host, kinds, before, writer,
             )
             for body in (after, before)
         )
-        EventLog(host).changed(Change(Key(kind, b"i" * 16), *items))
+        ClusterEventReporter(host).changed(Change(Key(kind, b"i" * 16), *items))
     assert events(host) == [{"kind": told, "id": "69" * 16, **fields} for _ in kinds if told]
 
 
@@ -191,7 +191,7 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
     twice = SimpleNamespace(grants=(b"1", b"2"), holders=(host.me, OTHER), donor=PEER, start=8, size=size)
     host.grants = SimpleNamespace(quarantined=lambda _: [twice])
     for _ in range(2):
-        EventLog(host).report_double_grants(space)
+        ClusterEventReporter(host).report_double_grants(space)
     (text,) = host.alarms.values()
     assert text.startswith(f"{what} of network blue: host p gave it to both host1 and 6f6f6f6f, ")
     assert events(host) == [
@@ -203,11 +203,11 @@ def test_space_that_was_given_twice_is_told_once(host, space, size, what):
 def test_the_alarm_about_space_that_was_given_twice_ends_with_its_network(host, space):
     twice = SimpleNamespace(grants=(b"1", b"2"), holders=(ME, OTHER), donor=PEER, start=8, size=1)
     host.grants = SimpleNamespace(quarantined=lambda id_: [twice] * (id_ == space))
-    EventLog(host).report_double_grants(space)
+    ClusterEventReporter(host).report_double_grants(space)
     assert host.alarms
     tombstone = Item(Kind.NETWORK, NET, Version(0, 1, PEER), Removed("blue"), dead=True)
     host.store = SimpleNamespace(all=lambda _: [tombstone])
-    EventLog(host).changed(Change(tombstone.key, tombstone, None))
+    ClusterEventReporter(host).changed(Change(tombstone.key, tombstone, None))
     assert not host.alarms
 
 
@@ -216,13 +216,13 @@ def test_each_further_pair_of_grants_that_contradict_each_other_is_told(host):
     host.grants = SimpleNamespace(quarantined=lambda _: found)
     for grants in ((b"1", b"2"), (b"1", b"3"), (b"2", b"3")):
         found.append(SimpleNamespace(grants=grants, holders=(ME, OTHER), donor=PEER, start=8, size=1))
-        EventLog(host).report_double_grants(NET)
+        ClusterEventReporter(host).report_double_grants(NET)
     assert [event["network"] for event in events(host)] == [NET.hex()] * 3
 
 
 def test_an_event_has_all_addresses_of_an_endpoint_and_the_id_of_a_network_that_is_not_known(host):
     both = msgspec.structs.replace(endpoint(5), ips=(bytes((10, 1, 0, 5)), b"\xfd" + bytes(14) + b"\5"))
     host.endpoints[b"e" * 16] = both
-    EventLog(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
+    ClusterEventReporter(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     (event,) = events(host, "member-failed")
     assert (event["ips"], event["network"]) == (["10.1.0.5", "fd00::5"], NET.hex())

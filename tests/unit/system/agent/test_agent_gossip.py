@@ -14,7 +14,7 @@ from meshd.core.wire.header import VERSION
 from meshd.errors import ConfigError
 from meshd.model import Address
 from meshd.system.agent import wakeups
-from meshd.system.agent.gossip import SEND_ERROR_SHOWN_S, Gossip, attach_session_filter, bind
+from meshd.system.agent.gossip import SEND_ERROR_SHOWN_S, GossipDriver, attach_session_filter, bind
 from tests.unit.steps import raising
 
 BURST = 800
@@ -43,7 +43,7 @@ class Sends:
 
 async def test_a_datagram_that_the_kernel_refused_is_told_with_its_words_and_not_for_ever(autojump_clock):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        gossip = Gossip(Sends(), sock, print)
+        gossip = GossipDriver(Sends(), sock, print)
         await trio.sleep(100)
         assert gossip.recent_send_error() == ""
         gossip.pump()
@@ -74,7 +74,7 @@ class Waits(Sends):
 async def test_what_falls_due_earlier_after_a_change_is_done_in_time(nursery, autojump_clock):
     node = Waits()
     with bind(Address("127.0.0.1", 0), socket.SOCK_DGRAM) as sock:
-        gossip = Gossip(node, sock, print)
+        gossip = GossipDriver(node, sock, print)
         nursery.start_soon(gossip.run)
         await trio.sleep(1)
         node.due = due = trio.current_time() + 2
@@ -92,7 +92,7 @@ async def test_how_late_the_timer_went_is_told_before_the_node_ticks(
 ):
     node = Waits()
     with bind(Address("127.0.0.1", 0), socket.SOCK_DGRAM) as sock:
-        gossip = Gossip(node, sock, print)
+        gossip = GossipDriver(node, sock, print)
         nursery.start_soon(gossip.run, node.ticks.append)
         await trio.testing.wait_all_tasks_blocked()
         mock_clock.jump(10)
@@ -108,7 +108,7 @@ async def test_how_late_the_timer_went_is_told_before_the_node_ticks(
 async def test_the_timer_goes_as_often_as_asked_also_where_the_node_needs_it_less(nursery, autojump_clock):
     node = Waits()
     with bind(Address("127.0.0.1", 0), socket.SOCK_DGRAM) as sock:
-        nursery.start_soon(Gossip(node, sock, print).run, lambda late: None, 2)
+        nursery.start_soon(GossipDriver(node, sock, print).run, lambda late: None, 2)
         await trio.sleep(7)
         assert node.ticks == [2, 4, 6]
         nursery.cancel_scope.cancel()
@@ -123,7 +123,7 @@ async def test_once_the_session_is_renewed_datagrams_to_it_alone_get_past_the_ke
         socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as peer,
     ):
         node = Sends()
-        gossip = Gossip(node, sock, print)
+        gossip = GossipDriver(node, sock, print)
         attach_session_filter(sock, node.sealer.tag)
         for renewed in (False, True):
             if renewed:
@@ -177,7 +177,7 @@ class Hears(Waits):
 async def test_a_datagram_is_heard_as_long_as_the_underlay_allows_and_at_the_new_socket_after_a_move(nursery):
     node = Hears()
     former, new = (bind(Address(f"127.0.0.{n}", 0), socket.SOCK_DGRAM) for n in (1, 2))
-    gossip = Gossip(node, former, print)
+    gossip = GossipDriver(node, former, print)
     nursery.start_soon(gossip.run)
     gossip.set_underlay_mtu(9000)
     await trio.testing.wait_all_tasks_blocked()
@@ -217,7 +217,7 @@ async def test_only_a_probe_is_sent_unfragmented_and_one_too_large_is_no_error(f
     with Watched(family, socket.SOCK_DGRAM) as sock:
         to = Address("127.0.0.1" if family == socket.AF_INET else "::1", 9)
         usual, node = sock.options(), Hears(*[(b"probe", to)] * 2)
-        gossip = Gossip(node, sock, print)
+        gossip = GossipDriver(node, sock, print)
         gossip.set_underlay_mtu(1500)
         assert sent == [(b"probe", options)] * 2
         node._left = [(b"news", to)] * 2
@@ -230,7 +230,7 @@ async def test_answers_to_a_new_session_are_let_in_before_its_first_datagram_lea
     done = []
     monkeypatch.setattr("meshd.system.agent.gossip.attach_session_filter", lambda _, tag: done.append(tag))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        gossip = Gossip(Sends(), sock, print)
+        gossip = GossipDriver(Sends(), sock, print)
         monkeypatch.setattr(gossip, "send", lambda datagram, _: done.append(datagram))
         gossip.pump()
     assert done == [b"tag1", b"x"]
@@ -265,7 +265,7 @@ async def test_an_event_that_a_handler_causes_waits_for_those_before_it():
         handled.append(event)
 
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        gossip = Gossip(node, sock, handle)
+        gossip = GossipDriver(node, sock, handle)
         node.events.append("second")
         gossip.pump()
     assert handled == ["start", "second", "caused"]
@@ -291,7 +291,7 @@ async def test_start_ticks_and_each_64_reads_are_acted_on_at_once(autojump_clock
     near, far = socket.socketpair(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     with Local(fileno=near.detach()) as sock, far:
         async with trio.open_nursery() as nursery:
-            gossip = Gossip(node, sock, lambda event: handled.append((trio.current_time(), event)))
+            gossip = GossipDriver(node, sock, lambda event: handled.append((trio.current_time(), event)))
             nursery.start_soon(gossip.run)
             await trio.sleep(3)
             gossip.set_underlay_mtu(576)
@@ -311,7 +311,7 @@ async def test_refused_datagrams_are_logged_less_and_less_often(monkeypatch):
     )
     node._left *= 9
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        Gossip(node, sock, print).pump()
+        GossipDriver(node, sock, print).pump()
     assert logged == [1, 2, 4, 8]
 
 

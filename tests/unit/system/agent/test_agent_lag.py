@@ -2,11 +2,11 @@
 
 import pytest
 
-from meshd.system.agent.lag import LAG_WINDOW_S, Lag
+from meshd.system.agent.lag import LAG_WINDOW_S, EventLoopLag
 
 
 def test_the_worst_is_of_the_window_alone():
-    lag = Lag()
+    lag = EventLoopLag()
     for now, late in [(0.0, 0.5), (10.0, 0.2), (20.0, 0.3), (30.0, 0.1)]:
         lag.note(now, late)
     assert lag.last_s == 0.1
@@ -21,7 +21,7 @@ def test_the_worst_is_of_the_window_alone():
     [((0.5, 0.4, 0.3, 0.2), 62.5, 0.2), ((0.5, 0.4), 99, 0.0), ((0.3, 0.2, 0.1, 0.4), 4, 0.4)],
 )
 def test_several_measures_expire_or_are_outdone_at_once(lags, now, worst):
-    lag = Lag()
+    lag = EventLoopLag()
     for second, late in enumerate(lags):
         lag.note(second, late)
     assert lag.max_recent_lag_s(now) == worst

@@ -39,9 +39,9 @@ def host2_runs(site, features, rank=Rank.ALIVE):
 @pytest.mark.parametrize("features", [(), RELEASE_1559])
 async def test_alarm_names_an_old_member_until_it_runs_the_minimum_version(site, features):
     host2_runs(site, features)
-    assert minimum_version.alarm(site.cluster).text.startswith(PROBLEM)
+    assert minimum_version.outdated_members_alarm(site.cluster).text.startswith(PROBLEM)
     host2_runs(site, RELEASE_1807)
-    assert minimum_version.alarm(site.cluster) is None
+    assert minimum_version.outdated_members_alarm(site.cluster) is None
 
 
 def test_this_version_advertises_every_capability_that_earlier_releases_check():
@@ -50,11 +50,11 @@ def test_this_version_advertises_every_capability_that_earlier_releases_check():
 
 async def test_failed_old_member_counts_until_it_is_forgotten(site):
     host2_runs(site, RELEASE_1559, Rank.FAILED)
-    alarm = minimum_version.alarm(site.cluster)
+    alarm = minimum_version.outdated_members_alarm(site.cluster)
     assert "host2 (unreachable)" in alarm.summary
     assert "meshctl forget" in alarm.advice
     await site.ok("POST", "forget", {"host": "host2", "fenced": True})
-    assert minimum_version.alarm(site.cluster) is None
+    assert minimum_version.outdated_members_alarm(site.cluster) is None
 
 
 @pytest.mark.parametrize(

@@ -17,19 +17,19 @@ from meshd.config import COMPARE_REST, EVENT_SETTLE_S, RECONCILE_REST, RECONCILE
 from meshd.core.plan import names
 from meshd.core.plan.changes import ops
 from meshd.core.plan.changes.flapping import FIGHT_BACKOFF_S, FIGHT_REPAIRS_PER_MIN, FIGHT_WINDOW_S
-from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.changes.rowevents import FdbNeighEvent
 from meshd.core.plan.objects import FdbTarget, NeighKey
 from meshd.core.state import readiness
 from meshd.system.agent.reconcile.schedule import DELETIONS_ASKED_S, DUMP_AGAIN_S, REFUSED_AGAIN_S
 from meshd.system.agent.worker import Worker
-from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, B, C, id_of, ip4
 from tests.support.reconciling import FOREIGN_CHANGE, ROW, Coming, Rig, lose
 
 pytestmark = pytest.mark.usefixtures("inline_threads")
-ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, entry=EntryEvent(gone=True))
-ROW_ALTERED = KernelEvent("neighbour", 7, "mo11111111", row=ROW, entry=EntryEvent())
+ROW_GONE = msgspec.structs.replace(FOREIGN_CHANGE, row=ROW, entry=FdbNeighEvent(gone=True))
+ROW_ALTERED = KernelEvent("neighbour", 7, "mo11111111", row=ROW, entry=FdbNeighEvent())
 REAL_RUN = Worker.run
 
 
@@ -122,7 +122,7 @@ def alter(rig, key, says):
         rig.kernel.state.neigh[key] = says
     else:
         rig.kernel.state.fdb[key] = says
-    rig.event(KernelEvent("neighbour", 7, key.dev, row=key, entry=EntryEvent(says, bridge="mo11111111")))
+    rig.event(KernelEvent("neighbour", 7, key.dev, row=key, entry=FdbNeighEvent(says, bridge="mo11111111")))
 
 
 async def test_the_row_that_an_event_names_is_put_back_at_once_without_reading_all_others(
@@ -165,13 +165,13 @@ async def test_a_row_with_our_mark_that_nobody_wanted_is_compared_away(rig, auto
 async def test_rows_that_are_as_they_should_be_or_without_our_mark_are_nothing(rig, autojump_clock):
     alter(rig, ROW, rig.kernel.state.neigh[ROW])
     foreign = NeighKey("mo11111111", ip4("10.1.0.99"))
-    rig.event(KernelEvent("neighbour", 7, "mo11111111", row=foreign, entry=EntryEvent()))
+    rig.event(KernelEvent("neighbour", 7, "mo11111111", row=foreign, entry=FdbNeighEvent()))
     await trio.sleep(RECONCILE_S / 2)
     assert (rig.kernel.dumps, rig.repairs) == (1, [])
 
 
 async def test_a_deleted_row_that_nobody_wanted_is_nothing(rig, autojump_clock):
-    row, told = NeighKey("mo11111111", ip4("10.1.0.99")), EntryEvent(gone=True)
+    row, told = NeighKey("mo11111111", ip4("10.1.0.99")), FdbNeighEvent(gone=True)
     rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, entry=told))
     await trio.sleep(RECONCILE_S / 2)
     assert (rig.kernel.dumps, rig.repairs) == (1, [])
@@ -183,7 +183,9 @@ async def test_multicast_neighbours_that_the_kernel_drops_are_nothing_however_ma
     monkeypatch.setattr("meshd.system.agent.reconcile.listener.ENTRY_REPAIRS_MAX", 1)
     for number in range(9):
         row = NeighKey("mo11111111", bytes.fromhex("ff02") + number.to_bytes(14, "big"))
-        rig.event(KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, entry=EntryEvent(gone=True)))
+        rig.event(
+            KernelEvent("neighbour", 7, "mo11111111", gone=True, row=row, entry=FdbNeighEvent(gone=True))
+        )
     await trio.sleep(RECONCILE_S / 2)
     assert rig.kernel.dumps == 1
 
@@ -261,10 +263,10 @@ async def test_events_that_are_not_about_us_lead_to_nothing(rig, event, autojump
 async def test_overruns_lead_to_one_dump_a_second_at_most(rig, autojump_clock):
     await trio.sleep(DUMP_AGAIN_S)
     for _ in range(20):
-        rig.event(Overrun())
+        rig.event(EventBufferOverrun())
     await trio.sleep(DUMP_AGAIN_S / 2)
     assert rig.kernel.dumps == 2
-    rig.event(Overrun())
+    rig.event(EventBufferOverrun())
     rig.event()  # what was still in the buffer asks for no more
     await trio.sleep(DUMP_AGAIN_S / 4)
     assert rig.kernel.dumps == 2
@@ -297,7 +299,7 @@ async def test_rows_that_go_with_their_device_again_and_again_are_no_fight(rig, 
     (row,) = (key for key in rig.kernel.state.fdb if key.dev == link)
     for _ in range(FIGHT_REPAIRS_PER_MIN):
         del rig.kernel.state.links[link], rig.kernel.state.fdb[row]
-        rig.event(KernelEvent("fdb", 8, link, gone=True, row=row, entry=EntryEvent(gone=True)))
+        rig.event(KernelEvent("fdb", 8, link, gone=True, row=row, entry=FdbNeighEvent(gone=True)))
         await trio.sleep(1)
         rig.kernel.plug(link)
         rig.reconciler.changed(BLUE, id_of("web"))

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.config import RECONCILE_S
 from meshd.core.plan import names
-from meshd.core.plan.changes.rowevents import EntryEvent
+from meshd.core.plan.changes.rowevents import FdbNeighEvent
 from meshd.core.plan.objects import FdbKey, FdbTarget
 from meshd.core.plan.tunnel import ROUTES, UNREACHABLE
 from meshd.core.plan.view import View
@@ -15,7 +15,7 @@ from meshd.errors import KernelError
 from meshd.model import Bridge
 from meshd.system.agent.reconcile import Reconciler
 from meshd.system.agent.tunnels import Tunnels
-from meshd.system.kernel.netlink.watch import KernelEvent, Overrun
+from meshd.system.kernel.netlink.watch import EventBufferOverrun, KernelEvent
 from tests.fake_kernel import refused
 from tests.plan_world import BLUE, OVERLAY, RED, A, C, id_of
 from tests.support.reconciling import ROW, Coming, Rig, lose
@@ -51,8 +51,8 @@ class TunnelRig(Rig):
             report=reporting(
                 KernelRepaired=self.repairs.append,
                 ContestedObjectsChanged=self.fights.append,
-                DevicesChanged=lambda _: self.told.append("others"),
-                ExtrasRepaired=self.told.append,
+                ForeignDevicesChanged=lambda _: self.told.append("others"),
+                AuxiliaryObjectsRepaired=self.told.append,
             ),
         )
 
@@ -128,7 +128,7 @@ async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(r
 @pytest.mark.parametrize(
     ("event", "told", "compared"),
     [
-        (Overrun(), ["others"], [1]),
+        (EventBufferOverrun(), ["others"], [1]),
         (KernelEvent("link", 2, "eth0"), ["others"], []),
         (KernelEvent("link", 2, "lan0"), ["others"], [0.02]),
         (KernelEvent("address", 2, "lan0"), ["others"], []),
@@ -138,7 +138,7 @@ async def test_on_a_busy_host_what_only_the_second_look_finds_is_no_difference(r
         (KernelEvent("link", 2, "mo11111111"), [], [0.02]),
         (KernelEvent("link", 2, f"{names.CONTAINER_DEVICE}11111111"), [], []),
         (KernelEvent("neighbour", 2, "mo11111111", row=ROW), [], [0.02]),
-        (KernelEvent("neighbour", 2, "mo11111111", entry=EntryEvent()), [], [0.02]),
+        (KernelEvent("neighbour", 2, "mo11111111", entry=FdbNeighEvent()), [], [0.02]),
     ],
 )
 async def test_an_event_is_passed_on_or_compared_by_whose_device_it_is_about(

@@ -6,14 +6,14 @@ from collections import Counter
 import pytest
 
 from meshd.core.state.addresses.grants import _AddressSpace
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.usage import NetworkUse
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.usage import NetworkIndexUsage
 from meshd.errors import NotFound
 from meshd.features.endpoints.detach import detach
-from meshd.features.networks.networks import resolve
+from meshd.features.networks.networks import find_by_name_or_id
 from meshd.features.networks.removal import keep_if_in_use, remove_network
 from meshd.features.policy.model.decide import Policy
-from meshd.features.policy.model.records import Policies
+from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.model import FIRST_LOCAL_KIND, Kind
 from meshd.system.agent import cluster
 from meshd.system.agent.hooks import Hooks
@@ -21,7 +21,7 @@ from tests.support import churn
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
-DERIVED = (_AddressSpace, Layout, NetworkUse, Policy)
+DERIVED = (_AddressSpace, AddressLayout, NetworkIndexUsage, Policy)
 
 
 def count_derived():
@@ -58,7 +58,7 @@ async def test_removed_networks_leave_no_derived_objects(driver, monkeypatch):
         for number in numbers:
             await churn.network(world, number, driver)
         for host in world.hosts:
-            await host.writer.collect_tombstones()
+            await host.writer.garbage_collect_tombstones()
         free(world)
         return count_derived()
 
@@ -157,7 +157,7 @@ async def test_a_host_that_returns_with_old_live_records_revives_nothing(restart
     world.cut_off.add(two.me)
     await detach(one.features.endpoints.ctx, attached.id)
     await remove_network(one, "blue")
-    await one.writer.collect_tombstones()
+    await one.writer.garbage_collect_tombstones()
     assert one.store.get(Kind.ENDPOINT, attached.id) is None
     free(world)
     world.time += 180 * 24 * 3600
@@ -171,14 +171,14 @@ async def test_a_host_that_returns_with_old_live_records_revives_nothing(restart
 
     for host in (one, two):
         with pytest.raises(NotFound):
-            resolve(host, "blue")
+            find_by_name_or_id(host, "blue")
         assert not host.endpoints
         assert not host.features.services.service_table
         assert contents(host, blue.id) == (0, 0, 0)
 
 
 def test_a_policy_that_was_empty_for_a_while_is_still_updated_for_its_holder():
-    policies, network = Policies(), b"n" * 16
+    policies, network = PoliciesByNetwork(), b"n" * 16
     policies.put_service(network, "web", "first")
     held = policies.of(network)
     policies.put_service(network, "web", None)

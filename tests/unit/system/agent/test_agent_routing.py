@@ -31,7 +31,7 @@ async def test_old_and_new_rules_both_exist_while_nftables_changes(nursery):
     routes.put(None, [NEW])
     await rig.reconciler.settled()
     assert (meanwhile, rig.kernel.routing.held) == ([{OLD, NEW}], {NEW})
-    await rig.reconciler.remove_rulesets()
+    await rig.reconciler.clean_up_after_leave()
     assert not rig.kernel.routing.held
 
 

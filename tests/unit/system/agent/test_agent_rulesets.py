@@ -48,7 +48,7 @@ async def test_an_attach_whose_elements_are_refused_fails_before_its_port_exists
 
 async def test_a_refused_write_counts_as_missing_until_a_retry_succeeds(rig):
     rig.tables.refusal = KernelError("no")
-    rig.rules.defer(lambda: rig.rules.put("owner", {rig.rules.key("ports", "mh1"): b""}))
+    rig.rules.defer_until_next_write(lambda: rig.rules.put("owner", {rig.rules.key("ports", "mh1"): b""}))
     await rig.reconciler.settled()
     assert (rig.rules.error, rig.reconciler.counts()["missing"]) == (rig.tables.refusal, 1)
     rig.tables.refusal = None

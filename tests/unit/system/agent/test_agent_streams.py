@@ -11,7 +11,7 @@ import trio.testing
 from meshd.config import SYNC_TIMEOUT_S
 from meshd.core.state.store import Store
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.stream import EncryptedStream
 from meshd.messages import StreamPing
 from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.system.agent.streams import STREAM_CONNECT_S, EncryptedMessageStream
@@ -20,8 +20,8 @@ from tests.support.streams import RING, A, B, streams_at
 
 def both_ends():
     near, far = trio.testing.memory_stream_pair()
-    asked = EncryptedMessageStream(near, Channel.responder(A, A, RING, os.urandom))
-    return asked, EncryptedMessageStream(far, Channel.initiator(B, B, RING, os.urandom, A)), far
+    asked = EncryptedMessageStream(near, EncryptedStream.responder(A, A, RING, os.urandom))
+    return asked, EncryptedMessageStream(far, EncryptedStream.initiator(B, B, RING, os.urandom, A)), far
 
 
 async def nobody(name, body):
@@ -40,7 +40,7 @@ async def test_who_connects_and_shows_nothing_is_dropped_however_often_a_byte_co
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trickle, far)
         with pytest.raises(trio.TooSlowError):
-            await asked.establish()
+            await asked.complete_handshake()
         nursery.cancel_scope.cancel()
     assert trio.current_time() - began == pytest.approx(STREAM_CONNECT_S)
 
@@ -49,12 +49,12 @@ async def test_a_message_that_comes_byte_by_byte_is_no_progress(autojump_clock):
     asked, asker, far = both_ends()
 
     async def greet():
-        await asker.establish()
+        await asker.complete_handshake()
         await asker.send([StreamPing(1)])
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(greet)
-        await asked.establish()
+        await asked.complete_handshake()
         assert await anext(asked) == StreamPing(1)
         began = trio.current_time()
 
@@ -82,13 +82,15 @@ async def test_who_asks_by_stream_hears_at_which_address_it_is_seen(nursery):
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
     answering = streams_at(
-        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+        Gossip(A), lambda _: EncryptedStream.responder(A, A, RING, os.urandom), listeners[0], nobody
     )
     here = (await trio.open_tcp_listeners(0, host="127.0.0.7"))[0]
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda *said: told.append(said)
-    asking = streams_at(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), here, nobody)
+    asking = streams_at(
+        gossip, lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), here, nobody
+    )
     nursery.start_soon(answering.serve)
     await asking.probe(A, address, 5)
     assert told == [(A, 5, 1.0, bytes((127, 0, 0, 7)))], "from the address that this host gives"
@@ -101,13 +103,13 @@ async def test_a_stream_that_has_ended_makes_room_for_the_next(nursery, monkeypa
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
     answering = streams_at(
-        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+        Gossip(A), lambda _: EncryptedStream.responder(A, A, RING, os.urandom), listeners[0], nobody
     )
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda _peer, nonce, *_: told.append(nonce)
     asking = streams_at(
-        gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
+        gossip, lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     nursery.start_soon(answering.serve)
     with trio.move_on_after(60):
@@ -122,10 +124,10 @@ async def test_streams_under_way_are_cut_on_demand_at_both_ends(nursery):
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = Address("127.0.0.1", listeners[0].socket.getsockname()[1])
     answering = streams_at(
-        Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody
+        Gossip(A), lambda _: EncryptedStream.responder(A, A, RING, os.urandom), listeners[0], nobody
     )
     asking = streams_at(
-        Gossip(B), lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
+        Gossip(B), lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     nursery.start_soon(answering.serve)
 
@@ -157,10 +159,12 @@ async def test_items_too_large_for_a_datagram_are_fetched_by_stream(nursery):
     taken = []
     asking.node.take_fetched = lambda item, peer, now: taken.append((item, peer, now))
     asking.now, asking.pump = lambda: 1.0, lambda: None
-    there = streams_at(answering, lambda _: Channel.responder(A, A, RING, os.urandom), listeners[0], nobody)
+    there = streams_at(
+        answering, lambda _: EncryptedStream.responder(A, A, RING, os.urandom), listeners[0], nobody
+    )
     nursery.start_soon(there.serve)
     here = streams_at(
-        asking, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
+        asking, lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), listeners[0], nobody
     )
     await here.fetch(A, address, [wanted.key])
     assert taken == [(wanted, A, 1.0)]
@@ -172,8 +176,12 @@ async def test_after_a_host_has_moved_it_answers_at_its_new_address(nursery):
     gossip, told = Gossip(B), []
     gossip.now, gossip.pump = lambda: 1.0, lambda: None
     gossip.node.stream_pong = lambda _peer, nonce, *_: told.append(nonce)
-    answering = streams_at(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), before, nobody)
-    asking = streams_at(gossip, lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), after, nobody)
+    answering = streams_at(
+        Gossip(A), lambda _: EncryptedStream.responder(A, A, RING, os.urandom), before, nobody
+    )
+    asking = streams_at(
+        gossip, lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), after, nobody
+    )
     places = [Address(*each.socket.getsockname()) for each in (before, after)]
     nursery.start_soon(answering.serve)
     await asking.probe(A, places[0], 1)
@@ -187,9 +195,11 @@ async def test_after_a_host_has_moved_it_answers_at_its_new_address(nursery):
 
 async def test_failed_connections_are_counted_until_one_succeeds(nursery):
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    answering = streams_at(Gossip(A), lambda _: Channel.responder(A, A, RING, os.urandom), listener, nobody)
+    answering = streams_at(
+        Gossip(A), lambda _: EncryptedStream.responder(A, A, RING, os.urandom), listener, nobody
+    )
     asking = streams_at(
-        Gossip(B), lambda peer: Channel.initiator(B, B, RING, os.urandom, peer), listener, nobody
+        Gossip(B), lambda peer: EncryptedStream.initiator(B, B, RING, os.urandom, peer), listener, nobody
     )
     nursery.start_soon(answering.serve)
     with trio.socket.socket() as closed:

@@ -13,11 +13,11 @@ from meshd.core.node.sync import SyncSession
 from meshd.core.state.store import Store
 from meshd.core.wire.codec import encode_message, join_messages
 from meshd.core.wire.errors import WireError
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.stream import EncryptedStream
 from meshd.messages import Done, News, Query, Reply, StreamPing, StreamPong, SyncOpen, Want
 from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.system.agent import streams
-from meshd.system.agent.streams import FAILURES, EncryptedMessageStream, Streams
+from meshd.system.agent.streams import FAILURES, EncryptedMessageStream, PeerStreamManager
 from tests.support.streams import RING, A, B
 from tests.unit.steps import raising
 
@@ -41,13 +41,15 @@ class Host(nullcontext):
         self.peer_says, self.peer_heard = [], []
         self._connect, accepted = trio.open_memory_channel(10)
         self.accept = accepted.receive
-        self.streams = Streams(self, self._channel, self, self._answer, lambda _, address: (AT[0], address))
+        self.streams = PeerStreamManager(
+            self, self._channel, self, self._answer, lambda _, address: (AT[0], address)
+        )
 
     def _channel(self, peer):
         return (
-            Channel.initiator(A, A, RING, os.urandom, peer)
+            EncryptedStream.initiator(A, A, RING, os.urandom, peer)
             if peer
-            else Channel.responder(A, A, RING, os.urandom)
+            else EncryptedStream.responder(A, A, RING, os.urandom)
         )
 
     async def _answer(self, name, body):
@@ -73,13 +75,14 @@ class Host(nullcontext):
     async def asked(self, *messages):
         """Open a stream to this host, and return what it says."""
         return await talk(
-            EncryptedMessageStream(self.connect(), Channel.initiator(B, B, RING, os.urandom, A)), messages
+            EncryptedMessageStream(self.connect(), EncryptedStream.initiator(B, B, RING, os.urandom, A)),
+            messages,
         )
 
     async def dial(self, *_, **__):
         async def peer():
             self.peer_heard = await talk(
-                EncryptedMessageStream(far, Channel.responder(B, B, RING, os.urandom)), self.peer_says
+                EncryptedMessageStream(far, EncryptedStream.responder(B, B, RING, os.urandom)), self.peer_says
             )
 
         near, far = trio.testing.memory_stream_pair()
@@ -91,7 +94,7 @@ async def talk(conversation, messages):
     """Say messages, or "end"; return what is heard, and last how the stream ended."""
     heard = []
     with suppress(*FAILURES):
-        await conversation.establish()
+        await conversation.complete_handshake()
         for message in messages:
             await (conversation.finish() if message == "end" else conversation.send([message]))
         async for message in conversation:
@@ -236,17 +239,17 @@ async def test_the_log_says_why_a_sync_failed(host, monkeypatch):
 
 async def test_a_peer_that_does_not_read_is_given_up_after_30_seconds(nursery, autojump_clock):
     near, far = trio.testing.lockstep_stream_pair()
-    here = EncryptedMessageStream(near, Channel.responder(A, A, RING, os.urandom))
+    here = EncryptedMessageStream(near, EncryptedStream.responder(A, A, RING, os.urandom))
     with pytest.raises(WireError):
         _ = here.peer
-    there = EncryptedMessageStream(far, Channel.initiator(B, B, RING, os.urandom, A))
+    there = EncryptedMessageStream(far, EncryptedStream.initiator(B, B, RING, os.urandom, A))
 
     async def ask():
-        await there.establish()
+        await there.complete_handshake()
         await there.send([QUERY])
 
     nursery.start_soon(ask)
-    await here.establish()
+    await here.complete_handshake()
     with pytest.raises(trio.TooSlowError), trio.move_on_after(60):
         await here.send([Done()])
     assert trio.current_time() == 30
@@ -291,7 +294,7 @@ async def test_a_fetch_is_answered_with_all_pages(host, autojump_clock):
 @pytest.mark.parametrize("together", [True, False], ids=["one blob", "one read"])
 async def test_all_messages_that_come_together_are_read(host, together, autojump_clock):
     channel, said = (
-        Channel.initiator(B, B, RING, os.urandom, A),
+        EncryptedStream.initiator(B, B, RING, os.urandom, A),
         [*map(encode_message, (Want((ITEM.key,)), Done()))],
     )
     for blob in [said] if together else [said[:1], said[1:]]:
@@ -306,5 +309,5 @@ async def test_an_open_stream_outlasts_a_move(host, autojump_clock):
     host.streams.rebind(Host(host.nursery))
     await trio.sleep(1)
     assert await talk(
-        EncryptedMessageStream(stream, Channel.initiator(B, B, RING, os.urandom, A)), [Done()]
+        EncryptedMessageStream(stream, EncryptedStream.initiator(B, B, RING, os.urandom, A)), [Done()]
     ) == ["end"]

@@ -12,9 +12,9 @@ from meshd.config import ARRAY_MAX
 from meshd.core.node import Node, TrustCredentials
 from meshd.core.state.store import Store
 from meshd.core.wire.keys import Keyring, RingKey
-from meshd.core.wire.stream import Channel
+from meshd.core.wire.stream import EncryptedStream
 from meshd.model import Address, Item, Kind, MemberFacts, Network, Subnet, Version
-from meshd.system.agent.streams import ITEMS_AT_ONCE, Streams
+from meshd.system.agent.streams import ITEMS_AT_ONCE, PeerStreamManager
 from tests.lab.labtools import long_except
 
 pytestmark = pytest.mark.slow
@@ -52,14 +52,16 @@ class End:
 
         def channel(peer):
             if peer is None:
-                return Channel.responder(self.me, session, RING, os.urandom)
-            return Channel.initiator(self.me, session, RING, os.urandom, peer)
+                return EncryptedStream.responder(self.me, session, RING, os.urandom)
+            return EncryptedStream.initiator(self.me, session, RING, os.urandom, peer)
 
         self.pumped = [0]  # items received by then
         gossip = SimpleNamespace(
             node=self.node, now=trio.current_time, pump=lambda: self.pumped.append(self.received)
         )
-        self.streams = Streams(gossip, channel, listener, None, lambda _, address: ("127.0.0.1", address))
+        self.streams = PeerStreamManager(
+            gossip, channel, listener, None, lambda _, address: ("127.0.0.1", address)
+        )
 
     @property
     def received(self):

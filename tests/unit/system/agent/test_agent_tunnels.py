@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from meshd.core.plan import tunnel
-from meshd.core.plan.tunnel import ROUTES, PeerState
+from meshd.core.plan.tunnel import ROUTES, ActualPeerState
 from meshd.errors import KernelError
 from meshd.system.agent.tunnels import Tunnels
 from tests.support.tunnels import HOSTS, MARK, ME, PEER, THIRD, WANT, FakeWireguard, facts
@@ -102,7 +102,9 @@ def test_silent_peers_are_named_once_they_had_time_and_nothing_is_said_of_a_tunn
     monkeypatch.setattr("meshd.system.agent.tunnels.time", SimpleNamespace(monotonic=lambda: now))
     tunnels.ensure(calling, deletions=False)
     ((key, peer),) = calling.peers.items()
-    kernel.seen.peers[key] = PeerState(peer.address, peer.endpoint, peer.port, peer.keepalive, float("inf"))
+    kernel.seen.peers[key] = ActualPeerState(
+        peer.address, peer.endpoint, peer.port, peer.keepalive, float("inf")
+    )
     for unanswered in (set(), {key}):
         now += tunnel.SILENT_S
         tunnels.ensure(calling, deletions=False, look=True)

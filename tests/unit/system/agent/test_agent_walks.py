@@ -88,7 +88,7 @@ async def housekeeping(host, network):
 
 
 async def attaching(host, network):
-    limits.check_ports(host, network.id, "blue", "overlay")
+    limits.check_bridge_port_limit(host, network.id, "blue", "overlay")
     with publish.reserve_ports(host, host.features.services.served, (), b"e" * 16):
         pass
     await on_endpoint_gone(host, network.id)
@@ -96,7 +96,7 @@ async def attaching(host, network):
 
 async def showing(host, network):
     network_views.all_networks(host)
-    network_views.named_network(host, "blue")
+    network_views.network_detail_by_name(host, "blue")
     status_of(host)
 
 
@@ -107,7 +107,7 @@ async def listing_a_namespace(host, network):
 
 
 async def listing_a_small_network(host, network):
-    small = networks.resolve(host, "green")
+    small = networks.find_by_name_or_id(host, "green")
     await views.endpoints(host, host.features.dns.resolver, views.EndpointFilter(network=small.id))
 
 
@@ -149,7 +149,7 @@ async def visits_of_one(driver, others, host_access=False, **more):
     )
     for number in range(others):
         id_ = (number + 1).to_bytes(4, "big") * 4
-        another = msgspec.structs.replace(networks.facts(network), name=f"net{number}")
+        another = msgspec.structs.replace(networks.settings_from_record(network), name=f"net{number}")
         host.take(msgspec.structs.replace(network, id=id_, body=another))
         on = network.id if number % 2 else id_
         host.endpoints[id_] = Endpoint(on, host.me, f"e{number}", 4096 + number, (), bytes(6), "eth0")
@@ -173,7 +173,7 @@ async def visits_of_one(driver, others, host_access=False, **more):
                 mapping.visited = 0
             if step == "attach":
                 made = await attach(host, AttachRequest("blue", Netns(7, BOOT), **more))
-                views.EndpointView(host, host.features.dns.resolver).attached(made)
+                views.EndpointDescriber(host, host.features.dns.resolver).attached(made)
             else:
                 await detach(host.features.endpoints.ctx, made.id)
             costs.append([mapping.visited for mapping in counted])
@@ -208,8 +208,8 @@ async def visits_of_a_new_network(others, request):
     with pytest.MonkeyPatch.context() as without:
         without.setattr(host.store, "live", None)
         made, _ = await ensure_network(host, request)
-        network_views.network(host, made)
-        network_views.named_network(host, made.id.hex())
+        network_views.network_detail(host, made)
+        network_views.network_detail_by_name(host, made.id.hex())
     return host.networks.visited, host.claims.visited
 
 

@@ -11,9 +11,15 @@ import trio
 
 from meshd.errors import ConfigError
 from meshd.runtimes.docker.server import DockerServer
-from meshd.system.agent.gossip import Gossip
+from meshd.system.agent.gossip import GossipDriver
 from meshd.system.agent.reconcile import Reconciler
-from meshd.system.agent.watchdog import WATCHDOG_FEED_SHARE, WATCHDOG_PATIENCE, Heartbeat, Watchdog, period_of
+from meshd.system.agent.watchdog import (
+    WATCHDOG_FEED_SHARE,
+    WATCHDOG_PATIENCE,
+    Heartbeat,
+    Watchdog,
+    period_from_environment,
+)
 from meshd.system.agent.worker import Worker
 from meshd.system.http.server import Server
 from meshd.system.kernel.firewall.nfttool import NFT_TIMEOUT_S
@@ -87,13 +93,13 @@ async def test_where_nobody_watches_nothing_is_fed_and_no_loop_is_woken(autojump
 
 
 def test_the_period_is_the_managers_for_this_process():
-    assert period_of({"WATCHDOG_USEC": "30000000"}, 7) == 30.0
-    assert period_of({"WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "7"}, 7) == 30.0
-    assert period_of({"WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "8"}, 7) == float("inf")
-    assert period_of({}, 7) == float("inf")
+    assert period_from_environment({"WATCHDOG_USEC": "30000000"}, 7) == 30.0
+    assert period_from_environment({"WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "7"}, 7) == 30.0
+    assert period_from_environment({"WATCHDOG_USEC": "30000000", "WATCHDOG_PID": "8"}, 7) == float("inf")
+    assert period_from_environment({}, 7) == float("inf")
     for nonsense in ("0", "-1", "soon", "1.5"):
         with pytest.raises(ConfigError, match="WATCHDOG_USEC"):
-            period_of({"WATCHDOG_USEC": nonsense}, 7)
+            period_from_environment({"WATCHDOG_USEC": nonsense}, 7)
 
 
 def test_the_units_period_leaves_the_kernel_the_time_that_it_may_take():
@@ -134,7 +140,7 @@ async def rounds(loop, times, clock):
 async def test_the_gossip_loop_goes_round_with_nothing_to_do(mock_clock, nursery):
     loop = Heartbeat(every_s=5.0)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
-        nursery.start_soon(Gossip(IdleNode(), sock, print, loop).run)
+        nursery.start_soon(GossipDriver(IdleNode(), sock, print, loop).run)
         assert await rounds(loop, 3, mock_clock) == 3
         nursery.cancel_scope.cancel()
 

@@ -18,9 +18,9 @@ from meshd.features.hosts.health import DISK, blocked_forwarding_alarm
 from meshd.features.networks import networks
 from meshd.model import Item, Kind, Rank, Version
 from meshd.system.agent import housekeeping
-from meshd.system.agent.activity import Activity
-from meshd.system.agent.hooks import Job
-from meshd.system.agent.reports import DevicesChanged
+from meshd.system.agent.activity import ActivityTracker
+from meshd.system.agent.hooks import PeriodicJob
+from meshd.system.agent.reports import ForeignDevicesChanged
 from tests.support.cluster import BOOT
 from tests.support.machine import ME, Life, Machine, blue_with_web
 from tests.support.world import World, attach
@@ -156,7 +156,7 @@ async def test_the_hosts_own_device_and_one_without_an_endpoint_are_not_asked_fo
 
 
 def busy():
-    return Activity(trio.current_time, ["an alarm"])
+    return ActivityTracker(trio.current_time, ["an alarm"])
 
 
 async def test_a_job_that_fails_is_retried_and_keeps_no_other_job_from_running(nursery, autojump_clock):
@@ -167,7 +167,10 @@ async def test_a_job_that_fails_is_retried_and_keeps_no_other_job_from_running(n
         raise KernelError("no")
 
     nursery.start_soon(
-        housekeeping.run, [Job(failing), Job(lambda: done.append("next"))], lambda now: True, busy()
+        housekeeping.run,
+        [PeriodicJob(failing), PeriodicJob(lambda: done.append("next"))],
+        lambda now: True,
+        busy(),
     )
     await trio.sleep(11)
     assert done == ["failing", "next"] * 2
@@ -176,8 +179,8 @@ async def test_a_job_that_fails_is_retried_and_keeps_no_other_job_from_running(n
 async def test_a_job_waits_for_its_interval_and_for_the_peers(nursery, autojump_clock):
     slow, synced = [], []
     jobs = [
-        Job(lambda: slow.append(trio.current_time()), every_s=30),
-        Job(lambda: synced.append(trio.current_time()), needs_sync=True),
+        PeriodicJob(lambda: slow.append(trio.current_time()), every_s=30),
+        PeriodicJob(lambda: synced.append(trio.current_time()), needs_sync=True),
     ]
     nursery.start_soon(housekeeping.run, jobs, lambda now: now > 57, busy())
     await trio.sleep(68)
@@ -194,18 +197,18 @@ async def test_only_rounds_that_are_expensive_twice_in_a_row_slow_the_jobs_down(
         cpu[0] += next(costs, 0)
 
     monkeypatch.setattr(housekeeping.time, "process_time", lambda: cpu[0])
-    nursery.start_soon(housekeeping.run, [Job(job)], lambda _: True, busy())
+    nursery.start_soon(housekeeping.run, [PeriodicJob(job)], lambda _: True, busy())
     await trio.sleep(70)
     assert [later - earlier > 20 for earlier, later in itertools.pairwise(times[:6])] == [False] * 4 + [True]
 
 
 async def test_a_quiet_daemon_runs_only_the_polling_jobs_in_every_round(nursery, autojump_clock, monkeypatch):
     monkeypatch.setattr(housekeeping.time, "process_time", lambda: 0)
-    plain, unused, polling, activity = [], [], [], Activity(trio.current_time)
+    plain, unused, polling, activity = [], [], [], ActivityTracker(trio.current_time)
     jobs = [
-        Job(lambda: plain.append(trio.current_time())),
-        Job(lambda: unused.append(trio.current_time()), polls=lambda: False),
-        Job(lambda: polling.append(trio.current_time()), polls=lambda: True),
+        PeriodicJob(lambda: plain.append(trio.current_time())),
+        PeriodicJob(lambda: unused.append(trio.current_time()), polls=lambda: False),
+        PeriodicJob(lambda: polling.append(trio.current_time()), polls=lambda: True),
     ]
     nursery.start_soon(housekeeping.run, jobs, lambda _: True, activity)
     await trio.sleep(92)
@@ -227,7 +230,7 @@ async def test_a_record_an_event_or_an_alarm_ends_the_quiet(cause):
         if cause == "record":
             await networks.create_network(host, NetworkRequest("blue"))
         elif cause == "event":
-            host.hooks.on_event(DevicesChanged())
+            host.hooks.on_event(ForeignDevicesChanged())
         else:
             host.alarms.report(DISK("full"))
     assert not host.activity.is_quiet

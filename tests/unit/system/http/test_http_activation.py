@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import trio
 
-from meshd.api.server import open_api
+from meshd.api.server import open_api_server
 from meshd.errors import Unavailable
 from meshd.system.http.activation import PassedSockets, inherit_systemd_sockets
 from tests.support.world import World
@@ -92,7 +92,7 @@ async def test_a_client_that_comes_while_the_daemon_restarts_is_answered_by_the_
     async def daemon(during):
         give(unit)
         with inherit_systemd_sockets(variables("api", 1), FIRST_FD) as found:
-            api = await open_api(host.api.served, tmp_path, found.take("api"))
+            api = await open_api_server(host.api.served, tmp_path, found.take("api"))
             async with trio.open_nursery() as nursery:
                 await nursery.start(api.serve)
                 await during()

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadRequest
-from meshd.system.http.body import JSON_DEPTH, convert, decode, json_nesting_depth
+from meshd.system.http.body import JSON_DEPTH, convert_to_type, decode, json_nesting_depth
 
 
 class Inner(msgspec.Struct, forbid_unknown_fields=True):
@@ -130,7 +130,7 @@ def test_an_error_adds_a_description_or_an_excerpt_only_where_there_is_one(body,
 @pytest.mark.parametrize(("where", "field"), [("", "cookie"), ("args", "args.cookie")])
 def test_a_wrong_part_of_a_request_is_named_by_its_place(where, field):
     with pytest.raises(BadRequest, match=f"^{field}: expected `int`, got `str`$"):
-        convert({"key": {"cookie": "1"}}, dict[str, Inner], where)
+        convert_to_type({"key": {"cookie": "1"}}, dict[str, Inner], where)
 
 
 def test_counting_stops_at_the_first_depth_that_is_too_much():
@@ -141,7 +141,7 @@ def test_counting_stops_at_the_first_depth_that_is_too_much():
 
 def test_a_part_that_is_wrong_as_a_whole_is_named_too():
     with pytest.raises(BadRequest, match=r"^args: expected `object`, got `int`$"):
-        convert(7, Inner, "args")
+        convert_to_type(7, Inner, "args")
 
 
 class Bounded(msgspec.Struct):
@@ -158,7 +158,10 @@ class Bounded(msgspec.Struct):
     ],
 )
 def test_what_is_too_long_is_told_with_its_limit(said, what, hint):
-    for read in (lambda: decode(json.dumps(said).encode(), Bounded), lambda: convert(said, Bounded, "")):
+    for read in (
+        lambda: decode(json.dumps(said).encode(), Bounded),
+        lambda: convert_to_type(said, Bounded, ""),
+    ):
         with pytest.raises(BadRequest) as caught:
             read()
         assert (caught.value.what, caught.value.hint) == (f"{what}; nothing was changed", hint)

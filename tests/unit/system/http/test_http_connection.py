@@ -10,8 +10,8 @@ import trio
 import trio.testing
 
 from meshd.system.agent.watchdog import Heartbeat
-from meshd.system.http.credentials import Peer
-from meshd.system.http.exchange import Response, audit
+from meshd.system.http.credentials import PeerCredentials
+from meshd.system.http.exchange import Response, write_audit_entry
 from meshd.system.http.listen import listen
 from meshd.system.http.server import Server
 from tests.support.http_site import GET, HEAD, LAST, Chunks, Log, Site, parse, serving
@@ -57,7 +57,9 @@ async def test_a_refused_client_may_send_a_little_more_for_a_moment(
     autojump_clock, tmp_path, more, wait_s, read
 ):
     async with (
-        serving(tmp_path, body_max_bytes=100, connections=1, peer_of=lambda _: Peer(0, 0, 1)) as site,
+        serving(
+            tmp_path, body_max_bytes=100, connections=1, peer_of=lambda _: PeerCredentials(0, 0, 1)
+        ) as site,
         await site.connect() as client,
     ):
         await client.send_all(HEAD + b"Content-Length: 9999\r\n\r\n")
@@ -150,7 +152,7 @@ async def test_each_newcomer_ends_another_silent_connection_and_who_finds_none_i
 ):
     uids = iter([7, 8, *[0] * 19])
     async with (
-        serving(tmp_path, connections=18, peer_of=lambda _: Peer(next(uids), 1, 99)) as site,
+        serving(tmp_path, connections=18, peer_of=lambda _: PeerCredentials(next(uids), 1, 99)) as site,
         AsyncExitStack() as clients,
     ):
         silent = [await clients.enter_async_context(await site.connect()) for _ in range(2)]
@@ -169,7 +171,7 @@ async def test_each_newcomer_ends_another_silent_connection_and_who_finds_none_i
 
 async def test_a_connection_that_was_silent_and_is_at_work_again_makes_no_place(autojump_clock, tmp_path):
     async with (
-        serving(tmp_path, connections=1, peer_of=lambda _: Peer(0, 0, 1)) as site,
+        serving(tmp_path, connections=1, peer_of=lambda _: PeerCredentials(0, 0, 1)) as site,
         await site.connect() as client,
     ):
         await client.send_all(GET % b"endless")
@@ -180,7 +182,7 @@ async def test_a_connection_that_was_silent_and_is_at_work_again_makes_no_place(
 async def test_roots_connections_count_against_its_own_places_first(autojump_clock, tmp_path):
     uids = iter([0, 7])
     async with (
-        serving(tmp_path, connections=17, peer_of=lambda _: Peer(next(uids), 1, 1)) as site,
+        serving(tmp_path, connections=17, peer_of=lambda _: PeerCredentials(next(uids), 1, 1)) as site,
         await site.connect(),
     ):
         assert parse(await site.say(LAST % b"x"))[0][0] == 200
@@ -203,7 +205,7 @@ async def test_only_a_broken_listener_ends_the_server(autojump_clock, tmp_path, 
 async def test_an_audit_line_says_who_did_what_and_how_long_it_took(autojump_clock):
     log = Log()
     await trio.sleep(1.25)
-    audit(log, Peer(1, 2, 3), "attach", "blue", 1, "conflict", "in use")
+    write_audit_entry(log, PeerCredentials(1, 2, 3), "attach", "blue", 1, "conflict", "in use")
     assert log.lines == [
         (
             "audit",
@@ -240,7 +242,7 @@ async def test_a_quiet_stream_ends_with_its_head_or_once_its_reader_has_gone(
 
 async def test_nothing_is_kept_of_a_wait_that_is_over():
     server = Server(None, None)
-    with server.silent(Peer(0, 0, 1)) as scope:
+    with server.silent(PeerCredentials(0, 0, 1)) as scope:
         pass
     server.stop()
     assert not scope.cancel_called
@@ -254,7 +256,7 @@ async def test_a_client_of_http_1_0_gets_one_answer(autojump_clock, tmp_path):
 async def test_a_user_ends_its_own_silent_connection_behind_an_older_one_of_another(autojump_clock, tmp_path):
     uids = iter([7, 8, 8])
     async with (
-        serving(tmp_path, connections=18, peer_of=lambda _: Peer(next(uids), 1, 1)) as site,
+        serving(tmp_path, connections=18, peer_of=lambda _: PeerCredentials(next(uids), 1, 1)) as site,
         await site.connect(),
         await site.connect() as own,
     ):

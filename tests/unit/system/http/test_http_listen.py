@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from meshd.errors import Conflict, Unavailable
-from meshd.system.http.credentials import AccessPolicy, Peer, credentials
-from meshd.system.http.listen import listen, open_listeners, remove
+from meshd.system.http.credentials import AccessPolicy, PeerCredentials, read_peer_credentials
+from meshd.system.http.listen import close_and_unlink, listen, open_listeners
 
 
 @pytest.fixture
@@ -64,13 +64,13 @@ def test_systemds_socket_keeps_its_path_and_is_warned_of_where_it_is_elsewhere(
 def test_what_has_taken_the_path_meanwhile_is_not_removed(path):
     ours = listen(str(path), 0o600)
     path.unlink()
-    remove(str(path), ours)
+    close_and_unlink(str(path), ours)
     with listen(str(path), 0o600):
-        remove(str(path), ours)
+        close_and_unlink(str(path), ours)
         assert path.is_socket()
     path.unlink()
     path.touch()
-    remove(str(path), ours)
+    close_and_unlink(str(path), ours)
     assert path.is_file()
 
 
@@ -84,11 +84,11 @@ def test_a_daemon_whose_backlog_is_full_keeps_its_socket(path):
 
 def test_a_peer_whose_groups_are_not_told_is_in_its_primary_group_alone():
     def peer(number):
-        return credentials(
+        return read_peer_credentials(
             Mock(getsockopt=Mock(side_effect=[struct.pack("=iII", 3, 1, 2), OSError(number, "no")]))
         )
 
-    assert {*map(peer, (errno.ERANGE, errno.EINVAL, errno.ENOPROTOOPT))} == {Peer(1, 2, 3, (2,))}
+    assert {*map(peer, (errno.ERANGE, errno.EINVAL, errno.ENOPROTOOPT))} == {PeerCredentials(1, 2, 3, (2,))}
     with pytest.raises(OSError, match="no"):
         peer(errno.EBADF)
 
@@ -97,8 +97,8 @@ def test_a_peer_whose_groups_are_not_told_is_in_its_primary_group_alone():
     ("gid", "groups", "reads"), [(9, (), True), (1, (1, 9, 2), True), (1, (1, 2), False)]
 )
 def test_a_reader_is_one_by_any_of_its_groups(gid, groups, reads):
-    peer, access = Peer(7, gid, 1, groups), AccessPolicy(1, 9)
-    assert (access.may_read(peer), access.may_change(peer)) == (reads, False)
+    peer, access = PeerCredentials(7, gid, 1, groups), AccessPolicy(1, 9)
+    assert (access.may_use_api(peer), access.may_change(peer)) == (reads, False)
 
 
 def test_all_of_systemds_sockets_are_taken_compared_and_closed(path, monkeypatch):

@@ -20,9 +20,9 @@ from meshd.runtimes.docker import plugin
 from meshd.runtimes.docker.responses import PLUGIN_JSON
 from meshd.system.http import server as http_server
 from meshd.system.http.connection import WRITE_S
-from meshd.system.http.credentials import Peer, credentials
+from meshd.system.http.credentials import PeerCredentials, read_peer_credentials
 from meshd.system.http.exchange import Response
-from meshd.system.http.listen import listen, remove
+from meshd.system.http.listen import close_and_unlink, listen
 from tests.support.http_site import GET, HEAD, LAST, parse, serving
 
 
@@ -248,7 +248,7 @@ async def test_slow_clients_delay_nobody(tmp_path, autojump_clock):
 @pytest.mark.long
 async def test_a_thousand_connections_are_bounded_and_root_still_gets_in(tmp_path, autojump_clock):
     uids = iter([*(1000 + number for number in range(1000)), 0])
-    async with serving(tmp_path, peer_of=lambda sock: Peer(next(uids), 1, 1)) as site:
+    async with serving(tmp_path, peer_of=lambda sock: PeerCredentials(next(uids), 1, 1)) as site:
         clients = []
         for _ in range(1000):
             clients.append(await site.connect())
@@ -277,7 +277,7 @@ async def test_docker_is_told_of_a_busy_daemon_in_its_own_words(tmp_path, autoju
 
 async def test_one_user_cannot_take_all_places(tmp_path, autojump_clock):
     uids = iter([1000] * 40 + [1001])
-    async with serving(tmp_path, peer_of=lambda sock: Peer(next(uids), 1, 1)) as site:
+    async with serving(tmp_path, peer_of=lambda sock: PeerCredentials(next(uids), 1, 1)) as site:
         clients = []
         for _ in range(40):
             clients.append(await site.connect())
@@ -300,7 +300,7 @@ async def test_who_is_silent_for_long_gives_way_to_roots_and_the_same_users_next
     uid, silent, newcomer, served, tmp_path, autojump_clock
 ):
     uids = iter([uid] * silent + [newcomer] * 2)
-    async with serving(tmp_path, peer_of=lambda sock: Peer(next(uids), 1, 1)) as site:
+    async with serving(tmp_path, peer_of=lambda sock: PeerCredentials(next(uids), 1, 1)) as site:
         clients = [await site.connect() for _ in range(silent)]
         await trio.testing.wait_all_tasks_blocked()
         at_once = parse(await site.say(LAST % b"at-once"))[0][0]
@@ -369,7 +369,7 @@ def test_the_socket_stands_with_its_mode_and_nothing_else_is_left(tmp_path):
     sock = listen(str(path), 0o660)
     assert path.stat().st_mode & 0o777 == 0o660
     assert os.listdir(tmp_path) == ["api.sock"]
-    remove(str(path), sock)
+    close_and_unlink(str(path), sock)
     assert os.listdir(tmp_path) == []
 
 
@@ -380,7 +380,7 @@ def test_a_stale_socket_is_replaced_a_served_one_and_a_file_are_not(tmp_path):
     alive = listen(path, 0o600)
     with pytest.raises(Conflict, match="another process is listening"):
         listen(path, 0o600)
-    remove(path, alive)
+    close_and_unlink(path, alive)
     (tmp_path / "api.sock").write_text("precious")
     with pytest.raises(Conflict, match="not a socket"):
         listen(path, 0o600)
@@ -405,11 +405,11 @@ def test_credentials_are_those_of_who_connected(tmp_path):
         sock.settimeout(30)
         conn, _ = sock.accept()
         with conn:
-            peer = credentials(conn)
+            peer = read_peer_credentials(conn)
     finally:
         child.wait(30)
         sock.close()
-    assert peer == Peer(4240, 4241, child.pid, (4241, 4242, 4243))
+    assert peer == PeerCredentials(4240, 4241, child.pid, (4241, 4242, 4243))
 
 
 async def test_who_comes_while_descriptors_have_run_out_is_answered_once_there_are_some(
@@ -436,7 +436,7 @@ async def test_who_has_gone_before_it_is_known_who_it_was_disturbs_nobody(tmp_pa
         if gone:
             gone.pop()
             raise OSError(errno.ENOTCONN, "not connected")
-        return credentials(sock)
+        return read_peer_credentials(sock)
 
     async with serving(tmp_path, peer_of=peer_of) as site:
         assert await site.say(LAST % b"x") == b""

@@ -50,7 +50,7 @@ def test_a_value_of_many_lines_stays_one_value() -> None:
 
 
 def test_a_terminal_does_not_obey_what_a_client_called_something() -> None:
-    output = log._Output()
+    output = log._LogWriter()
     output.use(LogSettings(format="console"))
     line = {"event": "audit", "object": "\x1b[2J\u202e", "exception": "one\ntwo"}
     shown = output.write(output, "info", line)
@@ -60,7 +60,7 @@ def test_a_terminal_does_not_obey_what_a_client_called_something() -> None:
 
 
 def test_what_fails_again_and_again_is_told_once_and_then_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
-    output, now = log._Output(), 5000.0
+    output, now = log._LogWriter(), 5000.0
     monkeypatch.setattr(log.time, "monotonic", lambda: now)
 
     def said(error: str, **more: bool) -> bool:
@@ -129,7 +129,7 @@ def logger(monkeypatch):
     """Return a function that configures a log of the test's own, and returns its one logger."""
     configured = []
     monkeypatch.delenv("JOURNAL_STREAM", raising=False)
-    monkeypatch.setattr(log, "_output", output := log._Output())
+    monkeypatch.setattr(log, "_output", output := log._LogWriter())
     monkeypatch.setattr(structlog, "is_configured", lambda: bool(configured))
     monkeypatch.setattr(
         structlog,

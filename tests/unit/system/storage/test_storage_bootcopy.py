@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from meshd.errors import StateError
 from meshd.model import Attachment, Item, Key, Kind, MemberFacts, Network, Version
-from meshd.system.storage.bootcopy import BootCopy, replay
+from meshd.system.storage.bootcopy import RunDirStateCopy, build_store_from_entries
 from meshd.system.storage.journal import Journal
 
 ME, OTHER = b"m" * 16, b"o" * 16
@@ -36,21 +36,23 @@ class Host:
 
     def daemon(self, *batches, keeps_copy=True, compact=False):
         """Start a daemon, have it write, kill it; return what it had loaded, as ids."""
-        journal = Journal(self.disk, BootCopy(self.run, ME) if keeps_copy else None)
+        journal = Journal(self.disk, RunDirStateCopy(self.run, ME) if keeps_copy else None)
         entries = journal.load()
         self.incarnation += 1
         journal.append([started(self.incarnation)])
         for batch in batches:
             journal.append(batch)
         if compact:
-            held = replay([*entries, started(self.incarnation), *(e for b in batches for e in b)], b"")
+            held = build_store_from_entries(
+                [*entries, started(self.incarnation), *(e for b in batches for e in b)], b""
+            )
             journal.compact(held.everything())
         self.restored = journal.restored
         return self.attachments(entries)
 
     @staticmethod
     def attachments(entries):
-        return {item.id[0] for item in replay(entries, b"").all(Kind.ATTACHMENT)}
+        return {item.id[0] for item in build_store_from_entries(entries, b"").all(Kind.ATTACHMENT)}
 
     def flip(self, name):
         data = bytearray((self.disk / name).read_bytes())
@@ -117,7 +119,7 @@ def test_a_disk_that_is_one_record_ahead_is_right(host):
 def test_a_kill_between_a_compaction_and_its_copy_loses_nothing_and_alarms_nobody(host):
     host.daemon([attached(1)], [attached(2)])
     journal = Journal(host.disk)
-    journal.compact(replay(journal.load(), b"").everything())
+    journal.compact(build_store_from_entries(journal.load(), b"").everything())
     assert host.daemon() == {1, 2}
     assert host.restored == ""
 
@@ -134,7 +136,7 @@ def test_a_host_with_a_new_identity_gets_nothing_of_the_one_before(host):
     host.daemon([attached(1)])
     for file in host.disk.iterdir():
         file.unlink()
-    journal = Journal(host.disk, BootCopy(host.run, OTHER))
+    journal = Journal(host.disk, RunDirStateCopy(host.run, OTHER))
     assert journal.load() == []
     assert [folder.name for folder in (host.run / "state").iterdir()] == [OTHER.hex()]
 
@@ -157,7 +159,7 @@ def test_what_a_later_version_wrote_is_refused_and_not_replaced(host, name, keep
 def test_a_keyring_that_the_copy_cannot_take_leaves_no_old_one_there(host):
     (host.disk / "keyring").write_text("old")
     host.daemon()
-    copy = BootCopy(host.run, ME)
+    copy = RunDirStateCopy(host.run, ME)
     assert copy.read("keyring") == b"old"
     (copy.folder / "keyring.tmp").mkdir()
     copy.save_keyring("new")
@@ -165,7 +167,7 @@ def test_a_keyring_that_the_copy_cannot_take_leaves_no_old_one_there(host):
 
 
 def test_a_copy_that_finds_no_room_is_removed_and_the_disk_goes_on(host, monkeypatch):
-    copy = BootCopy(host.run, ME)
+    copy = RunDirStateCopy(host.run, ME)
     journal = Journal(host.disk, copy)
     journal.load()
     journal.append([attached(1)])
@@ -221,7 +223,7 @@ def contents(folder):
 
 def test_the_copy_equals_the_disk_after_a_start_a_record_and_a_compaction(host):
     host.daemon([attached(1)], compact=True, keeps_copy=False)
-    journal = Journal(host.disk, BootCopy(host.run, ME))
+    journal = Journal(host.disk, RunDirStateCopy(host.run, ME))
     append = functools.partial(journal.append, [attached(2)])
     for step in (journal.load, append, lambda: journal.compact([attached(2)]), append):
         step()
@@ -274,12 +276,14 @@ def test_only_the_last_start_of_this_host_says_whether_the_disk_is_later(host):
 
 def test_a_replay_forgets_local_items_and_never_gossiped_ones():
     network = Item(Kind.LOCAL_NETWORK, OTHER, Version(0, 1, ME), Network("n", "bridge", ()))
-    assert [*replay([network, started(1), network.key, started(1).key], b"").everything()] == [started(1)]
+    assert [
+        *build_store_from_entries([network, started(1), network.key, started(1).key], b"").everything()
+    ] == [started(1)]
 
 
 @pytest.mark.parametrize("at_start", [True, False])
 def test_a_copy_that_cannot_be_written_is_warned_of_once_and_stops_nothing(host, at_start):
-    copy = BootCopy(host.run, ME)
+    copy = RunDirStateCopy(host.run, ME)
     journal = Journal(host.disk, copy)
     with capture_logs() as logged:
         if at_start:
@@ -298,17 +302,17 @@ def test_a_copy_that_cannot_be_written_is_warned_of_once_and_stops_nothing(host,
 
 def test_a_copy_that_cannot_be_compared_is_neither_of_the_disk_nor_nearly_equal(host):
     host.daemon([attached(1)])
-    copy = BootCopy(host.run, ME)
-    assert (copy.is_copy_of(host.disk), copy.nearly_equals(host.disk)) == (True, True)
+    copy = RunDirStateCopy(host.run, ME)
+    assert (copy.is_copy_of(host.disk), copy.matches_within_one_byte(host.disk)) == (True, True)
     (host.disk / "journal").unlink()
     (host.disk / "journal").mkdir()
-    assert (copy.is_copy_of(host.disk), copy.nearly_equals(host.disk)) == (False, False)
+    assert (copy.is_copy_of(host.disk), copy.matches_within_one_byte(host.disk)) == (False, False)
 
 
 def test_two_wrong_bytes_on_the_disk_are_not_nearly_the_copy(host):
     host.daemon([attached(1)])
     (host.disk / "journal").write_bytes(b"??" + (host.disk / "journal").read_bytes()[2:])
-    assert not BootCopy(host.run, ME).nearly_equals(host.disk)
+    assert not RunDirStateCopy(host.run, ME).matches_within_one_byte(host.disk)
 
 
 def test_a_file_that_has_left_the_disk_leaves_the_copy(host):
@@ -316,8 +320,8 @@ def test_a_file_that_has_left_the_disk_leaves_the_copy(host):
     host.daemon([attached(1)])
     (host.disk / "keyring").unlink()
     host.daemon()
-    assert BootCopy(host.run, ME).read("keyring") == b""
+    assert RunDirStateCopy(host.run, ME).read("keyring") == b""
 
 
 def test_an_empty_copy_is_of_no_disk(host):
-    assert not BootCopy(host.run, ME).is_copy_of(host.disk)
+    assert not RunDirStateCopy(host.run, ME).is_copy_of(host.disk)

@@ -10,7 +10,7 @@ import pytest
 from meshd.errors import StateError
 from meshd.model import Key, Kind
 from meshd.system.storage import files, identity
-from meshd.system.storage.bootcopy import BootCopy
+from meshd.system.storage.bootcopy import RunDirStateCopy
 from meshd.system.storage.journal import Journal
 
 ENTRY = Key(Kind.ATTACHMENT, b"e" * 16)
@@ -77,17 +77,17 @@ def test_a_mended_journal_is_durable_before_it_replaces_the_damaged_one(disk, st
 
 
 def test_of_another_machines_state_the_identity_is_set_aside_last(disk, steps):
-    identity.load(disk, bytes(32), os.urandom, "one")
+    identity.load_or_create(disk, bytes(32), os.urandom, "one")
     for name in ("journal", "journal.prev", "snapshot", "snapshot.prev"):
         (disk / name).touch()
     steps.clear()
-    identity.load(disk, bytes(32), os.urandom, "another")
+    identity.load_or_create(disk, bytes(32), os.urandom, "another")
     assert steps[:5] == ["->journal", "->journal.prev", "->snapshot", "->snapshot.prev", "->identity"]
     assert (disk / "cloned-1").stat().st_mode & 0o777 == 0o700
 
 
 def test_a_record_reaches_the_copy_only_once_the_disk_has_it(tmp_path, disk, monkeypatch):
-    copy = BootCopy(tmp_path, bytes(16))
+    copy = RunDirStateCopy(tmp_path, bytes(16))
     with contextlib.closing(Journal(disk, copy)) as journal:
         journal.load()
         monkeypatch.setattr(os, "fdatasync", full)
@@ -126,9 +126,9 @@ def test_writes_that_the_disk_takes_in_parts_are_whole(disk, monkeypatch):
 
 
 def test_all_files_are_the_owners_alone_and_only_the_journal_and_its_copy_stay_open(tmp_path):
-    disk, copy = tmp_path / "lib" / "disk", BootCopy(tmp_path, bytes(16))
-    os.close(identity.lock(disk))
-    identity.load(disk, bytes(32), os.urandom, "machine")
+    disk, copy = tmp_path / "lib" / "disk", RunDirStateCopy(tmp_path, bytes(16))
+    os.close(identity.lock_state_dir(disk))
+    identity.load_or_create(disk, bytes(32), os.urandom, "machine")
     journal = Journal(disk, copy)
     journal.load()
     journal.reserve_space()
@@ -144,7 +144,7 @@ def test_all_files_are_the_owners_alone_and_only_the_journal_and_its_copy_stay_o
 
 @pytest.mark.parametrize("refused", ["os.write", "os.link", "shutil.copyfile"])
 def test_a_compaction_that_is_refused_leaves_no_more_files_open(tmp_path, disk, monkeypatch, refused):
-    with contextlib.closing(Journal(disk, BootCopy(tmp_path, bytes(16)))) as journal:
+    with contextlib.closing(Journal(disk, RunDirStateCopy(tmp_path, bytes(16)))) as journal:
         journal.load()
         monkeypatch.setattr(refused, full)
         with contextlib.suppress(OSError):
@@ -155,7 +155,7 @@ def test_a_compaction_that_is_refused_leaves_no_more_files_open(tmp_path, disk, 
 def test_after_a_failed_last_sync_a_compaction_stands_and_no_record_is_acknowledged_without_that_sync(
     tmp_path, disk, monkeypatch
 ):
-    copy = BootCopy(tmp_path, bytes(16))
+    copy = RunDirStateCopy(tmp_path, bytes(16))
     with contextlib.closing(Journal(disk, copy)) as journal:
         journal.load()
         with monkeypatch.context() as patched:
@@ -173,7 +173,7 @@ def test_after_a_failed_last_sync_a_compaction_stands_and_no_record_is_acknowled
 
 
 def test_a_lock_that_is_refused_is_closed(disk):
-    with os.fdopen(identity.lock(disk)):
+    with os.fdopen(identity.lock_state_dir(disk)):
         with pytest.raises(StateError):
-            identity.lock(disk)
+            identity.lock_state_dir(disk)
         assert open_in(disk) == ["lock"]

@@ -56,7 +56,7 @@ def test_what_an_operator_can_mend_has_a_hint(tmp_path, number, remedy):
 def test_a_file_in_the_place_of_state_dir_is_named(tmp_path, state_dir):
     (tmp_path / "file").write_text("precious")
     with pytest.raises(StateError, match=r"file.*cannot be used") as caught:
-        identity.lock(tmp_path / state_dir)
+        identity.lock_state_dir(tmp_path / state_dir)
     assert "move the file away" in caught.value.hint
     assert (tmp_path / "file").read_text() == "precious"
 

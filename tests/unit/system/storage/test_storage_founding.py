@@ -20,7 +20,7 @@ OPERATOR, SECRET = "0a" * 32, "f9" * 32
 def test_the_file_beside_the_keyring_is_read_and_what_it_lacks_is_empty(tmp_path, text, told):
     if text is not None:
         (tmp_path / "cluster.toml").write_text(text)
-    found = founding.read(tmp_path / "keyring")
+    found = founding.read_cluster_toml(tmp_path / "keyring")
     assert (found.operator, found.secret) == told
 
 
@@ -29,7 +29,7 @@ def test_the_file_beside_the_keyring_is_read_and_what_it_lacks_is_empty(tmp_path
 def test_a_value_that_is_not_32_bytes_in_hex_is_named(tmp_path, field, value):
     (tmp_path / "cluster.toml").write_text(f'{field} = "{value}"')
     with pytest.raises(ConfigError, match=rf"cluster\.toml: .*{field}.*; nothing was started") as caught:
-        founding.read(tmp_path / "keyring")
+        founding.read_cluster_toml(tmp_path / "keyring")
     assert "from another host" in caught.value.hint
 
 
@@ -37,4 +37,4 @@ def test_a_value_that_is_not_32_bytes_in_hex_is_named(tmp_path, field, value):
 def test_an_extra_seed_that_is_no_address_and_port_is_refused(tmp_path, seed):
     (tmp_path / "cluster.toml").write_text(f'extra_seeds = ["{seed}"]')
     with pytest.raises(ConfigError, match="extra_seeds: each must be ADDRESS:PORT"):
-        founding.read(tmp_path / "keyring")
+        founding.read_cluster_toml(tmp_path / "keyring")

@@ -31,7 +31,7 @@ def host(request, monkeypatch):
     made.load((Kind.ATTACHMENT, WEB, PEER))
     (made.state_dir / "keyring").write_text(keys.format_keyring(ROTATED))
     with contextlib.ExitStack() as stack:
-        loaded = startup.load(made.settings, stack)
+        loaded = startup.load_host_state(made.settings, stack)
         loaded.journal.compact(loaded.store.everything())
     made.me = made.load((Kind.MEMBER, member(HERE))).who.host
     made.copy = made.folder / "run" / "state" / made.me.hex()
@@ -53,7 +53,7 @@ def empty(host):
 
 def write(host, entry):
     with contextlib.ExitStack() as stack:
-        startup.load(host.settings, stack).journal.append([entry])
+        startup.load_host_state(host.settings, stack).journal.append([entry])
 
 
 def seed(host, ring):
@@ -115,7 +115,7 @@ def test_a_host_that_was_put_out_comes_again_as_its_hint_says(host, signature):
 def test_an_operators_keyring_with_a_later_key_is_of_the_same_cluster(host, by):
     seed(host, ROTATED if by == "a key in use" else FOREIGN)
     if by == "its secret":
-        (host.folder / "cluster.toml").write_text(f'secret = "{keys.cluster_secret(RING.primary).hex()}"')
+        (host.folder / "cluster.toml").write_text(f'secret = "{keys.derive_digest_key(RING.primary).hex()}"')
     empty(host)
     assert host.load().who.host == host.me
 

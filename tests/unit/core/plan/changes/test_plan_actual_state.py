@@ -7,15 +7,15 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops
-from meshd.core.plan.changes.rowevents import EntryEvent, recreate_ops
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, fdb_recreation_ops
 from meshd.core.plan.desired import desired_kernel_state, desired_state_by_network
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import (
     Addr,
-    Dump,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelDump,
+    KernelObjects,
     NeighKey,
 )
 from meshd.errors import KernelError
@@ -80,13 +80,17 @@ def attach_to_lan(bench, name, ip):
 @pytest.mark.parametrize(
     ("rows", "repairs", "suffice"),
     [
-        ({NEIGHBOUR: EntryEvent(gone=True)}, [PUT], True),
-        ({NEIGHBOUR: EntryEvent(bytes(6))}, [PUT], True),
-        ({NEIGHBOUR: EntryEvent(MAC)}, [], True),
-        ({STRAY: EntryEvent()}, [], True),
-        ({STRAY: EntryEvent(MAC), MOVED: EntryEvent()}, [], False),
-        ({MOVED: EntryEvent(FdbTarget(), bridge=BR)}, recreate_ops(ops.PutFdb(ROW, FdbTarget())), True),
-        ({MOVED: EntryEvent(gone=True, bridge=BR)}, [], True),
+        ({NEIGHBOUR: FdbNeighEvent(gone=True)}, [PUT], True),
+        ({NEIGHBOUR: FdbNeighEvent(bytes(6))}, [PUT], True),
+        ({NEIGHBOUR: FdbNeighEvent(MAC)}, [], True),
+        ({STRAY: FdbNeighEvent()}, [], True),
+        ({STRAY: FdbNeighEvent(MAC), MOVED: FdbNeighEvent()}, [], False),
+        (
+            {MOVED: FdbNeighEvent(FdbTarget(), bridge=BR)},
+            fdb_recreation_ops(ops.PutFdb(ROW, FdbTarget())),
+            True,
+        ),
+        ({MOVED: FdbNeighEvent(gone=True, bridge=BR)}, [], True),
     ],
 )
 def test_netlink_event_triggers_a_repair_or_full_reconcile_only_when_needed(rows, repairs, suffice):
@@ -97,9 +101,9 @@ def test_unwritten_entry_is_cached_when_a_netlink_event_shows_it_exists():
     bench = running()
     bench.kernel.state.neigh, bench.kernel.refuse = {STRAY: MAC}, {PUT: refused(105)}
     bench.compare(deletions=False)
-    assert bench.cache.handle_entry_events({NEIGHBOUR: EntryEvent(gone=True)}, 0.0) == ([], False)
+    assert bench.cache.handle_entry_events({NEIGHBOUR: FdbNeighEvent(gone=True)}, 0.0) == ([], False)
     assert bench.cache.handle_entry_events(
-        {NEIGHBOUR: EntryEvent(MAC), STRAY: EntryEvent(gone=True)}, 0.0
+        {NEIGHBOUR: FdbNeighEvent(MAC), STRAY: FdbNeighEvent(gone=True)}, 0.0
     ) == ([], True)
     assert (bench.cache.have.neigh, counts(bench)[1]) == ({NEIGHBOUR: MAC}, 0)
 
@@ -107,11 +111,11 @@ def test_unwritten_entry_is_cached_when_a_netlink_event_shows_it_exists():
 def test_event_repairs_and_reconcile_repairs_share_one_flapping_backoff():
     bench = running()
     for _ in range(4):
-        bench.cache.count_repairs([PUT], 0.0)
+        bench.cache.record_entry_repairs([PUT], 0.0)
     bench.kernel.state.neigh.clear()
     assert bench.compare(now=1.0) == [PUT]
     bench.kernel.state.neigh.clear()
-    assert bench.cache.handle_entry_events({NEIGHBOUR: EntryEvent(gone=True)}, 2.0) == ([], True)
+    assert bench.cache.handle_entry_events({NEIGHBOUR: FdbNeighEvent(gone=True)}, 2.0) == ([], True)
     assert counts(bench) == (1, 0)
     assert bench.compare(now=11.0) == []
     (finding,) = inspect(bench)["missing"]
@@ -132,7 +136,7 @@ def test_firewall_tables_exist_from_the_first_network_to_the_last():
     assert (bench.change(LAN), bench.cache.networks()) == ([], {LAN})
     del bench.world.networks[LAN]
     bench.change(LAN)
-    assert bench.kernel.state == Kernel()
+    assert bench.kernel.state == KernelObjects()
     assert (counts(bench), bench.cache.networks()) == ((0, 0), set())
 
 
@@ -150,7 +154,7 @@ def test_attach_restores_missing_firewall_tables_for_all_networks(refusal):
 
 
 def test_firewall_member_set_follows_host_joins_and_departures():
-    bench, member = running(), element("members4", ip4("192.0.2.7"))
+    bench, member = running(), build_element("members4", ip4("192.0.2.7"))
     bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
     assert bench.change() == [ops.PutElement(member, b"")]
     del bench.world.hosts[bytes(16)]
@@ -195,7 +199,7 @@ def test_discarded_entry_tables_are_cleared_before_being_freed():
     view = bench.world.view()
     found, dump, parts = (
         desired_kernel_state(view),
-        Dump(desired_kernel_state(view)),
+        KernelDump(desired_kernel_state(view)),
         desired_state_by_network(view),
     )
     dump.ours.neigh[STRAY] = MAC
@@ -207,7 +211,7 @@ def test_discarded_entry_tables_are_cleared_before_being_freed():
 
 def test_deferred_deletions_count_as_stale_until_their_device_is_removed():
     bench = running()
-    bench.kernel.state.elements[element("vnis", b"\0\0\7")] = b""
+    bench.kernel.state.elements[build_element("vnis", b"\0\0\7")] = b""
     bench.kernel.state.neigh[STRAY] = MAC
     bench.kernel.state.fdb[FdbKey(VETH, b"\2" * 6, "master")] = FdbTarget(local=True)
     bench.compare(deletions=False)
@@ -303,7 +307,7 @@ def test_endpoint_that_lost_its_parent_interface_is_orphaned_until_reattached():
     bench = Bench(World())
     del bench.kernel.state.links[attach_to_lan(bench, "job", "10.9.0.2")]
     for devices, orphans in (({2: "eth0"}, []), (None, [id_of("job")])):
-        bench.cache.compare(bench.world.view(), Kernel(), 0.0, deletions=True, devices=devices)
+        bench.cache.compare(bench.world.view(), KernelObjects(), 0.0, deletions=True, devices=devices)
         assert [*bench.cache.local.orphans] == orphans
     assert [one.why for one in inspect(bench)["missing"]] == [*bench.cache.local.orphans.values()]
     attach_to_lan(bench, "job", "10.9.0.2")
@@ -380,7 +384,7 @@ def test_detaching_the_last_local_endpoint_removes_the_network_devices():
         changed(bench, name)
         assert bench.kernel.state.addrs == desired_kernel_state(bench.world.view()).addrs
         row = FdbKey(names.veth(id_of(name)), names.endpoint_mac(id_of(name)), "master")
-        assert bench.cache.handle_entry_events({row: EntryEvent(gone=True)}, 0.0) == ([], True), (
+        assert bench.cache.handle_entry_events({row: FdbNeighEvent(gone=True)}, 0.0) == ([], True), (
             "it is not wanted any more"
         )
     assert_settled(bench)
@@ -417,12 +421,12 @@ def test_endpoint_moved_to_another_host_does_not_keep_the_local_network_up():
     changed(bench, "web")
     bench.world.release("second")
     changed(bench, "second")
-    assert bench.kernel.state == Kernel()
+    assert bench.kernel.state == KernelObjects()
 
 
 def test_existing_firewall_element_of_a_new_member_is_not_rewritten():
     bench = running()
-    bench.kernel.state.elements[element("members4", ip4("192.0.2.7"))] = b""
+    bench.kernel.state.elements[build_element("members4", ip4("192.0.2.7"))] = b""
     bench.compare(deletions=False)
     bench.world.hosts[bytes(16)] = facts(ip4("192.0.2.7"))
     assert (bench.change(), counts(bench)) == ([], (0, 0))

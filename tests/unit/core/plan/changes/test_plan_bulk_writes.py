@@ -31,7 +31,7 @@ def kinds_of_rows(todo):
 def test_bulk_write_comes_last_and_orders_fdb_before_neighbour_entries(bench):
     *_, last = bench.change(BLUE)
     assert_settled(bench)
-    rows = [getattr(op.key, "where", "neighbour") for op in ops.expand_bulk([last])]
+    rows = [getattr(op.key, "where", "neighbour") for op in ops.expand_batch_ops([last])]
     assert rows == 2 * ["self"] + 3 * ["master"] + 2 * ["neighbour"]
 
 
@@ -59,7 +59,7 @@ def test_only_the_refused_entry_of_a_bulk_write_counts_as_missing(bench):
 
 def test_refused_bulk_entries_are_not_retried_by_an_incremental_update(bench):
     trial = Bench(bench.world)
-    bench.kernel.refuse = dict.fromkeys(ops.expand_bulk(trial.change(BLUE)[-1:]), refused(errno.ENOMEM))
+    bench.kernel.refuse = dict.fromkeys(ops.expand_batch_ops(trial.change(BLUE)[-1:]), refused(errno.ENOMEM))
     bench.change(BLUE)
     assert bench.change(BLUE) == []
 
@@ -80,4 +80,4 @@ def test_bulk_write_skips_the_fdb_entry_of_a_missing_port(bench):
     want.compare()
     del have.links[WEB]
     todo = diff.diff(want.kernel.state, have, deletions=False, in_bulk=True)
-    assert WEB not in {op.device for op in ops.expand_bulk(todo)}
+    assert WEB not in {op.device for op in ops.expand_batch_ops(todo)}

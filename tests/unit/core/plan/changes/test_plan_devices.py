@@ -4,12 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from meshd.core.plan.changes.devices import describe_differences, differing_fields, why_recreate
-from meshd.core.plan.objects import BridgePortFlags, Link, Vxlan
+from meshd.core.plan.objects import BridgePortFlags, Link, VxlanDeviceSettings
 from tests.plan_world import ip4
 
 PLAIN = Link("mo1", "bridge", "a", 1450)
 MAC = b"\2\0\0\0\0\1"
-TUNNEL = Vxlan(5, ip4("192.0.2.1"), 4789)
+TUNNEL = VxlanDeviceSettings(5, ip4("192.0.2.1"), 4789)
 
 
 @pytest.mark.parametrize(

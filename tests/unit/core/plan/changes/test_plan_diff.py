@@ -10,22 +10,22 @@ from hypothesis import strategies as st
 from meshd.core.plan import names
 from meshd.core.plan.changes import ops
 from meshd.core.plan.changes.diff import diff
-from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import (
     BROADCAST,
     Addr,
     BridgePortFlags,
-    Dump,
     FdbKey,
     FdbTarget,
     Finding,
-    Kernel,
+    KernelDump,
+    KernelObjects,
     Link,
     NeighKey,
     Route,
-    Vxlan,
+    VxlanDeviceSettings,
 )
 from tests.fake_kernel import FakeKernel
 from tests.plan_world import BLUE, A, blue_on_two_hosts, id_of
@@ -70,24 +70,28 @@ def test_creation_order_is_firewall_devices_addresses_fdb_then_neighbours():
 
 def test_lan_bridge_is_deleted_only_on_explicit_removal():
     """The host's own addresses may be on it."""
-    have = Kernel()
+    have = KernelObjects()
     have.links["br0"] = Link("br0", "bridge", names.lan_bridge_alias("deadbeef", bytes(16)), mtu=1500)
-    assert diff(Kernel(), have, deletions=True) == diff(Kernel(), have, deletions=True, gone=Kernel()) == []
-    assert diff(Kernel(), have, deletions=True, gone=have) == [ops.DelLink("br0")]
+    assert (
+        diff(KernelObjects(), have, deletions=True)
+        == diff(KernelObjects(), have, deletions=True, gone=KernelObjects())
+        == []
+    )
+    assert diff(KernelObjects(), have, deletions=True, gone=have) == [ops.DelLink("br0")]
 
 
 def test_stale_device_cleanup_keeps_all_lan_bridges():
     lan = names.lan_bridge_alias("deadbeef", bytes(16))
     marks = {"mo1": "", "br0": lan, "br1": lan, "mo2": ""}
-    have = Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
-    assert diff(Kernel(), have, deletions=True) == [ops.DelLink("mo1"), ops.DelLink("mo2")]
+    have = KernelObjects({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
+    assert diff(KernelObjects(), have, deletions=True) == [ops.DelLink("mo1"), ops.DelLink("mo2")]
 
 
 def test_bridge_is_created_first_and_container_devices_are_skipped():
     inside = Link("a", "macvlan", "1", 0)
     made = [Link("d", "bridge", "", 0), Link("c", "vxlan", "", 0), Link("b", "macvlan", "", 0, parent="eth0")]
-    want = Kernel({link.name: link for link in (Link("e", "veth", "", 0), inside, *made[::-1])})
-    assert diff(want, Kernel({"a": inside}), deletions=True) == [*map(ops.PutLink, made)]
+    want = KernelObjects({link.name: link for link in (Link("e", "veth", "", 0), inside, *made[::-1])})
+    assert diff(want, KernelObjects({"a": inside}), deletions=True) == [*map(ops.PutLink, made)]
 
 
 def test_remote_endpoints_neighbour_entry_is_deleted_before_its_fdb_entries():
@@ -109,7 +113,7 @@ def test_kernel_additions_precede_deletions():
 
 
 def test_entries_of_a_deleted_device_are_not_deleted_individually():
-    assert kinds(diff(Kernel(), wanted(), deletions=True)) == [
+    assert kinds(diff(KernelObjects(), wanted(), deletions=True)) == [
         "DelLink",  # veth
         "DelLink",  # vxlan
         "DelLink",  # bridge
@@ -133,13 +137,13 @@ def test_firewall_elements_are_added_before_a_port_and_deleted_after_it():
 
 
 def test_stale_objects_are_kept_while_deletions_are_disabled():
-    assert diff(Kernel(), wanted(), deletions=False) == []
+    assert diff(KernelObjects(), wanted(), deletions=False) == []
 
 
 def test_explicitly_removed_objects_are_deleted_even_with_deletions_disabled():
     full = wanted()
-    gone = Kernel(links={VETH: full.links[VETH]})
-    assert diff(Kernel(), full, deletions=False, gone=gone) == [ops.DelLink(VETH)]
+    gone = KernelObjects(links={VETH: full.links[VETH]})
+    assert diff(KernelObjects(), full, deletions=False, gone=gone) == [ops.DelLink(VETH)]
     assert diff(full, full, deletions=False, gone=gone) == []
 
 
@@ -169,19 +173,19 @@ def test_legacy_nexthop_fdb_entry_is_migrated_behind_a_temporary_flood_entry():
 
 def test_legacy_nexthop_stays_until_all_its_fdb_entries_are_migrated():
     rows = {FdbKey(VXLAN, mac, "self"): FdbTarget(dst=IPS[n // 2]) for n, mac in enumerate(MACS)}
-    had = Kernel(fdb=dict.fromkeys(rows, FdbTarget(nhid=7)), nexthops={7: None})
-    todo = diff(Kernel(fdb=rows), had, deletions=False)
+    had = KernelObjects(fdb=dict.fromkeys(rows, FdbTarget(nhid=7)), nexthops={7: None})
+    todo = diff(KernelObjects(fdb=rows), had, deletions=False)
     assert [op for op in todo if op.key in rows] == [
         op for key in rows for op in (ops.DelFdb(key), ops.PutFdb(key, rows[key]))
     ]
     first, *_ = rows
-    gone = Kernel(fdb={first: had.fdb[first]}, nexthops=had.nexthops)
-    assert diff(Kernel(), had, deletions=False, gone=gone) == [ops.DelFdb(first)]
+    gone = KernelObjects(fdb={first: had.fdb[first]}, nexthops=had.nexthops)
+    assert diff(KernelObjects(), had, deletions=False, gone=gone) == [ops.DelFdb(first)]
 
 
 def test_nexthop_used_by_a_retained_fdb_entry_is_not_deleted():
     had = of_an_earlier_version()
-    kept = Kernel(fdb=had.fdb, links=had.links)
+    kept = KernelObjects(fdb=had.fdb, links=had.links)
     assert ops.DelNexthop not in map(type, diff(kept, had, deletions=True))
 
 
@@ -189,11 +193,11 @@ def test_fdb_entry_with_the_wrong_vtep_is_moved():
     full, had = wanted(), wanted()
     ((key, target),) = [(key, target) for key, target in full.fdb.items() if target.dst]
     had.fdb[key] = FdbTarget(dst=bytes([192, 0, 2, 9]))
-    assert diff(full, had, deletions=True) == [ops.MoveFdb(key, target)]
+    assert diff(full, had, deletions=True) == [ops.RetargetFdb(key, target)]
 
 
 def test_missing_veth_is_not_created_and_gets_no_fdb_entry():
-    todo = diff(wanted(), Kernel(), deletions=True)
+    todo = diff(wanted(), KernelObjects(), deletions=True)
     assert VETH not in {op.link.name for op in todo if isinstance(op, ops.PutLink)}
     assert VETH not in {op.key.dev for op in todo if isinstance(op, ops.PutFdb)}
 
@@ -227,9 +231,9 @@ def test_veth_mac_address_is_not_reconciled():
 @pytest.mark.parametrize(
     ("vxlan", "why"),
     [
-        (Vxlan(7, bytes([192, 0, 2, 1]), 4789), "vni is 7, should be 5001"),
-        (Vxlan(5001, bytes(15) + b"\x09", 4789), "local is ::9, should be 192.0.2.1"),
-        (Vxlan(5001, bytes([192, 0, 2, 1]), 8472), "port is 8472, should be 4789"),
+        (VxlanDeviceSettings(7, bytes([192, 0, 2, 1]), 4789), "vni is 7, should be 5001"),
+        (VxlanDeviceSettings(5001, bytes(15) + b"\x09", 4789), "local is ::9, should be 192.0.2.1"),
+        (VxlanDeviceSettings(5001, bytes([192, 0, 2, 1]), 8472), "port is 8472, should be 4789"),
     ],
 )
 def test_immutable_vxlan_change_recreates_the_device_and_its_fdb_entries(vxlan, why):
@@ -242,7 +246,9 @@ def test_immutable_vxlan_change_recreates_the_device_and_its_fdb_entries(vxlan, 
 
 def test_vxlan_source_address_changes_in_place_without_fdb_writes():
     full = wanted()
-    todo = diff(full, spoiled(VXLAN, vxlan=Vxlan(5001, bytes([192, 0, 2, 9]), 4789)), deletions=True)
+    todo = diff(
+        full, spoiled(VXLAN, vxlan=VxlanDeviceSettings(5001, bytes([192, 0, 2, 9]), 4789)), deletions=True
+    )
     assert todo == [ops.PutLink(full.links[VXLAN])]
 
 
@@ -283,9 +289,9 @@ def test_recreated_bridge_regains_its_ports_addresses_and_entries():
 
 def test_bridge_deletion_leaves_only_self_fdb_entries_to_delete():
     have = wanted()
-    gone = Kernel(links={BRIDGE: have.links[BRIDGE]}, fdb=have.fdb)
+    gone = KernelObjects(links={BRIDGE: have.links[BRIDGE]}, fdb=have.fdb)
     (own,) = (key for key in have.fdb if key.where == "self")
-    assert diff(Kernel(), have, deletions=False, gone=gone) == [ops.DelFdb(own), ops.DelLink(BRIDGE)]
+    assert diff(KernelObjects(), have, deletions=False, gone=gone) == [ops.DelFdb(own), ops.DelLink(BRIDGE)]
 
 
 def test_wrong_device_type_under_a_veths_name_is_left_untouched():
@@ -296,13 +302,13 @@ def test_wrong_device_type_under_a_veths_name_is_left_untouched():
 
 @pytest.mark.parametrize(("parent", "todo"), [(None, []), ("eth0", ["PutLink"])])
 def test_host_macvlan_is_adjusted_but_a_container_macvlan_is_not(parent, todo):
-    want, have = (Kernel({"m": Link("m", "macvlan", "", mtu, parent=parent)}) for mtu in (1400, 1500))
+    want, have = (KernelObjects({"m": Link("m", "macvlan", "", mtu, parent=parent)}) for mtu in (1400, 1500))
     assert kinds(diff(want, have, deletions=True)) == todo
 
 
 def test_only_the_first_device_with_matching_alias_and_kind_is_renamed_back():
     def devices(**marks):
-        return Kernel({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
+        return KernelObjects({name: Link(name, "bridge", mark, 0) for name, mark in marks.items()})
 
     have = devices(mo1="1", d="1", c="2", b="2")
     have.links["a"] = Link("a", "vxlan", "2", 0)
@@ -313,7 +319,8 @@ def test_only_the_first_device_with_matching_alias_and_kind_is_renamed_back():
 
 def test_route_is_added_after_its_source_address_and_deleted_before_it():
     want, have = (
-        Kernel(addrs={Addr("m", ip, 32): None}, routes={Route("m", IPS[0], ip): None}) for ip in IPS[1:]
+        KernelObjects(addrs={Addr("m", ip, 32): None}, routes={Route("m", IPS[0], ip): None})
+        for ip in IPS[1:]
     )
     assert kinds(diff(want, have, deletions=True)) == ["PutAddr", "PutRoute", "DelRoute", "DelAddr"]
 
@@ -330,13 +337,13 @@ def test_route_is_added_after_its_source_address_and_deleted_before_it():
 )
 def test_ordinary_fdb_change_needs_only_a_single_write(where, target, dev, there):
     key = FdbKey(VXLAN, MACS[1], where)
-    have = Kernel(fdb={FdbKey(dev, MACS[1], "self" if dev == VXLAN else "master"): there})
-    assert diff(Kernel(fdb={key: target}), have, deletions=False) == [ops.PutFdb(key, target)]
+    have = KernelObjects(fdb={FdbKey(dev, MACS[1], "self" if dev == VXLAN else "master"): there})
+    assert diff(KernelObjects(fdb={key: target}), have, deletions=False) == [ops.PutFdb(key, target)]
 
 
 def test_recreated_firewall_tables_need_no_stale_element_deletions():
-    want = Kernel(firewall="new", elements={ELEMENTS[1]: b"1", ELEMENTS[0]: b"0"})
-    todo = diff(want, Kernel(firewall="old", elements={ELEMENTS[2]: b""}), deletions=True)
+    want = KernelObjects(firewall="new", elements={ELEMENTS[1]: b"1", ELEMENTS[0]: b"0"})
+    todo = diff(want, KernelObjects(firewall="old", elements={ELEMENTS[2]: b""}), deletions=True)
     assert todo == [ops.SetFirewall("new", ((ELEMENTS[0], b"0"), (ELEMENTS[1], b"1")))]
 
 
@@ -344,7 +351,7 @@ def test_nexthops_are_deleted_with_their_fdb_entries_or_device():
     had = of_an_earlier_version()
     rows = {key: target for key, target in had.fdb.items() if target.nhid}
     for also, count in (({}, 0), ({"fdb": rows}, 2), ({"links": {VXLAN: had.links[VXLAN]}}, 2)):
-        todo = diff(Kernel(), had, deletions=False, gone=Kernel(nexthops=had.nexthops, **also))
+        todo = diff(KernelObjects(), had, deletions=False, gone=KernelObjects(nexthops=had.nexthops, **also))
         assert kinds(todo).count("DelNexthop") == count
 
 
@@ -354,13 +361,13 @@ IPS = [bytes([10, 0, 0, n]) for n in range(3)]
 GROUPS = [(n, 100 + n) for n in range(2)]
 
 
-ELEMENTS = [element("everywhere4", b"\x06", bytes((0, n))) for n in range(3)]
+ELEMENTS = [build_element("everywhere4", b"\x06", bytes((0, n))) for n in range(3)]
 
 
 @st.composite
 def kernels(draw, right=False):
     """A consistent kernel of two networks. ``right``: as desired ones are; else anything a stranger can do."""
-    kernel = Kernel(firewall=draw(st.sampled_from(["", "table a", "table b"])))
+    kernel = KernelObjects(firewall=draw(st.sampled_from(["", "table a", "table b"])))
     if kernel.firewall:
         kernel.elements = draw(st.dictionaries(st.sampled_from(ELEMENTS), st.sampled_from((b"1", b"2"))))
     for single, group in draw(st.lists(st.sampled_from(GROUPS), unique=True)) if not right else ():
@@ -380,7 +387,7 @@ def kernels(draw, right=False):
             mac=mac,
             master=draw(masters),
             port=BridgePortFlags(neigh_suppress=draw(st.booleans())),
-            vxlan=Vxlan(vni, IPS[0], 4789),
+            vxlan=VxlanDeviceSettings(vni, IPS[0], 4789),
         )
         if draw(st.booleans()):
             kernel.links[veth] = Link(veth, "veth", net, mtu, master=draw(masters), port=BridgePortFlags())
@@ -436,11 +443,17 @@ def test_applying_the_diff_reaches_the_desired_state_and_deletes_only_if_allowed
 
 # --- for people ------------------------------------------------------------------------------------------------
 def test_kernel_in_the_desired_state_has_no_findings():
-    assert findings(wanted(), Dump(wanted())) == {"missing": [], "stale": [], "foreign": []}
+    assert list_kernel_differences(wanted(), KernelDump(wanted())) == {
+        "missing": [],
+        "stale": [],
+        "foreign": [],
+    }
 
 
 def found(have, want=None, refused=None):
-    return findings(want or wanted(), Dump(have, [Finding("fdb", "x", "not marked")]), refused)
+    return list_kernel_differences(
+        want or wanted(), KernelDump(have, [Finding("fdb", "x", "not marked")]), refused
+    )
 
 
 def test_unrecorded_lan_bridge_is_reported_with_the_restore_command():
@@ -491,6 +504,6 @@ def test_refused_operation_is_reported_with_the_kernel_error():
 
 def test_all_objects_outside_the_desired_state_are_reported_as_stale():
     everything = wanted()
-    result = findings(Kernel(), Dump(everything))
+    result = list_kernel_differences(KernelObjects(), KernelDump(everything))
     assert result["missing"] == []
     assert len(result["stale"]) == 3 + 1 + 3 + 1 + 1

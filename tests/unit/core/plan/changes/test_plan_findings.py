@@ -2,15 +2,15 @@
 
 import pytest
 
-from meshd.core.plan.changes.findings import findings
+from meshd.core.plan.changes.findings import list_kernel_differences
 from meshd.core.plan.changes.kinds import FIREWALL
-from meshd.core.plan.elements import data, element
+from meshd.core.plan.elements import build_element, pack_map_data
 from meshd.core.plan.objects import (
-    Dump,
     FdbKey,
     FdbTarget,
     Finding,
-    Kernel,
+    KernelDump,
+    KernelObjects,
     Link,
     NeighKey,
     Route,
@@ -22,43 +22,47 @@ ABSENT, STALE = "not in the kernel", "it belongs to no known network or endpoint
 
 
 def tables(text, port=0):
-    leads = data("everywhere4", IP, bytes([0, port]))
-    return Kernel(firewall=text, elements={element("everywhere4", b"\6", b"\0\7"): leads} if port else {})
+    leads = pack_map_data("everywhere4", IP, bytes([0, port]))
+    return KernelObjects(
+        firewall=text, elements={build_element("everywhere4", b"\6", b"\0\7"): leads} if port else {}
+    )
 
 
 def row(**target):
-    return Kernel(fdb={FdbKey("mv1", MAC, "master"): FdbTarget(**target)})
+    return KernelObjects(fdb={FdbKey("mv1", MAC, "master"): FdbTarget(**target)})
 
 
 def bridges(*names):
-    return Kernel({name: Link(name, "bridge", str(mark), 0) for mark, name in enumerate(names)})
+    return KernelObjects({name: Link(name, "bridge", str(mark), 0) for mark, name in enumerate(names)})
 
 
 @pytest.mark.parametrize(
     ("want", "have", "missing", "stale"),
     [
-        (tables("a", 80), Kernel(), [ABSENT], []),
+        (tables("a", 80), KernelObjects(), [ABSENT], []),
         (tables("a", 80), tables("b", 81), ["differs from the desired rules"], []),
-        (Kernel(), tables("a", 80), [], [STALE]),
+        (KernelObjects(), tables("a", 80), [], [STALE]),
         (tables("a", 80), tables("a"), [ABSENT], []),
         (tables("a"), tables("a", 80), [], [STALE]),
         (tables("a", 80), tables("a", 81), ["is tcp . 7 : 10.1.0.2 . 81, should be tcp . 7 : 10.1.0.2 . 80"], []),
         (row(), row(local=True), ["is permanent, should be extern_learn"], []),
-        (Kernel(), row(nhid=7), [], [f"{STALE}: nhid 7"]),
-        (Kernel(), Kernel(neigh={NeighKey("mo1", IP): MAC}), [], [f"{STALE}: lladdr 02:00:00:00:00:01"]),
-        (Kernel(), Kernel(nexthops={7: None}), [], [STALE]),
-        (Kernel(), Kernel(links={"mo1": Link("mo1", "bridge", "", 0)}), [], [STALE]),
-        (Kernel(routes={Route("ms1", IP, IP): None}), Kernel(routes={Route("ms2", IP, IP): None}), [ABSENT], [STALE]),
+        (KernelObjects(), row(nhid=7), [], [f"{STALE}: nhid 7"]),
+        (KernelObjects(), KernelObjects(neigh={NeighKey("mo1", IP): MAC}), [], [f"{STALE}: lladdr 02:00:00:00:00:01"]),
+        (KernelObjects(), KernelObjects(nexthops={7: None}), [], [STALE]),
+        (KernelObjects(), KernelObjects(links={"mo1": Link("mo1", "bridge", "", 0)}), [], [STALE]),
+        (KernelObjects(routes={Route("ms1", IP, IP): None}), KernelObjects(routes={Route("ms2", IP, IP): None}), [ABSENT], [STALE]),
         (bridges("mo1", "mo2"), bridges("a", "b"), ["is named a", "is named b"], []),
-        (tables("a"), Kernel(firewall="a", elements={element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
+        (tables("a"), KernelObjects(firewall="a", elements={build_element("vnis", vni): b"" for vni in (b"1", b"2")}), [], [STALE] * 2),
     ],
 )  # fmt: skip
 def test_each_kernel_difference_is_reported_once_with_its_reason(want, have, missing, stale):
-    found = findings(want, Dump(have))
+    found = list_kernel_differences(want, KernelDump(have))
     assert [[one.why for one in found[sort]] for sort in ("missing", "stale")] == [missing, stale]
 
 
 @pytest.mark.parametrize(("refusal", "why"), [("busy", f"{STALE}; busy"), (STALE, STALE)])
 def test_kernel_error_is_appended_to_a_finding_unless_it_repeats_the_reason(refusal, why):
-    found = findings(Kernel(), Dump(tables("a")), {FIREWALL: refusal}, "meshd-8472")
+    found = list_kernel_differences(
+        KernelObjects(), KernelDump(tables("a")), {FIREWALL: refusal}, "meshd-8472"
+    )
     assert found["stale"] == [Finding("nft", "tables inet meshd-8472 and bridge meshd-8472", why)]

@@ -127,7 +127,10 @@ def test_repeatedly_flushed_firewall_is_reported_but_always_restored():
 
 
 def test_flapping_nftables_set_elements_are_always_repaired():
-    lost, foreign = elements.element("bridges", b"mo11111111"), elements.element("bridges", b"eth0")
+    lost, foreign = (
+        elements.build_element("bridges", b"mo11111111"),
+        elements.build_element("bridges", b"eth0"),
+    )
     found = copy.deepcopy(WHOLE)
     del found.elements[lost]
     found.elements[foreign] = b""
@@ -140,7 +143,7 @@ def test_flapping_nftables_set_elements_are_always_repaired():
 
 def test_set_elements_flap_independently_of_their_device():
     found, _ = without("mo11111111")
-    lost = elements.element("bridges", b"mo11111111")
+    lost = elements.build_element("bridges", b"mo11111111")
     del found.elements[lost]
     todo = diff(WHOLE, found, deletions=True)
     fights = fought(FIGHT_REPAIRS_PER_MIN, todo=todo, found=found)

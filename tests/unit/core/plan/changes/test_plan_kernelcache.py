@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from meshd.core.plan import elements, names
 from meshd.core.plan.changes import ops
 from meshd.core.plan.desired import desired_kernel_state
-from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, Kernel, NeighKey, Route
+from meshd.core.plan.objects import Addr, FdbKey, FdbTarget, KernelObjects, NeighKey, Route
 from meshd.model import HOST_NETNS, Attachment, Network, Subnet
 from tests.fake_kernel import FakeKernel, refused
 from tests.plan_world import (
@@ -176,8 +176,8 @@ def test_peer_address_change_updates_only_its_fdb_entry_and_firewall_element():
     bench.world.hosts[B] = facts(ip4("198.51.100.2"))
     put, moved, deleted = bench.change(BLUE)
     row = FdbKey("mv11111111", names.endpoint_mac(id_of("db")), "self")
-    assert moved == ops.MoveFdb(row, FdbTarget(dst=ip4("198.51.100.2")))
-    member = [elements.element("members4", ip4(ip)) for ip in ("198.51.100.2", "192.0.2.2")]
+    assert moved == ops.RetargetFdb(row, FdbTarget(dst=ip4("198.51.100.2")))
+    member = [elements.build_element("members4", ip4(ip)) for ip in ("198.51.100.2", "192.0.2.2")]
     assert [put, deleted] == [ops.PutElement(member[0], b""), ops.DelElement(member[1])]
 
 
@@ -185,7 +185,7 @@ def test_network_devices_exist_from_the_first_local_endpoint_to_the_last():
     bench = Bench(blue_on_two_hosts())
     bench.world.release("web")
     bench.compare()
-    assert bench.kernel.state == Kernel()
+    assert bench.kernel.state == KernelObjects()
     id_ = bench.world.endpoint("web", BLUE, A, "10.1.0.2")
     bench.plug("web")
     bench.change(endpoints={BLUE: {id_}}, deletions=False)
@@ -195,7 +195,7 @@ def test_network_devices_exist_from_the_first_local_endpoint_to_the_last():
     assert not bench.kernel.state.links
     assert not bench.kernel.state.fdb
     bench.compare(deletions=True)  # the tables wait
-    assert bench.kernel.state == Kernel()
+    assert bench.kernel.state == KernelObjects()
 
 
 def test_removed_remote_endpoints_entries_stay_until_deletions_are_enabled():
@@ -398,12 +398,12 @@ def test_host_access_veth_pair_is_created_and_deleted_with_its_endpoint():
         Addr(names.bridge(BLUE), ip4("10.1.0.1"), 32)
     }
     both = [name.encode() for name in (far, names.bridge(BLUE))]
-    assert {elements.element("bridges", name) for name in both} <= state.elements.keys()
-    assert {elements.element("same", a, b) for a in both for b in both} <= state.elements.keys()
+    assert {elements.build_element("bridges", name) for name in both} <= state.elements.keys()
+    assert {elements.build_element("same", a, b) for a in both for b in both} <= state.elements.keys()
     assert (
-        elements.element("ports", names.veth(own).encode()) not in state.elements
+        elements.build_element("ports", names.veth(own).encode()) not in state.elements
     )  # it forwards what others send
-    assert elements.element("own", names.veth(own).encode()) in state.elements
+    assert elements.build_element("own", names.veth(own).encode()) in state.elements
     del state.links[far], state.links[names.veth(own)]
     state.addrs = {addr: None for addr in state.addrs if addr.dev != far}
     state.fdb = {key: target for key, target in state.fdb.items() if key.dev != names.veth(own)}
@@ -460,13 +460,13 @@ def test_new_hosts_first_endpoint_also_adds_the_host_to_the_firewall():
     bench.world.hosts[host] = facts(ip4("192.0.2.77"))
     bench.world.endpoint("new", BLUE, host, "10.1.0.77")
     todo = bench.change(endpoints={BLUE: {id_of("new")}})
-    assert ops.PutElement(elements.element("members4", ip4("192.0.2.77")), b"") in todo
+    assert ops.PutElement(elements.build_element("members4", ip4("192.0.2.77")), b"") in todo
     assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
 def test_stray_set_element_counts_as_stale_until_deletions_are_enabled():
     bench = running()
-    stray = elements.element("vnis", b"\0\0\x07")
+    stray = elements.build_element("vnis", b"\0\0\x07")
     bench.kernel.state.elements[stray] = b""
     bench.compare(deletions=False)
     assert bench.cache.deletions_withheld

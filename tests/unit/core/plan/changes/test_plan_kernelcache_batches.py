@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes import kinds, ops
-from meshd.core.plan.changes.rowevents import EntryEvent, recreate_ops
+from meshd.core.plan.changes.rowevents import FdbNeighEvent, fdb_recreation_ops
 from meshd.core.plan.desired import desired_kernel_state
 from meshd.core.plan.objects import FdbKey, FdbTarget, Link
 from meshd.model import HOST_NETNS, Subnet
@@ -117,10 +117,13 @@ def test_failed_operations_are_all_reported_and_do_not_block_other_endpoints(ben
 def test_flapping_neighbour_entries_are_reported_and_not_repaired(bench):
     puts = [ops.PutNeigh(*row) for row in bench.kernel.state.neigh.items()]
     for _ in range(5):
-        bench.cache.count_repairs(puts, 0.0)
-    bench.cache.count_repairs([], 1.0)
+        bench.cache.record_entry_repairs(puts, 0.0)
+    bench.cache.record_entry_repairs([], 1.0)
     bench.kernel.state.neigh.clear()
-    assert bench.cache.handle_entry_events({op.key: EntryEvent(gone=True) for op in puts}, 1.0) == ([], True)
+    assert bench.cache.handle_entry_events({op.key: FdbNeighEvent(gone=True) for op in puts}, 1.0) == (
+        [],
+        True,
+    )
     assert counts(bench) == (4, 0)
     bench.kernel.state.addrs.clear()
     assert [*map(type, bench.compare(now=2.0))] == [ops.PutAddr] * 2
@@ -131,9 +134,9 @@ def test_flapping_neighbour_entries_are_reported_and_not_repaired(bench):
 def test_fdb_entry_moved_to_another_port_is_repaired_in_each_network(bench):
     for network, (id_,) in ids(66).items():
         row = FdbKey(names.vxlan(network), names.endpoint_mac(id_), "master")
-        event = {replace(row, dev="eth9"): EntryEvent(bridge=names.bridge(network))}
+        event = {replace(row, dev="eth9"): FdbNeighEvent(bridge=names.bridge(network))}
         assert bench.cache.handle_entry_events(event, 0.0) == (
-            recreate_ops(ops.PutFdb(row, FdbTarget())),
+            fdb_recreation_ops(ops.PutFdb(row, FdbTarget())),
             True,
         )
 

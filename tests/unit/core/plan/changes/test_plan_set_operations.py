@@ -5,12 +5,12 @@ from msgspec.structs import replace
 
 from meshd.core.plan import names
 from meshd.core.plan.changes import ops, set_operations
-from meshd.core.plan.elements import element
+from meshd.core.plan.elements import build_element
 from meshd.core.plan.objects import (
     Addr,
     FdbKey,
     FdbTarget,
-    Kernel,
+    KernelObjects,
     Link,
     NeighKey,
     Route,
@@ -22,14 +22,14 @@ IP, MAC = ip4("10.1.0.1"), b"\2\0\0\0\0\1"
 
 def networks(*numbers, bridge="mo", port="mv", **more):
     """A bridge and its port for each number, with one object of each kind on them."""
-    kernel = Kernel(**more)
+    kernel = KernelObjects(**more)
     for n in numbers:
-        br, vx, alias = f"{bridge}{n}", f"{port}{n}", names.alias(MARK, bytes([n]))
+        br, vx, alias = f"{bridge}{n}", f"{port}{n}", names.ownership_alias(MARK, bytes([n]))
         kernel.links |= {br: Link(br, "bridge", alias, 1450), vx: Link(vx, "vxlan", alias, 1450, master=br)}
         kernel.addrs[Addr(br, IP, 24)] = kernel.routes[Route(br, IP, IP)] = None
         kernel.fdb |= {FdbKey(vx, MAC, "self"): FdbTarget(dst=IP), FdbKey(vx, MAC, "master"): FdbTarget()}
         kernel.neigh[NeighKey(br, IP)] = MAC
-        kernel.elements[element("bridges", b"mo%d" % n)] = b""
+        kernel.elements[build_element("bridges", b"mo%d" % n)] = b""
     return kernel
 
 
@@ -37,7 +37,7 @@ def test_state_union_and_subtraction_leave_the_firewall_rules_unchanged():
     kernel = networks(1, firewall="a")
     set_operations.merge_into(kernel, networks(2, firewall="b", nexthops={7: None}))
     assert kernel == networks(1, 2, firewall="a", nexthops={7: None})
-    set_operations.subtract(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
+    set_operations.subtract_in_place(kernel, networks(1, 3, firewall="a", nexthops={7: None}))
     assert kernel == networks(2, firewall="a")
 
 
@@ -56,7 +56,7 @@ def test_firewall_tables_count_as_one_kernel_object():
 
 def test_kernel_objects_of_a_network_are_selected_by_device_alias():
     assert set_operations.objects_of_network(networks(1, 2, firewall="a"), MARK, b"\2") == networks(2)
-    assert set_operations.objects_of_network(networks(1, 2), "deadbeef", b"\2") == Kernel()
+    assert set_operations.objects_of_network(networks(1, 2), "deadbeef", b"\2") == KernelObjects()
 
 
 @pytest.mark.parametrize(
@@ -68,12 +68,12 @@ def test_kernel_objects_of_a_network_are_selected_by_device_alias():
         (networks(1), ops.RemakeLink(networks(1).links["mv1"], ""), replace(networks(1), fdb={})),
         (networks(1), ops.DelNeigh(NeighKey("mo1", IP)), replace(networks(1), neigh={})),
         (networks(1, firewall="a"), ops.SetFirewall(""), replace(networks(1), elements={})),
-        (Kernel(), ops.DelNexthop(7), Kernel()),
-        (Kernel(), ops.PutAddr(Addr("mo1", IP, 24)), Kernel(addrs=networks(1).addrs)),
+        (KernelObjects(), ops.DelNexthop(7), KernelObjects()),
+        (KernelObjects(), ops.PutAddr(Addr("mo1", IP, 24)), KernelObjects(addrs=networks(1).addrs)),
     ],
 )
 def test_operation_changes_the_cached_state_as_it_would_the_kernel(before, op, after):
-    set_operations.apply_op(before, op)
+    set_operations.simulate_op(before, op)
     assert before == after
 
 
@@ -85,7 +85,7 @@ def test_deleting_a_bridge_removes_master_but_not_self_fdb_entries():
         fdb={FdbKey("mv1", MAC, "self"): FdbTarget(dst=IP)},
         elements=networks(1).elements,
     )
-    set_operations.apply_op(kernel, ops.DelLink("mo1"))
+    set_operations.simulate_op(kernel, ops.DelLink("mo1"))
     assert kernel == left
 
 

@@ -39,7 +39,7 @@ MAC = "02:00:00:00:00:01"
     ],
 )
 def test_networkd_state_file_identifies_the_nics_manager(text, owner):
-    assert managers.networkd(text) == owner
+    assert managers.parse_networkd_state(text) == owner
 
 
 @pytest.mark.parametrize(
@@ -77,10 +77,12 @@ source-directory more.d
 
 
 def test_ifupdown_manages_only_the_devices_in_its_interfaces_file():
-    assert managers.ifupdown(INTERFACES, "F", "eth0") == InterfaceManager(IFUPDOWN, "F", dhcp=True)
-    assert managers.ifupdown(INTERFACES, "F", "br7") == InterfaceManager(IFUPDOWN, "F")
+    assert managers.parse_ifupdown_config(INTERFACES, "F", "eth0") == InterfaceManager(
+        IFUPDOWN, "F", dhcp=True
+    )
+    assert managers.parse_ifupdown_config(INTERFACES, "F", "br7") == InterfaceManager(IFUPDOWN, "F")
     for other in ("eth", "eth1", "eth9"):
-        assert managers.ifupdown(INTERFACES, "F", other) is None
+        assert managers.parse_ifupdown_config(INTERFACES, "F", other) is None
     assert managers.ifupdown_creates_bridge(INTERFACES, "br7")
     assert not managers.ifupdown_creates_bridge(INTERFACES, "eth0")
     assert managers.ifupdown_creates_bridge("iface br7 inet manual\n  bridge-ports none", "br7")
@@ -98,38 +100,47 @@ def test_manager_files_are_found_by_ifindex_and_by_name(tmp_path):
         (tmp_path / path).write_text(text)
 
     nic = Nic("eth0", index=2)
-    assert (files.owner(nic, tmp_path), files.bridge_creator("br0", tmp_path)) == (None, None)
+    assert (files.find_interface_manager(nic, tmp_path), files.manager_creating_bridge("br0", tmp_path)) == (
+        None,
+        None,
+    )
     put("etc/network/interfaces", "source interfaces.d/*\n")
     put("etc/network/interfaces.d/x", "iface eth0 inet dhcp\niface br7 inet manual\n  bridge_ports none\n")
-    assert files.owner(nic, tmp_path) == InterfaceManager(IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True)
-    assert files.bridge_creator("br7", tmp_path) == InterfaceManager(IFUPDOWN, "/etc/network/interfaces.d/x")
+    assert files.find_interface_manager(nic, tmp_path) == InterfaceManager(
+        IFUPDOWN, "/etc/network/interfaces.d/x", dhcp=True
+    )
+    assert files.manager_creating_bridge("br7", tmp_path) == InterfaceManager(
+        IFUPDOWN, "/etc/network/interfaces.d/x"
+    )
     put("run/systemd/netif/links/2", CONFIGURED.format("/etc/systemd/network/a.network"))
-    assert files.owner(nic, tmp_path).program == NETWORKD
-    assert files.owner(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
+    assert files.find_interface_manager(nic, tmp_path).program == NETWORKD
+    assert files.find_interface_manager(Nic("eth0", index=3), tmp_path).program == IFUPDOWN
     put("run/NetworkManager/devices/2", "[device]\nmanaged=true\nconnection-uuid=u\n")
-    assert files.owner(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
+    assert files.find_interface_manager(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
     put("run/NetworkManager/devices/4", "[device]\nmanaged=true\nconnection-uuid=u\n")
     put("run/NetworkManager/system-connections/Wired connection 1.nmconnection", "")
-    assert files.owner(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
+    assert files.find_interface_manager(nic, tmp_path) == InterfaceManager(NETWORK_MANAGER, "u")
     for watched in ("eth0.nmconnection", "eth0-u.nmconnection"):
         put(f"run/NetworkManager/system-connections/{watched}", "")
-        assert files.owner(nic, tmp_path).program == NETWORKD, "what NetworkManager watches is whose it was"
-        assert files.owner(Nic("eth0", index=4), tmp_path) == InterfaceManager(
+        assert files.find_interface_manager(nic, tmp_path).program == NETWORKD, (
+            "what NetworkManager watches is whose it was"
+        )
+        assert files.find_interface_manager(Nic("eth0", index=4), tmp_path) == InterfaceManager(
             NETWORK_MANAGER, "u", watches=True
         )
         (tmp_path / f"run/NetworkManager/system-connections/{watched}").unlink()
     put("etc/systemd/network/5-br0.netdev", "[NetDev]\nName = br0 \nKind=bridge\n")
     put("etc/systemd/network/6-br1.netdev", "[NetDev]\nName=br1\nKind=vlan\n")
-    assert files.bridge_creator("br0", tmp_path) == InterfaceManager(
+    assert files.manager_creating_bridge("br0", tmp_path) == InterfaceManager(
         NETWORKD, "/etc/systemd/network/5-br0.netdev"
     )
-    assert files.bridge_creator("br1", tmp_path) is None
+    assert files.manager_creating_bridge("br1", tmp_path) is None
     put("run/systemd/network/10-netplan-br1.netdev", "[NetDev]\nName=br1\nKind=bridge\n")
-    assert files.bridge_creator("br1", tmp_path) == InterfaceManager(
+    assert files.manager_creating_bridge("br1", tmp_path) == InterfaceManager(
         NETPLAN, "/run/systemd/network/10-netplan-br1.netdev"
     )
     (tmp_path / "run/NetworkManager/devices/2").write_bytes(b"\xff\xfe[device]\n")
-    assert files.owner(nic, tmp_path).program == NETWORKD, "what cannot be read says nothing"
+    assert files.find_interface_manager(nic, tmp_path).program == NETWORKD, "what cannot be read says nothing"
 
 
 @pytest.mark.parametrize(
@@ -197,7 +208,7 @@ def test_managed_bridge_replaces_meshds_bridge_and_keeps_the_nics_mac_and_metric
 
 
 def test_advice_mentions_file_nic_and_dhcp_lease_only_if_they_exist():
-    assert [managers.describe_owner(owner, "eth0") for owner in (InterfaceManager(NETPLAN), InterfaceManager(NETPLAN, "f"), InterfaceManager(NETWORK_MANAGER, "u"))] == [
+    assert [managers.describe_manager(owner, "eth0") for owner in (InterfaceManager(NETPLAN), InterfaceManager(NETPLAN, "f"), InterfaceManager(NETWORK_MANAGER, "u"))] == [
         "netplan manages eth0", "netplan (f) manages eth0", "NetworkManager (connection u) manages eth0",
     ]  # fmt: skip
     assert managers.unmanage_commands(InterfaceManager(NETWORK_MANAGER), "br0")[0] == (
@@ -205,7 +216,8 @@ def test_advice_mentions_file_nic_and_dhcp_lease_only_if_they_exist():
     )
     for dhcp in (False, True):
         assert (
-            "DHCP lease" in managers.boot_advice(InterfaceManager(IFUPDOWN, "f", dhcp), "br0", "eth0")
+            "DHCP lease"
+            in managers.ifupdown_boot_advice(InterfaceManager(IFUPDOWN, "f", dhcp), "br0", "eth0")
         ) == dhcp
 
 

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 
 from meshd.core.plan.host import parents
-from meshd.core.plan.host.parents import NetworkSharingParent, Parent, ParentRequest
+from meshd.core.plan.host.parents import NetworkSharingParent, ParentInterface, ParentRequest
 from meshd.errors import Conflict
 from meshd.model import Network, Subnet
 
-ETH = Parent("eth0", index=2, mtu=1500, mac=b"\x02abcde", addresses=("192.0.2.1/24", "fe80::1/64"))
+ETH = ParentInterface("eth0", index=2, mtu=1500, mac=b"\x02abcde", addresses=("192.0.2.1/24", "fe80::1/64"))
 
 
 def yard(driver="macvlan", mode="bridge", mtu=1500, subnets=("192.0.2.0/24",), **options):
@@ -21,7 +21,7 @@ def parent(**changes):
 
 
 BROKEN = {
-    "_missing": (ParentRequest(yard(), Parent("eth9", missing=True, mtu=1500), (), False), "eth9 of network yard does not exist on this host"),
+    "_missing": (ParentRequest(yard(), ParentInterface("eth9", missing=True, mtu=1500), (), False), "eth9 of network yard does not exist on this host"),
     "_loopback": (ParentRequest(yard(), parent(loopback=True), (), False), "is the loopback device, which is not connected to a LAN"),
     "_port": (ParentRequest(yard(), parent(master="br0", master_kind="bridge"), (), False), "is a port of bridge br0"),
     "_down": (ParentRequest(yard(), parent(up=False), (), False), "is down"),
@@ -45,7 +45,7 @@ BROKEN = {
 def test_unsuitable_parent_is_refused_with_its_name_and_the_networks(asked, words):
     assert len(list(parents.parent_problems(asked))) == 1
     with pytest.raises(Conflict) as caught:
-        parents.check(asked)
+        parents.check_parent_usable(asked)
     assert caught.value.what.startswith(f"parent {asked.parent.name} of network yard ")
     assert caught.value.what.endswith(words)
     assert caught.value.hint
@@ -66,7 +66,7 @@ def test_unsuitable_parent_is_refused_with_its_name_and_the_networks(asked, word
     ],
 )
 def test_suitable_parent_is_accepted(asked):
-    parents.check(asked)
+    parents.check_parent_usable(asked)
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_suitable_parent_is_accepted(asked):
 )
 def test_parent_of_a_passthru_network_refuses_a_second_network(driver, mode):
     with pytest.raises(Conflict):
-        parents.check(
+        parents.check_parent_usable(
             ParentRequest(
                 yard(driver, mode), ETH, (NetworkSharingParent("red", "macvlan", "passthru"),), False
             )
@@ -83,7 +83,7 @@ def test_parent_of_a_passthru_network_refuses_a_second_network(driver, mode):
 
 def test_wireless_or_promiscuous_parent_is_accepted_with_a_warning():
     radio = parent(wireless=True, promiscuous=True)
-    parents.check(ParentRequest(yard(), radio, (), False))
+    parents.check_parent_usable(ParentRequest(yard(), radio, (), False))
     wireless, promiscuous = parents.warnings(radio, yard())
     assert "eth0 is wireless" in wireless
     assert "eth0 is promiscuous" in promiscuous
@@ -98,7 +98,9 @@ def test_parent_without_link_local_address_gets_a_warning_only_for_ipv6_networks
     assert "eth0 has no usable link-local address" in told
 
 
-@pytest.mark.parametrize("carrier", [Parent("eth9", missing=True), parent(up=False), parent(loopback=True)])
+@pytest.mark.parametrize(
+    "carrier", [ParentInterface("eth9", missing=True), parent(up=False), parent(loopback=True)]
+)
 def test_vlan_on_an_unsuitable_device_is_refused(carrier):
     with pytest.raises(Conflict, match="cannot be created"):
         parents.check_vlan_parent(carrier, "yard", "eth9.10")
@@ -115,7 +117,7 @@ def test_missing_kernel_feature_error_names_the_feature_and_its_module(kind):
 
 def test_missing_vlan_parent_is_reported_as_missing_instead_of_down():
     with pytest.raises(Conflict, match="created: eth9 does not exist"):
-        parents.check_vlan_parent(Parent("eth9", missing=True, up=False), "yard", "eth9.10")
+        parents.check_vlan_parent(ParentInterface("eth9", missing=True, up=False), "yard", "eth9.10")
 
 
 def test_parent_is_checked_against_all_other_networks_and_subnets():

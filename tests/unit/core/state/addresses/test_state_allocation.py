@@ -4,19 +4,19 @@ import pytest
 
 from meshd.config import COOLDOWN_S
 from meshd.core.state.addresses.allocation import (
-    BlockView,
+    BlockSummary,
     FreeSpace,
     NeedBlock,
-    blocks_view,
-    choose,
+    choose_address_index,
     free_space_by_owner,
     is_running_low,
+    summarize_blocks,
 )
 from meshd.core.state.addresses.blocks import create_root_grant
-from meshd.core.state.addresses.grants import GrantBook, grant_item
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import pseudo_network_id
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import Endpoint, Grant, Item, Kind, Network, Released, Subnet, Version
 
@@ -29,17 +29,17 @@ class World:
     """One host's view of one /28: 0 and 15 unusable, gateway 1."""
 
     def __init__(self, *grants, cidr="10.1.0.0/28", **fields):
-        self.space = Layout.build(
+        self.space = AddressLayout.build(
             NET, Network("blue", "overlay", (Subnet(cidr, "10.1.0.1"),), **fields)
         ).spaces[0]
-        self.book, self.usage = GrantBook(), Usage()
+        self.book, self.usage = GrantBook(), IndexUsageTracker()
         self.genesis = create_root_grant(NET, self.space.size, A, [])
         self.book.add(self.genesis)
         for start, size, owner in grants:
             self.hand(start, size, owner, A, self.genesis.id)
 
     def hand(self, start, size, owner, donor, parent):
-        item = grant_item(Grant(NET, start, size, owner, donor, parent))
+        item = grant_to_record(Grant(NET, start, size, owner, donor, parent))
         assert self.book.add(item)
         return item.id
 
@@ -55,7 +55,7 @@ class World:
         self.usage.observe(item, now)
 
     def choose(self, me=A, now=1000.0, **args):
-        return choose(self.space, self.book, self.usage, me, now, name_of=NAMES, **args)
+        return choose_address_index(self.space, self.book, self.usage, me, now, name_of=NAMES, **args)
 
 
 def test_lowest_never_used_address_is_allocated_first():
@@ -172,7 +172,9 @@ def test_owner_of_only_non_transferable_blocks_is_asked_for_addresses_last():
 def test_allocation_error_lists_only_three_unreachable_block_owners():
     world = World((4, 1, B), (5, 1, C), (6, 1, D), (7, 1, b"E" * 16))
     with pytest.raises(Unavailable) as caught:
-        choose(world.space, world.book, world.usage, b"F" * 16, 0.0, tried={A, B, C, D, b"E" * 16})
+        choose_address_index(
+            world.space, world.book, world.usage, b"F" * 16, 0.0, tried={A, B, C, D, b"E" * 16}
+        )
     assert caught.value.what == (
         "no free address of network blue is reachable: 41414141 has 9 free, 42424242 has 1 free, 43434343 has 1 free, "
         "and 2 more hosts have free addresses"
@@ -191,7 +193,7 @@ def test_allocation_fails_until_the_first_address_grant_arrives():
     world = World()
     for args in ({}, {"want": 9}):
         with pytest.raises(Unavailable, match=r"the owners? of .* not known yet"):
-            choose(world.space, GrantBook(), world.usage, A, 0.0, **args)
+            choose_address_index(world.space, GrantBook(), world.usage, A, 0.0, **args)
 
 
 def test_requested_address_is_allocated_even_during_its_cooldown():
@@ -288,22 +290,22 @@ def test_free_addresses_are_counted_per_owner_and_per_block():
         FreeSpace(B, 2, 2),
         FreeSpace(A, 1, 1),
     ]
-    assert blocks_view(world.space, world.book, world.usage) == [
-        BlockView("10.1.0.0/30", A, 1),
-        BlockView("10.1.0.4/30", B, 2),
-        BlockView("10.1.0.8/29", C, 6),
+    assert summarize_blocks(world.space, world.book, world.usage) == [
+        BlockSummary("10.1.0.0/30", A, 1),
+        BlockSummary("10.1.0.4/30", B, 2),
+        BlockSummary("10.1.0.8/29", C, 6),
     ]
 
 
 def test_block_list_splits_ranges_into_prefixes_and_shows_quarantine_without_owner():
     world = World((9, 1, B), (12, 2, C), (12, 4, D))
-    assert blocks_view(world.space, world.book, world.usage) == [
-        BlockView("10.1.0.0/29", A, 6),
-        BlockView("10.1.0.8/32", A, 1),
-        BlockView("10.1.0.9/32", B, 1),
-        BlockView("10.1.0.10/31", A, 2),
-        BlockView("10.1.0.12/31", None, 0),
-        BlockView("10.1.0.14/31", D, 1),
+    assert summarize_blocks(world.space, world.book, world.usage) == [
+        BlockSummary("10.1.0.0/29", A, 6),
+        BlockSummary("10.1.0.8/32", A, 1),
+        BlockSummary("10.1.0.9/32", B, 1),
+        BlockSummary("10.1.0.10/31", A, 2),
+        BlockSummary("10.1.0.12/31", None, 0),
+        BlockSummary("10.1.0.14/31", D, 1),
     ]
 
 
@@ -326,10 +328,10 @@ def test_block_list_omits_split_addresses_and_merges_adjacent_blocks():
         FreeSpace(A, 6, 6),
         FreeSpace(B, 5, 5),
     ]
-    assert blocks_view(world.space, world.book, world.usage) == [
-        BlockView("10.1.0.0/29", A, 6),
-        BlockView("10.1.0.8/30", B, 4),
-        BlockView("10.1.0.14/31", B, 1),
+    assert summarize_blocks(world.space, world.book, world.usage) == [
+        BlockSummary("10.1.0.0/29", A, 6),
+        BlockSummary("10.1.0.8/30", B, 4),
+        BlockSummary("10.1.0.14/31", B, 1),
     ]
 
 

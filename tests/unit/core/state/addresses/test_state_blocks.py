@@ -5,16 +5,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.allocation import choose
+from meshd.core.state.addresses.allocation import choose_address_index
 from meshd.core.state.addresses.blocks import (
-    block_size,
     create_root_grant,
+    create_transfer_grants,
     distribute_initial_blocks,
-    transfer,
+    next_block_size,
 )
-from meshd.core.state.addresses.grants import GrantBook, grant_item
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import Unavailable
 from meshd.model import NO_PARENT, Grant, Network, Subnet
 
@@ -24,7 +24,7 @@ A, B, C, D = (bytes([letter]) * 16 for letter in b"ABCD")
 
 def space(cidr="10.1.0.0/20", **fields):
     gateway = cidr.replace(".0/", ".1/").partition("/")[0]
-    return Layout.build(NET, Network("blue", "overlay", (Subnet(cidr, gateway),), **fields)).spaces[0]
+    return AddressLayout.build(NET, Network("blue", "overlay", (Subnet(cidr, gateway),), **fields)).spaces[0]
 
 
 def book_of(*items):
@@ -99,7 +99,7 @@ def test_initial_blocks_never_overlap_or_exceed_half_the_subnet(bits, count):
     [("10.1.0.0/16", 3, 64), ("10.1.0.0/20", 3, 64), ("10.1.0.0/24", 3, 8), ("10.1.0.0/29", 3, 1), ("10.1.0.0/20", 0, 64)],
 )  # fmt: skip
 def test_first_block_size_scales_with_the_subnet_up_to_64_addresses(cidr, live, size):
-    assert block_size(GrantBook(), space(cidr), B, live) == size
+    assert next_block_size(GrantBook(), space(cidr), B, live) == size
 
 
 def test_block_size_doubles_with_each_request_ignoring_single_address_transfers():
@@ -107,41 +107,41 @@ def test_block_size_doubles_with_each_request_ignoring_single_address_transfers(
     given_ = []
     busy = set()
     for _ in range(4):
-        (item,) = transfer(book, subnet, A, B, busy=busy, live=3)
+        (item,) = create_transfer_grants(book, subnet, A, B, busy=busy, live=3)
         book.add(item)
         given_.append(item.body.size)
         busy.add(item.body.start)  # B has begun to use it
-        book.add(transfer(book, subnet, A, B, exact=1000 + len(given_), busy=busy, live=3)[0])
+        book.add(create_transfer_grants(book, subnet, A, B, exact=1000 + len(given_), busy=busy, live=3)[0])
     assert given_ == [64, 128, 256, 512]
 
 
 def test_transferred_block_size_is_limited_by_free_addresses_and_requested_size():
     subnet, book = space("10.1.0.0/28"), book_of(create_root_grant(NET, 16, A, []))
-    book.add(grant_item(Grant(NET, 8, 8, B, A, create_root_grant(NET, 16, A, []).id)))
-    (item,) = transfer(book, subnet, B, C, size=8, busy=(), live=1)
+    book.add(grant_to_record(Grant(NET, 8, 8, B, A, create_root_grant(NET, 16, A, []).id)))
+    (item,) = create_transfer_grants(book, subnet, B, C, size=8, busy=(), live=1)
     assert item.body.size == 2
-    (item,) = transfer(book, subnet, B, C, size=1, busy=(), live=1)
+    (item,) = create_transfer_grants(book, subnet, B, C, size=1, busy=(), live=1)
     assert item.body.size == 1
 
 
 def test_donor_with_few_addresses_transfers_only_half_of_them():
     subnet, root = space("10.1.0.0/20"), create_root_grant(NET, 4096, A, [])
-    book = book_of(root, grant_item(Grant(NET, 1024, 16, B, A, root.id)))
-    assert block_size(book, subnet, C, 1) > 16
-    (item,) = transfer(book, subnet, B, C, busy=(), live=1)
+    book = book_of(root, grant_to_record(Grant(NET, 1024, 16, B, A, root.id)))
+    assert next_block_size(book, subnet, C, 1) > 16
+    (item,) = create_transfer_grants(book, subnet, B, C, busy=(), live=1)
     assert item.body.size == 8
 
 
 def test_donor_transfers_even_its_last_free_address():
     subnet, book = space("10.1.0.0/29"), book_of(create_root_grant(NET, 8, A, []))
-    (item,) = transfer(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
+    (item,) = create_transfer_grants(book, subnet, A, B, busy={2, 3, 4, 6}, live=3)
     assert spans([item]) == [(B, 5, 1)]
 
 
 def test_transferred_block_comes_from_the_smallest_gap_between_used_addresses():
     subnet, book = space("10.1.0.0/24"), book_of(create_root_grant(NET, 256, A, []))
     busy = {index for index in range(256) if not (32 <= index < 42 or 128 <= index < 200)}
-    (item,) = transfer(book, subnet, A, B, busy=busy, live=4)
+    (item,) = create_transfer_grants(book, subnet, A, B, busy=busy, live=4)
     assert spans([item]) == [(B, 32, 8)]
 
 
@@ -150,10 +150,10 @@ def test_transferred_block_lies_within_the_ip_range():
         space("10.1.0.0/24", ip_range=("10.1.0.64/26",)),
         book_of(create_root_grant(NET, 256, A, [])),
     )
-    (item,) = transfer(book, subnet, A, B, busy=(), live=1)
+    (item,) = create_transfer_grants(book, subnet, A, B, busy=(), live=1)
     assert spans([item]) == [(B, 120, 8)]
     with pytest.raises(Unavailable):
-        transfer(book, subnet, A, B, busy=set(range(64, 128)), live=1)
+        create_transfer_grants(book, subnet, A, B, busy=set(range(64, 128)), live=1)
 
 
 @given(st.sets(st.integers(0, 63)), st.integers(1, 9), st.integers(0, 64))
@@ -161,7 +161,7 @@ def test_transferred_block_is_aligned_and_has_no_used_or_reserved_address(busy, 
     subnet, book = space("10.1.0.0/26"), book_of(create_root_grant(NET, 64, A, []))
     free = set(range(64)) - busy - set(subnet.reserved)
     try:
-        (item,) = transfer(book, subnet, A, B, size=size, busy=busy, live=live)
+        (item,) = create_transfer_grants(book, subnet, A, B, size=size, busy=busy, live=live)
     except Unavailable:
         assert not free
         return
@@ -177,35 +177,37 @@ def test_transferred_block_is_aligned_and_has_no_used_or_reserved_address(busy, 
 
 def test_repeated_block_request_returns_the_same_unused_block():
     subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
-    first = transfer(book, subnet, A, B, busy=(), live=3)
+    first = create_transfer_grants(book, subnet, A, B, busy=(), live=3)
     book.add(first[0])
-    assert transfer(book, subnet, A, B, busy=(), live=3) == first
-    assert transfer(book, subnet, A, B, busy={first[0].body.start}, live=3) != first
-    assert transfer(book, subnet, A, C, busy=(), live=3) != first
+    assert create_transfer_grants(book, subnet, A, B, busy=(), live=3) == first
+    assert create_transfer_grants(book, subnet, A, B, busy={first[0].body.start}, live=3) != first
+    assert create_transfer_grants(book, subnet, A, C, busy=(), live=3) != first
 
 
 def test_repeated_block_request_skips_a_block_that_was_partly_transferred_again():
     subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
-    (first,) = transfer(book, subnet, A, B, busy=(), live=3)
+    (first,) = create_transfer_grants(book, subnet, A, B, busy=(), live=3)
     book.add(first)
-    (second,) = transfer(book, subnet, B, C, busy=(), live=3)
+    (second,) = create_transfer_grants(book, subnet, B, C, busy=(), live=3)
     book.add(second)
-    assert transfer(book, subnet, A, B, busy=(), live=3) != [first]
+    assert create_transfer_grants(book, subnet, A, B, busy=(), live=3) != [first]
 
 
 def test_single_address_transfer_is_idempotent():
     subnet, book = space(), book_of(create_root_grant(NET, 4096, A, []))
-    (item,) = transfer(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
+    (item,) = create_transfer_grants(book, subnet, A, B, exact=77, busy={76, 78}, live=3)
     assert spans([item]) == [(B, 77, 1)]
     book.add(item)
-    assert transfer(book, subnet, A, B, exact=77, busy={77}, live=3) == [item]
+    assert create_transfer_grants(book, subnet, A, B, exact=77, busy={77}, live=3) == [item]
 
 
 def moved(book, me, to, alive):
     """Hand one address on as often as it takes until ``to`` has it; return how many grants that took."""
     for grants in range(1, 10):
-        (item,) = transfer(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
-        again = transfer(book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive)
+        (item,) = create_transfer_grants(book, space(), me, to, exact=77, busy=(), live=4, alive=alive)
+        again = create_transfer_grants(
+            book, space(), me, item.body.owner, exact=77, busy=(), live=4, alive=alive
+        )
         assert book.add(item)
         assert again == [item]
         me = item.body.owner
@@ -216,12 +218,12 @@ def moved(book, me, to, alive):
 
 def test_grant_chain_stays_short_however_often_an_address_moves():
     book = book_of(create_root_grant(NET, 4096, A, []))
-    book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
+    book.add(grant_to_record(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     at, took = B, []
     for to in [C, D, C, B, A, D, B, *([C, D] * 100)]:
         took.append(moved(book, at, to, alive={A, B, C, D}))
         at = to
-        owner, leaf = book.block_of(NET, 77)
+        owner, leaf = book.owner_and_block_at(NET, 77)
         assert (owner, leaf.depth <= 2) == (to, True)
         assert len(book.chain(leaf.grant)) == leaf.depth + 1
     assert took[:4] == [1, 2, 2, 1], "by way of the block's owner, which takes it back first"
@@ -229,14 +231,14 @@ def test_grant_chain_stays_short_however_often_an_address_moves():
 
 def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chain():
     book = book_of(create_root_grant(NET, 4096, A, []))
-    book.add(grant_item(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
+    book.add(grant_to_record(Grant(NET, 64, 64, B, A, book.held_by(NET, A)[0][0])))
     moved(book, B, C, alive={A, B, C})
-    (back,) = transfer(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
+    (back,) = create_transfer_grants(book, space(), C, D, exact=77, busy=(), live=3, alive={A, C, D})
     assert back.body.owner == A
-    (on,) = transfer(book, space(), C, D, exact=77, busy=(), live=2, alive={C, D})
+    (on,) = create_transfer_grants(book, space(), C, D, exact=77, busy=(), live=2, alive={C, D})
     assert on.body.owner == D
     book.add(on)
-    assert book.block_of(NET, 77)[1].depth == 3
+    assert book.owner_and_block_at(NET, 77)[1].depth == 3
 
 
 def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
@@ -244,13 +246,13 @@ def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
     at = A
     for number in range(GRANT_DEPTH_MAX_ONE):
         to = bytes([1, number]) * 8
-        (item,) = transfer(book, space(), at, to, exact=77, busy=(), live=1)
+        (item,) = create_transfer_grants(book, space(), at, to, exact=77, busy=(), live=1)
         book.add(item)
         at = to
     with pytest.raises(Unavailable, match="has been transferred 64 times"):
-        transfer(book, space(), at, B, exact=77, busy=(), live=1)
+        create_transfer_grants(book, space(), at, B, exact=77, busy=(), live=1)
     with pytest.raises(Unavailable, match="that cannot be transferred again"):
-        choose(space(), book, Usage(), B, 0.0, want=77)
+        choose_address_index(space(), book, IndexUsageTracker(), B, 0.0, want=77)
 
 
 def test_explicitly_requested_block_may_lie_outside_the_ip_range():
@@ -258,13 +260,13 @@ def test_explicitly_requested_block_may_lie_outside_the_ip_range():
         space("10.1.0.0/24", ip_range=("10.1.0.64/26",)),
         book_of(create_root_grant(NET, 256, A, [])),
     )
-    assert spans(transfer(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
+    assert spans(create_transfer_grants(book, subnet, A, B, exact=9, size=3, busy=(), live=1)) == [(B, 9, 3)]
 
 
 def deep_book():
     first = create_root_grant(NET, 4096, A, [])
-    to_b = grant_item(Grant(NET, 1024, 1024, B, A, first.id))
-    to_c = grant_item(Grant(NET, 1024, 512, C, B, to_b.id))
+    to_b = grant_to_record(Grant(NET, 1024, 1024, B, A, first.id))
+    to_c = grant_to_record(Grant(NET, 1024, 512, C, B, to_b.id))
     return book_of(first, to_b, to_c)
 
 
@@ -294,13 +296,13 @@ def deep_book():
 )
 def test_impossible_block_transfer_is_refused_with_the_reason(me, args, busy, line):
     with pytest.raises(Unavailable) as caught:
-        transfer(deep_book(), space(), me, b"Z" * 16, busy=busy, live=3, **args)
+        create_transfer_grants(deep_book(), space(), me, b"Z" * 16, busy=busy, live=3, **args)
     assert caught.value.what == line
 
 
 def test_received_address_block_can_be_transferred_a_second_time():
     book = deep_book()
-    (item,) = transfer(book, space(), B, D, busy=(), live=3)
+    (item,) = create_transfer_grants(book, space(), B, D, busy=(), live=3)
     assert book.grant(item.body.parent).owner == B
 
 
@@ -308,22 +310,22 @@ def handed(*steps, successors=()):
     """A book of A's /20 after each (start, size, owner) was handed on in turn."""
     book = book_of(create_root_grant(NET, 4096, A, successors))
     for start, size, owner in steps:
-        donor, leaf = book.block_of(NET, start)
-        book.add(grant_item(Grant(NET, start, size, owner, donor, leaf.grant)))
+        donor, leaf = book.owner_and_block_at(NET, start)
+        book.add(grant_to_record(Grant(NET, start, size, owner, donor, leaf.grant)))
     return book
 
 
 def test_root_grant_does_not_increase_the_next_block_size():
-    assert block_size(handed(), space(), A, 3) == 64
+    assert next_block_size(handed(), space(), A, 3) == 64
 
 
 def test_single_address_ending_in_zero_is_transferred_only_on_explicit_request():
     book = handed((255, 2, B))
-    assert spans(transfer(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
+    assert spans(create_transfer_grants(book, space(), B, C, busy=(), live=3)) == [(C, 255, 1)]
     with pytest.raises(Unavailable, match="no free address"):
-        transfer(book, space(), B, C, busy={255}, live=3)
-    assert spans(transfer(book, space(), B, C, exact=256, busy=(), live=3)) == [(C, 256, 1)]
-    assert spans(transfer(book, space(), A, C, exact=0, size=4, busy=(), live=3)) == [(C, 0, 4)]
+        create_transfer_grants(book, space(), B, C, busy={255}, live=3)
+    assert spans(create_transfer_grants(book, space(), B, C, exact=256, busy=(), live=3)) == [(C, 256, 1)]
+    assert spans(create_transfer_grants(book, space(), A, C, exact=0, size=4, busy=(), live=3)) == [(C, 0, 4)]
 
 
 @pytest.mark.parametrize(
@@ -337,38 +339,44 @@ def test_single_address_ending_in_zero_is_transferred_only_on_explicit_request()
     ],
 )
 def test_block_is_cut_from_the_end_of_the_smallest_transferable_gap(steps, expected):
-    assert spans(transfer(handed(*steps), space(), B, D, size=4, busy=(), live=3)) == [(D, *expected)]
+    assert spans(create_transfer_grants(handed(*steps), space(), B, D, size=4, busy=(), live=3)) == [
+        (D, *expected)
+    ]
 
 
 def test_requested_block_at_the_transfer_limit_can_only_return_to_a_former_owner():
     book = handed((16, 8, B), (16, 8, C), (64, 1, C))
-    assert spans(transfer(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [(A, 16, 2)]
+    assert spans(create_transfer_grants(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [
+        (A, 16, 2)
+    ]
     with pytest.raises(Unavailable, match="has been transferred 2 times"):
-        transfer(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
+        create_transfer_grants(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 
 def test_block_at_the_transfer_limit_is_granted_only_as_a_last_resort():
     book = handed((16, 8, B), (16, 8, C), (64, 1, C))
-    assert spans(transfer(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
-    assert spans(transfer(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
+    assert spans(create_transfer_grants(book, space(), C, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(create_transfer_grants(book, space(), C, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_provisional_block_is_granted_only_as_a_last_resort():
     book = handed((16, 8, B), (64, 1, B))
     book.provisional.add(book.owned(NET, B)[0].grant)
-    assert spans(transfer(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
-    assert spans(transfer(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
+    assert spans(create_transfer_grants(book, space(), B, D, busy=(), live=4)) == [(D, 64, 1)]
+    assert spans(create_transfer_grants(book, space(), B, D, busy={64}, live=4)) == [(D, 20, 4)]
 
 
 def test_unused_block_is_offered_again_unless_outside_the_ip_range():
     book = handed((16, 8, B))
-    assert spans(transfer(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
-    assert spans(transfer(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [(B, 124, 4)]
+    assert spans(create_transfer_grants(book, space(), A, B, busy={15, 24}, live=3)) == [(B, 16, 8)]
+    assert spans(create_transfer_grants(book, space(ip_range=("10.1.0.64/26",)), A, B, busy=(), live=3)) == [
+        (B, 124, 4)
+    ]
 
 
 def test_block_transfer_considers_all_earlier_grants_and_all_used_addresses():
     book, busy = handed((16, 8, B), (32, 8, B), (77, 1, B)), (16, 78)
-    assert spans(transfer(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
-    assert spans(transfer(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]
+    assert spans(create_transfer_grants(book, space(), A, B, busy=busy, live=3)) == [(B, 32, 8)]
+    assert spans(create_transfer_grants(book, space(), A, B, exact=77, busy=busy, live=3)) == [(B, 77, 1)]
     with pytest.raises(Unavailable, match="is in use"):
-        transfer(book, space(), A, B, exact=78, busy=busy, live=3)
+        create_transfer_grants(book, space(), A, B, exact=78, busy=busy, live=3)

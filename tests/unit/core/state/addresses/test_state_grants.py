@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.core.state.addresses.grants import Block, GrantBook, QuarantinedRange, grant_id, grant_item
+from meshd.core.state.addresses.grants import Block, GrantBook, QuarantinedRange, grant_id, grant_to_record
 from meshd.model import NO_PARENT, Grant, Item, Kind, Version
 from tests.support.layout import book_of
 
@@ -101,8 +101,8 @@ def test_trimming_the_grant_cache_does_not_change_address_ownership(grants, rng)
     rng.shuffle(grants)
     kept, trimmed = GrantBook(), GrantBook()
     for grant in grants:
-        kept.add(grant_item(grant))
-        trimmed.add(grant_item(grant))
+        kept.add(grant_to_record(grant))
+        trimmed.add(grant_to_record(grant))
         assert answers(trimmed) == answers(kept)
         trimmed.trim(keep=())
         assert not trimmed._spaces
@@ -125,7 +125,7 @@ def test_block_list_covers_each_address_once_with_owner_and_depth():
         (A, 16, 16, 0),
     ]
     assert book.owned(NET, A) == [Block(0, 8, grant_id(GENESIS), 0), Block(16, 16, grant_id(GENESIS), 0)]
-    assert book.block_of(NET, 9) == (B, Block(9, 1, grant_id(to_b), 1))
+    assert book.owner_and_block_at(NET, 9) == (B, Block(9, 1, grant_id(to_b), 1))
     assert book.held_by(NET, B) == [(grant_id(to_b), to_b)]
 
 
@@ -137,7 +137,7 @@ def test_grant_has_no_effect_until_its_parent_grant_arrives():
     assert list(book.blocks(NET)) == []
     assert book.owned(NET, C) == []
     assert book.invalid == {}
-    book.add(grant_item(GENESIS))
+    book.add(grant_to_record(GENESIS))
     assert owners(book) == [C] * 8 + [B] * 8 + [A] * 16
 
 
@@ -165,7 +165,7 @@ def test_invalid_grant_is_stored_and_reported_but_has_no_effect(bad, why):
 
 def test_grant_record_with_wrong_hash_kind_or_body_is_refused():
     book = GrantBook()
-    good = grant_item(GENESIS)
+    good = grant_to_record(GENESIS)
     assert not book.add(msgspec.structs.replace(good, id=bytes(16)))
     assert not book.add(msgspec.structs.replace(good, kind=Kind.NETWORK))
     assert not book.add(msgspec.structs.replace(good, dead=True))
@@ -210,7 +210,7 @@ def test_grant_with_unknown_fields_is_accepted_and_forwarded_unchanged():
     newer = msgspec.structs.replace(GENESIS, rest=("a field of the next version",))
     book = GrantBook()
     assert book.add(Item(Kind.GRANT, grant_id(GENESIS), Version(0, 0, bytes(16)), newer))
-    assert grant_item(book.grant(grant_id(GENESIS))).body == newer
+    assert grant_to_record(book.grant(grant_id(GENESIS))).body == newer
 
 
 def test_grant_id_is_stable_across_releases():
@@ -264,13 +264,15 @@ def test_returned_block_belongs_to_its_donor_again():
     + [({field: b"short"}, False) for field in ("network", "owner", "donor", "parent")],
 )
 def test_grant_with_a_short_id_or_invalid_size_is_refused(changed, taken):
-    assert GrantBook().add(grant_item(msgspec.structs.replace(child(GENESIS, 8, 8, B), **changed))) is taken
+    assert (
+        GrantBook().add(grant_to_record(msgspec.structs.replace(child(GENESIS, 8, 8, B), **changed))) is taken
+    )
 
 
 def test_grant_record_is_identical_across_hosts_and_releases():
     grant = Grant(NET, 0, 32, A, A, NO_PARENT, (B, C))
     id_ = bytes.fromhex("6489e0c687b28372b5783e58f7e6c5c8")
-    assert grant_item(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
+    assert grant_to_record(grant) == Item(Kind.GRANT, id_, Version(0, 0, bytes(16)), grant)
 
 
 def test_unknown_orphaned_or_invalid_grant_has_no_chain_of_owners():
@@ -308,12 +310,12 @@ def test_concurrently_appointed_successors_have_the_same_order_on_all_hosts():
 @pytest.mark.parametrize("seed", range(5))
 def test_per_host_block_list_stays_consistent_after_each_grant(seed):
     rng, book, hosts, network = Random(seed), GrantBook(), [bytes([n]) * 16 for n in (1, 2, 3)], b"n" * 16
-    book.add(grant_item(Grant(network, 0, 256, hosts[0], hosts[0], NO_PARENT)))
+    book.add(grant_to_record(Grant(network, 0, 256, hosts[0], hosts[0], NO_PARENT)))
     for _ in range(60):
         donor, block = rng.choice([*book.blocks(network)])
         start = rng.randrange(block.start, block.end)
         size = rng.randint(1, block.end - start)
-        book.add(grant_item(Grant(network, start, size, rng.choice(hosts), donor, block.grant)))
+        book.add(grant_to_record(Grant(network, start, size, rng.choice(hosts), donor, block.grant)))
         for host in hosts:
             assert book.owned(network, host) == [
                 each for owner, each in book.blocks(network) if owner == host

@@ -8,17 +8,21 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
 
-from meshd.core.state.addresses.allocation import NeedBlock, choose
-from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks, transfer
+from meshd.core.state.addresses.allocation import NeedBlock, choose_address_index
+from meshd.core.state.addresses.blocks import (
+    create_root_grant,
+    create_transfer_grants,
+    distribute_initial_blocks,
+)
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import NO_PARENT, Endpoint, Item, Kind, Network, Released, Subnet, Version
 
 NET = b"N" * 16
 HOSTS = tuple(bytes([letter]) * 16 for letter in b"ABCD")
-SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.1.0.1"),))).spaces[0]
+SPACE = AddressLayout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.1.0.1"),))).spaces[0]
 HOST = st.sampled_from(HOSTS)
 
 
@@ -31,7 +35,7 @@ class Host:
         self.restart(random.Random(0), 0.0)
 
     def restart(self, rng, now):
-        self.book, self.usage = GrantBook(), Usage()
+        self.book, self.usage = GrantBook(), IndexUsageTracker()
         items = list(self.disk.values())
         rng.shuffle(items)
         for item in items:
@@ -82,7 +86,9 @@ class Cluster(RuleBasedStateMachine):
         tried = set()
         while True:
             try:
-                index = choose(SPACE, host.book, host.usage, me, self.now, want=want, tried=tried)
+                index = choose_address_index(
+                    SPACE, host.book, host.usage, me, self.now, want=want, tried=tried
+                )
                 break
             except NeedBlock as need:
                 owner = need.owners[0]
@@ -103,7 +109,7 @@ class Cluster(RuleBasedStateMachine):
     def ask(self, me, owner, size, exact, heard=True):
         giver = self.hosts[owner]
         try:
-            items = transfer(
+            items = create_transfer_grants(
                 giver.book,
                 SPACE,
                 owner,
@@ -232,17 +238,17 @@ def test_block_granted_twice_after_a_disk_restore_is_quarantined():
     for host in (donor, one, two):
         host.commit(first, 0.0)
     backup = dict(donor.disk)
-    given = [*transfer(donor.book, SPACE, donor.me, one.me, exact=8, size=4, busy=(), live=3)]
+    given = [*create_transfer_grants(donor.book, SPACE, donor.me, one.me, exact=8, size=4, busy=(), live=3)]
     donor.commit(given[0], 0.0)
     donor.disk = backup
     donor.restart(random.Random(1), 0.0)
-    given += transfer(donor.book, SPACE, donor.me, two.me, exact=10, size=4, busy=(), live=3)
+    given += create_transfer_grants(donor.book, SPACE, donor.me, two.me, exact=10, size=4, busy=(), live=3)
     assert one.book.add(given[0])
-    assert choose(SPACE, one.book, one.usage, one.me, 0.0) == 8
+    assert choose_address_index(SPACE, one.book, one.usage, one.me, 0.0) == 8
     for host in (one, two, donor):
         for item in random.Random(2).sample(given, 2):
             host.commit(item, 0.0)
         assert [host.book.owner_of(NET, i) for i in range(8, 14)] == [one.me] * 2 + [None] * 2 + [two.me] * 2
         (found,) = host.book.quarantined(NET)
         assert (found.start, found.size, found.donor, {*found.holders}) == (10, 2, donor.me, {one.me, two.me})
-    assert choose(SPACE, two.book, two.usage, two.me, 0.0) == 12
+    assert choose_address_index(SPACE, two.book, two.usage, two.me, 0.0) == 12

@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.addresses.layout import RANGE_FIRST, Layout
+from meshd.core.state.addresses.layout import RANGE_FIRST, AddressLayout
 from meshd.errors import BadRequest
 from meshd.model import Item, Kind, Network, Removed, Subnet, Version
 from tests.support.layout import texts
@@ -15,11 +15,11 @@ V6 = Subnet("fd00:1::/64", "fd00:1::1")
 
 
 def space(*subnets, **fields):
-    return Layout.build(ID, Network("blue", "overlay", subnets, **fields)).spaces[0]
+    return AddressLayout.build(ID, Network("blue", "overlay", subnets, **fields)).spaces[0]
 
 
 def laid(*subnets, **fields):
-    return Layout.build(ID, Network("blue", "overlay", subnets, **fields))
+    return AddressLayout.build(ID, Network("blue", "overlay", subnets, **fields))
 
 
 def packed(text):
@@ -39,7 +39,7 @@ def test_cached_address_layout_follows_changes_to_the_network():
         return Item(Kind.NETWORK, ID, Version(0, 0, ID), Network("blue", "overlay", subnets))
 
     before, after = item(V4), item(V4, V6)
-    assert [len(Layout.of(one).ips(9)) for one in (before, after, before, before)] == [1, 2, 1, 1]
+    assert [len(AddressLayout.of(one).ips(9)) for one in (before, after, before, before)] == [1, 2, 1, 1]
 
 
 def test_text_and_packed_addresses_of_either_family_give_the_same_index():
@@ -47,13 +47,13 @@ def test_text_and_packed_addresses_of_either_family_give_the_same_index():
     assert {
         dual.index_of(ip) for ip in ("10.1.0.9", packed("10.1.0.9"), "fd00:1::9", packed("fd00:1::9"))
     } == {9}
-    assert dual.shared_index(dual.parse_requested(["fd00:1::9", "10.1.0.9"])) == 9
-    assert dual.shared_index([]) is None
+    assert dual.common_index_of_ips(dual.parse_requested_ips(["fd00:1::9", "10.1.0.9"])) == 9
+    assert dual.common_index_of_ips([]) is None
 
 
 def test_every_index_round_trips_through_its_addresses():
     dual = laid(V4, V6)
-    assert [dual.shared_index(dual.ips(index)) for index in range(256)] == list(range(256))
+    assert [dual.common_index_of_ips(dual.ips(index)) for index in range(256)] == list(range(256))
 
 
 def test_ipv6_only_network_allocates_from_the_first_65536_addresses():
@@ -82,8 +82,8 @@ def test_address_outside_all_subnets_is_refused_with_the_subnet_list(subnets, ip
 
 def test_ipv4_and_ipv6_addresses_at_different_offsets_share_no_index():
     dual = laid(V4, V6)
-    assert dual.parse_requested(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
-    assert dual.shared_index([packed("10.1.0.9"), packed("fd00:1::8")]) is None
+    assert dual.parse_requested_ips(["fd00:1::8", "10.1.0.9"]) == (packed("10.1.0.9"), packed("fd00:1::8"))
+    assert dual.common_index_of_ips([packed("10.1.0.9"), packed("fd00:1::8")]) is None
     assert [dual.index_of(ip) for ip in ("fd00:1::ff", "fd00:1::100", "fd00:1::dead:beef")] == [
         255,
         None,
@@ -93,7 +93,7 @@ def test_ipv4_and_ipv6_addresses_at_different_offsets_share_no_index():
 
 def test_requesting_two_addresses_of_one_family_is_refused():
     with pytest.raises(BadRequest) as caught:
-        laid(V4, V6).parse_requested(["10.1.0.9", "10.1.0.10"])
+        laid(V4, V6).parse_requested_ips(["10.1.0.9", "10.1.0.10"])
     assert (
         "too many addresses (10.1.0.9 and 10.1.0.10): an endpoint has one address per IP family"
         in caught.value.what
@@ -206,7 +206,7 @@ def test_ipv6_range_anywhere_in_the_subnet_maps_to_the_first_indices(subnets, ip
     every = {one.ips(index) for index in range(one.start, one.end)}
     assert len({ips[-1] for ips in every}) == one.size
     for index in range(one.start, one.end, 5):
-        assert layout.shared_index(one.ips(index)) == index
+        assert layout.common_index_of_ips(one.ips(index)) == index
         assert all(any(ipaddress.ip_address(ip) in p for p in one.prefixes) for ip in one.ips(index))
 
 
@@ -245,28 +245,32 @@ def test_one_large_ipv6_subnet_pairs_with_several_ipv4_subnets():
         127: "the broadcast address",
     }
     assert 7 not in first.reserved
-    assert layout.shared_index(layout.parse_requested(["10.2.0.44", "fd00:1::12c"])) == 300
+    assert layout.common_index_of_ips(layout.parse_requested_ips(["10.2.0.44", "fd00:1::12c"])) == 300
     assert [layout.prefix_length_of(packed(ip)) for ip in ("10.1.0.9", "10.2.0.9", "fd00:1::7", "10.9.0.0")] == [
         24, 25, 64, 32
     ]  # fmt: skip
-    assert (layout.space_at(300), layout.space_at(255), layout.space_at(384)) == (second, first, None)
+    assert (
+        layout.index_space_containing(300),
+        layout.index_space_containing(255),
+        layout.index_space_containing(384),
+    ) == (second, first, None)
     assert layout.index_of("fd00:1::200") is None
 
 
 def test_block_in_a_second_subnet_is_shown_with_that_subnets_prefix():
     second = laid(V4, SECOND).spaces[1]
     assert second.part(0, 512) == (256, 384)
-    assert second.block_text(320, 64) == "10.2.0.64/26"
+    assert second.format_block_as_cidr(320, 64) == "10.2.0.64/26"
 
 
 def test_removed_network_has_no_address_layout():
     with pytest.raises(BadRequest, match="network 00010203 has been removed"):
-        Layout.of(Item(Kind.NETWORK, ID, Version(1, 0, ID), Removed("blue"), dead=True))
+        AddressLayout.of(Item(Kind.NETWORK, ID, Version(1, 0, ID), Removed("blue"), dead=True))
 
 
 def test_aligned_block_is_shown_as_a_cidr_prefix():
-    assert space(V4, V6).block_text(64, 32) == "10.1.0.64/27"
-    assert space(V6).block_text(0x100, 256) == "fd00:1::100/120"
+    assert space(V4, V6).format_block_as_cidr(64, 32) == "10.1.0.64/27"
+    assert space(V6).format_block_as_cidr(0x100, 256) == "fd00:1::100/120"
 
 
 def test_address_layout_is_cached_until_the_cache_is_full(monkeypatch):
@@ -275,22 +279,22 @@ def test_address_layout_is_cached_until_the_cache_is_full(monkeypatch):
         for id_ in (ID, ID[::-1])
     )
     monkeypatch.setattr("meshd.core.state.addresses.layout.NETWORKS_KEPT", 1)
-    first = Layout.of(one)
-    assert Layout.of(one) is first
-    Layout.of(other)
-    second = Layout.of(one)
+    first = AddressLayout.of(one)
+    assert AddressLayout.of(one) is first
+    AddressLayout.of(other)
+    second = AddressLayout.of(one)
     assert second is not first
     monkeypatch.undo()
-    Layout.of(other)
-    assert Layout.of(one) is second
+    AddressLayout.of(other)
+    assert AddressLayout.of(one) is second
 
 
 def test_indices_and_addresses_outside_the_subnets_cannot_be_used():
     layout = laid(V4, V6)
     assert (layout.ips(256), layout.spaces[0].part(300, 400)) == ((), (300, 300))
-    assert layout.parse_requested(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
+    assert layout.parse_requested_ips(["10.1.0.9", packed("10.1.0.9")]) == (packed("10.1.0.9"),)
     with pytest.raises(BadRequest, match="not in any subnet"):
-        layout.parse_requested(["10.1.0.9", "fd00:2::9"])
+        layout.parse_requested_ips(["10.1.0.9", "fd00:2::9"])
 
 
 def test_ipv6_subnet_pairs_with_the_ipv4_subnet_at_the_same_start_index():

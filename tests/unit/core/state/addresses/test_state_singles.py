@@ -4,18 +4,18 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.addresses.grants import GrantBook, grant_item
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.grants import GrantBook, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.singles import (
     BEYOND,
+    address_reuse_key,
     create_pair_split_grant,
+    create_root_grant,
     find_pair_split_grant,
     grant_index_of,
     index_or_hash,
     occupied_indices,
     pseudo_network_id,
-    reuse_index,
-    root_grant,
     tombstone_index,
 )
 from meshd.core.state.networks import added_subnets
@@ -23,7 +23,7 @@ from meshd.model import NO_PARENT, Endpoint, Grant, Network, Subnet
 
 NET, A, B = b"N" * 16, b"A" * 16, b"B" * 16
 SUBNETS = (Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("fd00:1::/64", "fd00:1::1"))
-DUAL = Layout.build(NET, Network("blue", "overlay", SUBNETS))
+DUAL = AddressLayout.build(NET, Network("blue", "overlay", SUBNETS))
 
 
 def packed(text):
@@ -57,19 +57,19 @@ def test_endpoint_with_unpaired_addresses_is_tracked_for_reuse_by_an_address_has
     whole = endpoint("10.1.0.9", "fd00:1::9", index=9)
     apart = endpoint("10.1.0.10", "fd00:1::10", index=10, apart=(10, 16))
     alone = endpoint("10.1.0.10", index=10, apart=(10,))
-    assert reuse_index(whole) == 9
-    assert reuse_index(apart) == BEYOND | grant_index_of(packed("fd00:1::10"))
-    assert reuse_index(alone) == BEYOND | grant_index_of(packed("10.1.0.10"))
+    assert address_reuse_key(whole) == 9
+    assert address_reuse_key(apart) == BEYOND | grant_index_of(packed("fd00:1::10"))
+    assert address_reuse_key(alone) == BEYOND | grant_index_of(packed("10.1.0.10"))
 
 
 def test_unpaired_addresses_initially_belong_to_the_network_creator():
     book = GrantBook()
-    assert root_grant(book, NET) is None
+    assert create_root_grant(book, NET) is None
     with pytest.raises(ValueError, match="only the owner"):
         create_pair_split_grant(book, NET, 16, A)
-    first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
+    first = grant_to_record(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
-    found = root_grant(book, NET)
+    found = create_root_grant(book, NET)
     assert book.add(found)
     assert book.owner_of(pseudo_network_id(NET), grant_index_of(packed("fd00:1::dead:beef"))) == A
     assert book.successors(pseudo_network_id(NET)) == (B,)
@@ -77,7 +77,7 @@ def test_unpaired_addresses_initially_belong_to_the_network_creator():
 
 def test_index_split_into_separate_addresses_is_never_owned_again():
     book = GrantBook()
-    first = grant_item(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
+    first = grant_to_record(Grant(NET, 0, 256, A, A, NO_PARENT, (B,)))
     assert book.add(first)
     assert find_pair_split_grant(book, NET, 16) is None
     grant = create_pair_split_grant(book, NET, 16, A)
@@ -99,11 +99,12 @@ def test_identifiers_of_unpaired_addresses_are_stable_across_releases():
         (singles, 9),
     ]
     book = GrantBook()
-    book.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
-    assert root_grant(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)
+    book.add(grant_to_record(Grant(NET, 0, 256, A, A, NO_PARENT)))
+    assert create_root_grant(book, NET).body == Grant(singles, 0, 2**62, A, A, NO_PARENT)
 
 
 def test_endpoint_with_both_addresses_of_a_split_index_is_tracked_by_the_first():
     assert (
-        reuse_index(endpoint("10.1.0.9", "fd00:1::9", index=9, apart=(9, 9))) == BEYOND | 0x218180895F6F6B18
+        address_reuse_key(endpoint("10.1.0.9", "fd00:1::9", index=9, apart=(9, 9)))
+        == BEYOND | 0x218180895F6F6B18
     )

@@ -2,7 +2,7 @@
 
 import itertools
 
-from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_item
+from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_to_record
 from meshd.core.state.addresses.successors import (
     appointment_grant,
     line_of_succession,
@@ -23,7 +23,7 @@ TO_C = Grant(NET, 128, 16, C, B, grant_id(TO_B))
 def book(*more: Grant) -> GrantBook:
     made = GrantBook()
     for grant in (GENESIS, TO_B, TO_C, *more):
-        assert made.add(grant_item(grant))
+        assert made.add(grant_to_record(grant))
     return made
 
 
@@ -90,7 +90,7 @@ def test_blocks_are_not_transferred_without_a_successor():
 
 def test_owner_appoints_two_successors_and_replaces_a_departed_successor():
     alone = GrantBook()
-    alone.add(grant_item(Grant(NET, 0, 256, A, A, NO_PARENT)))
+    alone.add(grant_to_record(Grant(NET, 0, 256, A, A, NO_PARENT)))
     assert appointment_grant(alone, NET, A, {A}, ()) is None
     for there, gone, successors in (({A, B}, (), (B,)), ({A, B, C}, (), (B, C)), ({A, C, D}, {B}, (B, C, D))):
         item = appointment_grant(alone, NET, A, there, gone)
@@ -110,7 +110,7 @@ def test_the_order_of_successors_does_not_depend_on_the_order_of_the_grants():
     for order in itertools.permutations((first, second, third)):
         seen = GrantBook()
         for grant in order:
-            seen.add(grant_item(grant))
+            seen.add(grant_to_record(grant))
         assert seen.successors(NET) == (E, D, C)
 
 

@@ -4,16 +4,16 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from meshd.core.state.addresses.blocks import create_root_grant, transfer
+from meshd.core.state.addresses.blocks import create_root_grant, create_transfer_grants
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.addresses.successors import appointment_grant, successor_of_forgotten, transfer_grants
 from meshd.errors import Unavailable
 from meshd.model import Network, Subnet
 
 NET = b"N" * 16
 A, B, C, D, E = HOSTS = tuple(bytes([letter]) * 16 for letter in b"ABCDE")
-SPACE = Layout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.1.0.1"),))).spaces[0]
+SPACE = AddressLayout.build(NET, Network("blue", "overlay", (Subnet("10.1.0.0/28", "10.1.0.1"),))).spaces[0]
 
 
 class Host:
@@ -56,7 +56,7 @@ class Successions(RuleBasedStateMachine):
         for taker in self.reached(giver)[:1]:
             live = {host.me for host in self.hosts}
             try:
-                items = transfer(
+                items = create_transfer_grants(
                     giver.book, SPACE, giver.me, taker.me, exact=exact, busy=(), live=2, alive=live
                 )
             except Unavailable:

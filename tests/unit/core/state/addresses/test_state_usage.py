@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from meshd.config import COOLDOWN_S
-from meshd.core.state.addresses.singles import grant_index_of, pseudo_network_id, reuse_index
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.singles import address_reuse_key, grant_index_of, pseudo_network_id
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.model import Endpoint, Item, Kind, Released, Version
 
 NET, OTHER, HOST = b"N" * 16, b"O" * 16, b"H" * 16
@@ -31,7 +31,7 @@ def view(usage, now, network=NET):
 
 @pytest.mark.parametrize("kind", [Kind.ENDPOINT, Kind.LOCAL_ENDPOINT])
 def test_released_address_becomes_free_after_the_cooldown(kind):
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E1, 9, kind=kind), 0.0)
     assert view(usage, 0.0) == ([9], [])
     usage.observe(dead(E1, 9, kind=kind), 50.0)
@@ -41,13 +41,13 @@ def test_released_address_becomes_free_after_the_cooldown(kind):
 
 
 def test_tombstone_of_an_unseen_endpoint_starts_the_address_cooldown():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(dead(E1, 9), 5.0)
     assert view(usage, 6.0) == ([], [9])
 
 
 def test_repeated_tombstone_does_not_release_a_reserved_address():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(dead(E1, 9), 5.0)
     usage.reserve(NET, 9, E1)  # its address is attached again under its id
     usage.observe(dead(E1, 9), 6.0)
@@ -56,7 +56,7 @@ def test_repeated_tombstone_does_not_release_a_reserved_address():
 
 
 def test_former_holder_of_an_address_is_known_while_its_tombstone_exists():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(dead(E1, 9), 5.0)
     usage.observe(dead(E2, 9), 5.0)
     former = usage.of(NET).former
@@ -73,14 +73,14 @@ def test_former_holder_of_an_address_is_known_while_its_tombstone_exists():
 
 
 def test_late_tombstone_of_another_endpoint_does_not_free_a_used_address():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 5.0)
     assert view(usage, 6.0) == ([9], [])
 
 
 def test_address_of_two_endpoints_stays_used_until_both_are_deleted():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 1.0)
@@ -90,7 +90,7 @@ def test_address_of_two_endpoints_stays_used_until_both_are_deleted():
 
 
 def test_endpoint_that_changes_address_or_network_releases_its_old_address():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E1, 10), 1.0)
     assert view(usage, 1.0) == ([10], [9])
@@ -100,7 +100,7 @@ def test_endpoint_that_changes_address_or_network_releases_its_old_address():
 
 
 def test_repeated_endpoint_record_does_not_change_address_usage():
-    usage = Usage()
+    usage = IndexUsageTracker()
     for now in (0.0, 1.0):
         usage.observe(live(E1, 9), now)
     assert view(usage, 1.0) == ([9], [])
@@ -108,7 +108,7 @@ def test_repeated_endpoint_record_does_not_change_address_usage():
 
 
 def test_endpoint_dropped_without_a_tombstone_releases_its_address():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E1, 9), 0.0)
     usage.forget(E1, 3.0)
     usage.forget(E2, 3.0)
@@ -116,13 +116,13 @@ def test_endpoint_dropped_without_a_tombstone_releases_its_address():
 
 
 def test_only_endpoint_records_count_as_address_usage():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(msgspec.structs.replace(live(E1, 9), kind=Kind.NETWORK), 0.0)
     assert view(usage, 0.0) == ([], [])
 
 
 def test_reserved_address_stays_used_until_its_endpoint_is_deleted():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.reserve(NET, 9, E1)
     assert view(usage, 0.0) == ([9], [])
     usage.observe(live(E1, 9), 0.0)
@@ -131,7 +131,7 @@ def test_reserved_address_stays_used_until_its_endpoint_is_deleted():
 
 
 def test_cancelled_reservation_restores_the_previous_address_state():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.reserve(NET, 9, E1)
     usage.unreserve(E1)
     usage.unreserve(E1)
@@ -143,7 +143,7 @@ def test_cancelled_reservation_restores_the_previous_address_state():
 
 
 def test_used_addresses_stay_sorted_through_bulk_additions_and_deletions():
-    usage, rng = Usage(), random.Random(5)
+    usage, rng = IndexUsageTracker(), random.Random(5)
     indices = rng.sample(range(5000), 1000)
     held = set()
     for number, index in enumerate(indices):
@@ -158,7 +158,7 @@ def test_used_addresses_stay_sorted_through_bulk_additions_and_deletions():
 
 
 def test_address_reservations_can_be_rolled_back_or_moved_to_another_endpoint():
-    usage = Usage()
+    usage = IndexUsageTracker()
     for network, index in ((NET, 9), (NET, 9), (OTHER, 7), (NET, 8)):
         usage.reserve(network, index, E1)
     usage.restore(E1, usage.indices_of(E1)[:2])
@@ -174,7 +174,7 @@ def test_address_reservations_can_be_rolled_back_or_moved_to_another_endpoint():
 
 
 def test_address_cooldown_starts_only_when_the_last_holder_is_deleted():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E1, 9), 0.0)
     usage.observe(live(E2, 9), 0.0)
     usage.observe(dead(E1, 9), 1.0)
@@ -184,7 +184,7 @@ def test_address_cooldown_starts_only_when_the_last_holder_is_deleted():
 
 
 def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
-    usage = Usage()
+    usage = IndexUsageTracker()
     usage.observe(live(E2, 10), 0.0)
     item = live(E1, 9)
     usage.observe(msgspec.structs.replace(item, body=msgspec.structs.replace(item.body, apart=(9, 9))), 0.0)
@@ -195,7 +195,7 @@ def test_an_endpoint_with_both_addresses_of_a_split_index_holds_it_once():
 
 @pytest.mark.parametrize("attached", [True, False])
 def test_forgotten_or_refused_endpoint_leaks_no_memory(attached):
-    usage, id_ = Usage(), bytes(range(16))
+    usage, id_ = IndexUsageTracker(), bytes(range(16))
     before = sys.getrefcount(id_)
     usage.reserve(NET, 9, id_)
     if attached:
@@ -208,10 +208,10 @@ def test_forgotten_or_refused_endpoint_leaks_no_memory(attached):
 
 
 def test_deleting_an_endpoint_starts_the_cooldown_of_all_its_unpaired_addresses():
-    usage, ips = Usage(), (bytes(4), bytes(16))
+    usage, ips = IndexUsageTracker(), (bytes(4), bytes(16))
     body = msgspec.structs.replace(live(E1, 9).body, ips=ips, apart=(9, 16))
     usage.observe(msgspec.structs.replace(live(E1, 9), body=body), 0.0)
-    usage.observe(dead(E1, reuse_index(body)), 1.0)
+    usage.observe(dead(E1, address_reuse_key(body)), 1.0)
     assert view(usage, 1.0) == ([], [9, 16])
     assert view(usage, 1.0, pseudo_network_id(NET)) == ([], sorted(map(grant_index_of, ips)))
     assert usage.of(pseudo_network_id(NET)).former == {grant_index_of(ips[1]): (E1,)}

@@ -7,9 +7,14 @@ import msgspec
 import pytest
 
 from meshd.core.state.addresses.blocks import create_root_grant, distribute_initial_blocks
-from meshd.core.state.addresses.grants import grant_id, grant_item
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.networks.added_subnets import V4_START, plan_addition, space_size, with_added_subnets
+from meshd.core.state.addresses.grants import grant_id, grant_to_record
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.networks.added_subnets import (
+    V4_START,
+    added_index_count,
+    plan_addition,
+    with_added_subnets,
+)
 from meshd.core.state.networks.subnets import parse_subnets
 from meshd.errors import BadRequest
 from meshd.model import NO_PARENT, Grant, Network, Subnet
@@ -32,12 +37,12 @@ def plan(network, *texts, gateways=()):
 
 def opening(*texts, after=GENESIS, network=None, owner=A, **changed):
     opens = plan(network or blue(), *texts)
-    grant = Grant(NET, opens[0].start, space_size(opens), owner, owner, grant_id(after), opens=opens)
+    grant = Grant(NET, opens[0].start, added_index_count(opens), owner, owner, grant_id(after), opens=opens)
     return msgspec.structs.replace(grant, **changed)
 
 
 def owner(book, ip, network):
-    return book.owner_of(NET, Layout.build(NET, network).index_of(ip))
+    return book.owner_of(NET, AddressLayout.build(NET, network).index_of(ip))
 
 
 def test_added_ipv4_subnet_gets_new_indices_and_shares_the_ipv6_subnet():
@@ -45,7 +50,7 @@ def test_added_ipv4_subnet_gets_new_indices_and_shares_the_ipv6_subnet():
     opens = plan(network, "10.2.0.0/24", gateways=("10.2.0.254",))
     start = V4_START + int(ipaddress.ip_address("10.2.0.0"))
     assert opens == (Subnet("10.2.0.0/24", "10.2.0.254", start),)
-    layout = Layout.build(
+    layout = AddressLayout.build(
         NET, with_added_subnets(network, [Grant(NET, start, 256, A, A, NO_PARENT, opens=opens)])
     )
     assert [space.start for space in layout.spaces] == [0, start]
@@ -59,7 +64,7 @@ def test_ipv6_subnet_is_added_paired_with_ipv4_or_alone_in_an_ipv6_network():
     assert four.start == six.start
     (alone,) = plan(blue(V6), "fd00:2::/64")
     assert alone.start % 2**24 == 0
-    assert space_size((alone,)) == 65536
+    assert added_index_count((alone,)) == 65536
 
 
 @pytest.mark.parametrize(
@@ -82,8 +87,8 @@ def test_invalid_subnet_addition_is_refused_with_the_reason(network, texts, line
 def test_creator_owns_an_added_subnet_and_distributes_its_blocks():
     root = opening("10.2.0.0/24")
     network = with_added_subnets(blue(), [root])
-    space = Layout.build(NET, network).spaces[1]
-    dealt = distribute_initial_blocks(grant_item(root), space, [A, B])
+    space = AddressLayout.build(NET, network).spaces[1]
+    dealt = distribute_initial_blocks(grant_to_record(root), space, [A, B])
     book = book_of(GENESIS, root, *(item.body for item in dealt))
     assert (owner(book, "10.2.0.5", network), owner(book, "10.2.0.200", network)) == (A, B)
     assert owner(book, "10.1.0.5", network) == A
@@ -170,7 +175,7 @@ def test_addresses_stay_valid_after_a_cloned_host_adds_nested_subnets(one, other
     own = blue(V6) if ":" in one[0] else blue()
     grants = [opening(*texts, network=own) for texts in (one, other)]
     for order in (grants, grants[::-1]):
-        layout = Layout.build(NET, with_added_subnets(own, order))
+        layout = AddressLayout.build(NET, with_added_subnets(own, order))
         assert len(layout.spaces) == 2
         for grant in grants:
             last = ipaddress.ip_network(grant.opens[0].cidr)[100]
@@ -191,7 +196,7 @@ def test_id_of_a_grant_without_subnets_is_stable_across_releases():
 
 def test_root_grant_covers_all_initial_subnets_of_a_network():
     network = blue(V4, Subnet("10.2.0.0/25", "10.2.0.1", 256))
-    layout = Layout.build(NET, network)
+    layout = AddressLayout.build(NET, network)
     root = create_root_grant(NET, layout.end, A, [A, B])
     dealt = [item for space in layout.spaces for item in distribute_initial_blocks(root, space, [A, B])]
     book = book_of(root.body, *(item.body for item in dealt))
@@ -209,7 +214,7 @@ def test_start_index_and_id_of_an_added_subnet_are_stable_across_releases():
 
 
 def test_dual_stack_subnet_pair_has_the_size_of_its_ipv4_subnet():
-    assert space_size(plan(blue(), "10.2.0.0/15", "fd00:2::/64")[::-1]) == 2**17
+    assert added_index_count(plan(blue(), "10.2.0.0/15", "fd00:2::/64")[::-1]) == 2**17
 
 
 @pytest.mark.parametrize(

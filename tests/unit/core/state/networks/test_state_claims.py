@@ -3,8 +3,8 @@
 import msgspec
 
 from meshd.core.state.addresses.blocks import create_root_grant
-from meshd.core.state.addresses.grants import grant_item
-from meshd.core.state.networks.added_subnets import plan_addition, space_size
+from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.networks.added_subnets import added_index_count, plan_addition
 from meshd.core.state.networks.claims import NetworkResourceIndex
 from meshd.core.state.networks.prefixes import find_overlap
 from meshd.core.state.networks.subnets import parse_subnets
@@ -20,9 +20,9 @@ async def test_added_subnet_stays_claimed_when_the_network_record_changes(cluste
     network = Network("blue", "overlay", (Subnet("10.1.0.0/24", "10.1.0.1"),), 7, 1450, creator=PEER)
     root = create_root_grant(NET, 256, PEER, ())
     opens = plan_addition(NET, network, parse_subnets(["10.2.0.0/24"], "add-subnet"), ())
-    opening = Grant(NET, opens[0].start, space_size(opens), PEER, PEER, root.id, opens=opens)
+    opening = Grant(NET, opens[0].start, added_index_count(opens), PEER, PEER, root.id, opens=opens)
     labelled = msgspec.structs.replace(network, labels={"a": "b"})
-    for counter, item in enumerate((root, network, grant_item(opening), labelled)):
+    for counter, item in enumerate((root, network, grant_to_record(opening), labelled)):
         if isinstance(item, Network):
             item = Item(Kind.NETWORK, NET, Version(0, counter, PEER), item)
         cluster.node.records.accept(item, PEER, cluster.clock.now())

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from meshd.core.state.networks.docker import (
     CreateArguments,
     check_driver_and_options,
-    check_matches,
+    check_settings_match,
     read,
     record_id,
 )
@@ -60,9 +60,9 @@ def test_omitted_or_equal_docker_options_match_the_existing_network():
         rich, NetworkRequest("n", mtu=1450, vni=7, host_access=True, broadcast=True, options={"vip": "x"})
     )
     check_driver_and_options(YARD, NetworkRequest("n", "macvlan", parent="eth0", mode="vepa"))
-    check_matches(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
+    check_settings_match(rich, CreateArguments("id", {}, (V4, Subnet(V6.cidr, "")), internal=True, ipv6=True))
     for network in (rich, BLUE):
-        check_matches(network, CreateArguments("id", {}, (V4,)))
+        check_settings_match(network, CreateArguments("id", {}, (V4,)))
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_omitted_or_equal_docker_options_match_the_existing_network():
 )
 def test_existing_network_that_contradicts_the_docker_request_is_refused(network, wanted, words):
     with pytest.raises(Conflict, match=words):
-        check_matches(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
+        check_settings_match(network, replace(CreateArguments("id", {}, (V4,)), **wanted))
 
 
 @pytest.mark.parametrize(

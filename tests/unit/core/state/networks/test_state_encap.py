@@ -5,7 +5,7 @@ import pytest
 from meshd import config
 from meshd.config import VNI_MAX
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.encap import VNI_MIN, plan_mtu, plan_vni
+from meshd.core.state.networks.encap import VNI_MIN, choose_mtu, choose_vni
 from meshd.errors import BadRequest, Conflict, Unavailable
 from meshd.model import HostFacts, Network, Subnet
 
@@ -22,31 +22,31 @@ def host(name, mtu, v6=False):
 
 
 def test_automatic_vni_derives_from_the_network_id_and_avoids_low_numbers():
-    drawn = [plan_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
-    assert drawn == [plan_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
+    drawn = [choose_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
+    assert drawn == [choose_vni(bytes([n]) * 16, None, NetworkResourceIndex()) for n in range(100)]
     assert len(set(drawn)) > 95
     assert all(VNI_MIN <= vni <= VNI_MAX for vni in drawn)
 
 
 def test_automatic_vni_skips_numbers_in_use():
-    first = plan_vni(A, None, NetworkResourceIndex())
+    first = choose_vni(A, None, NetworkResourceIndex())
     assert (
-        plan_vni(A, None, NetworkResourceIndex([network("blue", first), network("red", first + 1)]))
+        choose_vni(A, None, NetworkResourceIndex([network("blue", first), network("red", first + 1)]))
         == first + 2
     )
 
 
 def test_vni_of_a_foreign_device_is_skipped_or_refused_naming_the_device():
-    first = plan_vni(A, None, NetworkResourceIndex())
+    first = choose_vni(A, None, NetworkResourceIndex())
     taken = {first: "device vx0 of this host", 42: "device vx1 of this host"}
-    assert plan_vni(A, None, NetworkResourceIndex(), taken) == first + 1
+    assert choose_vni(A, None, NetworkResourceIndex(), taken) == first + 1
     with pytest.raises(Conflict, match="vni 42 is used by device vx1 of this host"):
-        plan_vni(A, 42, NetworkResourceIndex(), taken)
+        choose_vni(A, 42, NetworkResourceIndex(), taken)
 
 
 def test_explicit_vni_may_be_below_the_automatic_range():
-    assert plan_vni(A, 1, NetworkResourceIndex([network("blue", 2)])) == 1
-    assert plan_vni(A, VNI_MAX, NetworkResourceIndex()) == VNI_MAX
+    assert choose_vni(A, 1, NetworkResourceIndex([network("blue", 2)])) == 1
+    assert choose_vni(A, VNI_MAX, NetworkResourceIndex()) == VNI_MAX
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_explicit_vni_may_be_below_the_automatic_range():
 )
 def test_out_of_range_or_used_vni_is_refused(vni, error, line):
     with pytest.raises(error) as caught:
-        plan_vni(A, vni, NetworkResourceIndex([network("blue", 77)]))
+        choose_vni(A, vni, NetworkResourceIndex([network("blue", 77)]))
     assert caught.value.what == line
 
 
@@ -83,7 +83,7 @@ def test_out_of_range_or_used_vni_is_refused(vni, error, line):
     ],
 )
 def test_network_mtu_derives_from_the_smallest_underlay_mtu(driver, wanted, hosts, mtu):
-    assert plan_mtu(driver, wanted, ipv6=False, creator=A, hosts=hosts) == mtu
+    assert choose_mtu(driver, wanted, ipv6=False, creator=A, hosts=hosts) == mtu
 
 
 @pytest.mark.parametrize(
@@ -119,7 +119,7 @@ def test_network_mtu_derives_from_the_smallest_underlay_mtu(driver, wanted, host
 )  # fmt: skip
 def test_unworkable_mtu_is_refused_with_the_sizes_involved(driver, wanted, ipv6, hosts, line):
     with pytest.raises(BadRequest) as caught:
-        plan_mtu(driver, wanted, ipv6=ipv6, creator=A, hosts=hosts)
+        choose_mtu(driver, wanted, ipv6=ipv6, creator=A, hosts=hosts)
     assert caught.value.what == line
 
 
@@ -135,30 +135,32 @@ def test_unworkable_mtu_is_refused_with_the_sizes_involved(driver, wanted, ipv6,
 def test_underlay_mtu_too_small_for_ipv6_is_refused_with_a_remedy(driver, wanted, remedy):
     narrow = {A: host("host1", 1250)}
     with pytest.raises(BadRequest, match=r"IPv6 .RFC 8200. needs 1280") as caught:
-        plan_mtu(driver, wanted, ipv6=True, creator=A, hosts=narrow)
+        choose_mtu(driver, wanted, ipv6=True, creator=A, hosts=narrow)
     assert caught.value.hint.endswith(remedy)
-    assert plan_mtu("bridge", 1280, ipv6=True, creator=A, hosts=narrow) == 1280
-    assert plan_mtu(driver, None, ipv6=False, creator=A, hosts=narrow) in (1200, 1250)
+    assert choose_mtu("bridge", 1280, ipv6=True, creator=A, hosts=narrow) == 1280
+    assert choose_mtu(driver, None, ipv6=False, creator=A, hosts=narrow) in (1200, 1250)
 
 
 def test_minimum_ipv4_and_ipv6_mtus_are_accepted():
-    assert plan_mtu("overlay", 576, ipv6=False, creator=A, hosts={}) == 576
-    assert plan_mtu("overlay", 1280, ipv6=True, creator=A, hosts={}) == 1280
+    assert choose_mtu("overlay", 576, ipv6=False, creator=A, hosts={}) == 576
+    assert choose_mtu("overlay", 1280, ipv6=True, creator=A, hosts={}) == 1280
 
 
 def test_automatic_vnis_wrap_around_until_all_are_in_use(monkeypatch):
     monkeypatch.setattr(config, "VNI_MAX", 4099)
     numbers = {4096, 4097, 4098, 4099}
     for free in numbers:
-        assert plan_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers - {free}, "a device")) == free
+        assert (
+            choose_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers - {free}, "a device")) == free
+        )
     with pytest.raises(Unavailable, match="every vni is in use"):
-        plan_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers, "a device"))
+        choose_vni(A, None, NetworkResourceIndex(), dict.fromkeys(numbers, "a device"))
 
 
 def test_mtu_exactly_at_the_limit_is_accepted():
-    assert plan_mtu("bridge", 65535, ipv6=False, creator=A, hosts={}) == 65535
-    assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={A: host("host1", 1330)}) == 1280
-    assert plan_mtu("overlay", None, ipv6=True, creator=A, hosts={}, encrypted=True) == 1370
+    assert choose_mtu("bridge", 65535, ipv6=False, creator=A, hosts={}) == 65535
+    assert choose_mtu("overlay", None, ipv6=True, creator=A, hosts={A: host("host1", 1330)}) == 1280
+    assert choose_mtu("overlay", None, ipv6=True, creator=A, hosts={}, encrypted=True) == 1370
 
 
 @pytest.mark.parametrize(
@@ -195,7 +197,7 @@ def test_underlay_mtu_too_small_for_ipv4_is_refused_with_a_remedy(
     driver, wanted, underlay, encrypted, why, hint
 ):
     with pytest.raises(BadRequest, match=f"{why}$") as caught:
-        plan_mtu(
+        choose_mtu(
             driver, wanted, ipv6=False, creator=A, hosts={A: host("host1", underlay)}, encrypted=encrypted
         )
     assert caught.value.hint == hint

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshd.core.state.networks.encap import plan_mtu
+from meshd.core.state.networks.encap import choose_mtu
 from meshd.core.state.networks.encrypted import (
     max_tunnel_packet_size,
     overlay_overhead,
@@ -57,4 +57,4 @@ def test_required_underlay_mtu_includes_wireguard_padding():
 )
 def test_an_encrypted_network_gets_jumbo_frames_only_on_request(underlay, address, wanted, mtu):
     hosts = {b"a": HostFacts(name="a", vtep=address, vxlan_port=4789, underlay_mtu=underlay, routes=())}
-    assert plan_mtu("overlay", wanted, ipv6=False, creator=b"a", hosts=hosts, encrypted=True) == mtu
+    assert choose_mtu("overlay", wanted, ipv6=False, creator=b"a", hosts=hosts, encrypted=True) == mtu

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from meshd.config import PoolSettings
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.claims import NetworkResourceIndex
-from meshd.core.state.networks.lan import MODES, OWN_MAC_MODES, ROUTED_MODES, vlan_of
-from meshd.core.state.networks.pools import ula48
+from meshd.core.state.networks.lan import MODES, OWN_MAC_MODES, ROUTED_MODES, parse_vlan_name
+from meshd.core.state.networks.pools import cluster_ula_prefix
 from meshd.core.state.networks.prefixes import find_overlap
 from meshd.core.state.networks.request import (
     KIND_OF_DRIVER,
@@ -79,7 +79,7 @@ def test_overlay_requested_by_name_only_gets_default_subnet_vni_and_mtu():
     )
     assert network.vni >= 4096
     assert network == plan()
-    assert Layout.build(ID, network).spaces[0].size == 4096
+    assert AddressLayout.build(ID, network).spaces[0].size == 4096
 
 
 def test_bridge_network_has_no_vni_and_uses_the_local_mtu():
@@ -87,13 +87,13 @@ def test_bridge_network_has_no_vni_and_uses_the_local_mtu():
     assert (network.vni, network.mtu, network.internal, network.labels) == (0, 1500, True, {"team": "a"})
     v4, v6 = (ipaddress.ip_network(subnet.cidr) for subnet in network.subnets)
     assert (v4.prefixlen, v6.prefixlen) == (24, 64)
-    assert v6.subnet_of(ula48(SECRET))
+    assert v6.subnet_of(cluster_ula_prefix(SECRET))
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
 def test_lan_network_gets_a_default_ipv6_subnet_from_the_cluster_ula(driver):
     _, v6 = plan(driver=driver, subnets=("10.45.0.0/24",), ipv6=True).subnets
-    assert ipaddress.ip_network(v6.cidr).subnet_of(ula48(SECRET))
+    assert ipaddress.ip_network(v6.cidr).subnet_of(cluster_ula_prefix(SECRET))
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_lan_network_may_overlap_host_routes_and_records_mode_and_parent(driver,
     network = plan(driver=driver, **lan)
     assert network.options == {"mode": mode}, "without --parent each host finds its own"
     assert (network.vni, network.subnets) == (0, (Subnet("192.168.0.0/24", "192.168.0.254"),))
-    space = Layout.build(ID, network).spaces[0]
+    space = AddressLayout.build(ID, network).spaces[0]
     assert space.why_reserved(254) == "the gateway", "the LAN's router is nobody else's"
     named = plan(driver=driver, parent="eth0.10", options={"default-route": "no"}, **lan)
     assert named.options == {"mode": mode, "parent": "eth0.10", "default-route": "no"}
@@ -297,7 +297,7 @@ def test_host_access_on_ipvlan_sets_an_option_that_keeps_earlier_versions_off_th
      ("eth0.10x", None), ("eth0.10000", None)],
 )  # fmt: skip
 def test_parent_name_with_a_numeric_suffix_is_a_vlan_subinterface(name, read):
-    assert vlan_of(name) == read
+    assert parse_vlan_name(name) == read
 
 
 def test_allow_option_is_validated_and_router_advertisements_enable_overlay_broadcast():

@@ -2,7 +2,12 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.networks.routed import check, families, parse, part_of_a_lan
+from meshd.core.state.networks.routed import (
+    check_routed_option,
+    parse_routed_families,
+    part_of_a_lan,
+    routed_address_lengths,
+)
 from meshd.errors import BadRequest
 from meshd.model import HostFacts
 
@@ -10,16 +15,16 @@ V4, V6 = "10.1.0.0/24", "2001:db8:77::/64"
 
 
 def test_routed_option_accepts_address_families_in_any_order():
-    assert parse("ipv6") == {16}
-    assert parse("ipv6 , ipv4") == {4, 16}
-    assert families({"routed": "ipv4"}) == {4}
-    assert families({"allow": "forwarding"}) == frozenset()
+    assert parse_routed_families("ipv6") == {16}
+    assert parse_routed_families("ipv6 , ipv4") == {4, 16}
+    assert routed_address_lengths({"routed": "ipv4"}) == {4}
+    assert routed_address_lengths({"allow": "forwarding"}) == frozenset()
 
 
 @pytest.mark.parametrize("text", ["", "yes", "ipv6,", "ipv6;ipv4"])
 def test_routed_option_refuses_an_unknown_address_family(text):
     with pytest.raises(BadRequest) as refused:
-        parse(text)
+        parse_routed_families(text)
     assert refused.value.hint == "use ipv6, ipv4 or ipv4,ipv6"
 
 
@@ -34,13 +39,13 @@ def test_routed_option_refuses_an_unknown_address_family(text):
 )
 def test_routed_option_is_refused_without_a_subnet_or_on_an_internal_network(asked, subnets, internal, words):
     with pytest.raises(BadRequest) as refused:
-        check({"routed": asked}, subnets, internal=internal)
+        check_routed_option({"routed": asked}, subnets, internal=internal)
     assert words in refused.value.hint
 
 
 def test_routed_option_is_accepted_with_a_subnet_of_its_family():
-    check({"routed": "ipv6"}, (V4, V6), internal=False)
-    check({}, (), internal=True)
+    check_routed_option({"routed": "ipv6"}, (V4, V6), internal=False)
+    check_routed_option({}, (), internal=True)
 
 
 def test_overlap_check_ignores_host_routes_that_enclose_a_routed_subnet():

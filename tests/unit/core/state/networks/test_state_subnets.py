@@ -4,13 +4,13 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.addresses.allocation import AddressesExhausted, choose
+from meshd.core.state.addresses.allocation import AddressesExhausted, choose_address_index
 from meshd.core.state.addresses.blocks import create_root_grant
 from meshd.core.state.addresses.grants import GrantBook
-from meshd.core.state.addresses.layout import Layout
-from meshd.core.state.addresses.usage import Usage
+from meshd.core.state.addresses.layout import AddressLayout
+from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.networks.lan import user_options
-from meshd.core.state.networks.prefixes import Prefixes, UsedPrefix
+from meshd.core.state.networks.prefixes import UsedPrefix, UsedPrefixSet
 from meshd.core.state.networks.request import why_unusable
 from meshd.core.state.networks.subnets import check_no_overlap, parse_subnets, with_address_plan
 from meshd.errors import BadRequest, Conflict
@@ -89,7 +89,7 @@ def test_ipv4_and_ipv6_subnets_are_paired_in_the_given_order():
 
 def test_last_ipv6_subnet_pairs_with_all_remaining_ipv4_subnets():
     network = plan("10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64")
-    layout = Layout.build(ID, network)
+    layout = AddressLayout.build(ID, network)
     assert [texts(space, space.start + 5) for space in layout.spaces] == [
         ("10.1.0.5/24", "fd00::5/64"),
         ("10.2.0.5/24", "fd00::105/64"),
@@ -134,9 +134,9 @@ def test_default_gateway_is_the_first_address_not_excluded():
 
 
 def test_ipv4_prefix_lengths_8_and_30_are_accepted():
-    small = Layout.build(ID, plan("10.1.0.0/30")).spaces[0]
+    small = AddressLayout.build(ID, plan("10.1.0.0/30")).spaces[0]
     assert small.usable(0, 4) == 1
-    assert Layout.build(ID, plan("10.0.0.0/8")).end == 2**24
+    assert AddressLayout.build(ID, plan("10.0.0.0/8")).end == 2**24
 
 
 def test_addresses_are_stored_in_canonical_form_without_duplicates():
@@ -209,7 +209,7 @@ def test_invalid_gateway_exclusion_or_ip_range_is_refused(subnets, wanted, line)
 
 
 def test_subnet_overlap_error_names_the_conflicting_route():
-    taken = [Prefixes([UsedPrefix(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
+    taken = [UsedPrefixSet([UsedPrefix(ipaddress.ip_network("10.0.0.0/8"), "route 10.0.0.0/8 of host2")])]
     check_no_overlap(parse_subnets(["11.0.0.0/24", "fd00::/64"]), taken)
     with pytest.raises(Conflict) as caught:
         check_no_overlap(parse_subnets(["11.0.0.0/24", "10.1.0.0/24"]), taken)
@@ -230,8 +230,8 @@ def test_ip_range_may_lie_anywhere_in_its_subnet(subnets, ip_range, first):
     network = plan(*subnets, ip_range=ip_range)
     assert why_unusable(ID, network) == ""
     assert user_options(network) == {}
-    (space,) = Layout.build(ID, network).spaces
-    chosen = choose(space, all_of(space), Usage(), HOST, 0.0)
+    (space,) = AddressLayout.build(ID, network).spaces
+    chosen = choose_address_index(space, all_of(space), IndexUsageTracker(), HOST, 0.0)
     assert tuple(str(ipaddress.ip_address(ip)) for ip in space.ips(chosen)) == first
 
 
@@ -240,17 +240,17 @@ def test_ipv6_range_near_the_subnet_start_needs_no_compatibility_option():
 
 
 def test_address_ending_in_zero_is_allocated_only_on_request():
-    (space,) = Layout.build(ID, plan("10.1.0.0/22")).spaces
-    book, usage, found = all_of(space), Usage(), set()
+    (space,) = AddressLayout.build(ID, plan("10.1.0.0/22")).spaces
+    book, usage, found = all_of(space), IndexUsageTracker(), set()
     for number in range(space.usable(*space.auto)):
-        index = choose(space, book, usage, HOST, 0.0)
+        index = choose_address_index(space, book, usage, HOST, 0.0)
         usage.reserve(ID, index, number.to_bytes(16, "big"))
         found.add(space.text(index))
     assert len(found) == 1024 - 2 - 1 - 3
     assert not any(text.endswith(".0") for text in found)
     with pytest.raises(AddressesExhausted):
-        choose(space, book, usage, HOST, 0.0)
-    assert choose(space, book, usage, HOST, 0.0, want=256) == 256, "who asks for one gets it"
+        choose_address_index(space, book, usage, HOST, 0.0)
+    assert choose_address_index(space, book, usage, HOST, 0.0, want=256) == 256, "who asks for one gets it"
 
 
 def test_subnets_exclusions_and_ranges_exactly_at_the_limits_are_accepted():

@@ -4,7 +4,7 @@ import ipaddress
 
 import pytest
 
-from meshd.core.state.addresses.layout import Layout
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.subnets import parse_subnets, with_address_plan
 from meshd.core.state.networks.vips import packed_vips, parse
 from meshd.errors import BadRequest
@@ -22,7 +22,7 @@ def test_vip_option_reserves_addresses_and_prefixes_of_both_families():
     network = plan("10.1.0.9 , 10.1.0.240/30,fd00::99", "10.1.0.0/24", "fd00::/64")
     named = [str(ipaddress.ip_address(ip)) for ip in packed_vips(network)]
     assert named == ["10.1.0.9", "10.1.0.240", "10.1.0.241", "10.1.0.242", "10.1.0.243", "fd00::99"]
-    space = Layout.build(ID, network).spaces[0]
+    space = AddressLayout.build(ID, network).spaces[0]
     assert [index for index in space.reserved if "virtual" in (space.why_reserved(index) or "")] == [
         9, 0x99, 240, 241, 242, 243
     ]  # fmt: skip

@@ -15,9 +15,9 @@ from meshd.core.plan.elements import DynamicElementStats
 from meshd.core.state.compose import PROJECT, SERVICE
 from meshd.features.endpoints.detach import detach
 from meshd.features.policy.audit import history, recorder
-from meshd.features.policy.audit.recorder import Recorder
-from meshd.features.policy.model.decide import decide
-from meshd.features.policy.model.peers import address_peer, endpoint_peer
+from meshd.features.policy.audit.recorder import DeniedFlowRecorder
+from meshd.features.policy.model.decide import decide_flow_verdict
+from meshd.features.policy.model.peers import peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.selectors import parse_port
 from meshd.features.policy.nftables import groups
 from meshd.features.policy.nftables.chains import DENIED_S, IN, OUT, OUTCOMES
@@ -90,14 +90,14 @@ class Audit(PolicySite):
         """Return whether a rule allows a flow."""
         network, policy = self.cluster.networks[self.id], self.cluster.features.policy.policies.of(self.id)
         ends = [
-            address_peer(network, packed(end))
+            peer_from_address(network, packed(end))
             if isinstance(end, str)
-            else endpoint_peer(end.endpoint, end.endpoint.ips[0])
+            else peer_from_endpoint(end.endpoint, end.endpoint.ips[0])
             for end in (source, destination)
         ]
         if groups.is_multicast_or_broadcast(network, ends[1].ip):
             return groups.may_send_to_group(policy, ends[0], ends[1].ip, *parse_port(port)[:2])
-        return bool(decide(policy, *ends, *parse_port(port)[:2]).rules)
+        return bool(decide_flow_verdict(policy, *ends, *parse_port(port)[:2]).rules)
 
     async def denied(self):
         return await self.ok("GET", "policy/denied")
@@ -280,7 +280,7 @@ async def test_the_history_survives_a_restart_and_a_damaged_file_is_set_aside(si
     site.send(await site.add("web", {"app": "web"}), VRRP, "112/ip")
 
     async def one_life():
-        own = Recorder(
+        own = DeniedFlowRecorder(
             cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,
@@ -309,7 +309,7 @@ async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
     cluster.settings = replace(cluster.settings, host=replace(cluster.settings.host, state_dir=str(tmp_path)))
     web, own = (
         await site.add("web", {"app": "web"}),
-        Recorder(
+        DeniedFlowRecorder(
             cluster.features.policy.policy_ctx,
             cluster.features.policy.enforcer,
             cluster.features.policy.domain_rules,

@@ -10,9 +10,9 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from meshd.core.plan.elements import key_fields
+from meshd.core.plan.elements import unpack_key_fields
 from meshd.features.policy.domains import lookupfiles, lookups, replies
-from meshd.features.policy.domains.replies import DomainRules
+from meshd.features.policy.domains.replies import DomainRuleEnforcer
 from meshd.model import text_ip
 from tests.support.policy_site import PolicySite
 
@@ -27,7 +27,9 @@ class Rig(PolicySite):
         host.settings = replace(host.settings, host=replace(host.settings.host, run_dir=str(folder)))
         self.connections = set()
         monkeypatch.setattr(
-            replies, "open_connections", lambda _: {(self.web.ips[0], packed(ip)) for ip in self.connections}
+            replies,
+            "read_open_connections",
+            lambda _: {(self.web.ips[0], packed(ip)) for ip in self.connections},
         )
         await self.shop()
         ((self.web_id, self.web),) = (each for each in host.endpoints.items() if each[1].name == "web")
@@ -53,7 +55,7 @@ class Rig(PolicySite):
         tables = self.cluster.features.policy.enforcer.tables
         tables.take_changes()
         return sorted(
-            text_ip(key_fields(each, tables.sets)[1]) for each in tables.wanted() if each.set == name
+            text_ip(unpack_key_fields(each, tables.sets)[1]) for each in tables.wanted() if each.set == name
         )
 
     async def passes(self, seconds):
@@ -167,7 +169,7 @@ async def test_a_full_table_forgets_the_oldest_unused_answer(rig, monkeypatch):
 
 def test_a_full_table_prefers_an_unused_address_to_a_second_name_of_a_used_one(monkeypatch):
     monkeypatch.setattr(lookups, "ANSWERS_MAX", 4)
-    table = lookups.Lookups()
+    table = lookups.EndpointDnsAnswers()
     table.in_use = {b"kept", b"busy"}
     for ip, name in ((b"kept", "a"), (b"busy", "b"), (b"busy", "c"), (b"idle", "d"), (b"busy", "e")):
         table.add(ip, name, 1.0)
@@ -182,7 +184,7 @@ async def test_a_restart_keeps_each_answer_for_the_rest_of_its_time(rig, tmp_pat
         await rig.look_up("api.example.com", ONE, ttl=ttl)
     (tmp_path / lookupfiles.FOLDER / ("0" * 32)).write_bytes(b"\xc1damaged")
     rig.world.time += 500
-    restarted = DomainRules(
+    restarted = DomainRuleEnforcer(
         rig.cluster,
         rig.cluster.features.dns.resolver,
         rig.cluster.features.dns.static_names,

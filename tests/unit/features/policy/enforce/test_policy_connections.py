@@ -12,24 +12,24 @@ def test_the_log_keeps_its_order_in_a_fraction_of_its_size():
     period = DumpWithLog()
     for chunks in (CHUNKS[:60], [], CHUNKS[60:]):
         period.record(chunks)
-    assert b"".join(period.whole_log()) == b"".join(CHUNKS)
+    assert b"".join(period.iter_log_buffers()) == b"".join(CHUNKS)
     assert period.log_bytes == sum(map(len, CHUNKS)) > 5 * len(msgspec.msgpack.encode(period))
 
 
 def test_a_log_from_the_previous_release_is_continued():
     period = msgspec.convert([{}, [b"old"]], DumpWithLog)
     period.record([b"new"])
-    assert ([*period.whole_log()], period.log_bytes) == ([b"old", b"new"], 6)
+    assert ([*period.iter_log_buffers()], period.log_bytes) == ([b"old", b"new"], 6)
 
 
 def test_a_full_log_stops_growing_but_still_empties_the_socket(monkeypatch):
     monkeypatch.setattr(connections, "LOG_BYTES", len(CHUNKS[0]))
     period, waiting = DumpWithLog(), iter(CHUNKS)
     period.record(waiting)
-    assert ([*period.whole_log()], [*waiting]) == ([b"".join(CHUNKS[:3])], [])
+    assert ([*period.iter_log_buffers()], [*waiting]) == ([b"".join(CHUNKS[:3])], [])
 
 
 def test_a_damaged_part_of_the_log_is_skipped():
     period = DumpWithLog(compressed=[b"damaged"])
     period.record([b"new"])
-    assert [*period.whole_log()] == [b"new"]
+    assert [*period.iter_log_buffers()] == [b"new"]

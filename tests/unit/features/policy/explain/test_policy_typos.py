@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from meshd.core.state.labels import DOCKER_IFNAME, mistyped
+from meshd.core.state.labels import DOCKER_IFNAME, find_typo_matches
 from tests.support.policy_site import PolicySite
 
 
@@ -11,12 +11,12 @@ from tests.support.policy_site import PolicySite
     "wanted", ["app=web", "app=wbe", "app=we", "app=webb", "app=wab", "App=WEB", "ap=web"]
 )
 def test_one_slip_is_a_typing_error(wanted):
-    assert mistyped([wanted, "tier=1"], ["app=db", "app=web", "tier=1"]) == ["app=web", "tier=1"]
+    assert find_typo_matches([wanted, "tier=1"], ["app=db", "app=web", "tier=1"]) == ["app=web", "tier=1"]
 
 
 @pytest.mark.parametrize("wanted", [["app=db"], ["app=bew"], ["role=web"], ["app=web", "tier=1"]])
 def test_other_labels_are_no_typing_error(wanted):
-    assert not mistyped(wanted, ["app=web"])
+    assert not find_typo_matches(wanted, ["app=web"])
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from meshd.core.plan import names
 from meshd.core.state.store import Store
 from meshd.errors import BadRequest
 from meshd.features.policy.model import records
-from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, decide
-from meshd.features.policy.model.peers import Peer, PeerRole, address_peer, endpoint_peer
+from meshd.features.policy.model.decide import EGRESS, INGRESS, Policy, decide_flow_verdict
+from meshd.features.policy.model.peers import FlowPeer, PeerRole, peer_from_address, peer_from_endpoint
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import SelectorIndex, matches, parse_port, parse_selector
 from meshd.model import Endpoint, Isolation, Network, Rule, Subnet
@@ -26,31 +26,31 @@ def ip(text):
     return ipaddress.ip_address(text).packed
 
 
-WEB = Peer(PeerRole.ENDPOINT, ip("10.0.0.2"), ("web1",), ("app=web", "tier=front"))
-DB = Peer(PeerRole.ENDPOINT, ip("10.0.0.3"), ("db1", "db"), ("app=db",))
-CACHE = Peer(PeerRole.ENDPOINT, ip("fd00::4"), ("cache",))
+WEB = FlowPeer(PeerRole.ENDPOINT, ip("10.0.0.2"), ("web1",), ("app=web", "tier=front"))
+DB = FlowPeer(PeerRole.ENDPOINT, ip("10.0.0.3"), ("db1", "db"), ("app=db",))
+CACHE = FlowPeer(PeerRole.ENDPOINT, ip("fd00::4"), ("cache",))
 HOST, OUTSIDE, UNKNOWN, DAEMON = (
-    address_peer(BLUE, ip(text)) for text in ("10.0.0.1", "192.0.2.9", "10.0.0.99", "169.254.53.53")
+    peer_from_address(BLUE, ip(text)) for text in ("10.0.0.1", "192.0.2.9", "10.0.0.99", "169.254.53.53")
 )
 PEERS = {"web": WEB, "db": DB, "cache": CACHE, "host": HOST, "outside": OUTSIDE, "unknown": UNKNOWN}
 
 
 def policy(*entries, **services):
-    by_id = {records.id_of(entry): entry for entry in entries}
+    by_id = {records.record_id_of(entry): entry for entry in entries}
     isolations = {id_: entry for id_, entry in by_id.items() if isinstance(entry, Isolation)}
     return Policy.of(isolations, {id_: by_id[id_] for id_ in by_id.keys() - isolations.keys()}, services)
 
 
 def test_nothing_is_dropped_until_an_endpoint_is_isolated():
-    assert decide(policy(Rule(NET, "web1", "db")), CACHE, DB, "tcp", 1).allowed
+    assert decide_flow_verdict(policy(Rule(NET, "web1", "db")), CACHE, DB, "tcp", 1).allowed
 
 
 def test_an_isolation_closes_only_its_direction_and_its_endpoints():
     closed = policy(Isolation(NET, "app=db"), Isolation(NET, "cache", egress=True))
-    assert decide(closed, WEB, DB, "tcp", 80).dropped == (INGRESS,)
-    assert decide(closed, CACHE, DB, "tcp", 80).dropped == (EGRESS, INGRESS)
-    assert decide(closed, DB, WEB, "tcp", 80).allowed
-    assert decide(closed, WEB, CACHE, "tcp", 80).allowed
+    assert decide_flow_verdict(closed, WEB, DB, "tcp", 80).dropped == (INGRESS,)
+    assert decide_flow_verdict(closed, CACHE, DB, "tcp", 80).dropped == (EGRESS, INGRESS)
+    assert decide_flow_verdict(closed, DB, WEB, "tcp", 80).allowed
+    assert decide_flow_verdict(closed, WEB, CACHE, "tcp", 80).allowed
 
 
 @pytest.mark.parametrize(
@@ -70,12 +70,14 @@ def test_an_isolation_closes_only_its_direction_and_its_endpoints():
 )
 def test_a_rule_admits_the_peers_of_its_selector(selector, admitted):
     closed = policy(Isolation(NET, "*"), Rule(NET, selector, "app=db"))
-    assert {name for name, peer in PEERS.items() if decide(closed, peer, DB, "udp", 9).allowed} == admitted
+    assert {
+        name for name, peer in PEERS.items() if decide_flow_verdict(closed, peer, DB, "udp", 9).allowed
+    } == admitted
 
 
 @pytest.mark.parametrize("address", ["fe80::1", "ff02::1", "224.0.0.251", "255.255.255.255"])
 def test_addresses_that_never_leave_the_network_are_not_outside(address):
-    assert not matches(parse_selector("outside"), address_peer(BLUE, ip(address)))
+    assert not matches(parse_selector("outside"), peer_from_address(BLUE, ip(address)))
 
 
 def test_a_rule_with_ports_admits_no_other_port_or_protocol():
@@ -85,41 +87,43 @@ def test_a_rule_with_ports_admits_no_other_port_or_protocol():
         Rule(NET, "*", "cache", ("icmp",)),
     )
     flows = [("tcp", 5432), ("udp", 5432), ("udp", 59), ("udp", 60), ("udp", 70), ("udp", 71), ("icmp", 0)]
-    assert [f for f in flows if decide(closed, WEB, DB, *f).allowed] == [
+    assert [f for f in flows if decide_flow_verdict(closed, WEB, DB, *f).allowed] == [
         ("tcp", 5432),
         ("udp", 60),
         ("udp", 70),
     ]
-    assert [f for f in flows if decide(closed, WEB, CACHE, *f).allowed] == [("icmp", 0)]
+    assert [f for f in flows if decide_flow_verdict(closed, WEB, CACHE, *f).allowed] == [("icmp", 0)]
 
 
 def test_audit_drops_nothing_unless_another_isolation_does():
     audit = Isolation(NET, "*", audit=True)
-    verdict = decide(policy(audit), WEB, DB, "tcp", 1)
+    verdict = decide_flow_verdict(policy(audit), WEB, DB, "tcp", 1)
     assert verdict.allowed
     assert verdict.audited == (INGRESS,)
-    assert not decide(policy(audit, Isolation(NET, "db")), WEB, DB, "tcp", 1).allowed
+    assert not decide_flow_verdict(policy(audit, Isolation(NET, "db")), WEB, DB, "tcp", 1).allowed
 
 
 def test_dns_queries_and_health_checks_need_no_rule():
     closed = policy(Isolation(NET, "*"), Isolation(NET, "*", egress=True))
     resolver = OUTSIDE._replace(resolver=True)
-    assert decide(closed, WEB, DAEMON, "udp", 53).exempt
-    assert decide(closed, WEB, resolver, "tcp", 53).exempt
-    assert decide(closed, DAEMON, WEB, "tcp", 80).exempt
+    assert decide_flow_verdict(closed, WEB, DAEMON, "udp", 53).exempt
+    assert decide_flow_verdict(closed, WEB, resolver, "tcp", 53).exempt
+    assert decide_flow_verdict(closed, DAEMON, WEB, "tcp", 80).exempt
     assert not any(
-        decide(closed, WEB, *flow).allowed
+        decide_flow_verdict(closed, WEB, *flow).allowed
         for flow in [(resolver, "tcp", 80), (OUTSIDE, "udp", 53), (DB, "udp", 53)]
     )
 
 
 def test_an_endpoint_is_isolated_while_its_labels_are_pending():
-    assert not decide(policy(Isolation(NET, "app=db")), WEB, CACHE._replace(pending=True), "tcp", 1).allowed
+    assert not decide_flow_verdict(
+        policy(Isolation(NET, "app=db")), WEB, CACHE._replace(pending=True), "tcp", 1
+    ).allowed
 
 
 def test_a_hosts_own_endpoint_is_the_host_and_is_never_isolated():
-    own = endpoint_peer(Endpoint(NET, ME, "db", 1, (), bytes(6), names.host(NET)))
-    assert decide(policy(Isolation(NET, "*")), WEB, own, "tcp", 1).allowed
+    own = peer_from_endpoint(Endpoint(NET, ME, "db", 1, (), bytes(6), names.host(NET)))
+    assert decide_flow_verdict(policy(Isolation(NET, "*")), WEB, own, "tcp", 1).allowed
     assert not matches(parse_selector("db"), own)
 
 
@@ -132,17 +136,17 @@ def test_a_rule_that_names_a_service_means_its_backends_and_their_port():
         Rule(NET, "shop", "db"),
         shop=shop,
     )
-    assert decide(closed, CACHE, shop.peer(), "tcp", 8000).allowed
-    assert decide(closed, CACHE, WEB, "tcp", 8000).allowed
-    assert not decide(closed, CACHE, WEB, "tcp", 80).allowed
-    assert decide(closed, WEB, DB, "tcp", 1).allowed
+    assert decide_flow_verdict(closed, CACHE, shop.peer(), "tcp", 8000).allowed
+    assert decide_flow_verdict(closed, CACHE, WEB, "tcp", 8000).allowed
+    assert not decide_flow_verdict(closed, CACHE, WEB, "tcp", 80).allowed
+    assert decide_flow_verdict(closed, WEB, DB, "tcp", 1).allowed
 
 
 def test_records_that_only_a_later_version_can_read_fail_closed():
     closed = policy(
         Isolation(NET, "app in (x)"), Rule(NET, "app in (web)", "*"), Rule(NET, "*", "*", rest=("weekdays",))
     )
-    assert not decide(closed, WEB, DB, "tcp", 1).allowed
+    assert not decide_flow_verdict(closed, WEB, DB, "tcp", 1).allowed
 
 
 @pytest.mark.parametrize(
@@ -224,7 +228,7 @@ def test_the_deltas_add_up_to_the_permits_of_a_policy_built_at_once(seed):
     for _ in range(100):
         if rng.random() < 0.7:
             rule = Rule(NET, rng.choice(ends), rng.choice(ends), rng.choice([(), ("80/tcp",), ("8000/tcp",)]))
-            delta = changing.put_rule(records.id_of(rule), rng.choice([rule, None]))
+            delta = changing.put_rule(records.record_id_of(rule), rng.choice([rule, None]))
         else:
             served = PolicyService(
                 parse_selector(rng.choice(ends[2:])), {("tcp", 80): rng.choice([80, 8000])}
@@ -240,19 +244,19 @@ def test_the_deltas_add_up_to_the_permits_of_a_policy_built_at_once(seed):
 
 def test_an_endpoint_stays_isolated_in_whatever_order_a_replacement_arrives():
     old, new = (
-        records.entry_record(Isolation(NET, text), None, ME, local=False) for text in ("db", "app=db")
+        records.build_policy_record(Isolation(NET, text), None, ME, local=False) for text in ("db", "app=db")
     )
-    for order in itertools.permutations([new, records.tombstone(old, ME, [new])]):
-        store, policies = Store(bytes(32)), records.Policies()
+    for order in itertools.permutations([new, records.build_tombstone(old, ME, [new])]):
+        store, policies = Store(bytes(32)), records.PoliciesByNetwork()
         for item in (old, *order):
             policies.follow(*store.merge(item))
-            assert not decide(policies.of(NET), WEB, DB, "tcp", 1).allowed
+            assert not decide_flow_verdict(policies.of(NET), WEB, DB, "tcp", 1).allowed
         assert policies.of(NET).isolations.keys() == {new.id}
 
 
 def test_a_record_that_changes_its_network_leaves_nothing_on_the_first():
-    store, policies = Store(bytes(32)), records.Policies()
-    item = records.entry_record(Rule(NET, "*", "*"), None, ME, local=False)
+    store, policies = Store(bytes(32)), records.PoliciesByNetwork()
+    item = records.build_policy_record(Rule(NET, "*", "*"), None, ME, local=False)
     moved = replace(item, version=item.version._replace(counter=1), body=Rule(ME, "*", "*"))
     for each in (item, moved):
         policies.follow(*store.merge(each))

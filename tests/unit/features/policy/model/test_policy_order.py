@@ -7,19 +7,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.features.policy.model import records
-from meshd.features.policy.model.decide import decide
+from meshd.features.policy.model.decide import decide_flow_verdict
 from meshd.features.policy.model.order import State, order
-from meshd.features.policy.model.peers import Peer, PeerRole
+from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import parse_selector
 from meshd.model import Isolation, Rule
 
 NET = b"n" * 16
 PEERS = [
-    Peer(PeerRole.ENDPOINT, names=("one",), labels=("app=a",)),
-    Peer(PeerRole.ENDPOINT, names=("two",), labels=("app=b",)),
-    Peer(PeerRole.ENDPOINT, names=("front",), labels=("app=a", "tier=x")),
-    Peer(PeerRole.OUTSIDE),
+    FlowPeer(PeerRole.ENDPOINT, names=("one",), labels=("app=a",)),
+    FlowPeer(PeerRole.ENDPOINT, names=("two",), labels=("app=b",)),
+    FlowPeer(PeerRole.ENDPOINT, names=("front",), labels=("app=a", "tier=x")),
+    FlowPeer(PeerRole.OUTSIDE),
 ]
 FLOWS = [(*ends, "tcp", port) for ends in itertools.permutations(PEERS, 2) for port in (80, 8000)]
 GROUPS = ["app=a", "app=b", "tier=x"]
@@ -27,7 +27,7 @@ ENDS = st.sampled_from(["front", "back", "front", "back", "outside", "*", *GROUP
 
 
 def by_id(entries):
-    return {records.id_of(entry): entry for entry in entries}
+    return {records.record_id_of(entry): entry for entry in entries}
 
 
 ISOLATIONS = st.builds(
@@ -53,7 +53,7 @@ STATES = st.builds(
 
 def allowed(state):
     policy = state.policy()
-    return {flow for flow in FLOWS if decide(policy, *flow).allowed}
+    return {flow for flow in FLOWS if decide_flow_verdict(policy, *flow).allowed}
 
 
 def states_between(old, new, rng):
@@ -63,7 +63,7 @@ def states_between(old, new, rng):
     def changes(step):
         for entry in (*step.add, *step.remove):
             table = state.rules if isinstance(entry, Rule) else state.isolations
-            yield table, records.id_of(entry), entry if entry in step.add else None
+            yield table, records.record_id_of(entry), entry if entry in step.add else None
 
     services = [
         (state.services, name, new.services.get(name)) for name in sorted({*old.services, *new.services})
@@ -100,7 +100,7 @@ def test_a_rule_does_not_join_one_services_old_backends_to_anothers_new_ones():
     )
     for seed in range(4):
         for state in states_between(old, new, random.Random(seed)):
-            assert not decide(state.policy(), PEERS[0], PEERS[2], "tcp", 80).allowed
+            assert not decide_flow_verdict(state.policy(), PEERS[0], PEERS[2], "tcp", 80).allowed
 
 
 @given(STATES)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from meshd.features.policy.model.selectors import HOST
-from meshd.features.policy.nftables.classes import ClassNumbers, PeerClass
+from meshd.features.policy.nftables.classes import PeerClass, PeerClassNumbers
 from meshd.features.policy.nftables.needs import VERDICTS
 from tests.support.policy import LOCAL, NET, NETWORK, REMOTE, Model, port
 
@@ -100,7 +100,7 @@ def test_ipv6_is_tracked_once_a_container_can_send_it(why):
 
 
 def test_classes_whose_hashes_collide_get_different_numbers():
-    numbers, peers = ClassNumbers(), PeerClass(4, frozenset([HOST]))
+    numbers, peers = PeerClassNumbers(), PeerClass(4, frozenset([HOST]))
     first, second = (numbers.take(NET, peers) for _ in range(2))
     numbers.release(first)
     assert numbers.take(NET, peers) == first != second

@@ -195,19 +195,19 @@ async def test_a_newer_service_loses_only_the_ports_that_an_older_one_published_
 )
 def test_a_label_takes_the_options(label, canonical):
     name, settings, _ = labelspec.parse(label, "web")
-    assert labelspec.text(name, settings) == canonical
+    assert labelspec.format_label(name, settings) == canonical
     assert labelspec.parse(canonical, "")[:2] == (name, settings)
 
 
 def test_a_range_is_listed_port_by_port_for_policy_and_dns():
-    assert spec.port_maps(("1-2:11-12/udp",)) == ((1, 11, "udp"), (2, 12, "udp"))
+    assert spec.expand_port_maps(("1-2:11-12/udp",)) == ((1, 11, "udp"), (2, 12, "udp"))
 
 
 def test_udp_flows_of_a_shared_port_are_judged_by_the_service_on_their_address():
-    first, second, stale = packed("10.9.0.5"), packed("10.9.0.6"), flows.StaleFlows()
+    first, second, stale = packed("10.9.0.5"), packed("10.9.0.6"), flows.StaleUdpFlowTracker()
     for ip, backend in ((PRIVATE, first), (PUBLIC, second)):
         ports = portranges.parse("publish", f"{ip}:50-59/udp")._replace(target=0)
-        stale.note({}, {flows.Frontend(4, None, ports): frozenset({(backend, 150)})})
+        stale.note({}, {flows.UdpFrontend(4, None, ports): frozenset({(backend, 150)})})
     local = {*map(packed, (PRIVATE, PUBLIC, "192.0.2.1"))}
 
     def is_stale(ip, backend, port):

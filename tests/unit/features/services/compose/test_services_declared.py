@@ -76,7 +76,7 @@ class Site:
             ]
         )
         if earlier:
-            await amend.update(host, id_, lambda endpoint: replace(endpoint, declares=None))
+            await amend.update_endpoint_record(host, id_, lambda endpoint: replace(endpoint, declares=None))
         self._hosts[id_] = host
         if settle:
             await self.settle()
@@ -211,7 +211,9 @@ async def test_a_service_follows_the_label_at_the_end_of_a_rolling_update(site):
     for host in site.world.hosts:
         assert "shop-3 on host1 has 'web 80:8000/tcp'" in site.alarm(host=host)
         assert "shop-2 on host2 has 'web 80:80/tcp publish=8080:80/tcp" in site.alarm(host=host)
-    await amend.update(site.two, second, lambda endpoint: replace(endpoint, health="stopping"))
+    await amend.update_endpoint_record(
+        site.two, second, lambda endpoint: replace(endpoint, health="stopping")
+    )
     await site.settle()
     after = site.service()
     assert (after.ports, after.published, after.https) == (("80:8000/tcp",), (), ())

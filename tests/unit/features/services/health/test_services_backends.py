@@ -14,7 +14,7 @@ from meshd.features.diagnose import collect
 from meshd.features.diagnose.facts import HostEvidence, NoAnswerReason, Reply
 from meshd.features.diagnose.requests import TraceRequest
 from meshd.features.dns import message
-from meshd.features.dns.zone import Client, Zone
+from meshd.features.dns.zone import QuerySender, Zone
 from meshd.features.endpoints import amend
 from meshd.features.endpoints.detach import detach
 from meshd.features.services import manage
@@ -47,7 +47,7 @@ class Site:
         if delay := self.delay(route.address):
             await trio.sleep(min(delay, check.timeout_s))
             if delay > check.timeout_s:
-                return probe.TimedOut("no answer")
+                return probe.TimeoutReason("no answer")
         result = self.results.get(route.address, "")
         if isinstance(result, Exception):
             raise result
@@ -204,7 +204,9 @@ async def test_any_host_drains_and_undrains_a_backend(autojump_clock, monkeypatc
     async with running(monkeypatch) as site:
         found = await set_draining(site.one, site.web2.id, draining=True)
         assert (found.name, found.host, site.states()) == ("web2", "host2", ["ready", "draining"])
-        await amend.update(site.two, site.web2.id, lambda endpoint: replace(endpoint, health="stopping"))
+        await amend.update_endpoint_record(
+            site.two, site.web2.id, lambda endpoint: replace(endpoint, health="stopping")
+        )
         await set_draining(site.one, site.web2.id, draining=False)
         assert site.states() == ["ready", "ready"]
         assert site.events("endpoint-readiness") == ["endpoint-readiness"] * 2
@@ -252,7 +254,7 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
             DnsNames(host.features.services.service_table),
         )
         client, (address,) = (
-            Client((site.network.id,)),
+            QuerySender((site.network.id,)),
             host.features.services.service_table[site.service].ips,
         )
         await set_draining(host, site.web1.id, draining=True)
@@ -260,7 +262,7 @@ async def test_dns_gives_the_services_address_and_on_request_its_backends(autoju
             for name, ip in (("web", address), ("all.web", site.web2.endpoint.ips[0])):
                 answer = zone.answer(name + suffix, message.A, client)
                 assert (answer.count, answer.data[-4:]) == (1, ip)
-        assert zone.answer("web", message.A, Client(())) is None
+        assert zone.answer("web", message.A, QuerySender(())) is None
         assert b"\3web\4blue" in zone.answer(ip_address(address).reverse_pointer, message.PTR, client).data
 
 
@@ -271,7 +273,7 @@ def hosts_answer(monkeypatch, facts):
         found = facts or NoAnswerReason("no daemon runs", "start it")
         return replace(path, facts={end.host: found for end in (path.source, path.target)})
 
-    monkeypatch.setattr(collect, "with_evidence", with_evidence)
+    monkeypatch.setattr(collect, "collect_path_evidence", with_evidence)
 
 
 async def test_trace_shows_the_port_mapping_if_a_backend_refuses(autojump_clock, monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.core.state import readiness
-from meshd.core.state.checkresults import Result, result
+from meshd.core.state.checkresults import HealthCheckResult, get_check_result
 from meshd.errors import BadRequest
 from meshd.features.services import manage
 from meshd.features.services.health import probe, required
@@ -40,14 +40,14 @@ class Shop:
             raise behaviour
         if behaviour == HANGS:
             await trio.sleep(check.timeout_s)
-            return probe.TimedOut("no answer")
+            return probe.TimeoutReason("no answer")
         return behaviour
 
     def set(self, number, behaviour, family=0):
         self.behaviour[text_ip(self.backends[number].endpoint.ips[family])] = behaviour
 
     def result(self, number, version=4):
-        return result(self.host.endpoints[self.backends[number].id], "shop", version)
+        return get_check_result(self.host.endpoints[self.backends[number].id], "shop", version)
 
     def active(self):
         return sorted(
@@ -94,7 +94,9 @@ async def test_the_interval_and_both_counts_are_followed(autojump_clock, monkeyp
             shop.set(0, behaviour)
             await trio.sleep(10)
             seen.append(shop.result(0))
-        assert seen == [Result.PASSING] * 6 + [Result.FAILING] * 4 + [Result.PASSING]
+        assert seen == [HealthCheckResult.PASSING] * 6 + [HealthCheckResult.FAILING] * 4 + [
+            HealthCheckResult.PASSING
+        ]
         assert len(shop.runs) == 12
 
 
@@ -166,7 +168,7 @@ async def test_an_application_that_listens_only_on_ipv4_raises_no_alarm(autojump
 async def test_an_address_that_cannot_be_checked_follows_the_first(autojump_clock, monkeypatch):
     async with running(monkeypatch, 1, ipv6=True) as shop:
         shop.set(0, probe.CheckNotStarted("no such address"), family=1)
-        for behaviour, expected in ((REFUSES, Result.FAILING), ("", Result.PASSING)):
+        for behaviour, expected in ((REFUSES, HealthCheckResult.FAILING), ("", HealthCheckResult.PASSING)):
             shop.set(0, behaviour)
             await trio.sleep(3)
             assert shop.result(0, 6) is expected
@@ -217,7 +219,7 @@ async def test_a_flapping_backend_raises_one_steady_alarm(autojump_clock, monkey
 def test_a_label_has_the_checks_settings_as_words():
     settings = labelspec.parse("check-timeout=5 80 check=https:/up check-host=a.example", "shop").settings
     assert settings.check == "https:/up host=a.example timeout=5s"
-    assert labelspec.parse(labelspec.text("shop", settings), "").settings == settings
+    assert labelspec.parse(labelspec.format_label("shop", settings), "").settings == settings
     for label in ("80 check-timeout=5s", "80 check=tcp check-failures=2 check-failures=3", "80 check-x=1"):
         with pytest.raises(BadRequest):
             labelspec.parse(label, "shop")

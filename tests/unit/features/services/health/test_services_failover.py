@@ -19,7 +19,7 @@ from meshd.features.services.health import liveness
 from meshd.features.services.model.spec import ServiceRequest
 from meshd.messages import Restarting
 from meshd.model import Rank
-from meshd.system.agent.reports import PortsChanged
+from meshd.system.agent.reports import VethStateChanged
 from tests.support.attaching import ask, made
 from tests.support.world import World, attach
 
@@ -68,19 +68,19 @@ class Site:
         """Let the second host announce a restart."""
         host = self.two.me
         announcement = Restarting(host, self.one.members[host].incarnation, 30_000)
-        self.one.node.swim._peer_states.handle_restart(host, announcement, self.one.clock.now())
+        self.one.node.swim._peer_states.handle_restart_notice(host, announcement, self.one.clock.now())
         self.one.features.services.absence.restarting(MemberRestarting(host, 30))
         await trio.sleep(LONG_S)
 
     async def port_changed(self):
-        self.two.features.services.link_watch.changed(PortsChanged({self.web2.attachment.host_if}))
+        self.two.features.services.link_watch.changed(VethStateChanged({self.web2.attachment.host_if}))
         await trio.sleep(1)
 
 
 @asynccontextmanager
 async def running(monkeypatch):
     site = Site()
-    monkeypatch.setattr(frames, "send_frame", site.send_frame)
+    monkeypatch.setattr(frames, "send_vxlan_frame", site.send_frame)
     await made(site.one)
     web1 = await attach(site.one, ask(name="web1", labels={"app": "web"}))
     site.web2 = await attach(site.two, ask(name="web2", labels={"app": "web"}))
@@ -291,6 +291,6 @@ async def test_cleanup_is_retried_after_a_kernel_error(autojump_clock, monkeypat
 
 
 def test_a_neighbour_solicitation_has_a_valid_checksum():
-    frame = liveness.probe_frame(b"\2" * 6, b"\4" * 6, ip_address("fd00::5").packed)
+    frame = liveness.build_probe_frame(b"\2" * 6, b"\4" * 6, ip_address("fd00::5").packed)
     summed = frame[22:] + len(frame[54:]).to_bytes(2) + b"\0\x3a"
     assert sum(int.from_bytes(summed[at : at + 2]) for at in range(0, len(summed), 2)) % 0xFFFF == 0

@@ -9,7 +9,7 @@ import trio
 
 from meshd.core.plan.names import NAME_SERVERS
 from meshd.features.services.health import probe
-from meshd.features.services.model.checkspec import Check
+from meshd.features.services.model.checkspec import HealthCheck
 from meshd.model import Endpoint, Network, Subnet
 from tests.support.certificates import expired_certificate
 
@@ -58,7 +58,7 @@ async def server(*pieces, hangs=False, tls=None):
 )
 async def test_an_http_check_passes_below_status_400(pieces, failure):
     async with server(*pieces) as (port, requests):
-        found = await probe.probe(LOOPBACK, Check(port, "/ready", timeout_s=30))
+        found = await probe.probe(LOOPBACK, HealthCheck(port, "/ready", timeout_s=30))
     assert found.endswith(failure)
     assert bool(found) == bool(failure)
     assert [each.split(b"\r\n")[0] for each in requests] == [b"GET /ready HTTP/1.1"]
@@ -66,9 +66,9 @@ async def test_an_http_check_passes_below_status_400(pieces, failure):
 
 async def test_a_silent_server_passes_a_tcp_check_but_not_an_http_check():
     async with server(hangs=True) as (port, _):
-        assert await probe.probe(LOOPBACK, Check(port, "", timeout_s=30)) == ""
-        found = await probe.probe(LOOPBACK, Check(port, "/", timeout_s=0.05))
-    assert isinstance(found, probe.TimedOut)
+        assert await probe.probe(LOOPBACK, HealthCheck(port, "", timeout_s=30)) == ""
+        found = await probe.probe(LOOPBACK, HealthCheck(port, "/", timeout_s=0.05))
+    assert isinstance(found, probe.TimeoutReason)
     assert found.endswith("does not answer within 0.05 s")
 
 
@@ -85,36 +85,39 @@ def certified(tmp_path):
 async def test_an_https_check_names_the_host_and_accepts_any_certificate(certified, host, name):
     context, names = certified
     async with server(b"HTTP/1.1 503 Busy\r\n\r\n", tls=context) as (port, requests):
-        found = await probe.probe(LOOPBACK, Check(port, "/", tls=True, host=host, timeout_s=30))
+        found = await probe.probe(LOOPBACK, HealthCheck(port, "/", tls=True, host=host, timeout_s=30))
     assert (found, names) == ("GET / returns status 503", [name])
     assert f"\r\nHost: {host or f'127.0.0.1:{port}'}\r\n".encode() in requests[0]
 
 
 async def test_an_https_check_of_a_plain_server_says_that_tls_failed():
     async with server(b"HTTP/1.1 400 Bad Request\r\n\r\n") as (port, _):
-        assert "TLS failed (" in await probe.probe(LOOPBACK, Check(port, "/", tls=True, timeout_s=30))
+        assert "TLS failed (" in await probe.probe(LOOPBACK, HealthCheck(port, "/", tls=True, timeout_s=30))
 
 
 async def test_a_good_status_counts_even_if_the_body_never_ends():
     async with server(b"HTTP/1.1 200 OK\r\n\r\n", hangs=True) as (port, _):
-        assert await probe.probe(LOOPBACK, Check(port, "/", timeout_s=30)) == ""
+        assert await probe.probe(LOOPBACK, HealthCheck(port, "/", timeout_s=30)) == ""
 
 
 async def test_a_closed_port_fails():
     with trio.socket.socket() as bound:
         await bound.bind(("127.0.0.1", 0))
         assert "connection refused" in await probe.probe(
-            LOOPBACK, Check(bound.getsockname()[1], "", timeout_s=30)
+            LOOPBACK, HealthCheck(bound.getsockname()[1], "", timeout_s=30)
         )
 
 
 async def test_a_missing_bridge_says_nothing_about_the_backend():
     with pytest.raises(probe.CheckNotStarted, match="No such device"):
-        await probe.probe(LOOPBACK._replace(device="mo-missing"), Check(1, ""))
+        await probe.probe(LOOPBACK._replace(device="mo-missing"), HealthCheck(1, ""))
 
 
 @pytest.mark.parametrize(("internal", "source"), [(False, "10.2.0.1"), (True, NAME_SERVERS[0])])
 def test_a_check_comes_from_the_gateway_of_the_backends_subnet_if_there_is_one(internal, source):
     subnets = (Subnet("10.1.0.0/24", "10.1.0.1"), Subnet("10.2.0.0/24", "10.2.0.1"))
     endpoint = Endpoint(b"n" * 16, b"h" * 16, "web", 0, (ip_address("10.2.0.9").packed,), bytes(6), "eth0")
-    assert probe.route_to(Network("blue", "overlay", subnets, internal=internal), endpoint).source == source
+    assert (
+        probe.choose_probe_target(Network("blue", "overlay", subnets, internal=internal), endpoint).source
+        == source
+    )

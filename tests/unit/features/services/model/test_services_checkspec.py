@@ -3,22 +3,22 @@
 import pytest
 
 from meshd.errors import BadRequest
-from meshd.features.services.model.checkspec import Check, parse
+from meshd.features.services.model.checkspec import HealthCheck, parse
 
 
 @pytest.mark.parametrize(
     ("text", "check"),
     [
-        ("tcp", Check(0, "")),
-        ("tcp:5432", Check(5432, "")),
-        ("http", Check(0, "/")),
-        ("http:/ready?deep=1", Check(0, "/ready?deep=1")),
-        ("http:9000:/a:b", Check(9000, "/a:b")),
-        ("http:/a,timeout=5s", Check(0, "/a,timeout=5s")),
-        ("https", Check(0, "/", tls=True)),
-        ("https:8443:/up host=shop.example:443", Check(8443, "/up", tls=True, host="shop.example:443")),
-        ("tcp  interval=2m timeout=250ms", Check(0, "", timeout_s=0.25, interval_s=120)),
-        ("tcp successes=3 failures=1 timeout=10", Check(0, "", timeout_s=10, failures=1, successes=3)),
+        ("tcp", HealthCheck(0, "")),
+        ("tcp:5432", HealthCheck(5432, "")),
+        ("http", HealthCheck(0, "/")),
+        ("http:/ready?deep=1", HealthCheck(0, "/ready?deep=1")),
+        ("http:9000:/a:b", HealthCheck(9000, "/a:b")),
+        ("http:/a,timeout=5s", HealthCheck(0, "/a,timeout=5s")),
+        ("https", HealthCheck(0, "/", tls=True)),
+        ("https:8443:/up host=shop.example:443", HealthCheck(8443, "/up", tls=True, host="shop.example:443")),
+        ("tcp  interval=2m timeout=250ms", HealthCheck(0, "", timeout_s=0.25, interval_s=120)),
+        ("tcp successes=3 failures=1 timeout=10", HealthCheck(0, "", timeout_s=10, failures=1, successes=3)),
     ],
 )
 def test_a_check_is_parsed_and_written_back(text, check):

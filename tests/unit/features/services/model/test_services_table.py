@@ -12,7 +12,7 @@ from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.features.services.balancing import elements, pools
 from meshd.features.services.balancing.balancer import Balancer
-from meshd.features.services.balancing.flows import StaleFlows
+from meshd.features.services.balancing.flows import StaleUdpFlowTracker
 from meshd.features.services.model.table import Backend, ServiceTable, is_backend_of, service_id
 from meshd.model import Endpoint, Network, Service
 from tests.lab.labtools import long_except
@@ -57,7 +57,7 @@ class Site:
     def flush(self):
         while self.dirty:
             self.balancer.refresh(self.dirty.popitem()[0])
-        stale, self.balancer.stale_flows = self.balancer.stale_flows, StaleFlows()
+        stale, self.balancer.stale_flows = self.balancer.stale_flows, StaleUdpFlowTracker()
         return stale
 
     def active(self):
