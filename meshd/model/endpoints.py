@@ -66,7 +66,7 @@ class Released(Extensible, frozen=True, array_like=True, gc=False):
 
     ``index`` is the endpoint's address index, which is not reused for a while. If the endpoint's IPv4 and
     IPv6 addresses have different indices, ``index`` holds a hash of one of the addresses instead
-    (``reuse_index`` in state/addresses/singles.py).
+    (``address_reuse_key`` in state/addresses/singles.py).
     """
 
     network: Id16

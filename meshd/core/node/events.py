@@ -54,13 +54,13 @@ class PathMtuChanged(msgspec.Struct, frozen=True):
 
 
 class RouteChanged(msgspec.Struct, frozen=True):
-    """The way in which this host reaches ``peer`` has changed. See Routes.reach."""
+    """The way in which this host reaches ``peer`` has changed. See PeerPathSelector.reach."""
 
     peer: HostId
 
 
 class TopologyChanged(msgspec.Struct, frozen=True):
-    """Routes.topology has changed, so the kernel must be updated."""
+    """PeerPathSelector.topology has changed, so the kernel must be updated."""
 
 
 class KeyringChanged(msgspec.Struct, frozen=True):

@@ -60,7 +60,7 @@ class KeyExchange:
     ``send`` sends a datagram. ``addresses`` returns the other members' addresses. ``send_records`` is called
     with each member that was given the key, and the key version that it had before. ``confirms`` returns
     whether this host can confirm to a forgotten host that its removal is valid
-    (Dismissal.can_confirm_removal).
+    (RemovalConfirmation.can_confirm_removal).
     """
 
     def __init__(

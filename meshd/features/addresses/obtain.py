@@ -50,7 +50,7 @@ class AddressRecipient(NamedTuple):
 async def reserve_index(recipient: AddressRecipient, want: int | None = None) -> int:
     """Reserve the index ``want`` or, if ``want`` is None, a free index in the first subnet that has any.
 
-    Undo with ``Usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
+    Undo with ``usage.unreserve``. Raises Conflict, BadRequest, or Unavailable naming the hosts that own free
     addresses.
     """
     if want is not None:

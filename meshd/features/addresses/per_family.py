@@ -38,7 +38,7 @@ async def allocate(
 ) -> Allocation:
     """Reserve the packed addresses ``requested``, plus a free one for each other IP family of the network.
 
-    With ``alone``, no addresses are added to those requested. Undo with ``Usage.unreserve``.
+    With ``alone``, no addresses are added to those requested. Undo with ``usage.unreserve``.
 
     Raises BadRequest, Conflict or Unavailable, leaving the endpoint's reservations as they were.
     """

@@ -63,7 +63,7 @@ async def open_cni_server(
     """Listen on the CNI socket from systemd (``passed``), or else at ``run_dir``/cni.sock.
 
     Only root may connect, because the daemon trusts the namespace that a caller names. Raises the errors of
-    ``open_api``.
+    ``open_api_server``.
     """
     standing = open_listeners(str(run_dir / CNI_SOCKET_NAME), CNI_SOCKET_MODE, None, passed)
     try:

@@ -6,7 +6,7 @@ directory, and the daemon connects to it while enforcement is on. Each message i
 
     daemon                        watcher
     Hello(the node's pods)  -->
-                            <--   Contact, at once and then every CONTACT_S
+                            <--   ApiServerStatus, at once and then every CONTACT_S
                             <--   Update(full=True), as soon as all objects are listed
                             <--   Update, with only the entries that have changed
     Track(a new pod)        -->

@@ -1,7 +1,7 @@
 """Declares the queries that hosts send each other over TCP. hosts/queries.py sends and answers them.
 
 DRAIN = Query("drain", DrainRequest, Drained)
-Hooks(queries=[DRAIN.answered_by(drain_here)])
+Hooks(queries=[DRAIN.make_handler(drain_here)])
 answers, errors = await queries.query_hosts(cluster, hosts, DRAIN, request)
 """
 

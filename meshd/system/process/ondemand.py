@@ -4,9 +4,9 @@ Import the code inside an async function, and decorate the function:
 
     @on_demand
     async def judge(self, flow: Flow) -> Ruling | None:
-        from meshd.features.policy.explain.judging import judge_flow
+        from meshd.features.policy.explain.judging import judge_traced_flow
 
-        return await judge_flow(self.policy_ctx, flow)
+        return await judge_traced_flow(self.policy_ctx, flow)
 
 A function that runs in a worker thread needs no decorator. Either way, the code is of the running daemon's
 version, even if an upgrade has replaced the files (codecopy.py).

@@ -247,8 +247,8 @@ class KernelCache:
     ) -> dict[str, list[objects.Finding]]:
         """Compare a fresh dump with the desired state, for ``meshctl diff`` (findings.py).
 
-        ``parts`` is the result of desired_parts(view), and its entries are emptied. The cached state is not
-        used for the comparison, because it may be wrong.
+        ``parts`` is the result of desired_state_by_network(view), and its entries are emptied. The cached
+        state is not used for the comparison, because it may be wrong.
         """
         for part in parts.values():
             if part.unknown:

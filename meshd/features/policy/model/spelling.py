@@ -48,7 +48,7 @@ def rule_arguments(rule: Rule, services: Container[str] = ()) -> RuleArguments:
 
 
 def selector_text(selector: Selector) -> str:
-    """Return the text that ``parse_end`` reads as this selector."""
+    """Return the text that ``parse_operator_selector`` reads as this selector."""
     if selector == Selector(SelectorKind.NAME_OR_SERVICE, INTERNET_WORD):
         return SERVICE_INTERNET
     return INTERNET_WORD if selector == INTERNET else str(selector)

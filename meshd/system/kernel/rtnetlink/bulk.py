@@ -22,7 +22,7 @@ class RequestBatch(NamedTuple):
 def pack_put_fdb(
     keys: Sequence[FdbKey], targets: Sequence[FdbTarget], index: Mapping[str, int], *, replace: bool = False
 ) -> RequestBatch | None:
-    """Like rows.put_fdb, but pack into one buffer. Return None if the entries are not similar enough.
+    """Like neighbours.pack_put_fdb, but into one buffer. Return None if the entries differ too much.
 
     ``index`` maps device names to ifindexes.
     """
@@ -45,7 +45,7 @@ def pack_put_fdb(
 def pack_put_neigh(
     keys: Sequence[NeighKey], macs: Sequence[bytes], index: Mapping[str, int]
 ) -> RequestBatch | None:
-    """Like rows.put_neigh, but pack into one buffer. Return None if the entries are not similar enough."""
+    """Like neighbours.pack_put_neigh, but into one buffer. Return None if the entries differ too much."""
     ips = [key.ip for key in keys]
     if not len({key.dev for key in keys}) == 1 == len(set(map(len, ips))):
         return None
