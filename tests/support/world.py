@@ -292,6 +292,12 @@ class World:
             if item.kind < FIRST_LOCAL_KIND:
                 self.spread(source, source.store.lookup(item.key) or item)  # as signed
 
+    def announce_capabilities(self, host, features):
+        """Make the other hosts see ``host`` run a version with these capabilities."""
+        for other in self.hosts:
+            if other is not host:
+                other.knows(host.me, Rank.ALIVE, replace(other.members[host.me].facts, features=features))
+
     def heal(self):
         """End the partition and give all hosts all records, as anti-entropy does."""
         self.gossip = True

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 from typing import Any
 
 from meshctl.client import Client
-from meshctl.errors import Failed
 from meshctl.listing import Record
 
 FLOWS_MAX = 30  # maximum number of flows drawn for one network
@@ -15,14 +14,8 @@ COMPOSE_LABELS = ("com.docker.compose.project", "com.docker.compose.service")
 
 
 def fetch_policy_flows(client: Client) -> dict[str, Any]:
-    """Fetch the allowed and denied flows of all networks that have isolated endpoints.
-
-    There are none if the daemon is too old to support network policy.
-    """
-    try:
-        entries = client.get("policy")
-    except Failed:
-        entries = []
+    """Fetch the allowed and denied flows of all networks that have isolated endpoints."""
+    entries = client.get("policy")
     if all(entry["kind"] == "rule" for entry in entries):
         return {"networks": [], "warnings": []}
     denied = client.get("policy", "denied")

@@ -173,6 +173,8 @@ async def reserve_in_range(recipient: AddressRecipient, within: Prefix) -> int:
         if index not in used and space.why_reserved(index) is None:
             try:
                 return await reserve_index(recipient, index)
+            except OldVersion as error:
+                exhausted = error
             except (Unavailable, Conflict) as error:
                 exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
     raise exhausted

@@ -16,7 +16,7 @@ from meshd.core.state.addresses.singles import (
     index_or_hash,
     pseudo_network_id,
 )
-from meshd.errors import BadRequest, Conflict, Unavailable
+from meshd.errors import BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.addresses.split import reserve_one_family
@@ -163,6 +163,8 @@ async def allocate_in_range(recipient: AddressRecipient, within: Prefix) -> Allo
     for ip in itertools.islice(free, RANGE_TRIES):
         try:
             return await allocate(recipient, (ip,), alone=True)
+        except OldVersion as error:
+            exhausted = error
         except (Unavailable, Conflict) as error:
             exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
     raise exhausted

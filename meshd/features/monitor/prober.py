@@ -20,7 +20,6 @@ from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.plan import tunnel
 from meshd.core.plan.service_devices import ServiceIndex
-from meshd.core.state import capabilities
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
 from meshd.errors import KernelError
@@ -136,7 +135,9 @@ class DataPathProber:
             return
         cluster = self._cluster
         self._stale = False
-        able = {host for host in cluster.alive() if not capabilities.is_too_old(cluster.members[host])}
+        # Some releases before the minimum version answer probes too, and their services depend on the
+        # results.
+        able = {host for host in cluster.alive() if "probes" in cluster.members[host].facts.features}
         able = (able & cluster.hosts.keys()) - {cluster.me}
         networks = defaultdict(list)
         indirect = cluster.node.routes.topology.indirect

@@ -262,6 +262,8 @@ class TwinNetworkMerger:
         if silent := twins.address_owners(cluster, pair.twin) - synced:
             raise Unavailable(f"it may have endpoints on {cluster.host_names(silent)} (no answer over TCP)")
         twin, keeper = (cluster.networks[id_] for id_ in pair)
+        if _copied_policy_records(cluster, pair, Kind.RULE) or _missing_services(cluster, pair):
+            enforceable.check_member_versions(cluster, keeper)
         if _copied_policy_records(cluster, pair, Kind.ISOLATION):
             await enforceable.check_isolation_enforceable(cluster, pair.keeper, keeper)
         if not possible():

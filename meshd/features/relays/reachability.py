@@ -124,7 +124,9 @@ def no_path_alarm(cluster: Cluster, peers: Collection[HostId], *, in_diagnosis: 
         summary += f": no direct one works, and relaying is turned off on {_format_host_names(cluster, able)}"
         hint = "set [wireguard] relay = true, then"
         return NO_PATH(summary, hint, remedy="meshctl reload", host=min(map(cluster.host_name, able)))
-    return NO_PATH(f"{summary}, and reaches no host that could relay", "add a host that both sides reach")
+    return NO_PATH(
+        f"{summary}, and reaches no host that could relay", "add or upgrade a host that both sides reach"
+    )
 
 
 def plain_overlay_alarm(cluster: Cluster, id_: NetworkId, peers: Collection[HostId]) -> Alarm | None:

@@ -254,10 +254,26 @@ def _check_can_create(service_table: ServiceTable, network: Item) -> None:
 def check_member_versions(
     tables: Tables, network: Item, name: str, settings: Settings, before: Settings | None
 ) -> None:
-    """Raise OldVersion if a service is new (``before`` is None) or changes while a member is too old."""
-    if settings != before and not networks.is_host_local(network):
-        verb = "create" if before is None else "update"
-        minimum_version.require_minimum_version(tables, f"{verb} service {name}")
+    """Raise OldVersion if a member might mishandle a service's settings. ``before`` is None for a new one."""
+    if networks.is_host_local(network):
+        return
+    if before is None:
+        minimum_version.require_minimum_version(tables, f"create service {name}")
+    elif not _only_unpublishes(before, settings):
+        minimum_version.require_minimum_version(tables, f"update service {name}")
+
+
+def _only_unpublishes(before: Settings, after: Settings) -> bool:
+    """Return whether an update does no more than drop published ports, LAN addresses or HTTPS names."""
+    restored = after._replace(
+        published=before.published, lan_addresses=before.lan_addresses, https=before.https
+    )
+    return (
+        restored == before
+        and set(after.published) <= set(before.published)
+        and set(after.lan_addresses) <= set(before.lan_addresses)
+        and set(after.https) <= set(before.https)
+    )
 
 
 async def _check_ports_addresses_free(

@@ -17,7 +17,7 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.core.plan import portranges
 from meshd.core.state import labels
 from meshd.core.state.store import Change
-from meshd.errors import BadRequest, Conflict, MeshdError
+from meshd.errors import BadRequest, Conflict, MeshdError, OldVersion
 from meshd.features.services import manage
 from meshd.features.services.compose.declarations import (
     ServiceDeclarationIndex,
@@ -117,6 +117,8 @@ class DeclaredServices:
             failure = f"cannot {'update' if id_ in self._table else 'create'} service {declared_name(newest)}"
             try:
                 await self._create_or_update_service(id_, declarers, wanted)
+            except OldVersion as error:
+                return NOT_APPLIED(f"{where} {error.cause}", error.hint)
             except MeshdError as error:
                 return NOT_APPLIED(f"{where} {failure}: {error.what}", RETRYING)
         shown = [f"{self._describe_location(each)} has {text!r}" for text, each in by_label.items()]
@@ -190,8 +192,8 @@ class DeclaredServices:
                 await manage.update_from_label(self._ctx, service, settings, source)
             except lanspec.AddressConflict:
                 raise  # a mistyped address must not take the working one away
-            except Conflict:
-                # A new host port is in use. Close the dropped ones anyway: another label may wait for them.
+            except (Conflict, OldVersion):
+                # Close the dropped host ports anyway. If a new one is in use, its label may wait for them.
                 await self._close_undeclared_ports(service, settings)
                 raise
 

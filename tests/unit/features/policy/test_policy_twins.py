@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from meshd.core.state import edits
+from meshd.core.state.capabilities import SUPPORTED
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict
 from meshd.features.endpoints.detach import detach
@@ -416,3 +417,15 @@ async def test_apply_on_all_hosts_at_once_also_succeeds_without_the_lock():
         await everywhere(world, lambda host, text=text: apply(host, text, prune=True))
         await settle(world)
         assert [(await apply(host, text, prune=True)).changes for host in world.hosts] == [[]] * 4
+
+
+async def test_twin_with_rules_is_not_merged_while_a_member_is_too_old(autojump_clock):
+    world = World(3)
+    one, two = await split(world)
+    await apply(one, 'version = 1\n[network.shop]\nallow = [{ from = "app", to = "web" }]')
+    world.heal()
+    for features, networks in (((), 2), (SUPPORTED, 1)):
+        for host in (one, two):
+            world.announce_capabilities(host, features)
+        await settle(world, rounds=60)  # more than a failed merge waits
+        assert len(one.networks) == networks

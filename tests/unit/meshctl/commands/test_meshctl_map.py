@@ -35,6 +35,7 @@ def cluster(daemon):
         "members": [HOST1],
         "networks": [],
         "services": [],
+        "policy": [],
         "endpoints": [ENDPOINT, {"aliases": ["www"], "why": "gone"}],
         "paths": PATHS,
     }

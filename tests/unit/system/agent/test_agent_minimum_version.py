@@ -1,11 +1,14 @@
 """The alarm and the refusals while a member is older than the minimum version."""
 
+from ipaddress import ip_network
+
 import pytest
 from msgspec.structs import replace
 
+from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.capabilities import SUPPORTED
 from meshd.errors import OldVersion
-from meshd.features.addresses import space
+from meshd.features.addresses import obtain, space
 from meshd.features.endpoints.detach import detach
 from meshd.model import Rank
 from meshd.system.agent import minimum_version
@@ -65,6 +68,7 @@ async def test_failed_old_member_counts_until_it_is_forgotten(site):
         ("POST", "policy/isolations", {"network": "blue", "select": "db", "reject": True}),
         ("POST", "services", {"network": "blue", "name": "web", "ports": ["80"]}),
         ("PATCH", "services/db", {"spread": True}),
+        ("PATCH", "services/db", {"published": ["8080:80"]}),
     ],
 )
 async def test_policy_and_service_changes_are_refused_until_the_upgrade(site, method, path, body):
@@ -93,6 +97,24 @@ async def test_rules_isolations_and_services_can_still_be_removed(site):
         await site.ok("DELETE", f"policy/entries/{id_.hex()}")
     await site.ok("DELETE", "services/db")
     assert [*editor.entries()] == await site.ok("GET", "services") == []
+
+
+async def test_published_port_can_still_be_closed_by_an_update_or_by_pruning(site):
+    await site.ok("PATCH", "services/db", {"published": ["8080:80", "8081:80"]})
+    host2_runs(site, RELEASE_1559)
+    await site.ok("PATCH", "services/db", {"published": ["8081:80"]})
+    assert "8080" not in str((await site.ok("GET", "services/db"))["published"])
+    await site.apply("version = 1\n[network.blue]\n", prune=True)
+    assert await site.ok("GET", "services") == await site.ok("GET", "policy") == []
+
+
+async def test_ip_range_in_another_hosts_block_is_refused_as_old_version(site):
+    network = await made(site.world.hosts[1], "small", subnet="10.9.0.0/28")
+    host2_runs(site, RELEASE_1559)
+    ctx = site.cluster.features.addresses.ctx
+    recipient = obtain.AddressRecipient(ctx, network, AddressLayout.of(network), b"e" * 16)
+    with pytest.raises(OldVersion, match=PROBLEM):
+        await obtain.reserve_in_range(recipient, ip_network("10.9.0.0/30"))
 
 
 async def test_host_local_network_can_still_get_a_service(site):

@@ -476,3 +476,11 @@ async def test_a_service_created_by_hand_skips_one_off_containers(site, selector
     assert "mistyped" not in backends.no_backends_fault(site.one, site.service(), "refused").remedy
     web = await site.up(site.two, "")
     assert site.backends() == {web}
+
+
+async def test_label_closes_its_dropped_port_but_opens_none_while_a_member_is_too_old(site):
+    container = await site.up(site.one, PUBLIC)
+    site.world.announce_capabilities(site.three, ())
+    await site.recreate(container, "80 publish=9090:80")
+    assert site.service().published == ()
+    assert any(text.endswith("before 0.2.1807; upgrade meshd there") for text in site.one.alarms.values())
