@@ -1,6 +1,8 @@
 """A host loses its state and the copy of it under running containers. Their runtimes notice nothing, and go on."""
 
+import json
 import shutil
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -39,9 +41,12 @@ class Accident:
         if case == "encrypted":
             stack.enter_context(wireguard.on_hosts(*lab.hosts))
             self.blue.append("--encrypted")
+        self.meshctl = [sys.executable, "-m", "meshctl"]
         if case == "released version":
+            package = stack.enter_context(released_package(lab))
+            self.meshctl = ["env", f"PYTHONPATH={package.parent / 'cli'}", *self.meshctl]
             self.host.stop()
-            self.host.start(stack.enter_context(released_package(lab)))
+            self.host.start(package)
         self.host.json(*self.blue)
         lab.hosts[-1].wait_network("blue")
 
@@ -52,7 +57,9 @@ class Accident:
     def far(self) -> Attached:
         """Attach a container to blue, on the peer if there is one."""
         host, ns = self.lab.hosts[-1], self.lab.container("far")
-        return Attached(host, ns, host.json("attach", "blue", "--netns", f"/run/netns/{ns}"))
+        result = host.run(*self.meshctl, "-o", "json", "attach", "blue", "--netns", f"/run/netns/{ns}")
+        assert result.returncode == 0, result.stderr
+        return Attached(host, ns, json.loads(result.stdout))
 
     def happen(self) -> None:
         """Lose the state, start again, and wait until all endpoints are back."""

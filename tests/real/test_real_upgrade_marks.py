@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
+from meshctl.client import Client
 from meshctl.lab import wires
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import wait_for
@@ -104,7 +105,13 @@ def test_forwarded_clients_and_host_access_behind_a_strict_firewall(lab, stack, 
         host.json("network", "create", network, "--ipv6", *flags)
         host.json("attach", network, "--netns", f"/run/netns/{ns}", "--name", "web")
         stack.enter_context(closing(Server(ns, "web")))
-        host.json("service", "create", network, "web", "--port", "80:8000/udp", "--publish", f"{port}:80/udp")
+        service = {
+            "network": network,
+            "name": "web",
+            "ports": ["80:8000/udp"],
+            "published": [f"{port}:80/udp"],
+        }
+        Client(str(host.socket), timeout_s=60).post("services", body=service)  # the command is too new
         host.json("policy", "allow", network, "--from", "outside", "--to", "web")
         host.json("policy", "isolate", network, "--ingress", "--egress")
         calls += [(lan, wires.address(number, version), port) for number in (1, 2) for version in (4, 6)]

@@ -86,10 +86,10 @@ MemberFacts = functools.partial(MemberFacts, zone="rack9")
 from meshd.messages import Poke
 from meshd.model import Item, Policy, Version
 
-_ensure_bridge = ensure_bridge
+_try_ensure_default_bridge = try_ensure_default_bridge
 
-async def ensure_bridge(cluster):
-    await _ensure_bridge(cluster)
+async def try_ensure_default_bridge(cluster):
+    await _try_ensure_default_bridge(cluster)
     for kind in ({POLICY}, {OWN_POLICY}):
         if cluster.store.get(kind, cluster.me) is None:
             await cluster.writer.commit([Item(kind, cluster.me, Version(0, 1, cluster.me), Policy("new"))])

@@ -202,9 +202,13 @@ def test_names_work_across_an_upgrade_on_systemds_socket(world):
     host, web = world.host, world.web
     dnssite.use_resolv_conf(host, f"search corp.example\nnameserver {FIRST}\n", until=FIRST)
     command = subprocess.Popen(
-        host.typed("meshctl", "run", "blue", "--name", "job", "sleep", "300"), env=host.environment()
+        host.typed("meshctl", "run", "blue", "--name", "job", "--", "sh", "-c", "echo; exec sleep 300"),
+        env=host.environment(),
+        stdout=subprocess.PIPE,
     )
     try:
+        with command.stdout:  # the name resolves before the attach is complete
+            assert command.stdout.readline()
         wait_for("the command runs", 30, lambda: ask(web.ns, "job.mesh.internal") != ["NXDOMAIN"])
         job = ask(web.ns, "job.mesh.internal")
         host.stop()

@@ -149,7 +149,7 @@ def unusual_connections(lab, network, serving, stack):
     rule = allow(lab, network, "web", "db", "50000-50999", "50000-50999/udp")
     # Use the API, because an old release does not understand this version's command.
     Client(str(lab.hosts[1].socket), timeout_s=60).post(
-        "policy/isolations", body={"network": network, "select": "db"}
+        "policy", "isolations", body={"network": network, "select": "db"}
     )
     served = [stack.enter_context(connect(web.ns, db.v4, HIGH, p, source=("", 700))) for p in PROTOCOLS]
     opened = [stack.enter_context(connect(db.ns, web.v6, HIGH, p, source=("", 701))) for p in PROTOCOLS]
@@ -192,6 +192,7 @@ def test_connections_survive_the_upgrade_from_a_version_without_tracking(lab2, o
     assert all(map(exchange, served + opened))
     with promise("the policy lets no forbidden packet through"):
         assert ask(cache.ns, address, 8000, seconds=SILENCE_S) == "TimeoutError"
+    policy(lab2, "isolate", overlay, "--select", "db", "--reject")
     policy(lab2, "rm", rule)
     with pytest.raises(ConnectionResetError):
         exchange(served[0])
