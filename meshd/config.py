@@ -136,7 +136,7 @@ CNI_BODY_MAX_BYTES = 6 << 20
 
 
 NAME_MAX_CHARS = 63  # for host, network and endpoint names: the length of a DNS label
-COMPOSE_DIR = "/var/lib/meshd-compose"  # `meshctl compose` writes here; the daemon reads PROJECT.data.json
+COMPOSE_DIR = "/var/lib/meshd-compose"  # `meshctl compose` writes here
 
 # --- settings ---------------------------------------------------------------------------------------------
 HOST_NAME = rf"[A-Za-z0-9][A-Za-z0-9.-]{{0,{NAME_MAX_CHARS - 1}}}"

@@ -87,11 +87,13 @@ from meshd.model.records import KindSpec as KindSpec
 from meshd.model.records import Opaque as Opaque
 from meshd.model.records import Version as Version
 from meshd.model.records import carries_authority as carries_authority
+from meshd.model.services import DataLocation as DataLocation
 from meshd.model.services import DnsRecord as DnsRecord
 from meshd.model.services import Isolation as Isolation
 from meshd.model.services import LanClaim as LanClaim
 from meshd.model.services import LanClaims as LanClaims
 from meshd.model.services import LostAddress as LostAddress
+from meshd.model.services import RecordedMount as RecordedMount
 from meshd.model.services import Replaced as Replaced
 from meshd.model.services import Rule as Rule
 from meshd.model.services import RuleHistory as RuleHistory

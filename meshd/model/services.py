@@ -133,3 +133,29 @@ class LostAddress(Extensible, frozen=True, array_like=True, gc=False):
     ips: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=8)]
     lost_ms: U64  # when this host learned of the loss
     dismissed: bool = False  # the operator has cleared the alarm
+
+
+_Path = Annotated[str, msgspec.Meta(max_length=4096)]
+
+
+class RecordedMount(msgspec.Struct, frozen=True, gc=False):
+    """A volume or folder with a Compose service's data. Only `meshctl compose` interprets it."""
+
+    target: _Path  # the path in the container
+    source: _Path  # a volume's name or a folder, which is relative if it is in the project's folder
+    path: _Path = ""  # a folder's absolute path, if it is known
+    created_ms: U64 = 0  # when `up` started the service on a new folder, unless the user has confirmed that
+    empty_since_ms: U64 = 0  # the folder's or volume's modification time, if `up` last saw it empty
+
+
+class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
+    """The host that has a Compose service's data (docker/datalocations.py)."""
+
+    project: Short
+    service: Short
+    host: Id16
+    # The host's name and ``HostFacts.hardware``, which identify the machine if it gets a new id.
+    host_name: Short
+    hardware: Annotated[bytes, msgspec.Meta(max_length=32)]
+    mounts: Annotated[tuple[RecordedMount, ...], msgspec.Meta(max_length=256)]
+    proof: Proof = b""

@@ -52,7 +52,7 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
     wait_for("db is healthy", SOON_S, lambda: "(healthy)" in sh(two, "docker ps"))
 
     here, there = one.get("compose", "shop", volumes="shop_db,shop,other")["hosts"]
-    assert here == {"host": "host1", "error": "", "containers": [], "volumes": [], "data": []}
+    assert (here["error"], here["containers"], here["volumes"], here["data"]) == ("", [], [], [])
     assert (there["error"], there["volumes"], there["data"]) == ("", ["shop_db"], ["shop_db"])
     db, job = there["containers"]
     assert db == {
@@ -66,9 +66,9 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
         "networks": ["shop_default"],
         "meshd": False,
         "mounts": [
-            {"type": "volume", "source": "shop_db", "target": "/data"},
-            {"type": "bind", "source": "./library", "target": "/library"},
-            {"type": "bind", "source": ".", "target": "/source"},
+            {"type": "volume", "source": "shop_db", "target": "/data", "path": ""},
+            {"type": "bind", "source": "./library", "target": "/library", "path": f"{tmp_path}/library"},
+            {"type": "bind", "source": ".", "target": "/source", "path": str(tmp_path)},
         ],
     }
     assert (job["state"], job["exit_code"], job["networks"]) == ("exited", 3, ["host"])

@@ -92,6 +92,7 @@ ON_HOST = (
         ("meshd_access", "Lets --host-access networks pass strict reverse-path rules"),
         ("meshd_clamp", "Fits packets to paths with a small MTU"),
         ("meshd_closing", "Lets connections that were accelerated close behind a stateful firewall"),
+        ("meshd_copies", "Disconnects a Compose service's container if its data is on another host"),
         ("meshd_dnsports", "Labels DNS queries from Docker's own bridges"),
         ("meshd_feeds", "Opens the feeds to containers"),
         ("meshd_handover", "Left by an earlier version, and deleted when the daemon starts"),

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Set
 from typing import Generic, NamedTuple, TypeVar
 
 from meshd.core.state.labels import Labels, to_mapping
-from meshd.model import NetworkId
+from meshd.model import DataLocation, Endpoint, HostFacts, HostId, NetworkId
 
 PROJECT = "com.docker.compose.project"
 SERVICE = "com.docker.compose.service"
@@ -30,8 +30,35 @@ class ComposeIdentity(NamedTuple):
 @functools.lru_cache(1024)  # replicas have equal labels
 def identity_from_labels(labels: Labels) -> ComposeIdentity:
     """Return the Compose project and service that an endpoint's labels name."""
-    found = to_mapping(labels)
+    return identity_from_mapping(to_mapping(labels))
+
+
+def identity_from_mapping(found: Mapping[str, str]) -> ComposeIdentity:
+    """Return the Compose project and service that a container's labels name."""
     return ComposeIdentity(found.get(PROJECT, ""), found.get(SERVICE, ""), found.get(ONE_OFF) == "True")
+
+
+class DataLocations(dict[tuple[str, str], DataLocation]):
+    """The host that has each Compose service's data, by project and service."""
+
+    def __init__(self, hosts: Mapping[HostId, HostFacts]) -> None:
+        self._hosts = hosts
+
+    def is_on(self, location: DataLocation, host: HostId) -> bool:
+        """Return whether a host is the recorded one. A machine that loses meshd's state keeps its volumes."""
+        if host == location.host:
+            return True
+        facts = self._hosts.get(host)
+        return facts is not None and (facts.name, facts.hardware) == (location.host_name, location.hardware)
+
+    def elsewhere(self, endpoint: Endpoint) -> DataLocation | None:
+        """If an endpoint is a second copy, that is, its service's data is on another host, say where."""
+        if not self:
+            return None
+        project, service, one_off = identity_from_labels(endpoint.labels)
+        location = self.get((project, service))
+        is_client = one_off and service not in endpoint.aliases  # as in `docker compose run db psql -h db`
+        return None if location is None or is_client or self.is_on(location, endpoint.host) else location
 
 
 def is_reserved_project_name(name: str, networks: Iterable[NetworkId], reserved: Set[Reserved]) -> bool:

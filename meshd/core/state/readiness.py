@@ -10,6 +10,7 @@ from typing import Literal, NamedTuple
 
 from meshd.core.state import checkresults
 from meshd.core.state.checkresults import HealthCheckResult
+from meshd.core.state.compose import DataLocations
 from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.model import Endpoint, EndpointId, HostId, Network, Service
@@ -67,6 +68,7 @@ class RemoteReachability(NamedTuple):
         EndpointId, ProbeSilenceLevel
     ] = {}  # covers only the backends that the other fields put in doubt
     stopped: Set[HostId] = frozenset()  # the hosts whose daemon has announced a restart, and is not back
+    data_locations: DataLocations = DataLocations({})  # a container away from its data gets no calls
 
     def is_path_broken(self, host: HostId, network: Network) -> bool:
         """Return whether the path that carries a network's traffic to a host is broken."""
@@ -210,6 +212,9 @@ def _evaluate_backend(
 
     ``offered`` holds the lengths of the service's addresses.
     """
+    if location := reach.data_locations.elsewhere(endpoint):
+        reason = f"it is a second copy, and the data is on {location.host_name}"
+        return Backend(id_, endpoint, "unhealthy", reason, active=False, flows=Flows.RESET), {}
     own = _readiness_before_checks(endpoint)
     at = dict.fromkeys(endpoint.ips, own)
     if own is READY and service.check:

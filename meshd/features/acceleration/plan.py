@@ -30,6 +30,7 @@ ENCRYPTED, KUBERNETES, HOST_ACCESS, UNSUPPORTED = "encrypted", "kubernetes", "ho
 
 EXCLUDING = {
     ("policy", "watched"): ISOLATED,
+    ("copies", "ports"): ISOLATED,
     ("services", "watched"): BACKEND,
     ("clamp", "mss4"): NARROW_PATH,
 }

@@ -54,7 +54,11 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
     trace = await targets.resolve_trace_request(context, request)
     if request.lookup is not None:
         return faults.build_verdict([await lookup.diagnose(trace, request.lookup)])
-    if fault := clients.client_restriction_fault(trace) or await _stopped_target_fault(trace):
+    if (
+        fault := clients.client_restriction_fault(trace)
+        or _second_copy_fault(trace)
+        or await _stopped_target_fault(trace)
+    ):
         return faults.build_verdict([*_source_and_target_findings(trace), fault])
     answered = request.reply is not None and request.reply.answer == "answered"
     ingress = await published.find_ingress_host(trace, ask=not answered)
@@ -81,6 +85,18 @@ async def diagnose(context: TraceContext, request: TraceRequest) -> Verdict:
         backend_ids = [each.id for each in trace.backends]
     adjusted = await clients.adjust_client_findings(trace, findings)
     return faults.build_verdict(await paused.add_paused_findings(trace, backend_ids, adjusted))
+
+
+def _second_copy_fault(trace: ResolvedTrace) -> Fault | None:
+    """Return a fault if meshd has disconnected an end, because its service's data is on another host."""
+    for end in (trace.source, trace.target):
+        endpoint = trace.cluster.endpoints.get(bytes.fromhex(end.id))
+        if endpoint and (location := trace.cluster.data_locations.elsewhere(endpoint)):
+            detail = (
+                f"{end.name} is disconnected: it is a second copy, and the data is on {location.host_name}"
+            )
+            return Fault(Cause.CONTAINER, detail, end.host_name, "meshctl status says how to remove it")
+    return None
 
 
 async def _stopped_target_fault(trace: ResolvedTrace) -> Fault | None:

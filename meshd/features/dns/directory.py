@@ -226,7 +226,9 @@ class NameDirectory:
         if self._zone is None:
             failed = {member.id for member in cluster.members.values() if member.state == State.FAILED}
             static = self._static_names
-            reach = RemoteReachability(failed | self._off, self._broken)
+            reach = RemoteReachability(
+                failed | self._off, self._broken, data_locations=cluster.data_locations
+            )
             self._zone = Zone(self._names, cluster.endpoints, cluster.networks, static, reach, self._services)
         return self._zone
 

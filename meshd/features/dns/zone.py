@@ -162,8 +162,13 @@ class Zone:
             having, holders = self.meaning(name, networks, client)
             if having and self.services:
                 return [ip for network in having for ip in self.services.addresses(network, name)]
-            best = readiness.select_dns_replicas(holders, self.networks, self.reach)
-            if best or is_reserved_project_name(name, networks, client.reserved):
+            usable = self._without_second_copies(holders)
+            best = readiness.select_dns_replicas(usable, self.networks, self.reach)
+            if (
+                best
+                or len(usable) < len(holders)
+                or is_reserved_project_name(name, networks, client.reserved)
+            ):
                 return [*dict.fromkeys(ip for endpoint in best for ip in endpoint.ips)]
         label, _, short = name.partition(".")
         if label in (ALL, TASKS):
@@ -178,6 +183,9 @@ class Zone:
             if _BACKEND_LABEL.fullmatch(label)
             else None
         )
+
+    def _without_second_copies(self, endpoints: list[Endpoint]) -> list[Endpoint]:
+        return [each for each in endpoints if not self.reach.data_locations.elsewhere(each)]
 
     def _is_in_use(self, name: str, networks: Collection[NetworkId], client: QuerySender) -> bool:
         """Return whether a service, an endpoint or the client's project has this name.
@@ -230,6 +238,7 @@ class Zone:
             holders = resolve_short_name(client.project, {}, backends).containers
         elif "." in name or not (holders or is_reserved_project_name(name, networks, client.reserved)):
             return None  # an alias example.org must not hide tasks.example.org
+        holders = self._without_second_copies(holders)
         running = [each for each in holders if each.link != readiness.InterfaceState.GONE]
         alive = [each for each in running if each.host not in self.reach.failed]
         return [ip for each in alive or running for ip in each.ips]

@@ -89,6 +89,7 @@ class ServicesFeature(Feature):
         self.propagation = propagation
         self.served = address_ctx.served
         self.service_table = table = ServiceTable(cluster.networks, cluster.endpoints)
+        table.use_data_locations(cluster.data_locations)
         self.data_plane = DataPlane(cluster, self.served, table)
         self.ctx = ServiceContext(cluster, address_ctx, table, self.data_plane)
         self.checker = Checker(cluster, partial(required.checks_for_endpoint, table))

@@ -24,6 +24,7 @@ from meshd import shell
 from meshd.alarms import Alarm, AlarmKind
 from meshd.config import API_READ_BYTES
 from meshd.core.plan.source_routing import Way
+from meshd.core.state import compose
 from meshd.errors import MeshdError
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
@@ -76,6 +77,8 @@ class ContainerNameSync:
         self._cluster = cluster
         self._socket = Path(cluster.settings.host.run_dir, SOCKET)
         self.wanted = trio.Event()
+        # By Docker's id: the name and the place in its project of each running Compose container.
+        self.running: dict[str, tuple[str, compose.ComposeIdentity]] = {}
         self.describer = EndpointMetadataWriter(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = RequesterIdentifier(cluster, endpoint_ctx, self.proxies, self.wanted.set)
@@ -246,7 +249,11 @@ class ContainerNameSync:
         await self._labels.update(container)
 
     def _track_compose_project(self, facts: ContainerFacts) -> None:
+        self.running.pop(facts.container, None)
+        if facts.running and facts.labels and compose.PROJECT in facts.labels:
+            self.running[facts.container] = facts.running, compose.identity_from_mapping(facts.labels)
         if (existing := facts.existing) is not None:
+            self.running = {id_: each for id_, each in self.running.items() if id_ in existing}
             self._projects.containers_removed(lambda id_: id_ not in existing)
         elif facts.removed:
             self._projects.containers_removed(lambda id_: id_ == facts.container)

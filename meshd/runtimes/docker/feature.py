@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from meshd.core.state.store import Change
-from meshd.features.base import Feature
+from meshd.features.base import Feature, LazyPart
 from meshd.features.diagnose import dockeradvice
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
@@ -27,6 +27,7 @@ from meshd.system.process.ondemand import DeferredHandlers, on_demand
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
     from meshd.runtimes.docker.helperlink import HelperLink
+    from meshd.runtimes.docker.secondcopies import SecondCopyGuard
 
 
 @on_demand
@@ -38,9 +39,9 @@ async def _load_routes() -> Sequence[Route]:
 
 @on_demand
 async def _compose_routes() -> Sequence[Route]:
-    from meshd.runtimes.docker.projectsurvey import ROUTES
+    from meshd.runtimes.docker import datalocations, projectsurvey
 
-    return ROUTES
+    return (*projectsurvey.ROUTES, *datalocations.ROUTES)
 
 
 class DockerFeature(Feature):
@@ -71,6 +72,17 @@ class DockerFeature(Feature):
         self._service_table = service_table
         self._policies = policies
         self._in_use = trio.Event()
+        self.second_copies = LazyPart(cluster, self._build_second_copy_guard, {Kind.DATA_LOCATION: bool})
+
+    def _build_second_copy_guard(self) -> "SecondCopyGuard":
+        from meshd.runtimes.docker.secondcopies import SecondCopyGuard
+
+        return SecondCopyGuard(
+            self.cluster,
+            self.resolver,
+            self._service_table,
+            lambda: dict(self.ctx.container_names.running.values()) if self.ctx else {},
+        )
 
     @on_demand
     async def load(self) -> "DockerContext":
@@ -102,6 +114,7 @@ class DockerFeature(Feature):
 
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about them."""
+        yield from self.second_copies.hooks()
         sync = self.network_sync
         on_record: dict[int, Callable[[Change], None]] = {
             Kind.ATTACHMENT: self._attachment_changed,

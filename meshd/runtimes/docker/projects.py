@@ -3,37 +3,48 @@
 Only the fields of ``ProjectInventory`` are passed on, because commands and labels may contain secrets.
 """
 
+import os
 import re
 from pathlib import PurePosixPath
 from typing import Annotated
 from urllib.parse import quote
 
 import msgspec
+import trio
 
 from meshd.core.state import compose
 from meshd.runtimes.docker import engine
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
+PLACEHOLDER_FILES = (".gitkeep", ".gitignore", ".keep", "lost+found")  # a folder with only these has no data
+FOLDERS_S = 3.0
+_FOLDER_THREAD = trio.CapacityLimiter(1)  # a hanging network file system must not use up the helper's threads
 
+ProjectName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
+AbsolutePath = Annotated[str, msgspec.Meta(pattern=r"^/[^\x00]*\Z", max_length=4096)]
 VolumeName = Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*\Z", max_length=255)]
 
 
 class ProjectQuery(msgspec.Struct, frozen=True):
     """Asks for a project's containers, and which of ``volumes`` exist. Decoding validates the names."""
 
-    project: Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
+    project: ProjectName
     volumes: Annotated[list[VolumeName], msgspec.Meta(max_length=200)] = []  # so that it fits in a query
+    networks: Annotated[list[str], msgspec.Meta(max_length=200)] = []  # asks which are Docker's own bridges
+    folders: Annotated[list[AbsolutePath], msgspec.Meta(max_length=200)] = []  # asks which have files
 
 
 class ComposeMount(msgspec.Struct, frozen=True):
     """A writable mount, whose ``type`` is "volume" or "bind".
 
     ``source`` is a volume's name or a host path. A path in the project's folder is relative, as in "./data".
+    ``path`` is a bind mount's absolute path.
     """
 
     type: str
     source: str
     target: str
+    path: str = ""
 
 
 class ComposeContainer(msgspec.Struct, frozen=True):
@@ -61,6 +72,8 @@ class ProjectInventory(msgspec.Struct, frozen=True):
     containers: list[ComposeContainer] = []
     volumes: list[str] = []
     endpoints: dict[str, dict[str, str]] = {}  # by container id: the MAC for each of Docker's endpoint ids
+    bridges: list[str] = []
+    folders: list[str] = []
 
 
 class _ListedContainer(engine.ContainerSummary, frozen=True):
@@ -73,6 +86,11 @@ class _ListedContainer(engine.ContainerSummary, frozen=True):
 
 class _Volume(msgspec.Struct, frozen=True):
     Name: str
+
+
+class _Network(msgspec.Struct, frozen=True):
+    Name: str
+    Driver: str
 
 
 class _VolumeListResponse(msgspec.Struct, frozen=True):
@@ -97,7 +115,24 @@ async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectIn
             path, f"/volumes?{_filters_parameter('name', question.volumes)}", _VolumeListResponse
         )
         found.volumes.extend(sorted({each.Name for each in similar.Volumes or ()} & {*question.volumes}))
+    if question.networks:
+        present = await engine.get(path, "/networks", list[_Network])
+        found.bridges.extend(name for name in question.networks if _Network(name, "bridge") in present)
+    with trio.move_on_after(FOLDERS_S):
+        for folder in question.folders:
+            if await trio.to_thread.run_sync(
+                _has_files, folder, abandon_on_cancel=True, limiter=_FOLDER_THREAD
+            ):
+                found.folders.append(folder)
     return found
+
+
+def _has_files(path: str) -> bool:
+    try:
+        with os.scandir(path) as entries:
+            return any(each.name not in PLACEHOLDER_FILES for each in entries)
+    except OSError:  # it is missing, a file, or a folder that a database has closed to other users
+        return os.path.exists(path)
 
 
 def _filters_parameter(key: str, values: list[str]) -> str:
@@ -119,7 +154,12 @@ def _to_compose_container(listed: _ListedContainer, networks: list[str]) -> Comp
         networks=networks,
         meshd=False,
         mounts=[
-            ComposeMount(each.Type, _mount_source(each, labels.get(WORKING_DIR, "")), each.Destination)
+            ComposeMount(
+                each.Type,
+                _mount_source(each, labels.get(WORKING_DIR, "")),
+                each.Destination,
+                each.Source if each.Type == "bind" else "",
+            )
             for each in sorted(listed.Mounts or (), key=lambda each: each.Destination)
             if each.RW and each.Type in ("volume", "bind")
         ],

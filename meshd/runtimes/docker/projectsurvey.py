@@ -11,10 +11,11 @@ import trio
 from meshd.config import COMPOSE_DIR, DockerSettings
 from meshd.core.plan.recovered import is_recovered
 from meshd.core.swim.members import State
-from meshd.errors import BadRequest, StateError, Unavailable
+from meshd.errors import BadRequest, Forbidden, StateError, Unavailable
 from meshd.features.hosts import queries
 from meshd.model import HostId, text_mac
 from meshd.runtimes.docker import engine, projects
+from meshd.runtimes.docker.datalocations import ComposeData, list_locations
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
 from meshd.runtimes.docker.projects import ComposeContainer, ProjectInventory, ProjectQuery
 from meshd.system.agent import query
@@ -27,6 +28,8 @@ CAPABILITY = "compose"
 UNREACHABLE = "it is unreachable"
 DOCKERD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/snap/docker/current/bin"
 VOLUMES = QueryParameter("volumes", "Names of Docker volumes to look for, separated by commas.")
+NETWORKS = QueryParameter("networks", "Names of Docker networks to look for, separated by commas.")
+FOLDERS = QueryParameter("folders", "Absolute paths to look for, separated by newlines. Only for root.")
 HOSTS = QueryParameter("hosts", "Ask only these hosts: names or ids, separated by commas.")
 
 StartHelper = Callable[[], Awaitable[HelperLink | None]]
@@ -37,7 +40,9 @@ class ComposeHost(msgspec.Struct, frozen=True):
 
     ``error`` says why the host could not be asked, and the lists are then empty. ``volumes`` has those of the
     requested volumes that exist. ``data`` has the volumes and folders whose current data is on this host, as
-    `meshctl compose` recorded them.
+    `meshctl compose` recorded them. ``bridges`` has those of the requested networks that are Docker's own
+    bridges, and ``folders`` those of the requested paths that have files. ``guards_data`` is false if the
+    host's version reports neither, and does not keep calls away from second copies.
     """
 
     host: str
@@ -45,12 +50,16 @@ class ComposeHost(msgspec.Struct, frozen=True):
     containers: list[ComposeContainer] = []
     volumes: list[str] = []
     data: list[str] = []
+    bridges: list[str] = []
+    folders: list[str] = []
+    guards_data: bool = False
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
     """A Compose project on each host, except those that have left or were forgotten."""
 
     hosts: list[ComposeHost]
+    data: list[ComposeData]
 
 
 # A host may have to wait both for its helper unit and for Docker.
@@ -59,11 +68,12 @@ SURVEY = query.Query("compose", ProjectQuery, ComposeHost, 2 * engine.ANSWER_S +
 
 async def _show_compose_project(cluster: Cluster, call: RequestContext) -> ComposeProject:
     """List a Compose project's containers, volumes and data on all hosts."""
-    given = {key: text.split(",") for key, text in call.request.query.items() if text}
+    fields = call.request.query
+    given = {key: text.split("\n" if key == "folders" else ",") for key, text in fields.items() if text}
+    if "folders" in given and call.request.peer.uid != 0:
+        raise Forbidden("only root may look for folders on the hosts", "run the command with sudo")
     try:
-        question = msgspec.convert(
-            {"project": call.path_value, "volumes": given.get("volumes", [])}, ProjectQuery
-        )
+        question = msgspec.convert({"project": call.path_value, **given}, ProjectQuery)
     except msgspec.ValidationError as error:
         raise BadRequest(
             f"invalid project or volumes: {error}", "docker compose config shows the names"
@@ -77,7 +87,9 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
     for host, reason in errors.items():
         name = cluster.host_name(host)
         found.append(ComposeHost(name, reason.removeprefix(f"host {name}: ")))
-    return ComposeProject(sorted(found, key=lambda each: each.host))
+    return ComposeProject(
+        sorted(found, key=lambda each: each.host), list_locations(cluster, question.project)
+    )
 
 
 async def _survey_host(cluster: Cluster, host: HostId, question: ProjectQuery) -> ComposeHost:
@@ -96,7 +108,14 @@ async def describe_local_project(
     cluster: Cluster, start_helper: StartHelper, question: ProjectQuery
 ) -> ComposeHost:
     """Describe this host's part of a project. Raises Unavailable rather than leave anything out."""
-    data = await trio.to_thread.run_sync(_read_recorded_data_names, question.project)
+    name = cluster.host_name(cluster.me)
+    recorded = {
+        mount.source: each.host == name and not each.gone
+        for each in list_locations(cluster, question.project)
+        for mount in each.mounts
+    }
+    noted = await trio.to_thread.run_sync(_read_data_file, question.project)
+    data = [source for source in sorted({*recorded, *noted}) if recorded.get(source, True)]
     try:
         found = await _fetch_project_inventory(cluster.settings.docker, start_helper, question)
     except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
@@ -104,10 +123,13 @@ async def describe_local_project(
     attached = _attached_container_ids(cluster, found)
     containers = [msgspec.structs.replace(each, meshd=each.id in attached) for each in found.containers]
     containers.sort(key=lambda each: each.name)
-    return ComposeHost(cluster.host_name(cluster.me), "", containers, found.volumes, data)
+    return ComposeHost(
+        name, "", containers, found.volumes, data, found.bridges, found.folders, guards_data=True
+    )
 
 
-def _read_recorded_data_names(project: str) -> list[str]:
+def _read_data_file(project: str) -> list[str]:
+    """Return the data that release 0.2.1987 noted on this host. The next `up` deletes the file."""
     path = Path(COMPOSE_DIR, f"{project}.data.json")
     try:
         return [] if (text := files.read(path)) is None else msgspec.json.decode(text, type=list[str])
@@ -146,4 +168,6 @@ def _attached_container_ids(tables: Tables, found: ProjectInventory) -> set[str]
     return {id_ for id_, macs in found.endpoints.items() if known & {*macs, *macs.values()}}
 
 
-ROUTES = (Route("GET", "/v1/compose/{project}", _show_compose_project, query=(VOLUMES, HOSTS)),)
+ROUTES = (
+    Route("GET", "/v1/compose/{project}", _show_compose_project, query=(VOLUMES, NETWORKS, FOLDERS, HOSTS)),
+)

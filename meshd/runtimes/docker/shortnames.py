@@ -36,6 +36,9 @@ def should_meshd_answer(
     """Return whether meshd answers ``name`` for the container with the endpoints ``caller``."""
     if any(each.endpoints == caller for each in holders):
         return False  # a program may look up its own name to bind to the address
+    short = strip_network_suffix(tables, client, name)
+    if _has_second_copy(tables, client.project, short, holders):
+        return True
     services = _services_named(tables, service_table, client, name)
     others = [
         each
@@ -48,7 +51,6 @@ def should_meshd_answer(
     has_stranger = any(_compose_projects_of(tables, each.endpoints) - {client.project} for each in holders)
     if any(client.project in _compose_projects_of(tables, each.endpoints) for each in others):
         return has_stranger  # Docker knows a container of the caller's project that is no backend
-    short = strip_network_suffix(tables, client, name)
     named = resolver.directory.meaning(client, short).containers
     in_project = client.project and any(
         identity_from_labels(each.labels).project == client.project for each in named
@@ -72,6 +74,15 @@ def docker_answer_addresses(tables: Tables, holders: Sequence[NamedContainer]) -
         id_ for id_ in ids if binding.attachment_owner(holders[0].network) in tables.attachments[id_].owner
     )
     return [ip for id_ in there if id_ in tables.endpoints for ip in tables.endpoints[id_].ips]
+
+
+def _has_second_copy(tables: Tables, project: str, name: str, holders: Sequence[NamedContainer]) -> bool:
+    """Return whether Docker's answer may lead to a container whose service has its data on another host."""
+    locations = tables.data_locations
+    if (location := locations.get((project, name))) and not locations.is_on(location, tables.me):
+        return True  # Docker knows a starting container's name before its endpoint has labels
+    ids = (id_ for each in holders for id_ in each.endpoints if id_ in tables.endpoints)
+    return any(locations.elsewhere(tables.endpoints[id_]) for id_ in ids)
 
 
 def _services_named(tables: Tables, table: ServiceTable, client: QuerySender, name: str) -> set[ServiceId]:

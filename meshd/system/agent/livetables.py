@@ -13,6 +13,7 @@ from meshd.model import (
     Attachment,
     Body,
     Bridge,
+    DataLocation,
     Endpoint,
     EndpointId,
     Grant,
@@ -90,6 +91,8 @@ class LiveTables(Tables):
                 self._update_network(item_id, body if isinstance(body, Network) else None)
             case Kind.ATTACHMENT:
                 _set_or_remove(self.attachments, item_id, body if isinstance(body, Attachment) else None)
+            case Kind.DATA_LOCATION if isinstance(location := body or change.former, DataLocation):
+                _set_or_remove(self.data_locations, (location.project, location.service), body)
             case Kind.LOCAL_BRIDGE:
                 _set_or_remove(self.bridges, item_id, body if isinstance(body, Bridge) else None)
                 self.reprogram(item_id)
@@ -169,7 +172,7 @@ def _kernel_relevant_fields(facts: HostFacts | None) -> tuple[bytes, int, bytes,
     return facts.vtep, facts.underlay_mtu, facts.tunnel, facts.tunnel_port, facts.nic
 
 
-def _set_or_remove(mapping: dict, key: bytes | str, value: object | None) -> None:  # type: ignore[type-arg]
+def _set_or_remove(mapping: dict, key: object, value: object | None) -> None:  # type: ignore[type-arg]
     if value is None:
         mapping.pop(key, None)
     else:

@@ -8,6 +8,7 @@ from meshd.core.plan.publish import LocalPublishedPorts
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.usage import IndexUsageTracker
 from meshd.core.state.attachments import AttachmentIndex
+from meshd.core.state.compose import DataLocations
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.lookup import NetworkIndex
 from meshd.core.state.networks.claims import NetworkResourceIndex
@@ -51,6 +52,7 @@ class Tables(ABC):
         self.bridges: dict[bytes, Bridge] = {}  # this host's LAN bridges
         self.hosts: dict[HostId, HostFacts] = {}  # all hosts, except forgotten and unadmitted ones
         self.forgotten: dict[HostId, Forgotten] = {}
+        self.data_locations = DataLocations(self.hosts)
         self.kept: frozenset[NetworkId] = frozenset()
         """Networks that have running containers but no record. Their devices are kept in the kernel."""
         # A cache of the members that have each name; None when it must be rebuilt. It does not depend on the

@@ -60,11 +60,13 @@ class SplitVolumeWatch:
                 self._split.add(key)
             elif not hosts:
                 del self._containers[key]
-        self._cluster.alarms.update(SPLIT_DATA, self._split_volume_alarm() if self._split else None)
+        # If the cluster knows which host has the data, the other containers are reported as second copies.
+        split = {key for key in self._split if key[0].partition("/")[::2] not in self._cluster.data_locations}
+        self._cluster.alarms.update(SPLIT_DATA, self._split_volume_alarm(split) if split else None)
 
-    def _split_volume_alarm(self) -> Alarm:
-        owner, *others = sorted({owner for owner, _ in self._split})
-        containers = self._containers[min(self._split)].values()
+    def _split_volume_alarm(self, split: set[_Key]) -> Alarm:
+        owner, *others = sorted({owner for owner, _ in split})
+        containers = self._containers[min(split)].values()
         hosts = sorted(map(self._cluster.host_name, {each.host for each in containers}))
         summary = (
             f"the Compose service {owner} runs on {text_first(hosts, NAMED_MAX)} with a volume at "

@@ -179,6 +179,14 @@ class ServiceTable(Mapping[ServiceId, Service]):
                         self._add_backend(service, id_, after)
         self._notify(affected | self.services_with_backend(id_))
 
+    def use_data_locations(self, locations: compose.DataLocations) -> None:
+        """Send no calls to second copies. Call ``evaluate_again`` for the endpoints that a change affects."""
+        self._reach = self._reach._replace(data_locations=locations)
+
+    def evaluate_again(self, id_: EndpointId) -> None:
+        """Note that a backend's readiness may have changed, although its record has not."""
+        self._notify([*self.services_with_backend(id_)])
+
     def set_failed_hosts(self, hosts: Set[HostId]) -> None:
         """Set the hosts that are considered failed."""
         changed = self._reach.failed ^ hosts

@@ -17,7 +17,8 @@ from meshd.features.networks.networks import create_network
 from meshd.model import Rank
 from meshd.runtimes.docker import engine, helperlink, projects, projectsurvey, splitprojects
 from meshd.runtimes.docker.dnshelper import DnsHelper
-from tests.support.api_site import Site
+from meshd.system.http.credentials import PeerCredentials
+from tests.support.api_site import GROUP, Site
 from tests.support.cluster import BOOT
 from tests.support.world import World, attach
 
@@ -126,11 +127,22 @@ async def test_a_host_without_docker_still_reports_its_data(listed, monkeypatch,
     monkeypatch.setattr(projectsurvey, "DockerSettings", lambda: site.cluster.settings.docker)
     monkeypatch.setattr(projectsurvey, "DOCKERD_PATH", str(tmp_path))
     (tmp_path / "shop.data.json").write_text('["./a"]')
-    assert await survey(site) == [
-        {"host": "host1", "error": "", "containers": [], "volumes": [], "data": ["./a"]}
-    ]
+    (found,) = await survey(site)
+    assert (found["error"], found["containers"], found["data"]) == ("", [], ["./a"])
     (tmp_path / "dockerd").touch()
     assert (await survey(site))[0]["containers"]
+
+
+async def test_only_root_learns_which_paths_have_files(listed, tmp_path):
+    for name in ("new/.gitkeep", "a,b/rows"):
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).touch()
+    paths = [str(tmp_path / name) for name in ("a,b", "a,b/rows", "new", "missing")]
+    query = "folders=" + "\n".join(paths)
+    assert (await survey(new_site(2), query))[1]["folders"] == paths[:2]
+    reader = PeerCredentials(1000, GROUP, 99)
+    assert (await new_site().ask("GET", "/v1/compose/shop", peer=reader))[0] == 200
+    assert (await new_site().ask("GET", f"/v1/compose/shop?{query}", peer=reader))[0] == 403
 
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b'["\xff"]'])
