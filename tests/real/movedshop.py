@@ -104,6 +104,10 @@ class Shop:
             assert time.monotonic() < deadline, f"after {event}: {fault}"
             time.sleep(1)
 
+    def order(self, host: BootedHost) -> str:
+        """Order through a host's published port. Return why that has failed, or ""."""
+        return self._customers.order((host.address, HTTP))
+
     def orders(self) -> set[int]:
         """Return the orders that the shop has confirmed so far."""
         return self._customers.confirmed.copy()

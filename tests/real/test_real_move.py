@@ -7,7 +7,9 @@ import manual
 import pytest
 from booted import BootedHost
 from bootedmesh import NEXT, VERSION, has_version
-from movedshop import BY_HAND, GUIDE, ORIGINAL, Shop, on_one_host
+from movedshop import BY_HAND, GUIDE, ORIGINAL, RECOVER_S, Shop, on_one_host
+
+from meshctl.lab.host import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2700)]
 
@@ -117,6 +119,28 @@ def remove_additions(shop: Shop) -> None:
     shop.follow("Remove the additions")
 
 
+def restore_after_the_death_of_the_databases_host(shop: Shop) -> None:
+    restore, after_return = GUIDE["If the database's host dies"].split("### When the host returns")
+    first, second, third = shop.hosts
+    manual.follow(GUIDE["Back up"], shop.shell)
+    second.write("/root/shop.sql", third.path("/root/shop.sql").read_text())
+    third.pull_the_plug()
+    third.clear_network()
+    manual.follow(restore, shop.shell)
+    shop.database_host = "host2"
+    wait_for("the shop takes orders again", RECOVER_S, lambda: not shop.order(first))
+
+    third.boot()
+    wait_for("the alarm", RECOVER_S, lambda: "second copy" in shop.shell("host3", "meshctl status").stdout)
+    wait_for("the returned host takes orders", RECOVER_S, lambda: not shop.order(third))
+    with shop.serving("Remove the old database", downtime=True):
+        for host in shop.hosts * 10:
+            shop.order(host)
+        assert "orders" in shop.shell("host3", "docker compose exec -T db pg_dump -U postgres").stdout
+        manual.follow(after_return, shop.shell)
+    assert "postgres" not in third.sh("docker ps --all")
+
+
 def remove_meshd(shop: Shop) -> None:
     shop.on_meshd, shop.database_host = False, "host1"
     shop.follow("Return to one host", downtime=True)
@@ -148,6 +172,7 @@ WITH_MESHCTL = (
     back_up,
     restart_and_reboot,
     remove_additions,
+    restore_after_the_death_of_the_databases_host,
     remove_meshd,
 )
 TASKS = {20: WITH_COMPOSE_1, 26: WITH_MESHCTL, 28: WITH_MESHCTL}

@@ -78,6 +78,8 @@ def programs(version: int) -> dict[str, Path]:
         raise ValueError(f"this machine cannot run Docker {version}, only {', '.join(map(str, usable))}")
     folders = [root / folder for folder in (PLUGINS, "usr/sbin", "usr/bin")]
     found = {name: next(f / name for f in folders if (f / name).exists()) for name in PROGRAMS}
+    if compose := os.environ.get("MESHD_COMPOSE"):
+        found["docker-compose"] = conda.install("compose", f"docker-compose={compose}") / "bin/docker-compose"
     prefix = runc_prefix(version) if version != installed() else None
     return found | {"runc": prefix / "bin/runc" if prefix else Path("/usr/bin/runc").resolve()}
 
@@ -94,7 +96,7 @@ def install(host: Host, version: int) -> None:
     found, plugin = programs(version), f"/{PLUGINS}/docker-compose"
     # /usr/sbin is early on a lab host's PATH.
     links = {f"/usr/sbin/{name}": str(path) for name, path in found.items()}
-    if found["docker-compose"].parent.name == "cli-plugins":
+    if version >= 26:  # Compose 1 is no plugin
         links[plugin] = str(found["docker-compose"])
     script = [f"mkdir -p /{PLUGINS}", f"[ ! -L {plugin} ] || rm {plugin}"]
     for link, path in links.items():

@@ -2,5 +2,6 @@
 
 commands.py has the commands. checks.py combines the project (project.py), the placement file (placement.py)
 and the hosts' containers (survey.py) into a plan (plan.py), unless that would split services (ties.py) or
-leave data behind (data.py). rollout.py carries the plan out, through Compose files that override.py writes.
+endanger their data (datachecks.py). rollout.py carries the plan out, through Compose files that override.py
+writes, and has the cluster remember where the data is (locations.py).
 """

@@ -1,5 +1,7 @@
-"""``meshctl compose up``, ``ps`` and ``down``."""
+"""``meshctl compose up``, ``ps``, ``down`` and ``forget``."""
 
+import contextlib
+import io
 import os
 import signal
 from collections.abc import Iterator, Mapping
@@ -9,7 +11,7 @@ from typing import Any
 import click
 
 from meshctl import dockercli
-from meshctl.compose import checks, override, placement, plan, survey, teardown, waiting
+from meshctl.compose import checks, locations, override, placement, plan, survey, teardown, waiting
 from meshctl.compose.balance import BalancingChanges
 from meshctl.compose.placement import format_names
 from meshctl.compose.project import Compose
@@ -27,6 +29,7 @@ CONTAINERS = ListTable(
     Column("NAME", "name", cut=True),
     Column("IMAGE", "image", cut=True),
     Column("STATE", survey.describe_container_state),
+    Column("DATA", "data_host"),
 )
 NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
 FILE = click.Path(exists=True, dir_okay=False)
@@ -64,7 +67,13 @@ def compose(**_: Any) -> None:
     "--copied",
     type=WORD,
     metavar="VOLUME",
-    text="Confirm that a volume or folder was copied to its new host.",
+    text="Confirm that a volume or folder was copied to its new place.",
+)
+@repeatable_option(
+    "--abandon",
+    type=WORD,
+    metavar="VOLUME",
+    text="Confirm that a service goes on without its former data, which is not deleted.",
 )
 @repeatable_option(
     "--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged."
@@ -89,7 +98,8 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     override.check_loader_is_used(command)
     project = command.read()
     placement.require_known_names("--recreate", "service", flags["recreate"], project.services)
-    made = checks.make_plan(client, me, project, placed, flags["copied"])
+    warn(*(f"Compose says: {each}" for each in project.warnings))
+    made = checks.make_plan(client, me, project, placed, flags["copied"], flags["abandon"])
     if dry_run:
         steps = [*_describe_plan(made, plan.plan_load_balancing(client, made))]
         ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
@@ -99,7 +109,10 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
         if signal.getsignal(number) == signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)
     rollout = Rollout(client, command, made, timeout, not flags["no_drain"], flags["recreate"])
-    rollout.run(options, build=flags["build"])
+    if rollout.build_and_pull_images(build=flags["build"]):  # a new image may have other volumes
+        with contextlib.redirect_stderr(io.StringIO()):  # the warnings have been shown
+            rollout.plan = checks.make_plan(client, me, project, placed, flags["copied"], flags["abandon"])
+    rollout.run(options)
     said = f"{project.name} on {me}: {format_names(made.starting()) or 'no service is placed here'}"
     ctx.obj.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
 
@@ -110,7 +123,8 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
 def ps(invocation: Invocation, **_: Any) -> list[Record]:
     """List the project's containers on all hosts.
 
-    A service is "missing" if the placement gives it a host on which it has no container.
+    A service is "missing" if the placement gives it a host on which it has no container. DATA is the
+    host that has the service's data.
     """
     me = _host_name(invocation, changing=False)
     project = _locate_project(click.get_current_context())[0].read()
@@ -136,6 +150,14 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
             for host in placed.hosts(name)
             if not now.containers(host, name)
         ]
+    for name, location in now.data.items():
+        if not any(each["service"] == name for each in found):
+            state = "unknown" if location["host"] in now.silent() else "missing"
+            found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)
+    for each in found:
+        each["data_host"] = now.data.get(each["service"], {}).get("host", "")
+        if each["name"] and each["data_host"] not in ("", each["host"]):
+            note(f"{each['name']} on {each['host']} is a second copy: the data is on {each['data_host']}")
     return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
 
 
@@ -153,6 +175,25 @@ def down(ctx: click.Context, /, **_: Any) -> None:
     project = command.read()
     removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
     ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)
+
+
+@compose.command()
+@project_options
+@click.argument("services", metavar="[SERVICE]...", nargs=-1, type=WORD)
+@click.pass_context
+def forget(ctx: click.Context, /, services: tuple[str, ...], **_: Any) -> None:
+    """Forget where a finished project's data is. No data is deleted.
+
+    Run this on any one host, after `down` on all. It covers the named services, or else all of them. With
+    --project-name, the project's files are not needed.
+    """
+    _host_name(ctx.obj, changing=True)
+    name = ctx.params["project_name"] or (ctx.parent or ctx).params["project_name"]
+    name = name or _locate_project(ctx)[0].read().name
+    forgotten = locations.forget(ctx.obj.client, name, services)
+    if not forgotten:
+        note(f"the cluster knows no data of the project {name}")
+    ctx.obj.emit({"project": name, "forgotten": forgotten}, lambda: forgotten)
 
 
 def _host_name(invocation: Invocation, *, changing: bool) -> str:
@@ -189,6 +230,8 @@ def _describe_plan(made: plan.Plan, balanced: Mapping[str, BalancingChanges]) ->
         yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
     if outdated := [each.name for each in made.networks.values() if each.outdated]:
         yield f"stop and recreate the containers, to replace Docker's network {format_names(outdated)}"
+    for store in made.confirmed_stores():
+        yield f"record that the data of {store} is on {format_names(made.hosts_of(store))}"
     for each in made.leaving():
         yield f"remove container {each['name']}, and keep its volumes"
     order = TopologicalSorter({name: project.dependencies(name) for name in made.starting()}).static_order()

@@ -3,13 +3,13 @@
 import posixpath
 import re
 import shlex
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import PurePath
 
 from meshctl.compose.placement import require_known_names
 from meshctl.compose.project import Project
-from meshctl.compose.survey import LIVE, Survey
+from meshctl.compose.survey import Survey
 from meshctl.listing import Record
 
 # Paths that describe the host itself. A service that mounts one wants that of the host on which it runs.
@@ -20,6 +20,13 @@ HOST_PATH = re.compile(
 )
 # Paths in a container at which a folder usually holds data, rather than code or configuration.
 DATA_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db|media|uploads?))(/[^.]*)?")
+# Those of them whose files usually belong to a single process.
+DATABASE_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[^.]*)?")
+# Paths in a container whose content may be lost or replaced without a confirmation.
+SCRATCH_PATH = re.compile(r"/(var/)?(tmp|run|log|cache)(/.*)?|.*/(tmp|\.?cache|logs|node_modules)")
+CONFIG_FILE = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|sh|sql|template)|.*/Caddyfile")
+ANONYMOUS_VOLUME = "anonymous volume"
+NETWORK_VOLUME = "network volume"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
 ANONYMOUS = re.compile(r"[0-9a-f]{64}")
 
@@ -30,13 +37,38 @@ class DataMount:
 
     name: str  # as the user knows it: "db", "./media", or SERVICE:PATH for an anonymous volume
     source: str  # as a survey shows it: "shop_db" or "./media"
-    kind: str  # "volume", "folder" or "anonymous volume"
+    kind: str  # "volume", "folder", ANONYMOUS_VOLUME or NETWORK_VOLUME
     path: PurePath | None = None  # the host's folder, also for a volume that is bound to one
-    users: set[str] = field(default_factory=set)  # the services that mount it
+    mounted: set[tuple[str, str]] = field(default_factory=set)  # each service that mounts it, and where
     written_at: set[str] = field(default_factory=set)  # its paths in the containers that may write to it
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}"
+
+    @property
+    def users(self) -> set[str]:
+        """The services that mount the store."""
+        return {service for service, _ in self.mounted}
+
+    @property
+    def is_per_service(self) -> bool:
+        """Whether the store ties no other service to its user's host."""
+        return self.kind in (ANONYMOUS_VOLUME, NETWORK_VOLUME)
+
+    @property
+    def is_scratch(self) -> bool:
+        """Whether the store is mounted only for logs, caches or temporary files."""
+        return all(SCRATCH_PATH.fullmatch(target) for _, target in self.mounted)
+
+    def is_at(self, paths: re.Pattern[str]) -> bool:
+        """Return whether a service may write to the store at one of these paths."""
+        return any(map(paths.fullmatch, self.written_at))
+
+    def matches(self, service: str, mount: Record) -> bool:
+        """Return whether a mount of a service's container or record is this store."""
+        if self.kind == ANONYMOUS_VOLUME:
+            return (service, mount["target"]) in self.mounted and bool(ANONYMOUS.fullmatch(mount["source"]))
+        return mount["source"] == self.source and (self.kind != NETWORK_VOLUME or service in self.users)
 
     def overlaps(self, other: "DataMount") -> bool:
         """Return whether a file can be in both stores."""
@@ -46,21 +78,37 @@ class DataMount:
 
     def containers(self, survey: Survey, host: str) -> list[Record]:
         """Return a host's containers that may have written to the store."""
-        started = (each for each in survey.containers(host) if each["state"] != "created")
-        return [each for each in started if self.source in _mount_sources(each)]
+        return [
+            each
+            for each in survey.started(host)
+            if any(self.matches(each["service"], one) for one in each["mounts"])
+        ]
 
-    def is_in_use(self, survey: Survey, host: str) -> bool:
-        """Return whether a container on the host may be writing to the store."""
-        return any(each["state"] in LIVE for each in self.containers(survey, host))
+    def recorded(self, survey: Survey) -> dict[str, Record]:
+        """Return the cluster's record of the store, by its host. A folder that is now read-only has none."""
+        if self.kind == "folder" and not self.written_at:
+            return {}
+        return {
+            each["host"]: mount
+            for service, each in sorted(survey.data.items(), key=lambda pair: pair[0] in self.users)
+            for mount in each["mounts"]
+            if self.matches(service, mount)
+        }
 
     def copies(self, survey: Survey) -> set[str]:
         """Return the hosts that have the volume, or have noted that they have the folder."""
+        if self.is_per_service or (self.kind == "folder" and not self.written_at):
+            return set()
         key = "volumes" if self.kind == "volume" else "data"
         return {host for host, answer in survey.hosts.items() if self.source in answer[key]}
 
     def holders(self, survey: Survey) -> set[str]:
-        """Return the hosts that may have the current data. Only a container tells it from an old copy."""
-        return {host for host in survey.hosts if self.containers(survey, host)} or self.copies(survey)
+        """Return the hosts that may have the current data. Without a record, containers are the best sign."""
+        return (
+            {*self.recorded(survey)}
+            or {host for host in survey.hosts if self.containers(survey, host)}
+            or self.copies(survey)
+        )
 
 
 def declared_mounts(project: Project) -> list[DataMount]:
@@ -71,29 +119,51 @@ def declared_mounts(project: Project) -> list[DataMount]:
             if mount["type"] in ("bind", "volume") and mount.get("source"):
                 store = _parse_mount(project, mount)
                 store = found.setdefault(store.source, store)
-                store.users.add(service)
+                store.mounted.add((service, _clean_target(mount["target"])))
                 if not mount.get("read_only"):
-                    store.written_at.add(mount["target"])
+                    store.written_at.add(_clean_target(mount["target"]))
     return [*found.values()]
 
 
-def anonymous_volumes(project: Project, survey: Survey) -> list[DataMount]:
-    """Return the anonymous volumes of the existing containers. Most come from an image's VOLUME."""
-    sources = {
-        source for host in survey.hosts for one in survey.containers(host) for source in _mount_sources(one)
-    }
-    parts = {source: source.partition(":") for source in sorted(sources)}
-    return [
-        DataMount(source, source, "anonymous volume", users={service}, written_at={target})
-        for source, (service, _, target) in parts.items()
-        if target and service in project.services
-    ]
+def anonymous_targets(config: Record, image: Record) -> set[str]:
+    """Return the paths at which a service's new container has anonymous volumes, most from VOLUME."""
+    found = {*map(_clean_target, (image.get("Config") or {}).get("Volumes") or ())}
+    for mount in config.get("volumes", ()):
+        found.discard(_clean_target(mount["target"]))
+        if mount["type"] == "volume" and not mount.get("source"):
+            found.add(_clean_target(mount["target"]))
+    return found - {_clean_target(each.partition(":")[0]) for each in config.get("tmpfs", ())}
 
 
-def is_host_independent(project: Project, store: DataMount) -> bool:
-    """Return whether a store is as good on one host as on another."""
-    options = project.volumes.get(store.name, {}).get("driver_opts", {})
-    return options.get("type") in NETWORK_FILE_SYSTEMS or bool(HOST_PATH.fullmatch(str(store.path)))
+def anonymous_volumes(project: Project, survey: Survey, images: Mapping[str, Record]) -> Iterator[DataMount]:
+    """Yield the services' present and future anonymous volumes. ``images`` are by service."""
+    for service, config in project.services.items():
+        mounts = [
+            one
+            for host in survey.hosts
+            for each in survey.containers(host, service)
+            for one in each["mounts"]
+        ]
+        mounts += survey.data.get(service, {}).get("mounts", ())
+        targets = {each["target"] for each in mounts if ANONYMOUS.fullmatch(each["source"])}
+        targets -= {_clean_target(each["target"]) for each in config.get("volumes", ()) if each.get("source")}
+        for target in sorted(targets | anonymous_targets(config, images.get(service, {}))):
+            name = f"{service}:{target}"
+            yield DataMount(name, name, ANONYMOUS_VOLUME, mounted={(service, target)}, written_at={target})
+
+
+def tied_to_a_host(project: Project, stores: Iterable[DataMount]) -> Iterator[DataMount]:
+    """Yield the stores for which it matters on which host their services run."""
+    for store in stores:
+        if project.volumes.get(store.name, {}).get("driver_opts", {}).get("type") in NETWORK_FILE_SYSTEMS:
+            # All hosts see the same files, but a database must not run twice on them.
+            for service, target in sorted(store.mounted):
+                if target in store.written_at and DATABASE_PATH.fullmatch(target):
+                    yield DataMount(
+                        store.name, store.source, NETWORK_VOLUME, None, {(service, target)}, {target}
+                    )
+        elif not HOST_PATH.fullmatch(str(store.path)) and not (store.is_per_service and store.is_scratch):
+            yield store
 
 
 def select(where: str, names: Iterable[str], stores: Collection[DataMount], project: Project) -> set[str]:
@@ -106,13 +176,23 @@ def select(where: str, names: Iterable[str], stores: Collection[DataMount], proj
         service, _, target = name.partition(":")
         if not matching and not (target.startswith("/") and service in project.services):
             require_known_names(where, "volume or folder", [name], [each.name for each in stores])
-        found.update(matching)
+        found.update(matching or [name])
     return found
 
 
-def flags(stores: Iterable[DataMount]) -> str:
-    """Return the options that confirm a copy of the stores."""
-    return " ".join(f"--copied {shlex.quote(each.name)}" for each in stores)
+def flags(stores: Iterable[DataMount], option: str = "--copied") -> str:
+    """Return the options that name the stores."""
+    return " ".join(dict.fromkeys(f"{option} {shlex.quote(each.name)}" for each in stores))
+
+
+def confirmation_hint(stores: Collection[DataMount]) -> str:
+    """Say how to confirm that services may run on these stores. An anonymous volume cannot be copied."""
+    abandon = f"to go on without that data, add: {flags(stores, '--abandon')}"
+    named = [each for each in stores if each.kind != ANONYMOUS_VOLUME]
+    if not named:
+        return abandon
+    copied = f"{flags(named)} {flags((each for each in stores if each not in named), '--abandon')}"
+    return f"once the current data is in its new place, add: {copied.strip()}\n{abandon}"
 
 
 def _parse_mount(project: Project, mount: Record) -> DataMount:
@@ -121,7 +201,7 @@ def _parse_mount(project: Project, mount: Record) -> DataMount:
         volume = project.volumes.get(source, {})
         device = volume.get("driver_opts", {}).get("device", "")
         return DataMount(
-            source, volume.get("name", source), "volume", PurePath(device) if "/" in device else None
+            source, volume.get("name", source), "volume", PurePath(device) if device.startswith("/") else None
         )
     path = PurePath(posixpath.normpath(source))
     name = str(path)
@@ -130,7 +210,5 @@ def _parse_mount(project: Project, mount: Record) -> DataMount:
     return DataMount(name, name, "folder", path)
 
 
-def _mount_sources(container: Record) -> Iterator[str]:
-    for mount in container["mounts"]:
-        is_anonymous = ANONYMOUS.fullmatch(mount["source"])
-        yield f"{container['service']}:{mount['target']}" if is_anonymous else mount["source"]
+def _clean_target(path: str) -> str:
+    return posixpath.normpath(f"/{path.lstrip('/')}").replace("$$", "$")

@@ -9,13 +9,13 @@ from meshctl import dockercli
 from meshctl.client import Client
 from meshctl.compose.placement import Placement, format_names
 from meshctl.compose.project import Project, inspect
+from meshctl.compose.survey import Survey
 from meshctl.errors import Failed, NotFound
 from meshctl.listing import Record
 from meshctl.report import warn
 
 PROJECT_LABEL = "meshd.compose.project"  # marks a network that `up` created, and that `down` may remove
-HOSTS_LABEL = "meshd.compose.hosts"  # the hosts that have run the project, and so may have its data
-HOSTS_MAX_CHARS = 1024  # the daemon's limit for the value of a network's label
+HOSTS_LABEL = "meshd.compose.hosts"  # release 0.2.1987 listed the project's hosts in it
 CONVERTED_DRIVERS = ("bridge", "overlay", "meshd")
 LAN_DRIVERS = ("macvlan", "ipvlan")
 BRIDGE = "com.docker.network.bridge."
@@ -62,7 +62,7 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
         bound = (present.get("Options") or {}).get("network") if present.get("Driver") == "meshd" else None
         fixed = _fixed_addresses(project, key)
         if config.get("external") or "network" in config.get("driver_opts", {}):
-            request = {"name": config.get("driver_opts", {}).get("network") or bound or name}
+            request = {"name": config.get("driver_opts", {}).get("network") or bound or name.lower()}
             existing = find_cluster_network(client, request["name"])
             if not existing or existing["driver"] == "bridge" or (present and not bound):
                 continue
@@ -83,13 +83,9 @@ def plan(client: Client, project: Project, placement: Placement) -> dict[str, Ne
             except ValueError as error:
                 hint = "change the network in an override file of your own"
                 raise Failed(f"network {key}: {error}; nothing was changed", hint) from None
-            request["labels"] |= {
-                PROJECT_LABEL: project.name,
-                HOSTS_LABEL: format_names(placement.all_hosts()),
-            }
+            request["labels"][PROJECT_LABEL] = project.name
             if existing := find_cluster_network(client, request["name"]):
                 _check_existing_network(existing, request, fixed)
-            _check_host_list(placement.all_hosts() | hosts_ever_placed_on(existing))
         else:
             continue
         is_current = bound == request["name"] and not dockercli.is_network_obsolete(client, present)
@@ -132,31 +128,42 @@ def build_network_request(config: Record, fixed: Iterable[str], *, encrypted: bo
     }
 
 
-def hosts_ever_placed_on(existing: Record) -> set[str]:
-    """Return the hosts on which a cluster network's project was ever placed."""
+def former_hosts(existing: Record) -> set[str]:
+    """Return the hosts on which release 0.2.1987, which kept no records, placed a network's project."""
     return {*existing.get("labels", {}).get(HOSTS_LABEL, "").split(", ")} - {""}
 
 
-def _check_host_list(hosts: frozenset[str]) -> None:
-    """Raise Failed if the names of a project's hosts do not fit in HOSTS_LABEL."""
-    if (length := len(format_names(hosts))) > HOSTS_MAX_CHARS:
+def check_shared_bridges(client: Client, project: Project, placement: Placement, now: Survey) -> None:
+    """Raise Failed if an external network is one host's own bridge, and so would not reach all its users."""
+    for key, config in project.networks.items():
+        name = config["name"]
+        bridged = {host for host, answer in now.hosts.items() if name in answer["bridges"]}
+        users = [each for each in project.services if key in project.services[each].get("networks", ())]
+        if not (config.get("external") and bridged and users) or key in placement.per_host:
+            continue
+        existing = find_cluster_network(client, name.lower())
+        if not existing and len(bridged.union(*map(placement.hosts, users))) == 1:
+            continue
+        create = f"meshctl docker create {name.lower()} --name {name}".removesuffix(f" --name {name.lower()}")
+        stop = f"docker ps -q --filter network={name} | xargs -r docker stop"
+        steps = [] if existing else [f"on any host, run: meshctl network create {name.lower()}"]
+        steps += [
+            f"on {format_names(bridged)}, run: {stop} && docker network rm {name} && {create}",
+            "then, in each stopped project's folder, run: docker compose up -d --force-recreate",
+            "a project that declares the network itself must first mark it as external",
+            f'if each host is meant to have a separate network, add "{key}" to per_host instead',
+        ]
         raise Failed(
-            f"the names of the project's {len(hosts)} present and former hosts take {length:,} characters, "
-            f"and at most {HOSTS_MAX_CHARS:,} can be recorded; nothing was changed",
-            "place the project on fewer hosts, or split it into several projects",
+            f"the external network {name} is a local bridge on {format_names(bridged)}, so its containers "
+            "cannot reach those on other hosts; nothing was changed",
+            "\n".join(steps),
         )
 
 
-def ensure(client: Client, network: Network, hosts: frozenset[str]) -> Record:
-    """Create the cluster's network if it is missing, note the project's ``hosts`` in it, and return it."""
-    if not network.existing:
-        made: Record = client.post("networks", body=network.request)[1]
-        return made
-    existing = find_cluster_network(client, network.request["name"])
-    if HOSTS_LABEL in network.request.get("labels", ()) and not hosts <= hosts_ever_placed_on(existing):
-        labels = {HOSTS_LABEL: format_names(hosts | hosts_ever_placed_on(existing))}
-        client.patch("networks", network.request["name"], body={"labels": labels})
-    return existing
+def ensure(client: Client, network: Network) -> Record:
+    """Create the cluster's network if it is missing, and return it."""
+    found: Record = network.existing or client.post("networks", body=network.request)[1]
+    return found
 
 
 def _fixed_addresses(project: Project, key: str) -> list[str]:

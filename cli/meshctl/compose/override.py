@@ -87,6 +87,13 @@ def part(plan: Plan, balanced: Mapping[str, balance.BalancingChanges]) -> str:
         # A service that is added later has passed no check. It still uses the old key, and so cannot start.
         lines.append(f"  {_json(key)}: !override {_json({'name': UNPLACED, 'external': True})}")
         lines.append(f"  {_json(f'{key}-meshd')}: {_json({'name': network.name, 'external': True})}")
+    # In an included file, Compose fills in such a config's content, and then refuses it for having both keys.
+    variables = {
+        key: each["environment"] for key, each in plan.project.configs.items() if "environment" in each
+    }
+    lines += ["configs:"] if variables else []
+    for key, variable in variables.items():
+        lines.append(f"  {_json(key)}: {{environment: !reset null, content: {_json(f'${{{variable}}}')}}}")
     return "\n".join([*lines, ""])
 
 

@@ -1,5 +1,6 @@
 """This host's part of a placed project."""
 
+from collections.abc import Set
 from typing import NamedTuple
 
 from meshctl.client import Client
@@ -24,6 +25,23 @@ class Plan(NamedTuple):
     networks: dict[str, Network]  # the networks that span hosts, by key
     stores: list[DataMount]  # the volumes and folders that belong on one host
     before: Survey
+    # The sources of the stores that the user names in per_host, with --copied, and with --abandon.
+    per_host: Set[str] = frozenset()
+    copied: Set[str] = frozenset()
+    abandoned: Set[str] = frozenset()
+
+    @property
+    def confirmed(self) -> Set[str]:
+        """The sources of the stores whose services may run on whatever their new place holds."""
+        return self.copied | self.abandoned
+
+    def confirmed_stores(self) -> list[DataMount]:
+        """Return the stores that are ``confirmed``."""
+        return [each for each in self.stores if each.source in self.confirmed]
+
+    def hosts_of(self, store: DataMount) -> frozenset[str]:
+        """Return the hosts on which a store's services are placed."""
+        return frozenset().union(*map(self.placement.hosts, store.users))
 
     def local(self) -> list[str]:
         """Return this host's services, in all profiles."""

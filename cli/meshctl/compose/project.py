@@ -6,7 +6,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +28,9 @@ class Project(NamedTuple):
     networks: dict[str, Record]
     volumes: dict[str, Record]
     enabled: frozenset[str]  # the services that `docker compose up` would start
+    configs: Mapping[str, Record] = {}
+    secrets: Mapping[str, Record] = {}
+    warnings: tuple[str, ...] = ()  # those that Compose prints, as for a variable that is not set
 
     def dependencies(self, service: str) -> dict[str, Record]:
         """Return a service's depends_on, which includes the dependencies that Compose infers."""
@@ -57,6 +60,7 @@ class Compose(NamedTuple):
     name: str | None = None
     env_files: tuple[str, ...] = ()
     profiles: tuple[str, ...] = ()
+    variables: tuple[str, ...] = ()  # as NAME=VALUE
 
     def with_file(self, path: Path) -> "Compose":
         """Return this command with one more override file."""
@@ -67,13 +71,23 @@ class Compose(NamedTuple):
 
         With ``errors``, the result includes the standard error output.
         """
+        done = self._capture(args, text)
+        return done.stdout + done.stderr if errors else done.stdout
+
+    def _capture(self, args: Sequence[str], text: str = "") -> subprocess.CompletedProcess[str]:
+        # The output is parsed, so COMPOSE_PROGRESS and COMPOSE_ANSI must not change it.
         done = subprocess.run(
-            self._argv(args), cwd=self.folder, input=text, capture_output=True, text=True, check=False
+            self._argv(["--progress=plain", "--ansi=never", *args]),
+            cwd=self.folder,
+            input=text,
+            capture_output=True,
+            text=True,
+            check=False,
         )
         if done.returncode:
             said = " ".join(line for line in done.stderr.splitlines() if "level=warning" not in line)
             raise Failed(f"docker compose {args[0]} failed: {said}")
-        return done.stdout + done.stderr if errors else done.stdout
+        return done
 
     def run(self, *args: str) -> None:
         """Run a subcommand, and let the user see its progress. Raises Failed."""
@@ -90,19 +104,29 @@ class Compose(NamedTuple):
 
     def read(self) -> Project:
         """Return the project. Raises Failed."""
-        enabled = whole = self.config()
+        done = self._capture(["config", "--format=json"])
+        said = (each.replace('\\"', '"') for each in re.findall(r'level=warning msg="(.*)"', done.stderr))
+        enabled = whole = json.loads(done.stdout)
         try:  # profiles may exclude each other, so they need not be consistent
             whole = self._replace(profiles=("*",)).config("--no-consistency")
         except Failed as error:
             warn(f"the services of inactive profiles cannot be placed: {error.what}")
         services, networks, volumes = (whole.get(key) or {} for key in ("services", "networks", "volumes"))
         return Project(
-            whole["name"], self.folder, services, networks, volumes, frozenset(enabled.get("services") or ())
+            whole["name"],
+            self.folder,
+            services,
+            networks,
+            volumes,
+            frozenset(enabled.get("services") or ()),
+            whole.get("configs") or {},
+            whole.get("secrets") or {},
+            tuple(dict.fromkeys(said)),
         )
 
     def _argv(self, args: Iterable[str]) -> list[str]:
         return [
-            *("env", f"PWD={self.folder}"),
+            *("env", f"PWD={self.folder}", *self.variables),
             *_find_compose_command(),
             *(f"--file={each}" for each in self.files),
             *([f"--project-name={self.name}"] if self.name else []),

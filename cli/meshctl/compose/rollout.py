@@ -1,7 +1,6 @@
 """Carries out a plan: starts and updates this host's services in the order of depends_on."""
 
 import contextlib
-import json
 import tempfile
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
@@ -9,7 +8,7 @@ from pathlib import Path
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose import balance, override, survey, takeover, waiting
+from meshctl.compose import balance, locations, override, survey, takeover, waiting
 from meshctl.compose.placement import format_names
 from meshctl.compose.plan import Plan, plan_load_balancing
 from meshctl.compose.project import Compose, inspect
@@ -41,12 +40,13 @@ class Rollout:
     @property
     def compose(self) -> Compose:
         """The command for this host's part."""
-        return self.original.with_file(override.host_override_path(self.plan.project.name))
+        command = self.original.with_file(override.host_override_path(self.plan.project.name))
+        # To Compose, a replica that has yet to be drained is an orphan.
+        return command._replace(variables=("COMPOSE_REMOVE_ORPHANS=0",)) if self.plan.leaving() else command
 
-    def run(self, options: Record, *, build: bool) -> None:
+    def run(self, options: Record) -> None:
         """Start this host's part. ``options`` are those that later commands remember. Raises Failed."""
         plan = self.plan
-        self._build_and_pull_images(build=build)
         labels = plan_load_balancing(self.client, plan)
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
@@ -54,7 +54,7 @@ class Rollout:
         part = override.part(plan, labels)
         with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
-        self._record_local_data(plan.before)
+        locations.record_plan(self.client, plan)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
         override.write_override_files(self.original, options, plan.project.name, part)
         # Replicas serve until their successors do. Other containers go first, to free their addresses.
@@ -65,9 +65,10 @@ class Rollout:
             self.compose.run("up", "--no-start", "--force-recreate", *kept)
         try:
             self._start_in_order()
-        finally:
+        except BaseException:
             with contextlib.suppress(CommandError):
-                self._record_local_data(self._survey_hosts())
+                locations.record_started(self.client, plan)
+            raise
         with waiting.drain_during_replacement(
             self.client, plan, replicas if self.drain else [], self.timeout
         ):
@@ -91,8 +92,9 @@ class Rollout:
             Path(folder, "part.yaml").write_text(part, encoding="utf-8")
             yield self.original.with_file(Path(folder, "part.yaml"))
 
-    def _build_and_pull_images(self, *, build: bool) -> None:
-        """Build and pull images while the old containers still serve."""
+    def build_and_pull_images(self, *, build: bool) -> bool:
+        """Build and pull images while the old containers still serve. Return whether any may have changed."""
+        changed = False
         project = self.plan.project
         with self._with_temporary_override(override.part(self.plan, {})) as draft:
             # Builds come first, because another service may use their image.
@@ -103,24 +105,15 @@ class Rollout:
                 must_build = "build" in config and (build or policy == "build")
                 if "image" in config and not must_build and (is_missing or policy == "always"):
                     draft.run("pull", *(["--ignore-pull-failures"] if "build" in config else []), name)
+                    changed = True
                     is_missing = not inspect("image", project.image(name))
                 if must_build or (is_missing and "build" in config):
                     draft.run("build", name)
+                    changed = True
                 elif is_missing:
                     what = f"this host lacks the image {project.image(name)} of {name}; nothing was changed"
                     raise Failed(what, "pull, load or build it here")
-
-    def _record_local_data(self, now: Survey) -> None:
-        """Record which data is on this host, so that other hosts still know once its containers are gone."""
-        plan = self.plan
-        held = [
-            each.source
-            for each in plan.stores
-            if each.kind != "anonymous volume" and not each.users.isdisjoint(plan.local())
-            if each.containers(now, plan.me) or each.source in now.hosts[plan.me]["data"]
-        ]
-        if not now.hosts[plan.me]["error"]:
-            override.write_state_file(override.STATE / f"{plan.project.name}.data.json", json.dumps(held))
+        return changed
 
     def _start_in_order(self) -> None:
         plan = self.plan
@@ -197,6 +190,7 @@ class Rollout:
             # it, the next plain `up` would take that container for outdated.
             self.compose.run("up", "--no-start", *names)
             self.compose.run("up", "--detach", "--no-deps", "--no-recreate", *names)
+        locations.record_started(self.client, plan)
         self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
         remaining = {each["id"] for each in self._survey_hosts().containers(plan.me)}
         return restarted | {each["service"] for each in live if each["id"] not in remaining}

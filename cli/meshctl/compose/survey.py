@@ -4,20 +4,27 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from meshctl.client import Client
+from meshctl.errors import Failed
 from meshctl.listing import Record
 
 LIVE = ("running", "restarting", "paused")  # the states of a container that may write to its volumes
+UNREACHABLE = "it is unreachable"  # the daemon's reason why a host that is down cannot be asked
 
 
 class Survey(NamedTuple):
     """The hosts' answers to GET /v1/compose/PROJECT, by host name."""
 
     hosts: dict[str, Record]
+    data: dict[str, Record]  # the cluster's records of where the data is, by service
 
     def containers(self, host: str, service: str | None = None) -> list[Record]:
         """Return a host's containers of one service, or of all."""
         found = self.hosts.get(host, {}).get("containers", ())
         return [each for each in found if service in (None, each["service"])]
+
+    def started(self, host: str, service: str | None = None) -> list[Record]:
+        """Return those of a host's containers that have ever run, and so may have written data."""
+        return [each for each in self.containers(host, service) if each["state"] != "created"]
 
     def running(self, host: str) -> set[str]:
         """Return the services that run on a host."""
@@ -30,13 +37,21 @@ class Survey(NamedTuple):
 
 
 def query_hosts(
-    client: Client, project: str, *, hosts: Iterable[str] = (), volumes: Iterable[str] = ()
+    client: Client, project: str, *, folders: Iterable[str] = (), **lists: Iterable[str]
 ) -> Survey:
-    """Ask some hosts, or else all, for a project's containers and for which of the ``volumes`` they have."""
-    found = client.for_all_hosts().get(
-        "compose", project, hosts=",".join(hosts) or None, volumes=",".join(volumes) or None
+    """Ask for a project's containers. ``lists`` may name hosts to ask, and volumes or networks to find."""
+    query = {key: ",".join(names) or None for key, names in lists.items()}
+    found = client.for_all_hosts().get("compose", project, folders="\n".join(folders) or None, **query)
+    if "data" not in found:
+        raise Failed(
+            "this host's daemon is older than meshctl; nothing was changed", "systemctl restart meshd"
+        )
+    for each in found["data"]:
+        if each["gone"]:  # another machine may have taken the name
+            each["host"] += " (removed)"
+    return Survey(
+        {each["host"]: each for each in found["hosts"]}, {each["service"]: each for each in found["data"]}
     )
-    return Survey({each["host"]: each for each in found["hosts"]})
 
 
 def describe_container_state(container: Record) -> str:

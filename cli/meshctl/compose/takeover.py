@@ -58,7 +58,7 @@ def _create_cluster_network(client: Client, plan: Plan, network: Network, timeou
     routes = None
     while True:
         try:
-            return networks.ensure(client, network, plan.placement.all_hosts())
+            return networks.ensure(client, network)
         except Failed as error:
             if "overlaps" not in error.what:
                 raise

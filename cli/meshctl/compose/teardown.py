@@ -5,7 +5,7 @@ import time
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose import data, networks, override, survey
+from meshctl.compose import data, networks, override, placement, survey
 from meshctl.compose.placement import format_names
 from meshctl.compose.project import Compose, Project
 from meshctl.errors import Failed, NotFound
@@ -41,11 +41,9 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
         if each["Name"] in own or any(each["Options"]["network"] == one["name"] for one in created):
             dockercli.remove_network(each, None)
     override.remove_override_files(compose, project.name)
-    for host, answer in before.hosts.items():
-        if host != me and (
-            names := abbreviate_names([one.name for one in stores if one.source in answer["data"]])
-        ):
-            note(f"{host} has the data of {names}; copy it before you run the whole project here")
+    for host in sorted({host for each in stores for host in each.recorded(before)} - {me}):
+        names = abbreviate_names([each.name for each in stores if host in each.recorded(before)])
+        note(f"{host} has the data of {names}; copy it before you run the whole project here")
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
             warn(
@@ -58,10 +56,18 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
 
 def _remove_from_cluster(client: Client, project: Project, created: list[Record]) -> None:
     now = survey.query_hosts(client, project.name)
-    silent = now.silent().keys() & set().union(*map(networks.hosts_ever_placed_on, created))
+    hosts = {each["host"] for each in now.data.values()}
+    with contextlib.suppress(Failed):
+        hosts |= placement.read(project.folder / placement.FILE, "").all_hosts()
+    silent = now.silent().keys() & hosts
     if others := silent | {host for host in now.hosts if now.containers(host)}:
         note(f"to remove the rest of the project, also run this command on {format_names(others)}")
         return
+    if now.data:
+        note(
+            "the cluster remembers where the project's data is; if the project is finished, or goes back to "
+            "plain Compose, run: meshctl compose forget"
+        )
     time.sleep(GOSSIP_S)
     for service in client.get("services"):
         if service["project"] == project.name and service["follows_label"] and not service["backends"]:

@@ -4,7 +4,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from meshctl.compose.data import DataMount, flags
+from meshctl.compose.data import ANONYMOUS_VOLUME, DATA_PATH, DataMount, confirmation_hint
 from meshctl.compose.placement import Placement, format_names, services_table_lines
 from meshctl.compose.project import COMPLETED, Project
 from meshctl.errors import Failed
@@ -30,7 +30,7 @@ class ColocationConstraint(NamedTuple):
         used = frozenset().union(*(hosts[each] for each in self.services))
         if not (self.holders and self.store):
             return len(used) == 1 if self.single else used == hosts[self.services[1]]
-        if self.store.kind == "anonymous volume":  # replicas never shared it, so one of them may go
+        if self.store.kind == ANONYMOUS_VOLUME:  # replicas never shared it, so one of them may go
             return bool(self.holders & used)
         return self.holders <= used if self.store.written_at else used <= self.holders
 
@@ -38,7 +38,7 @@ class ColocationConstraint(NamedTuple):
 def shared_mount_constraints(stores: Sequence[DataMount]) -> Iterator[ColocationConstraint]:
     """Yield a tie for each store that a service may write to."""
     for store in stores:
-        if store.written_at and store.kind != "anonymous volume":
+        if store.written_at and not store.is_per_service:
             users = {user for other in stores if store.overlaps(other) for user in other.users}
             yield ColocationConstraint(
                 tuple(sorted(users)), f"the writable {store} would be split", store=store
@@ -82,7 +82,9 @@ def service_setting_constraints(
                 yield ColocationConstraint((name,), f"replicas cannot share the {key} {attachment[key]}")
 
 
-def check_placement(project: Project, placement: Placement, ties: Sequence[ColocationConstraint]) -> None:
+def check_placement(
+    project: Project, placement: Placement, ties: Sequence[ColocationConstraint], members: Collection[str]
+) -> None:
     """Raise Failed if the placement breaks a tie. The hint has a placement that breaks none."""
     hosts = {name: placement.hosts(name) for name in project.services}
     broken = [tie for tie in ties if not tie.holds(hosts)]
@@ -92,19 +94,23 @@ def check_placement(project: Project, placement: Placement, ties: Sequence[Coloc
     hints = [f"also, {each}" for each in others[: REASONS_MAX - 1]]
     if len(broken) > REASONS_MAX:
         hints.append(f"{len(broken) - REASONS_MAX} more reasons are not shown")
-    if repaired := _suggest_valid_placement(hosts, ties, placement.default):
+    repaired = _suggest_valid_placement(hosts, ties, placement.default)
+    if repaired and all(each.issubset(members) for each in repaired.values()):
         table = services_table_lines(placement.default, repaired)
         alone = f"an empty [services] works, which keeps all services on {placement.default}"
         hints += ["this placement works:", *table] if table[1:] else [alone]
-    left = (tie.store for tie in broken if tie.store and tie.holders)
-    if moved := flags(each for each in left if each.kind != "anonymous volume"):
-        advice = "to keep your placement, stop the service and make sure that its host has the current data"
-        hints.append(f"{advice}; then add: {moved}")
-    if stores := [tie.store.name for tie in broken if tie.store]:
+    if moved := [tie.store for tie in broken if tie.store and tie.holders]:
+        hints += [
+            "to keep your placement, stop the service, and copy or restore its data",
+            confirmation_hint(moved),
+        ]
+    if stores := [
+        tie.store.name for tie in broken if tie.store and not (tie.holders and tie.store.is_at(DATA_PATH))
+    ]:
         names = json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)
         hints.append(
-            "only for code, configuration or a cache, where one host need not see the files written on "
-            f"another, you can set: per_host = {names}"
+            "only for code, configuration, a cache or storage that the hosts share, never for a database, "
+            f"you can set: per_host = {names}"
         )
     raise Failed(f"{first}; nothing was changed", "\n".join(hints))
 

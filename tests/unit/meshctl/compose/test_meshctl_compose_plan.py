@@ -1,5 +1,6 @@
 """Which placements `meshctl compose up` refuses, given a project and the hosts' answers."""
 
+import copy
 import random
 import tomllib
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose import checks, networks, placement
+from meshctl.compose import checks, datachecks, locations, networks, placement
 from meshctl.compose.placement import Placement
 from meshctl.compose.project import COMPLETED, STARTED, Project
 from meshctl.errors import Failed, NotFound
@@ -23,11 +24,14 @@ NETWORKS = {"default": {"name": "shop_default"}, "proxy": {"name": "proxy", "ext
 
 
 class Daemon:
-    """Knows no network, and answers a survey with what the test gives for each host."""
+    """Knows no network, and answers a survey with the records and with what the test gives for each host."""
 
-    def __init__(self, answers):
-        empty = {"error": "", "containers": [], "volumes": [], "data": []}
-        self.hosts = [{"host": host} | empty | answers.get(host, {}) for host in HOSTS]
+    def __init__(self, answers, data):
+        empty = {key: [] for key in ("containers", "volumes", "data", "bridges", "folders")}
+        self.hosts = [
+            {"host": host, "error": "", "guards_data": True} | empty | answers.get(host, {}) for host in HOSTS
+        ]
+        self.data = data
 
     def for_all_hosts(self):
         return self
@@ -35,13 +39,13 @@ class Daemon:
     def get(self, route, *_, **__):
         if route == "networks":
             raise NotFound("no such network")
-        return {"hosts": self.hosts}
+        return copy.deepcopy({"hosts": self.hosts, "data": self.data})
 
 
 @pytest.fixture(autouse=True)
 def empty_docker(monkeypatch):
     monkeypatch.setattr(dockercli, "run_for_output", lambda *_: "")
-    for module in (checks, networks):
+    for module in (checks, datachecks, locations, networks):
         monkeypatch.setattr(module, "inspect", lambda *_: {})
 
 
@@ -50,18 +54,40 @@ def mounting(source, *, read_only=False, target="/data"):
     return {"volumes": [{"type": kind, "source": source, "target": target, "read_only": read_only}]}
 
 
-def having(source, state="running"):
-    mounts = [{"source": source, "target": "/data"}]
+def having(source, state="running", *, target="/data", meshd=True):
+    mounts = [{"source": source, "target": target, "path": ""}]
     return {
-        "containers": [{"name": "b-1", "service": "b", "state": state, "mounts": mounts}],
+        "containers": [
+            {
+                "name": "b-1",
+                "service": "b",
+                "state": state,
+                "mounts": mounts,
+                "meshd": meshd,
+                "networks": ["shop_default"],
+            }
+        ],
         "volumes": [source],
     }
 
 
-def make(services, hosts, *, me="host2", per_host=(), copied=(), **answers):
+def recorded(source, host="host2", *, service="b", gone=False, **more):
+    mount = {
+        "source": str(source),
+        "target": "/data",
+        "path": "",
+        "created_ms": 0,
+        "empty_since_ms": 0,
+    } | more
+    return [{"service": service, "host": host, "gone": gone, "mounts": [mount]}]
+
+
+def make(services, hosts, *, me="host2", per_host=(), copied=(), abandoned=(), data=(), **answers):
     configs = {name: {"networks": {"default": None}} | config for name, config in services.items()}
     project = Project("shop", FOLDER, configs, NETWORKS, VOLUMES, frozenset(services))
-    return checks.make_plan(Daemon(answers), me, project, Placement("host1", False, per_host, hosts), copied)
+    return checks.make_plan(
+        Daemon(answers, data), me, project, Placement("host1", False, per_host, hosts), copied, abandoned
+    )
 
 
 def advised(error):
@@ -166,10 +192,10 @@ def test_every_host_refuses_to_move_a_service_away_from_its_data(config, answers
 
 
 def test_each_replica_needs_a_copy_of_a_read_only_volume():
-    services, copy = {"b": mounting("rows", read_only=True)}, {"volumes": ["shop_rows"]}
-    assert make(services, {"b": HOSTS[:2]}, host1=copy, host2=copy, host3=copy).starting() == ["b"]
+    services, present = {"b": mounting("rows", read_only=True)}, {"volumes": ["shop_rows"]}
+    assert make(services, {"b": HOSTS[:2]}, host1=present, host2=present, host3=present).starting() == ["b"]
     with pytest.raises(Failed, match="is on host1"):
-        make(services, {"b": HOSTS[:2]}, host1=copy)
+        make(services, {"b": HOSTS[:2]}, host1=present)
 
 
 @pytest.mark.parametrize(
@@ -191,7 +217,7 @@ def test_a_data_folder_without_a_container_is_noticed_on_its_own_host(tmp_path):
     services = {"b": mounting(tmp_path, target="/var/lib/postgresql/data")}
     assert make(services, {"b": "host2"}, me="host1").starting() == []
     (tmp_path / "PG_VERSION").touch()
-    with pytest.raises(Failed, match="this host has files in"):
+    with pytest.raises(Failed, match="host1 has files in"):
         make(services, {"b": "host2"}, me="host1")
     make(services, {"b": "host2"}, me="host1", host2=having(str(tmp_path)))
 
@@ -210,9 +236,7 @@ def test_a_silent_host_of_the_project_stops_only_a_start_without_data(capsys):
     make(*arguments, host1=silent, host2=having("shop_rows"))
     make(*arguments, host1=silent, host2={"volumes": ["shop_rows"]}, copied=["rows"])
     make(*arguments, host3=silent)
-    empty, unasked = capsys.readouterr().err.splitlines()
-    assert "b starts without data" in empty
-    assert "host3 cannot be asked" in unasked
+    assert "host3 cannot be asked" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
@@ -248,11 +272,130 @@ def test_an_invalid_placement_file_is_refused(tmp_path, content, reason):
         placement.read(tmp_path / "placement.toml", "host1")
 
 
-def test_a_placement_whose_hosts_do_not_fit_in_the_networks_label_is_refused():
-    hosts = tuple(f"server-{number:03}" for number in range(86))
-    project = Project("shop", FOLDER, {"a": {"networks": {"default": None}}}, NETWORKS, {}, frozenset("a"))
-    assert networks.plan(Daemon({}), project, Placement(hosts[0], services={"a": hosts[:85]}))
-    with pytest.raises(
-        Failed, match=r"86 present and former hosts take 1,030 characters.*nothing was changed"
+ANONYMOUS = "f" * 64
+ON_HOST2 = {"b": "host2"}
+
+
+@pytest.mark.parametrize(
+    ("config", "known", "reason", "name"),
+    [
+        (mounting("rows"), {"data": recorded("shop_rows", "host3")}, "is on host3", "rows"),
+        (mounting("rows"), {"data": recorded("shop_rows", gone=True)}, r"is on host2 \(removed", "rows"),
+        (mounting("rows"), {"data": recorded("shop_rows", "host3", service="old")}, "is on host3", "rows"),
+        (
+            mounting("rows"),
+            {"data": recorded("shop_old", service="old")},
+            "old keeps /data in shop_old",
+            "rows",
+        ),
+        (mounting("rows"), {"data": recorded("shop_rows")}, "now missing", "rows"),
+        (mounting("rows"), {"host2": {"data": ["shop_rows"]}}, "now missing", "rows"),
+        (mounting("rows"), {"data": recorded("shop_old", "host3")}, "would now get shop_rows", "rows"),
+        (mounting("rows"), {"host2": having(ANONYMOUS)}, "would now get shop_rows", "rows"),
+        (mounting("nas"), {"data": recorded("shop_nas", "host3")}, "is on host3", "nas"),
+        (mounting("db"), {"data": recorded("./db")}, "now missing", "./db"),
+        (mounting("db"), {"data": recorded("./db", path="/old/db")}, "in /old/db", "./db"),
+        (mounting("db"), {"host1": {"folders": [f"{FOLDER}/db"]}}, "host1 has files in ./db", "./db"),
+        (mounting("/"), {"host2": having("/srv")}, "would now get / there", "/"),
+        (mounting("rows", target="/other"), {"host2": having("shop_rows")}, "no data", "b:/data"),
+        ({}, {"data": recorded("shop_rows")}, "no data", "b:/data"),
+        ({}, {"data": recorded(ANONYMOUS)}, "was removed", "b:/data"),
+    ],
+)
+def test_a_service_loses_its_data_only_with_the_option_that_the_refusal_names(config, known, reason, name):
+    with pytest.raises(Failed, match=reason) as refusal:
+        make({"b": config}, ON_HOST2, **known)
+    assert f"--abandon {name}" in refusal.value.hint
+    assert make({"b": config}, ON_HOST2, abandoned=[name], **known).starting() == ["b"]
+
+
+@pytest.mark.parametrize("target", ["/var/log/nginx", "/etc/nginx/nginx.conf", "/app/node_modules"])
+def test_mounts_without_data_may_change(target):
+    assert make({"b": mounting("new", target=target)}, ON_HOST2, host2=having("./old", target=target))
+
+
+def test_a_new_image_must_keep_the_anonymous_volume(monkeypatch):
+    volumes = {"/data/": {}}
+    monkeypatch.setattr(datachecks, "inspect", lambda *_: {"Config": {"Volumes": volumes}})
+    make({"b": {}}, ON_HOST2, host2=having(ANONYMOUS))
+    volumes = {"/data/18": {}}
+    with pytest.raises(Failed, match="would now get no data"):
+        make({"b": {}}, ON_HOST2, host2=having(ANONYMOUS))
+
+
+@pytest.mark.parametrize(
+    ("config", "source", "name"), [({}, ANONYMOUS, "b:/data"), (mounting("nas"), "shop_nas", "nas")]
+)
+def test_a_service_with_data_gets_a_second_host_only_with_per_host(config, source, name):
+    for known in ({"data": recorded(source, "host1")}, {"host1": having(source, meshd=False)}):
+        with pytest.raises(Failed, match="has b on host1, host2") as refusal:
+            make({"b": config}, {"b": HOSTS[:2]}, **known)
+        assert f'per_host = ["{name}"]' in refusal.value.hint
+        make({"b": config}, {"b": HOSTS[:2]}, per_host=(name,), **known)
+
+
+@pytest.mark.parametrize("target", ["/tmp", "/app/assets"])
+def test_replicas_with_an_images_volume_need_no_confirmation(target):
+    assert make({"b": {}}, {"b": HOSTS}, host1=having(ANONYMOUS, target=target)).starting() == ["b"]
+
+
+def test_an_empty_folder_is_refused_unless_it_has_always_been_empty(tmp_path, capsys):
+    services = {"b": mounting(tmp_path)}
+    with pytest.raises(Failed, match="now empty"):
+        make(services, ON_HOST2, data=recorded(tmp_path))
+    make(services, ON_HOST2, data=recorded(tmp_path, empty_since_ms=locations.modified_ms(tmp_path)))
+    make(services, ON_HOST2, data=recorded(tmp_path), copied=[str(tmp_path)])
+    assert "b starts without data" in capsys.readouterr().err
+
+
+def test_a_folder_that_predates_the_services_start_elsewhere_is_refused_on_its_own_host(tmp_path):
+    (tmp_path / "PG_VERSION").touch()
+    written_ms = locations.modified_ms(tmp_path)
+    make({"b": mounting(tmp_path)}, ON_HOST2, me="host1", data=recorded(tmp_path, created_ms=written_ms - 1))
+    with pytest.raises(Failed, match="host1 has files"):
+        make(
+            {"b": mounting(tmp_path)},
+            ON_HOST2,
+            me="host1",
+            data=recorded(tmp_path, created_ms=written_ms + 1),
+        )
+
+
+def test_only_a_second_copy_outside_the_clusters_networks_puts_the_record_in_doubt():
+    known = {"data": recorded("shop_rows"), "host2": having("shop_rows", "exited")}
+    make({"b": mounting("rows")}, ON_HOST2, host1=having("shop_rows"), **known)
+    for other in (
+        having("shop_rows", meshd=False),
+        having("shop_rows", "exited") | {"bridges": ["shop_default"]},
     ):
-        networks.plan(Daemon({}), project, Placement(hosts[0], services={"a": hosts}))
+        with pytest.raises(Failed, match="plain Compose has also run it on host1"):
+            make({"b": mounting("rows")}, ON_HOST2, host1=other, **known)
+
+
+def test_an_external_bridge_may_stay_on_its_only_host_or_be_per_host():
+    services = {"a": {"networks": {"proxy": None}}}
+    bridge = {"bridges": ["proxy"]}
+    make(services, {}, host1=bridge)
+    with pytest.raises(Failed, match="proxy is a local bridge on host1, host3"):
+        make(services, {}, host1=bridge, host3=bridge)
+    make(services, {}, per_host=("proxy",), host1=bridge, host3=bridge)
+
+
+@pytest.mark.parametrize(
+    ("config", "answers", "warning"),
+    [
+        (mounting("init.sh", target="/init.sh"), {}, "./init.sh is missing"),
+        ({"deploy": {"mode": "global"}}, {}, "deploy.mode of b is ignored"),
+        ({"deploy": {"placement": {"constraints": ["x"]}}}, {}, "deploy.placement of b is ignored"),
+        ({"deploy": {"update_config": {"order": "start-first"}}}, {}, "deploy.update_config of b is ignored"),
+        (mounting("rows"), {"host3": {"guards_data": False}}, "host3 is an earlier version"),
+    ],
+)
+def test_what_cannot_be_honoured_gets_a_warning(config, answers, warning, capsys):
+    make({"b": config}, ON_HOST2, **answers)
+    assert warning in capsys.readouterr().err
+
+
+def test_a_first_deployment_prints_no_warning(capsys):
+    make({"b": mounting("db") | {"deploy": {"mode": "replicated", "placement": {}}}}, ON_HOST2)
+    assert not capsys.readouterr().err
