@@ -146,6 +146,9 @@ class RecordedMount(msgspec.Struct, frozen=True, gc=False):
     path: _Path = ""  # a folder's absolute path, if it is known
     created_ms: U64 = 0  # when `up` started the service on a new folder, unless the user has confirmed that
     empty_since_ms: U64 = 0  # the folder's or volume's modification time, if `up` last saw it empty
+    had_files: bool = False  # `up` last saw files in it
+    subpath: _Path = ""  # the part of the volume that is mounted
+    read_only: bool = False  # only other services write to it
 
 
 class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
@@ -158,4 +161,5 @@ class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
     host_name: Short
     hardware: Annotated[bytes, msgspec.Meta(max_length=32)]
     mounts: Annotated[tuple[RecordedMount, ...], msgspec.Meta(max_length=256)]
+    folder: _Path = ""  # the project's folder on that host, if it is known
     proof: Proof = b""

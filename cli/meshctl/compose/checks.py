@@ -4,7 +4,17 @@ from collections.abc import Sequence
 
 from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose import data, datachecks, differences, locations, networks, survey, ties
+from meshctl.compose import (
+    data,
+    datachecks,
+    differences,
+    locations,
+    mountchanges,
+    networks,
+    survey,
+    ties,
+    unrecorded,
+)
 from meshctl.compose.placement import Placement, format_names, require_known_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Project, inspect
@@ -64,7 +74,6 @@ def make_plan(
             f"--copied and --abandon both name {format_names(both)}; nothing was changed", "choose one"
         )
     networks.check_shared_bridges(client, project, placement, before)
-    _find_folders(client, plan)
     on_lan = [
         key for key, config in project.networks.items() if _network_driver(config) in networks.LAN_DRIVERS
     ]
@@ -73,27 +82,16 @@ def make_plan(
         *ties.service_setting_constraints(project, [*plan.networks, *on_lan]),
         *datachecks.location_constraints(plan),
     ]
-    ties.check_placement(project, placement, found, before.hosts)
+    ties.check_placement(
+        project, placement, found, before.hosts.keys() - (before.silent().keys() - placement.all_hosts())
+    )
+    mountchanges.check_changed_mounts(plan)
     datachecks.check_data(plan)
+    unrecorded.check_unrecorded_data(client, plan)
     _check_docker_accepts_plan(plan)
     _check_secret_files(plan)
     warn(*differences.plan_warnings(plan))
     return plan
-
-
-def _find_folders(client: Client, plan: Plan) -> None:
-    """Add to the plan's survey which hosts have files in the project's writable folders."""
-    hosts = plan.before.hosts
-    folders = [each for each in plan.stores if each.kind == "folder" and each.written_at]
-    if unknown := [str(each.path) for each in folders if not each.holders(plan.before)]:
-        try:
-            found = survey.query_hosts(client, plan.project.name, folders=unknown).hosts
-        except Failed as error:
-            warn(f"the other hosts' folders were not checked: {error.what}")
-        else:
-            for host in hosts.keys() & found.keys():
-                hosts[host]["folders"] = found[host]["folders"]
-    hosts[plan.me]["folders"] = [str(each.path) for each in folders if locations.has_files(each.path)]
 
 
 def _network_driver(network: Record) -> str | None:

@@ -141,7 +141,11 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
         for each in found:
             if each["service"] not in project.services:
                 note(f"the project no longer has {each['service']}; remove {each['name']} on {each['host']}")
-            elif each["host"] not in placed.hosts(each["service"]):
+            elif each["host"] in placed.hosts(each["service"]):
+                continue
+            elif each["host"] == now.data.get(each["service"], {}).get("host"):
+                note(f"the data of {each['service']} is on {each['host']}, but {path} places it elsewhere")
+            else:
                 note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
         found += [
             {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
@@ -151,6 +155,8 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
             if not now.containers(host, name)
         ]
     for name, location in now.data.items():
+        if name not in project.services:
+            note(f"the project no longer has {name}; to drop its record: meshctl compose forget {name}")
         if not any(each["service"] == name for each in found):
             state = "unknown" if location["host"] in now.silent() else "missing"
             found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)

@@ -10,6 +10,7 @@ from pathlib import PurePath
 from meshctl.compose.placement import require_known_names
 from meshctl.compose.project import Project
 from meshctl.compose.survey import Survey
+from meshctl.errors import Failed
 from meshctl.listing import Record
 
 # Paths that describe the host itself. A service that mounts one wants that of the host on which it runs.
@@ -22,9 +23,11 @@ HOST_PATH = re.compile(
 DATA_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db|media|uploads?))(/[^.]*)?")
 # Those of them whose files usually belong to a single process.
 DATABASE_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[^.]*)?")
-# Paths in a container whose content may be lost or replaced without a confirmation.
-SCRATCH_PATH = re.compile(r"/(var/)?(tmp|run|log|cache)(/.*)?|.*/(tmp|\.?cache|logs|node_modules)")
 CONFIG_FILE = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|sh|sql|template)|.*/Caddyfile")
+# Paths in a container at which a folder or an anonymous volume is not a service's data.
+DISPOSABLE_PATH = re.compile(
+    rf"/(var/)?(run|log|cache)(/.*)?|.*/(tmp|\.?cache|logs|node_modules)|{CONFIG_FILE.pattern}"
+)
 ANONYMOUS_VOLUME = "anonymous volume"
 NETWORK_VOLUME = "network volume"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
@@ -56,9 +59,9 @@ class DataMount:
         return self.kind in (ANONYMOUS_VOLUME, NETWORK_VOLUME)
 
     @property
-    def is_scratch(self) -> bool:
-        """Whether the store is mounted only for logs, caches or temporary files."""
-        return all(SCRATCH_PATH.fullmatch(target) for _, target in self.mounted)
+    def is_disposable(self) -> bool:
+        """Whether the store has only logs, a cache or a configuration file. A named volume always counts."""
+        return self.kind != "volume" and all(DISPOSABLE_PATH.fullmatch(target) for _, target in self.mounted)
 
     def is_at(self, paths: re.Pattern[str]) -> bool:
         """Return whether a service may write to the store at one of these paths."""
@@ -95,6 +98,10 @@ class DataMount:
             if self.matches(service, mount)
         }
 
+    def had_files(self, survey: Survey) -> bool:
+        """Return whether the record says that the store is not empty."""
+        return any(each["had_files"] for each in self.recorded(survey).values())
+
     def copies(self, survey: Survey) -> set[str]:
         """Return the hosts that have the volume, or have noted that they have the folder."""
         if self.is_per_service or (self.kind == "folder" and not self.written_at):
@@ -104,6 +111,8 @@ class DataMount:
 
     def holders(self, survey: Survey) -> set[str]:
         """Return the hosts that may have the current data. Without a record, containers are the best sign."""
+        if self.is_disposable:
+            return set()
         return (
             {*self.recorded(survey)}
             or {host for host in survey.hosts if self.containers(survey, host)}
@@ -162,7 +171,7 @@ def tied_to_a_host(project: Project, stores: Iterable[DataMount]) -> Iterator[Da
                     yield DataMount(
                         store.name, store.source, NETWORK_VOLUME, None, {(service, target)}, {target}
                     )
-        elif not HOST_PATH.fullmatch(str(store.path)) and not (store.is_per_service and store.is_scratch):
+        elif not HOST_PATH.fullmatch(str(store.path)) and not (store.is_per_service and store.is_disposable):
             yield store
 
 
@@ -187,12 +196,33 @@ def flags(stores: Iterable[DataMount], option: str = "--copied") -> str:
 
 def confirmation_hint(stores: Collection[DataMount]) -> str:
     """Say how to confirm that services may run on these stores. An anonymous volume cannot be copied."""
-    abandon = f"to go on without that data, add: {flags(stores, '--abandon')}"
+    abandon = f"to give up that data, and use whatever the new place holds, add: {flags(stores, '--abandon')}"
     named = [each for each in stores if each.kind != ANONYMOUS_VOLUME]
     if not named:
         return abandon
     copied = f"{flags(named)} {flags((each for each in stores if each not in named), '--abandon')}"
     return f"once the current data is in its new place, add: {copied.strip()}\n{abandon}"
+
+
+def refusal(what: str, *hints: str) -> Failed:
+    """Return the error for a plan that is refused."""
+    return Failed(f"{what}; nothing was changed", "\n".join(hints))
+
+
+def still_in_use(what: object, host: str, services: set[str]) -> Failed:
+    """Return the error for a copy whose original is still being written to."""
+    return refusal(
+        f"{what} is still in use on {host}, so a copy may be incomplete",
+        f"on {host}, run: docker compose stop {' '.join(sorted(services))}",
+        "if that container had the current data, copy it again",
+    )
+
+
+def mount_settings(config: Record, target: str) -> Record:
+    """Return how a service mounts the store at ``target``, in the form of the cluster's record."""
+    mounts = {_clean_target(each["target"]): each for each in config.get("volumes", ())}
+    mount = mounts.get(target, {})
+    return {"subpath": mount.get("volume", {}).get("subpath", ""), "read_only": bool(mount.get("read_only"))}
 
 
 def _parse_mount(project: Project, mount: Record) -> DataMount:

@@ -56,7 +56,9 @@ def _mount_warnings(plan: Plan) -> Iterator[str]:
             yield f"through Docker's socket, {users} can see only this host's containers"
         elif users and store.kind == "folder" and not has_files(store.path):
             is_file = any(PurePath(target).suffix not in ("", ".d") for _, target in store.mounted)
-            is_new_data = store.is_at(data.DATA_PATH) or (store.written_at and store.is_scratch)
+            is_new_data = store.is_at(data.DATA_PATH) or (
+                store.written_at and store.is_disposable and not store.is_at(data.CONFIG_FILE)
+            )
             if not exists(store.path) and not is_new_data:
                 yield f"{store.name} is missing on this host, so {users} gets an empty folder"
             elif is_file and not is_new_data:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from meshctl.client import Client
 from meshctl.compose import data, override, survey
 from meshctl.compose.data import DataMount
-from meshctl.compose.placement import format_names, require_known_names
+from meshctl.compose.placement import format_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import inspect
 from meshctl.compose.survey import Survey
@@ -32,9 +32,12 @@ def record_plan(client: Client, plan: Plan) -> None:
             _record(client, plan, service, min(hosts), mounts, confirmed=is_confirmed or is_move)
         elif current:
             client.delete("compose", plan.project.name, service=service)
+    replaced = {*plan.confirmed}
+    for store in plan.confirmed_stores():
+        replaced |= {target for user, target in store.mounted if user not in plan.before.data}
     for service in plan.before.data.keys() - plan.project.services.keys():  # it may have been renamed
         current = plan.before.data[service]
-        kept = [each for each in current["mounts"] if each["source"] not in plan.confirmed]
+        kept = [each for each in current["mounts"] if replaced.isdisjoint((each["source"], each["target"]))]
         if kept == current["mounts"]:
             continue
         if kept and not current["gone"]:
@@ -55,7 +58,10 @@ def record_started(client: Client, plan: Plan) -> None:
 def forget(client: Client, project: str, services: Sequence[str]) -> list[str]:
     """Remove the records of some services, or else of all, and return their names. Raises Failed."""
     now = survey.query_hosts(client, project)
-    require_known_names("the command", "service with data", services, now.data)
+    if unknown := {*services} - now.data.keys():
+        raise data.refusal(
+            f"no data of {format_names(unknown)} is recorded", "see DATA in meshctl compose ps"
+        )
     names = sorted({*services} or now.data)
     for host in now.hosts:
         if running := {
@@ -109,6 +115,8 @@ def _record(
     client: Client, plan: Plan, service: str, host: str, mounts: list[Record], *, confirmed: bool
 ) -> None:
     body = {"service": service, "host": host, "mounts": mounts, "confirmed": confirmed}
+    if host == plan.me:
+        body["folder"] = os.path.realpath(plan.project.folder)
     client.post("compose", plan.project.name, body=body)
 
 
@@ -122,13 +130,13 @@ def _mounts_to_record(plan: Plan, now: Survey, service: str) -> list[Record]:
     has_replicas = any(service in plan.before.running(each) for each in plan.before.hosts if each != host)
     if others or (has_replicas and service not in now.data):
         return []
-    found = (
-        _mount_to_record(plan, now, host, store, target)
+    return [
+        mount | data.mount_settings(plan.project.services[service], target)
         for store in plan.stores
         for user, target in sorted(store.mounted)
-        if user == service
-    )
-    return [*filter(None, found)]
+        if user == service and not store.is_disposable
+        if (mount := _mount_to_record(plan, now, host, store, target))
+    ]
 
 
 def _mount_to_record(plan: Plan, now: Survey, host: str, store: DataMount, target: str) -> Record | None:
@@ -144,15 +152,16 @@ def _mount_to_record(plan: Plan, now: Survey, host: str, store: DataMount, targe
     if not recorded and not (is_there and store.written_at):
         return None
     mount = recorded | {"target": target, "source": store.source}
-    if host == plan.me:
-        mount["path"] = str(store.path) if store.kind == "folder" else ""
-        if containers or is_confirmed:
-            mount["empty_since_ms"] = empty_since_ms(store)
-        was_known = (
-            recorded or store.holders(plan.before) or mount["path"] in plan.before.hosts[host]["folders"]
-        )
-        if store.kind == "folder" and not was_known:
-            mount["created_ms"] = time.time_ns() // 1_000_000
     if is_confirmed:
-        mount["created_ms"] = 0
+        mount |= {"created_ms": 0, "had_files": store.source in plan.copied and store.had_files(plan.before)}
+    if host == plan.me:
+        mount["path"] = os.path.realpath(str(store.path)) if store.kind == "folder" else ""
+        if containers or store.source in plan.copied:
+            mount["empty_since_ms"] = empty_since_ms(store)
+            mount["had_files"] = not mount["empty_since_ms"]
+        was_known = (
+            recorded or store.holders(plan.before) or str(store.path) in plan.before.hosts[host]["folders"]
+        )
+        if store.kind == "folder" and not was_known and not is_confirmed:
+            mount["created_ms"] = time.time_ns() // 1_000_000
     return mount

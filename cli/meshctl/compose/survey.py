@@ -26,6 +26,12 @@ class Survey(NamedTuple):
         """Return those of a host's containers that have ever run, and so may have written data."""
         return [each for each in self.containers(host, service) if each["state"] != "created"]
 
+    def live_mounts(self, host: str, service: str) -> list[Record]:
+        """Return the mounts that a service may be writing to on a host."""
+        return [
+            one for each in self.containers(host, service) if each["state"] in LIVE for one in each["mounts"]
+        ]
+
     def running(self, host: str) -> set[str]:
         """Return the services that run on a host."""
         return {each["service"] for each in self.containers(host) if each["state"] in LIVE}

@@ -46,6 +46,8 @@ def down(client: Client, me: str, compose: Compose, project: Project) -> list[Re
         note(f"{host} has the data of {names}; copy it before you run the whole project here")
     for each in containers:
         for mount in (one for one in each["mounts"] if data.ANONYMOUS.fullmatch(one["source"])):
+            if any(store.source == mount["source"] for store in stores):
+                continue
             warn(
                 f"{mount['target']} of {each['name']} stays in the anonymous volume {mount['source']}; "
                 "to use it again, mount it as an external volume"

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from meshctl.compose.data import ANONYMOUS_VOLUME, DATA_PATH, DataMount, confirmation_hint
 from meshctl.compose.placement import Placement, format_names, services_table_lines
 from meshctl.compose.project import COMPLETED, Project
+from meshctl.compose.survey import Survey
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.table import abbreviate_names
@@ -45,10 +46,16 @@ def shared_mount_constraints(stores: Sequence[DataMount]) -> Iterator[Colocation
             )
 
 
-def data_location_constraint(store: DataMount, holders: set[str], copies: set[str]) -> ColocationConstraint:
+def data_location_constraint(store: DataMount, survey: Survey) -> ColocationConstraint:
     """Return the tie between a store's users and the hosts that have its data."""
+    holders = store.holders(survey)
+    both = holders | store.copies(survey)
     why = f"the data of {store} is on {format_names(holders)}"
-    if len(both := holders | copies) > 1:
+    if holders <= survey.silent().keys():
+        why += ", which cannot be asked"
+    if store.recorded(survey):
+        why += f", and the copy on {format_names(both - holders)} may be outdated" if both != holders else ""
+    elif len(both) > 1:
         why += f", but check which of the copies on {format_names(both)} is current before you overwrite one"
     return ColocationConstraint(tuple(sorted(store.users)), why, store=store, holders=frozenset(holders))
 
@@ -101,7 +108,7 @@ def check_placement(
         hints += ["this placement works:", *table] if table[1:] else [alone]
     if moved := [tie.store for tie in broken if tie.store and tie.holders]:
         hints += [
-            "to keep your placement, stop the service, and copy or restore its data",
+            "to keep your placement, stop the service if you can, and copy or restore its data",
             confirmation_hint(moved),
         ]
     if stores := [

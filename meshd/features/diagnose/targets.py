@@ -109,6 +109,8 @@ async def resolve_trace_request(
     endpoints = context.cluster.endpoints
     sources = await endpoints_named(cluster, request.source)
     namesakes = await endpoints_named(cluster, text)
+    if ip is None:  # as in DNS, no name leads to a second copy
+        namesakes = [id_ for id_ in namesakes if not cluster.data_locations.elsewhere(endpoints[id_])]
     # Endpoints may be removed during each await.
     networks = frozenset(endpoints[id_].network for id_ in namesakes).union(_services_named(context, text))
     sources = await absent.sources_in_intended_project(

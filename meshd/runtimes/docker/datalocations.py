@@ -30,15 +30,18 @@ class ComposeDataRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True
     host: Short
     mounts: Annotated[tuple[RecordedMount, ...], msgspec.Meta(min_length=1, max_length=256)]
     confirmed: bool = False
+    folder: Annotated[str, msgspec.Meta(max_length=4096)] = ""
 
 
 class ComposeData(msgspec.Struct, frozen=True):
     """Where a service's data is. ``gone`` is true if that host has left the cluster or was forgotten."""
 
+    project: str
     service: str
     host: str
     gone: bool
     mounts: tuple[RecordedMount, ...]
+    folder: str
 
 
 def list_locations(tables: Tables, project: str) -> list[ComposeData]:
@@ -52,7 +55,12 @@ def describe_location(tables: Tables, location: DataLocation) -> ComposeData:
     members = tables.members.keys() - tables.gone()
     names = {tables.host_name(host) for host in members if tables.data_locations.is_on(location, host)}
     name = location.host_name if location.host_name in names or not names else min(names)
-    return ComposeData(location.service, name, not names, location.mounts)
+    return ComposeData(location.project, location.service, name, not names, location.mounts, location.folder)
+
+
+async def _list_compose_data(cluster: Cluster, call: RequestContext) -> list[ComposeData]:
+    """List which host has the data of each Compose service."""
+    return [describe_location(cluster, cluster.data_locations[key]) for key in sorted(cluster.data_locations)]
 
 
 async def _record_compose_data(
@@ -68,12 +76,13 @@ async def _record_compose_data(
     if len(msgspec.msgpack.encode(body.mounts)) > MOUNTS_MAX_BYTES:
         raise BadRequest(f"{body.service} has too many mounts to record", "mount a parent folder instead")
     facts = cluster.hosts[host]
-    wanted = DataLocation(project, body.service, host, facts.name, facts.hardware, body.mounts)
+    wanted = DataLocation(project, body.service, host, facts.name, facts.hardware, body.mounts, body.folder)
     current = cluster.data_locations.get((project, body.service))
     id_ = _record_id(project, body.service)
     before = cluster.store.get(Kind.DATA_LOCATION, id_)
     decision, counter, _ = before.version if before else (0, 0, b"")
     if current and cluster.data_locations.is_on(current, host):
+        wanted = msgspec.structs.replace(wanted, folder=body.folder or current.folder)
         version = Version(decision, counter + 1, cluster.me)
     elif body.confirmed:
         version = _decision_version(cluster, decision)
@@ -112,6 +121,7 @@ def _record_id(project: str, service: str) -> bytes:
 
 
 ROUTES = (
+    Route("GET", "/v1/compose", _list_compose_data),
     Route("POST", "/v1/compose/{project}", _record_compose_data, "compose-record"),
     Route("DELETE", "/v1/compose/{project}", _forget_compose_data, "compose-forget", (SERVICE,)),
 )

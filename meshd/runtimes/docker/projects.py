@@ -3,22 +3,18 @@
 Only the fields of ``ProjectInventory`` are passed on, because commands and labels may contain secrets.
 """
 
-import os
 import re
 from pathlib import PurePosixPath
 from typing import Annotated
 from urllib.parse import quote
 
 import msgspec
-import trio
 
 from meshd.core.state import compose
 from meshd.runtimes.docker import engine
+from meshd.runtimes.docker.folders import FolderDigest, describe_folders
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
-PLACEHOLDER_FILES = (".gitkeep", ".gitignore", ".keep", "lost+found")  # a folder with only these has no data
-FOLDERS_S = 3.0
-_FOLDER_THREAD = trio.CapacityLimiter(1)  # a hanging network file system must not use up the helper's threads
 
 ProjectName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
 AbsolutePath = Annotated[str, msgspec.Meta(pattern=r"^/[^\x00]*\Z", max_length=4096)]
@@ -73,7 +69,7 @@ class ProjectInventory(msgspec.Struct, frozen=True):
     volumes: list[str] = []
     endpoints: dict[str, dict[str, str]] = {}  # by container id: the MAC for each of Docker's endpoint ids
     bridges: list[str] = []
-    folders: list[str] = []
+    folders: dict[str, FolderDigest | None] = {}
 
 
 class _ListedContainer(engine.ContainerSummary, frozen=True):
@@ -118,21 +114,8 @@ async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectIn
     if question.networks:
         present = await engine.get(path, "/networks", list[_Network])
         found.bridges.extend(name for name in question.networks if _Network(name, "bridge") in present)
-    with trio.move_on_after(FOLDERS_S):
-        for folder in question.folders:
-            if await trio.to_thread.run_sync(
-                _has_files, folder, abandon_on_cancel=True, limiter=_FOLDER_THREAD
-            ):
-                found.folders.append(folder)
+    found.folders.update(await describe_folders(question.folders))
     return found
-
-
-def _has_files(path: str) -> bool:
-    try:
-        with os.scandir(path) as entries:
-            return any(each.name not in PLACEHOLDER_FILES for each in entries)
-    except OSError:  # it is missing, a file, or a folder that a database has closed to other users
-        return os.path.exists(path)
 
 
 def _filters_parameter(key: str, values: list[str]) -> str:

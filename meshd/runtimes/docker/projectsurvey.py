@@ -10,12 +10,14 @@ import trio
 
 from meshd.config import COMPOSE_DIR, DockerSettings
 from meshd.core.plan.recovered import is_recovered
+from meshd.core.state.compose import identity_from_labels
 from meshd.core.swim.members import State
 from meshd.errors import BadRequest, Forbidden, StateError, Unavailable
 from meshd.features.hosts import queries
 from meshd.model import HostId, text_mac
 from meshd.runtimes.docker import engine, projects
 from meshd.runtimes.docker.datalocations import ComposeData, list_locations
+from meshd.runtimes.docker.folders import FolderDigest
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink
 from meshd.runtimes.docker.projects import ComposeContainer, ProjectInventory, ProjectQuery
 from meshd.system.agent import query
@@ -42,7 +44,8 @@ class ComposeHost(msgspec.Struct, frozen=True):
     requested volumes that exist. ``data`` has the volumes and folders whose current data is on this host, as
     `meshctl compose` recorded them. ``bridges`` has those of the requested networks that are Docker's own
     bridges, and ``folders`` those of the requested paths that have files. ``guards_data`` is false if the
-    host's version reports neither, and does not keep calls away from second copies.
+    host's version reports neither, and does not keep calls away from second copies. ``last_services`` has
+    the services that last ran on a host that could not be asked.
     """
 
     host: str
@@ -51,8 +54,9 @@ class ComposeHost(msgspec.Struct, frozen=True):
     volumes: list[str] = []
     data: list[str] = []
     bridges: list[str] = []
-    folders: list[str] = []
+    folders: dict[str, FolderDigest | None] = {}
     guards_data: bool = False
+    last_services: list[str] = []
 
 
 class ComposeProject(msgspec.Struct, frozen=True):
@@ -86,7 +90,9 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
     found = [msgspec.structs.replace(each, host=cluster.host_name(host)) for host, each in answers.items()]
     for host, reason in errors.items():
         name = cluster.host_name(host)
-        found.append(ComposeHost(name, reason.removeprefix(f"host {name}: ")))
+        ran = {identity_from_labels(cluster.endpoints[id_].labels) for id_ in cluster.endpoints.of(host)}
+        services = sorted({each.service for each in ran if each.project == question.project})
+        found.append(ComposeHost(name, reason.removeprefix(f"host {name}: "), last_services=services))
     return ComposeProject(
         sorted(found, key=lambda each: each.host), list_locations(cluster, question.project)
     )

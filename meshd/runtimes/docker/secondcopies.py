@@ -127,7 +127,7 @@ class SecondCopyGuard:
             f"{name} on {host_name} is a second copy of {location.project}/{location.service}, whose data is "
             f"on {location.host_name}; {effect}",
             "if this copy has the current data, place the service there and confirm that with "
-            "meshctl compose up --copied; otherwise remove the container, which keeps its volumes",
+            "meshctl compose up --copied VOLUME; otherwise remove the container, which keeps its volumes",
             remedy=f"{quote_command('docker', 'stop', name)} && {quote_command('docker', 'rm', name)}",
             host="" if host == self._cluster.me else host_name,
         )

@@ -189,7 +189,7 @@ ITEMS: dict[str, Item] = {
     "lan-claims": Item(
         Kind.LAN_CLAIMS, A, Version(0, 9, A), LanClaims((LanClaim(V4, b"holder", 2, True, False, True, False, 7, B), LanClaim(V6, answer=b"answer", unanswered=True, trouble="why")))
     ),
-    "data-location": Item(Kind.DATA_LOCATION, b"\x9d" * 16, Version(5, 1, A), DataLocation("shop", "db", B, "host2", b"\2" * 6, (RecordedMount("/data", "./db", "/opt/shop/db", 3, 4),), b"p" * 96)),
+    "data-location": Item(Kind.DATA_LOCATION, b"\x9d" * 16, Version(5, 1, A), DataLocation("shop", "db", B, "host2", b"\2" * 6, (RecordedMount("/data", "./db", "/opt/shop/db", 3, 4, True, "a", True),), "/opt/shop", b"p" * 96)),
     "data-location-removed": Item(Kind.DATA_LOCATION, b"\x9e" * 16, Version(6, 0, A), DataLocation("shop", "db", B, "host2", b"", ()), dead=True),
     "client-removal": Item(Kind.CLIENT_REMOVAL, b"\x7d" * 16, Version(0, 0, A), ClientRemoval(NET)),
     "service-seen": Item(Kind.SERVICE, b"\x8a" * 16, Version(7, 9, A), Service(NET, "till", 8, (V4,), A, seen=SEEN)),

@@ -1,6 +1,7 @@
 """Which placements `meshctl compose up` refuses, given a project and the hosts' answers."""
 
-import copy
+import contextlib
+import json
 import random
 import tomllib
 from pathlib import Path
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from meshctl import dockercli
-from meshctl.compose import checks, datachecks, locations, networks, placement
+from meshctl.compose import checks, locations, mountchanges, networks, placement
 from meshctl.compose.placement import Placement
 from meshctl.compose.project import COMPLETED, STARTED, Project
 from meshctl.errors import Failed, NotFound
@@ -27,7 +28,9 @@ class Daemon:
     """Knows no network, and answers a survey with the records and with what the test gives for each host."""
 
     def __init__(self, answers, data):
-        empty = {key: [] for key in ("containers", "volumes", "data", "bridges", "folders")}
+        empty = {key: [] for key in ("containers", "volumes", "data", "bridges", "last_services")} | {
+            "folders": {}
+        }
         self.hosts = [
             {"host": host, "error": "", "guards_data": True} | empty | answers.get(host, {}) for host in HOSTS
         ]
@@ -36,16 +39,18 @@ class Daemon:
     def for_all_hosts(self):
         return self
 
-    def get(self, route, *_, **__):
+    def get(self, route, name=None, **_):
+        if name is None:
+            return []
         if route == "networks":
             raise NotFound("no such network")
-        return copy.deepcopy({"hosts": self.hosts, "data": self.data})
+        return json.loads(json.dumps({"hosts": self.hosts, "data": self.data}))
 
 
 @pytest.fixture(autouse=True)
 def empty_docker(monkeypatch):
     monkeypatch.setattr(dockercli, "run_for_output", lambda *_: "")
-    for module in (checks, datachecks, locations, networks):
+    for module in (checks, mountchanges, locations, networks):
         monkeypatch.setattr(module, "inspect", lambda *_: {})
 
 
@@ -78,6 +83,7 @@ def recorded(source, host="host2", *, service="b", gone=False, **more):
         "path": "",
         "created_ms": 0,
         "empty_since_ms": 0,
+        "had_files": False,
     } | more
     return [{"service": service, "host": host, "gone": gone, "mounts": [mount]}]
 
@@ -295,9 +301,11 @@ ON_HOST2 = {"b": "host2"}
         (mounting("nas"), {"data": recorded("shop_nas", "host3")}, "is on host3", "nas"),
         (mounting("db"), {"data": recorded("./db")}, "now missing", "./db"),
         (mounting("db"), {"data": recorded("./db", path="/old/db")}, "in /old/db", "./db"),
-        (mounting("db"), {"host1": {"folders": [f"{FOLDER}/db"]}}, "host1 has files in ./db", "./db"),
+        (mounting("db"), {"host1": {"folders": {f"{FOLDER}/db": None}}}, "host1 has files in ./db", "./db"),
         (mounting("/"), {"host2": having("/srv")}, "would now get / there", "/"),
-        (mounting("rows", target="/other"), {"host2": having("shop_rows")}, "no data", "b:/data"),
+        (mounting("rows", target="/other"), {"host2": having("shop_rows")}, "mounted at /other", "rows"),
+        (mounting("rows"), {"data": recorded("shop_rows", subpath="a")}, "would now get shop_rows", "rows"),
+        (mounting("rows"), {"host3": {"error": "off", "last_services": ["b"]}}, "may have the data", "rows"),
         ({}, {"data": recorded("shop_rows")}, "no data", "b:/data"),
         ({}, {"data": recorded(ANONYMOUS)}, "was removed", "b:/data"),
     ],
@@ -312,11 +320,12 @@ def test_a_service_loses_its_data_only_with_the_option_that_the_refusal_names(co
 @pytest.mark.parametrize("target", ["/var/log/nginx", "/etc/nginx/nginx.conf", "/app/node_modules"])
 def test_mounts_without_data_may_change(target):
     assert make({"b": mounting("new", target=target)}, ON_HOST2, host2=having("./old", target=target))
+    assert make({"b": mounting("old", target=target)}, ON_HOST2, host1=having("./old", target=target))
 
 
 def test_a_new_image_must_keep_the_anonymous_volume(monkeypatch):
     volumes = {"/data/": {}}
-    monkeypatch.setattr(datachecks, "inspect", lambda *_: {"Config": {"Volumes": volumes}})
+    monkeypatch.setattr(mountchanges, "inspect", lambda *_: {"Config": {"Volumes": volumes}})
     make({"b": {}}, ON_HOST2, host2=having(ANONYMOUS))
     volumes = {"/data/18": {}}
     with pytest.raises(Failed, match="would now get no data"):
@@ -341,8 +350,11 @@ def test_replicas_with_an_images_volume_need_no_confirmation(target):
 
 def test_an_empty_folder_is_refused_unless_it_has_always_been_empty(tmp_path, capsys):
     services = {"b": mounting(tmp_path)}
-    with pytest.raises(Failed, match="now empty"):
-        make(services, ON_HOST2, data=recorded(tmp_path))
+    for seen in ({"had_files": True}, {"empty_since_ms": 1}):
+        with pytest.raises(Failed, match="now empty"):
+            make(services, ON_HOST2, data=recorded(tmp_path, **seen))
+    with pytest.raises(Failed, match="is empty on host2"):
+        make(services, ON_HOST2, data=recorded(tmp_path, "host1", had_files=True), copied=[str(tmp_path)])
     make(services, ON_HOST2, data=recorded(tmp_path, empty_since_ms=locations.modified_ms(tmp_path)))
     make(services, ON_HOST2, data=recorded(tmp_path), copied=[str(tmp_path)])
     assert "b starts without data" in capsys.readouterr().err
@@ -399,3 +411,43 @@ def test_what_cannot_be_honoured_gets_a_warning(config, answers, warning, capsys
 def test_a_first_deployment_prints_no_warning(capsys):
     make({"b": mounting("db") | {"deploy": {"mode": "replicated", "placement": {}}}}, ON_HOST2)
     assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("target", "other", "is_refused"),
+    [
+        ("/data", "aa", False),
+        ("/data", "ab", True),
+        ("/data", None, True),
+        ("/config", "ab", False),
+        ("/config", "bb", True),
+        ("/config", None, False),
+    ],
+)
+def test_a_folder_that_two_hosts_have_is_refused_if_its_data_may_differ(target, other, is_refused):
+    def with_files(digest):
+        return {"folders": {f"{FOLDER}/x": digest and {"sizes": digest[0], "times": digest[1]}}}
+
+    with pytest.raises(Failed, match="host1 has files") if is_refused else contextlib.nullcontext():
+        make({"b": mounting("x", target=target)}, ON_HOST2, host1=with_files(other), host2=with_files("aa"))
+
+
+def test_a_new_mount_must_not_hide_files(tmp_path):
+    (tmp_path / "pg").mkdir()
+    services = {
+        "b": {"volumes": mounting(tmp_path)["volumes"] + mounting("rows", target="/data/pg")["volumes"]}
+    }
+    known = recorded(tmp_path, path=str(tmp_path))
+    make(services, ON_HOST2, data=known)
+    (tmp_path / "pg/PG_VERSION").touch()
+    with pytest.raises(Failed, match="would hide its files in /data/pg"):
+        make(services, ON_HOST2, data=known)
+
+
+def test_a_reader_may_drop_its_mount():
+    assert make({"b": {}}, ON_HOST2, data=recorded("shop_rows", read_only=True)).starting() == ["b"]
+
+
+def test_a_database_is_not_scaled_on_its_volume():
+    with pytest.raises(Failed, match="2 containers that write"):
+        make({"b": mounting("rows") | {"scale": 2}}, ON_HOST2, host2=having("shop_rows"))

@@ -139,7 +139,10 @@ async def test_only_root_learns_which_paths_have_files(listed, tmp_path):
         (tmp_path / name).touch()
     paths = [str(tmp_path / name) for name in ("a,b", "a,b/rows", "new", "missing")]
     query = "folders=" + "\n".join(paths)
-    assert (await survey(new_site(2), query))[1]["folders"] == paths[:2]
+    found = (await survey(new_site(2), query))[1]["folders"]
+    assert [*found] == paths[:2]
+    (tmp_path / "a,b/rows").write_text("more")
+    assert (await survey(new_site(), query))[0]["folders"][paths[0]]["sizes"] != found[paths[0]]["sizes"]
     reader = PeerCredentials(1000, GROUP, 99)
     assert (await new_site().ask("GET", "/v1/compose/shop", peer=reader))[0] == 200
     assert (await new_site().ask("GET", f"/v1/compose/shop?{query}", peer=reader))[0] == 403
