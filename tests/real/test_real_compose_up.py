@@ -1,18 +1,18 @@
 """`meshctl compose` with the real Docker and Compose, on three lab hosts."""
 
-import itertools
 import json
-import shlex
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.support import dockers
+from tests.support import composefolders
+from tests.support.composefolders import UP, at_once, place, write
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+lab = composefolders.lab
+folders = composefolders.folders
 
-UP = "meshctl compose up --timeout 90s"
 # Each server answers with its variable SAYS.
 HEAD = """
 x-server: &server
@@ -65,68 +65,6 @@ networks:
   default: {ipam: {config: [{subnet: 172.30.9.0/29}]}}
 volumes: {lists: {}}
 """
-numbers = itertools.count(1)
-
-
-class Folder:
-    """A project's folder on one host. Calling it types a line there, which must succeed."""
-
-    def __init__(self, host, project):
-        self.host, self.project = host, project
-
-    def run(self, line):
-        folder = f"/var/run/{self.project}"  # /var/run is a symbolic link, which Compose does not resolve
-        return self.host.run("sh", "-c", f"exec 2>&1; mkdir -p {folder}; cd {folder}; {line}", timeout=300)
-
-    def __call__(self, line):
-        done = self.run(line)
-        assert done.returncode == 0, f"{self.host.name}# {line}\n{done.stdout}"
-        return done.stdout.strip()
-
-    def refuses(self, line):
-        done = self.run(line)
-        assert done.returncode != 0, done.stdout
-        assert "Traceback" not in done.stdout, done.stdout
-        return done.stdout
-
-    def containers(self):
-        """Return the id of each service's container, running or not."""
-        listed = self("""docker ps --all --format '{{.Label "com.docker.compose.service"}} {{.ID}}'""")
-        return dict(line.split() for line in listed.splitlines())
-
-    def inside(self, service, line):
-        return self(f"docker compose exec -T {service} sh -c {shlex.quote(line)} 2>/dev/null")
-
-
-def write(folders, name, text):
-    for each in folders:
-        each(f"mkdir -p $(dirname {name}); printf %s {shlex.quote(text)} >{name}")
-
-
-def place(folders, *settings, **services):
-    table = (f"{name} = {json.dumps(hosts)}" for name, hosts in services.items())
-    write(folders, "placement.toml", "\n".join(['default = "host1"', *settings, "[services]", *table]))
-
-
-def at_once(folders, line):
-    with ThreadPoolExecutor() as pool:
-        return [*pool.map(lambda each: each(line), folders)]
-
-
-@pytest.fixture(scope="module")
-def lab(tmp_path_factory):
-    version = max(dockers.default(), 26)  # Docker 20.10 comes with Compose 1
-    with dockers.lab_up(tmp_path_factory.mktemp("up") / "lab", "--docker", version=version) as made:
-        yield made
-
-
-@pytest.fixture
-def folders(lab):
-    project = f"app{next(numbers)}"
-    made = [Folder(host, project) for host in lab.hosts]
-    yield made
-    for each in made:
-        each.run("docker ps -aq | xargs -r docker rm -f; meshctl compose down; docker network prune -f")
 
 
 @pytest.mark.ci
@@ -189,9 +127,11 @@ def test_replicas_start_in_order_are_balanced_and_are_updated_at_once_without_lo
         try:
             assert "migrate did not complete" in second.refuses(f"VERSION=broken {UP}")
             write(folders, ".env", "VERSION=2")
-            assert all("draining" in said for said in at_once([second, third], UP))
+            assert all(
+                "draining" in said for said in at_once([second, third], f"COMPOSE_PROGRESS=quiet {UP}")
+            )
             place(folders, api=["host1", "host3"], migrate=["host1", "host3"])
-            at_once(folders, UP)
+            at_once(folders, f"COMPOSE_REMOVE_ORPHANS=1 {UP}")
         finally:
             first.inside("db", "touch /stop")
     assert {*answers.result().split()} == {"api1", "api2"}
@@ -235,9 +175,11 @@ services:
     ports: ["8081:80"]
     links: ["db:database"]
     secrets: [word]
+    configs: [word]
   sidecar: {image: busybox, init: true, command: sleep 999, network_mode: "service:app", volumes_from: [app]}
   tools: {<<: *server, profiles: [tools]}
 secrets: {word: {environment: WORD}}
+configs: {word: {environment: WORD}}
 networks:
   default: {driver: overlay, enable_ipv6: true, ipam: {config: [{subnet: "fd00:9::/64"}]}}
 """
@@ -256,7 +198,7 @@ networks:
     for word, command in (("two", "docker compose --profile tools up -d"), ("three", UP)):
         second(f"echo WORD={word} >.env && {command}")
         assert second.inside("sidecar", "sleep 1; wget -qO- 127.0.0.1") == word
-        assert second.inside("app", "cat /run/secrets/word") == word
+        assert second.inside("app", "cat /run/secrets/word /word") == word * 2
         assert second.containers().keys() == {"app", "sidecar"}
     assert first("busybox wget -qO- 192.0.2.2:8082") == "three"
 

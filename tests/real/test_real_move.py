@@ -123,7 +123,7 @@ def restore_after_the_death_of_the_databases_host(shop: Shop) -> None:
     restore, after_return = GUIDE["If the database's host dies"].split("### When the host returns")
     first, second, third = shop.hosts
     manual.follow(GUIDE["Back up"], shop.shell)
-    second.write("/root/shop.sql", third.path("/root/shop.sql").read_text())
+    second.write("/root/shop.sql", third.sh("cat /root/shop.sql"))
     third.pull_the_plug()
     third.clear_network()
     manual.follow(restore, shop.shell)
