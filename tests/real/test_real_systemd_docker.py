@@ -390,7 +390,7 @@ import http.client, json, socket
 api = http.client.HTTPConnection("meshd")
 api.sock = socket.socket(socket.AF_UNIX)
 api.sock.connect("/run/meshd/api.sock")
-api.request("GET", "/v1/compose/shop?volumes=shop_db")
+api.request("GET", "/v1/compose/shop?volumes=shop_db&folders=/srv/empty%0A/srv/site%0A/srv/postgres")
 print(json.dumps(json.load(api.getresponse())["hosts"][1]))
 """
 
@@ -402,7 +402,12 @@ def test_a_compose_project_is_found_from_the_units_sandboxes_and_docker_stays_st
     labels = "-l com.docker.compose.project=shop -l com.docker.compose.oneoff=False"
     second.sh(f"docker create --name shop-db-1 {labels} -v shop_db:/data {IMAGE}")
     second.write("/var/lib/meshd-compose/shop.data.json", '["shop_db"]')
+    second.sh("mkdir -p /srv/empty /srv/site; touch /srv/site/a; install -d -m 700 -o 999 /srv/postgres")
     found = json.loads(first.sh(survey))
+    assert {path: bool(digest) for path, digest in found["folders"].items()} == {
+        "/srv/site": True,
+        "/srv/postgres": False,
+    }
     assert (found["error"], found["volumes"], found["data"]) == ("", ["shop_db"], ["shop_db"])
     assert [(each["name"], each["state"]) for each in found["containers"]] == [("shop-db-1", "created")]
     second.sh("docker rm shop-db-1")

@@ -26,7 +26,7 @@ DATABASE_PATH = re.compile(r"(/var/lib|/var/opt|/bitnami|.*/(data|pgdata|db))(/[
 CONFIG_FILE = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|sh|sql|template)|.*/Caddyfile")
 # Paths in a container at which a folder or an anonymous volume is not a service's data.
 DISPOSABLE_PATH = re.compile(
-    rf"/(var/)?(run|log|cache)(/.*)?|.*/(tmp|\.?cache|logs|node_modules)|{CONFIG_FILE.pattern}"
+    rf"/(var/)?(run|log|cache)(/.*)?|.*/(tmp|\.?cache|node_modules)|{CONFIG_FILE.pattern}"
 )
 ANONYMOUS_VOLUME = "anonymous volume"
 NETWORK_VOLUME = "network volume"
