@@ -85,10 +85,8 @@ def _check_renamed_services(plan: Plan) -> None:
 def _check_unmanaged_copies(plan: Plan) -> None:
     """Raise Failed if plain Compose has run a service on another host, where callers could write to it."""
     before = plan.before
-    confirmed = {user for store in plan.confirmed_stores() for user in store.users}
-    for service in sorted(
-        before.data.keys() & {user for each in plan.stores for user in each.users} - confirmed
-    ):
+    unconfirmed = {user for each in plan.stores for user in each.users} - plan.confirmed_services()
+    for service in sorted(before.data.keys() & unconfirmed):
         holder = before.data[service]["host"]
         for host in sorted(before.hosts.keys() - {holder}):
             for each in before.containers(host, service):

@@ -24,7 +24,7 @@ def record_plan(client: Client, plan: Plan) -> None:
     for service in plan.project.services:
         current = plan.before.data.get(service)
         hosts = plan.placement.hosts(service)
-        is_confirmed = any(service in each.users for each in plan.confirmed_stores())
+        is_confirmed = service in plan.confirmed_services()
         if current and not is_confirmed and plan.me not in {current["host"], *hosts}:
             continue  # this host's files and variables may differ from those that the service runs with
         is_move = bool(current and current["host"] not in hosts)
@@ -52,7 +52,9 @@ def record_started(client: Client, plan: Plan) -> None:
     now = survey.query_hosts(client, plan.project.name, hosts=[plan.me])
     for service in plan.local():
         if mounts := _mounts_to_record(plan, now, service):
-            _record(client, plan, service, plan.me, mounts, confirmed=False)
+            # An anonymous volume has a name only now, so ``record_plan`` could not record its confirmation.
+            is_confirmed = service in plan.confirmed_services() and service not in now.data
+            _record(client, plan, service, plan.me, mounts, confirmed=is_confirmed)
 
 
 def forget(client: Client, project: str, services: Sequence[str]) -> list[str]:

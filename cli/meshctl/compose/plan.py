@@ -39,6 +39,10 @@ class Plan(NamedTuple):
         """Return the stores that are ``confirmed``."""
         return [each for each in self.stores if each.source in self.confirmed]
 
+    def confirmed_services(self) -> set[str]:
+        """Return the services that mount a ``confirmed`` store."""
+        return {user for each in self.confirmed_stores() for user in each.users}
+
     def hosts_of(self, store: DataMount) -> frozenset[str]:
         """Return the hosts on which a store's services are placed."""
         return frozenset().union(*map(self.placement.hosts, store.users))

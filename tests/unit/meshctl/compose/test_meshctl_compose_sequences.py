@@ -201,6 +201,22 @@ async def test_no_caller_reaches_a_copy_that_lacks_a_write(seed, tmp_path):
     await play(seed, tmp_path / "hosts")
 
 
+async def test_an_abandoned_anonymous_volume_loses_although_its_host_adopts_it(tmp_path, monkeypatch):
+    def sequence():
+        fleet = Fleet("anonymous", tmp_path, monkeypatch)
+        old, new, *_ = fleet.machines
+        old.plain("up")
+        run_sync(fleet.world.cut_off.add, old.cluster.me)
+        old.up()
+        fleet.world.time += 10
+        new.placed = (new.name,)
+        new.up(abandoned=["db:/data"])
+        run_sync(fleet.world.heal)
+        assert in_daemon(old.resolve, "db") == {new.address}
+
+    await trio.to_thread.run_sync(sequence)
+
+
 def nothing(*_):
     return ()
 
