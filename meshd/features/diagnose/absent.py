@@ -19,6 +19,10 @@ from meshd.model import EndpointId, NetworkId, text_first
 from meshd.system.agent.cluster import Cluster
 
 NAMED_MAX = 4
+RELEASE_NAME = (
+    "If the project no longer has that service, run `docker compose down` on the caller's host and start "
+    "the project again"
+)
 
 
 class _SourceContainer(NamedTuple):
@@ -142,7 +146,10 @@ async def check_target_running(
     runs = await last_runs_by_name(cluster, name)
     for run in runs:
         if project and run.container.project == project and (run.exists or is_own or not is_reachable):
-            raise not_running_error(cluster, name, run)
+            error = not_running_error(cluster, name, run)
+            if is_reserved and is_reachable and not run.exists:  # the user may mean another project's now
+                raise NotFound(error.what, f"{error.hint}. {RELEASE_NAME}")
+            raise error
     # Outside the project, an alias counts only on the source's networks, and a full name anywhere.
     for run in () if is_reachable or is_reserved else runs:
         if run.network in networks or not (named or name in run.container.aliases):
@@ -150,6 +157,5 @@ async def check_target_running(
     if is_own:
         raise NotFound(
             _no_endpoint_message(name, project),
-            "start its container, or name another project's as PROJECT/SERVICE. If the project no longer has "
-            "that service, run `docker compose down` on the caller's host and start the project again",
+            f"start its container, or name another project's as PROJECT/SERVICE. {RELEASE_NAME}",
         )

@@ -74,13 +74,14 @@ async def test_a_service_that_never_ran_is_not_taken_from_another_projects_netwo
     )
 
 
-async def test_a_removed_container_is_named_with_the_date_and_without_commands(hosts, wiki):
+async def test_a_removed_container_is_named_with_the_date_and_without_commands_to_start_it(hosts, wiki):
     await wiki[1].stop()
     wiki[1].remove()
     hosts[0].world.time += 2 * 86400
     with pytest.raises(NotFound, match="last ran on host2, until 2023-11-1") as error:
         await ends(hosts[0], "app", "db")
-    assert "docker" not in error.value.hint
+    assert "docker start" not in error.value.hint
+    assert "docker logs" not in error.value.hint
 
 
 async def test_a_former_address_leads_to_its_container(hosts, wiki):
