@@ -18,6 +18,7 @@ NAMINGS_ALONG = 2
 requesting host is expected to have the older ones.
 """
 REFUSAL_MAX_CHARS = 200  # the longest refusal text that messages.BlockAnswer can carry
+ANSWERS_KEPT = 256  # how many answers are remembered, in case their requests are resent
 
 
 async def grant_or_refuse(ctx: AddressContext, asker: HostId, ask: Ask) -> BlockAnswer:
@@ -34,9 +35,16 @@ async def grant_or_refuse(ctx: AddressContext, asker: HostId, ask: Ask) -> Block
 
 
 async def answer(ctx: AddressContext, peer: HostId, ask: Ask) -> None:
-    """Answer a peer's request for a block or subnet."""
+    """Answer a peer's request for a block or subnet. A resent request gets the same answer."""
     cluster = ctx.cluster
-    answer = await grant_or_refuse(ctx, peer, ask)
+    recent = ctx.recent_answers
+    if (peer, ask) not in recent:
+        while len(recent) >= ANSWERS_KEPT:
+            del recent[next(iter(recent))]
+        recent[peer, ask] = None
+        recent[peer, ask] = await grant_or_refuse(ctx, peer, ask)
+    if (answer := recent[peer, ask]) is None:
+        return
     namings = _successor_grants(cluster, (item.id for item in answer.grants))
     cluster.peers.send(
         peer, [*map(record_message, _last_user_tombstones(cluster, answer.grants)), *namings, answer]

@@ -8,6 +8,7 @@ from collections.abc import Collection, Set
 from typing import NamedTuple
 
 import msgspec
+import trio
 
 from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.allocation import (
@@ -19,7 +20,7 @@ from meshd.core.state.addresses.allocation import (
 from meshd.core.state.addresses.layout import AddressLayout, IndexSpace, Prefix
 from meshd.errors import AddressInUse, BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses.context import AddressContext
-from meshd.features.networks.grant_requests import TransferRefusal
+from meshd.features.networks.grant_requests import OwnerTimeout, TransferRefusal
 from meshd.features.networks.networks import check_allocation_enabled, grant_book_for
 from meshd.features.networks.peer_waits import pending_takeover_error
 from meshd.model import EndpointId, HostId, Item, NetworkId
@@ -67,7 +68,8 @@ async def reserve_index(recipient: AddressRecipient, want: int | None = None) ->
     exhausted = [error for error in errors if isinstance(error, AddressesExhausted)]
     if len(exhausted) == len(errors):
         raise AddressesExhausted(recipient.layout.name, sum(error.usable for error in exhausted))
-    raise next(error for error in errors if not isinstance(error, AddressesExhausted))
+    timeouts = [error for error in errors if isinstance(error, OwnerTimeout)]
+    raise next(error for error in [*timeouts, *errors] if not isinstance(error, AddressesExhausted))
 
 
 async def reserve_exact_index(recipient: AddressRecipient, space: IndexSpace, want: int) -> int:
@@ -108,7 +110,11 @@ async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:
     tried = unreachable_owners(cluster, network)
     old_version: OldVersion | None = None
     refusals: list[Unavailable] = []
+    grant_requests = recipient.ctx.grant_requests
+    began = trio.current_time()
     async with cluster.locks.block_request_lock(network):
+        # Attaches that have queued for the lock must not each wait for the same silent owner.
+        tried |= grant_requests.timed_out_since(began)
         try:
             for attempt in range(BLOCK_ASKS_MAX + len(cluster.members)):
                 result = _try_reserve(recipient, space, tried)
@@ -116,9 +122,7 @@ async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:
                     return result
                 owner = result.owners[0]
                 try:
-                    grants = await recipient.ctx.grant_requests.block(
-                        owner, network, result.size, near=space.start
-                    )
+                    grants = await grant_requests.block(owner, network, result.size, near=space.start)
                 except OldVersion as error:
                     old_version = error
                     break
@@ -131,7 +135,10 @@ async def _reserve_any(recipient: AddressRecipient, space: IndexSpace) -> int:
             # No other host can help, so fall back on this host's recently released and kept addresses.
             return _index_or_raise(_try_reserve(recipient, space, {*tried, *cluster.members}))
         except Unavailable as error:
-            raise old_version or _with_refusal_cause(cluster, space, error, refusals) from None
+            explained = old_version or _with_refusal_cause(cluster, space, error, refusals)
+            if tried & grant_requests.timed_out_since(began):
+                raise OwnerTimeout(explained.what, explained.hint) from None
+            raise explained from None
 
 
 def _with_refusal_cause(
@@ -168,16 +175,20 @@ async def reserve_in_range(recipient: AddressRecipient, within: Prefix) -> int:
     start, end = subspace.auto
     if end <= start:
         raise exhausted
+    timeouts: dict[HostId | None, OwnerTimeout] = {}
     for _ in range(RANGE_TRIES):
         index = start + int.from_bytes(cluster.entropy(8), "big") % (end - start)
-        if index not in used and space.why_reserved(index) is None:
+        owner = cluster.grants.owner_of(space.network, index)
+        if index not in used and space.why_reserved(index) is None and owner not in timeouts:
             try:
                 return await reserve_index(recipient, index)
+            except OwnerTimeout as error:
+                timeouts[owner] = error
             except OldVersion as error:
                 exhausted = error
             except (Unavailable, Conflict) as error:
                 exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
-    raise exhausted
+    raise next(iter(timeouts.values()), exhausted)
 
 
 def _try_reserve(

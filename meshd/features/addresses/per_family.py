@@ -20,8 +20,9 @@ from meshd.errors import BadRequest, Conflict, OldVersion, Unavailable
 from meshd.features.addresses import obtain
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.addresses.split import reserve_one_family
+from meshd.features.networks.grant_requests import OwnerTimeout
 from meshd.features.networks.networks import is_host_local
-from meshd.model import EndpointId, Item, text_ip
+from meshd.model import EndpointId, HostId, Item, text_ip
 from meshd.system.agent.tables import Tables
 
 RANGE_TRIES = 16
@@ -147,7 +148,8 @@ async def allocate_in_range(recipient: AddressRecipient, within: Prefix) -> Allo
     if recipient.layout.index_of(first.packed) is not None:
         index = await obtain.reserve_in_range(recipient, within)
         return Allocation(index, recipient.layout.ips(index))
-    usage = recipient.cluster.usage.of(pseudo_network_id(recipient.network.id))
+    singles = pseudo_network_id(recipient.network.id)
+    usage = recipient.cluster.usage.of(singles)
     now = recipient.cluster.clock.now()
     exhausted = Unavailable(f"no free address in {within}", "use a larger --ip-range")
     ips = ((first + offset).packed for offset in range(min(within.num_addresses, RANGE_SCAN_MAX)))
@@ -160,14 +162,19 @@ async def allocate_in_range(recipient: AddressRecipient, within: Prefix) -> Allo
             or usage.is_cooling_down(grant_index_of(ip), now)
         )
     )
+    timeouts: dict[HostId | None, OwnerTimeout] = {}
     for ip in itertools.islice(free, RANGE_TRIES):
+        if (owner := recipient.cluster.grants.owner_of(singles, grant_index_of(ip))) in timeouts:
+            continue
         try:
             return await allocate(recipient, (ip,), alone=True)
+        except OwnerTimeout as error:
+            timeouts[owner] = error
         except OldVersion as error:
             exhausted = error
         except (Unavailable, Conflict) as error:
             exhausted = Unavailable(f"no free address in {within}: {error.what}", error.hint)
-    raise exhausted
+    raise next(iter(timeouts.values()), exhausted)
 
 
 def endpoints_with_address(tables: Tables, network: Item, ip: bytes) -> list[EndpointId]:

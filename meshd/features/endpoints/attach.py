@@ -184,7 +184,7 @@ async def _reserve_resources(
         allocation = recovered
         has_fixed_address = True
     else:
-        allocation = await allocate(ips)
+        allocation = await ctx.address_ctx.grant_requests.with_retries(lambda: allocate(ips))
         has_fixed_address = bool(ips)
     if has_fixed_address and (former_id := _reusable_endpoint_id(cluster, network, allocation)) is not None:
         until_recorded.enter_context(cluster.locks.attaching(network.id, facts.name, former_id))

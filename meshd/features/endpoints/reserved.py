@@ -73,7 +73,9 @@ async def reserve_address(
     formers = [each for each in requester.formers if _has_suitable_address(each.ips, subnet, within)]
     with cluster.locks.attaching(network.id, facts.name, to.endpoint):
         recovered = await former.reserve_former_address(to, formers, allot)
-        allotted = recovered or await allot(() if want is None else (want,))
+        allotted = recovered or await ctx.address_ctx.grant_requests.with_retries(
+            lambda: allot(() if want is None else (want,))
+        )
     until = cluster.clock.now() + RESERVED_S
     families = frozenset((subnet.version,))
     named = want is not None or recovered is not None
@@ -148,10 +150,9 @@ async def pop_reservation(
     if {*ips} <= {*first.allocation.ips} and len(first.allocation.ips) == len(families):
         return first
     mine = frozenset(reserved.endpoint for reserved in found)
+    to = AddressRecipient(ctx.address_ctx, network, layout, first.endpoint, mine)
     try:
-        allotted = await per_family.allocate(
-            AddressRecipient(ctx.address_ctx, network, layout, first.endpoint, mine), ips
-        )
+        allotted = await ctx.address_ctx.grant_requests.with_retries(lambda: per_family.allocate(to, ips))
     except BaseException:
         cancel_reservation(cluster, ctx.adoption, network.id, first.endpoint)
         raise

@@ -1,21 +1,29 @@
 """Asks other hosts for address blocks, subnets and grant confirmations. addresses/answers.py answers them.
 
-This module handles timeouts and matches answers to requests.
+A request is resent until it is answered, for at most BLOCK_ASK_TIMEOUT_S, so that the caller can soon turn to
+another host. If no other host can help, ``GrantRequests.with_retries`` repeats the caller's whole operation.
 """
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import TypeVar
 
 import trio
 
 from meshd.config import BLOCK_ASK_TIMEOUT_S, HOLD_IDS_MAX, LEAVE_ASK_S
-from meshd.errors import Conflict, MeshdError, Unavailable
+from meshd.errors import AddressInUse, Conflict, MeshdError, Unavailable
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, Message, News, SubnetAsk
 from meshd.model import Grant, HostId, Item, NetworkId
 from meshd.system.agent import minimum_version
 from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.retries import retry
 
+T = TypeVar("T")
 Ask = BlockAsk | SubnetAsk
+
+RESEND_S = 0.25
+SYNC_S = 4.0  # time limit for syncing with a host before a refused operation is repeated
 
 
 def record_message(item: Item) -> News:
@@ -26,8 +34,13 @@ def record_message(item: Item) -> News:
 class TransferRefusal(Unavailable):
     """The host that owns some addresses has refused to transfer them to this host."""
 
-    def __init__(self, name: str, why: str) -> None:
+    def __init__(self, host: HostId, name: str, why: str) -> None:
         super().__init__(f"host {name} refuses to transfer addresses: {why}")
+        self.host = host
+
+
+class OwnerTimeout(Unavailable):
+    """A host that owns the needed addresses has not answered, although it is not known to have failed."""
 
 
 class GrantRequests:
@@ -38,6 +51,41 @@ class GrantRequests:
         self._open: dict[int, tuple[HostId, trio.MemorySendChannel[BlockAnswer]]] = {}
         self._awaited: list[dict[HostId, dict[bytes, Item]]] = []
         self._more_held = trio.Event()
+        self._timed_out_at: dict[HostId, float] = {}  # when a request to each host last timed out
+
+    async def with_retries(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Run an operation that may request addresses, and repeat it while their owner does not answer.
+
+        A refusal may only mean that one of two hosts has missed a record, such as an endpoint's tombstone. So
+        the hosts sync, and the operation is repeated once. It must reserve nothing if it fails.
+        """
+
+        async def attempt() -> T:
+            try:
+                return await operation()
+            except (TransferRefusal, AddressInUse) as error:
+                if not await self._sync_with_holder(error):
+                    raise
+            return await operation()
+
+        return await retry(attempt, lambda error: isinstance(error, OwnerTimeout))
+
+    async def _sync_with_holder(self, error: TransferRefusal | AddressInUse) -> bool:
+        """Sync with the live peer that has refused an address or uses it. Return False if there is none."""
+        cluster = self._cluster
+        if isinstance(error, TransferRefusal):
+            hosts = {error.host}
+        else:
+            hosts = {cluster.endpoints[id_].host for id_ in error.holders if id_ in cluster.endpoints}
+        peers = hosts.intersection(cluster.alive()) - {cluster.me}
+        with trio.move_on_after(SYNC_S):
+            for peer in peers:
+                await cluster.peers.streams.exchange(peer, cluster.members[peer].address)
+        return bool(peers)
+
+    def timed_out_since(self, time: float) -> set[HostId]:
+        """Return the hosts to which a request has timed out after ``time``, on trio's clock."""
+        return {host for host, at in self._timed_out_at.items() if at > time}
 
     # --- outgoing requests ----------------------------------------------------------------------------------
     async def block(
@@ -70,7 +118,7 @@ class GrantRequests:
                 f"host {name} owns the addresses and does not answer; nothing was changed",
                 f"wait until {name} is back, or choose an address without --ip",
             ),
-            lambda why: TransferRefusal(name, why),
+            lambda why: TransferRefusal(owner, name, why),
             [*map(record_message, proof)],
         )
 
@@ -82,7 +130,8 @@ class GrantRequests:
         Raises Conflict with the creator's reason if it refuses, and Unavailable if it does not answer.
         """
         name = self._cluster.host_name(creator)
-        return await self._request_grants(
+        request = partial(
+            self._request_grants,
             creator,
             lambda number: SubnetAsk(number, network, tuple(subnets), tuple(gateways)),
             Unavailable(
@@ -93,6 +142,7 @@ class GrantRequests:
             ),
             lambda why: Conflict(f"host {name}, which adds this network's subnets, refuses: {why}"),
         )
+        return await self.with_retries(request)
 
     async def held_by(self, asked: Mapping[HostId, Sequence[Item]], within_s: float) -> list[HostId]:
         """Send grants to hosts until each has them on disk. Return the hosts that did not confirm in time."""
@@ -123,17 +173,21 @@ class GrantRequests:
         """Ask ``host`` for an address block or subnets, then commit and return the grants in its answer.
 
         ``ask`` builds the request from a request id, and the messages in ``along`` are sent ahead of it.
-        Raises ``silent`` on a timeout, and ``refused(reason)`` if the host refuses.
+        Raises OwnerTimeout with the text of ``silent``, or ``refused(reason)`` if the host refuses.
         """
         request = int.from_bytes(self._cluster.entropy(7), "big")
         send, receive = trio.open_memory_channel[BlockAnswer](1)
         self._open[request] = host, send
+        answer = None
         try:
-            self._cluster.peers.send(host, [*along, ask(request)])
             with trio.fail_after(BLOCK_ASK_TIMEOUT_S):
-                answer = await receive.receive()
+                while answer is None:
+                    self._cluster.peers.send(host, [*along, ask(request)])
+                    with trio.move_on_after(RESEND_S):
+                        answer = await receive.receive()
         except trio.TooSlowError:
-            raise silent from None
+            self._timed_out_at[host] = trio.current_time()
+            raise OwnerTimeout(silent.what, silent.hint) from None
         finally:
             del self._open[request]
         if answer.refusal:

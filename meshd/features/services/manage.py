@@ -358,8 +358,8 @@ async def _allocate_and_write(
         # Reserving the address writes a grant, which needs up-to-date records.
         await peer_waits.check_state_current(cluster)
     try:
-        index = await obtain.reserve_index(
-            to, _highest_free_index(cluster, layout, network) if local else None
+        index = await ctx.address_ctx.grant_requests.with_retries(
+            lambda: obtain.reserve_index(to, _highest_free_index(cluster, layout, network) if local else None)
         )
         networks.get_live_network(cluster, network.id)
         if id_ in ctx.service_table and not replace:

@@ -14,6 +14,7 @@ from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.messages import BlockAnswer, BlockAsk, Held, Hold, News, SubnetAsk
 from meshd.model import NO_PARENT, Grant, Item, Kind, Released, Version
+from meshd.system.agent.retries import RETRY_S
 from tests.support.world import attach
 from tests.unit.features.addresses.owners import NET, V4, V6, at_once, blue, give
 
@@ -74,7 +75,7 @@ async def test_silence_and_refusal_name_the_host_and_write_nothing(hosts, autoju
     one, two, *_ = hosts
     with pytest.raises(Unavailable, match="host1, which adds this network's subnets, does not answer"):
         await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
-    assert trio.current_time() == 2
+    assert RETRY_S <= trio.current_time() <= RETRY_S + 2
     answering(two, refusal="no disk")
     with pytest.raises(Conflict, match="host1, which adds this network's subnets, refuses: no disk"):
         await two.asks.subnet(one.me, NET, ["10.2.0.0/24"], [])
