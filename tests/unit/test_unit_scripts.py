@@ -18,7 +18,7 @@ SYSTEMD = Path(__file__).parents[2] / "systemd"
 SOCKETS = " ".join(unit for unit in systemd.UNITS if unit.endswith(".socket"))
 STOP_SOCKETS = [f"systemctl stop --no-block {SOCKETS}", "systemctl start --no-block meshd-docker-down.socket"]
 START_SOCKETS = f"systemctl start --no-block {SOCKETS}"
-SIGNAL_DAEMON = "systemctl kill --kill-who=main --signal=USR1 meshd.service"
+SIGNAL_DAEMON = "systemctl kill --kill-whom=main --signal=USR1 meshd.service"
 
 # Queries are answered from the environment, and other commands are printed. Time is counted in sleeps.
 FAKES = """
