@@ -164,7 +164,7 @@ class KernelCache:
                 if self._handle_attach(network_id, id_, view):
                     networks_to_recompute.add(network_id)
             for id_ in (endpoint_ids & self.local.attachments.keys()) - view.attachments.keys():
-                self._handle_detach(self.local.attachments.pop(id_))
+                self._handle_detach(self.local.remove(id_))
         cached = self._actual.kernel
         view, delta = self.desired.update(view, networks_to_recompute, endpoints, cached)
         self._cache_attached_devices(view, delta.wanted)

@@ -48,6 +48,12 @@ class LocalDevices:
             self.orphans.pop(id_, None)
         return is_new
 
+    def remove(self, id_: EndpointId) -> Attachment:
+        """Forget a released endpoint, and return its last attachment."""
+        self.vanished.pop(id_, None)
+        self.orphans.pop(id_, None)
+        return self.attachments.pop(id_)
+
     def restored(self, device: str) -> None:
         """Note that a device, which another program had renamed, is called ``device`` again."""
         self.vanished = {
