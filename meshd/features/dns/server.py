@@ -279,7 +279,8 @@ class Resolver:
         self._stopping = True
         self._stop_redirect()
         await self._cluster.reconciler.settled()
-        await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
+        if self.serves:  # otherwise the addresses may be those of another cluster's name server
+            await self._cluster.reconciler.in_kernel_thread(self._cluster.kernel.names.clear)
 
     def _report_dns_alarm(self, why: str, hint: str = "", remedy: str = "") -> None:
         summary = f"containers do not find each other by name: {why}"

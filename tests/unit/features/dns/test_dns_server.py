@@ -339,3 +339,17 @@ async def test_resolvers_work_if_one_answers_for_the_root_zone(rig, monkeypatch,
     await rig.site(SECOND, code=code)
     await rig.start()
     assert await outage.any_server_answers([FIRST, SECOND]) == works
+
+
+@pytest.mark.parametrize("serves", [True, False])
+async def test_only_a_daemon_that_serves_names_deletes_the_addresses_at_its_stop(rig, serves):
+    addresses = {"169.254.53.53"}
+    rig.host.kernel.names.clear = addresses.clear
+    if serves:
+        await rig.start()
+    else:
+        rig.udp.close()
+        rig.tcp.close()
+    rig.host.left.set()
+    await rig.resolver.stop()
+    assert bool(addresses) != serves
