@@ -148,10 +148,10 @@ class ServicesFeature(Feature):
         exchange = pins.AffinityPinExchange(cluster, table, plane.balancer.rules)
 
         def index_service(change: Change) -> None:
+            manage.track_address_use(cluster, change)
             service = change.body if isinstance(change.body, Service) else None
             known = service or change.former
             if isinstance(known, Service):
-                manage.track_address_use(cluster, change)
                 table.service_changed(known.network, change.key.id, service)
 
         def index_endpoint(change: Change) -> None:

@@ -2,7 +2,6 @@
 
 import pytest
 
-from meshd.core.state.store import Change
 from meshd.features.conflicts.lostaddresses import CHANGED, KEPT_MS
 from meshd.features.endpoints.detach import detach
 from meshd.features.services import manage
@@ -87,10 +86,8 @@ async def test_a_dismissed_address_is_kept_for_a_week(autojump_clock):
 
 
 async def test_a_removed_services_address_is_not_the_first_to_be_reused_after_a_restart(autojump_clock):
-    one = (await with_callers()).hosts[0]
+    world = await with_callers()
+    one = world.hosts[0]
     service = await create(one)
     await manage.remove(one.features.services.ctx, "api")
-    one.usage.of(service.network).released.clear()
-    (tombstone,) = one.store.all(Kind.SERVICE)
-    manage.track_address_use(one, Change(tombstone.key, tombstone, None))
-    assert (await create(one)).ips != service.ips
+    assert (await create(world.restart(one))).ips != service.ips
