@@ -96,6 +96,9 @@ class FakeKernel:
     def lost_carrier(self, ports):
         return {port: port in self.down for port in ports if port in self.links}
 
+    def vxlan_source_ports(self, name):
+        return range(0)
+
     def foreign_vxlans(self, cluster_mark):
         return self.vxlans
 

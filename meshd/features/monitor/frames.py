@@ -1,11 +1,15 @@
 """The probe frame: how a host sends one through VXLAN, and how the receiver's kernel records it.
 
-The sender builds the VXLAN packet itself and sends it from its VTEP, so the packet meets the same routes,
-firewalls and tunnel as containers' traffic. The receiver's VXLAN device decapsulates it. The inner frame goes
-to a reserved link-local MAC, which no bridge forwards: containers neither see probes nor can forge them.
+The sender builds the VXLAN packet itself and sends it from its VTEP and one of its VXLAN device's source
+ports, so the packet meets the same routes, firewalls and tunnel as containers' traffic. The receiver's VXLAN
+device decapsulates it. The inner frame goes to a reserved link-local MAC, which no bridge forwards:
+containers neither see probes nor can forge them.
 """
 
+import contextlib
+import itertools
 import socket
+from collections.abc import Sequence
 
 from meshd.core.plan import names
 from meshd.core.plan.elements import SetSpec
@@ -19,6 +23,8 @@ NONCE_BYTES = 5  # the size of a path test's random id, which forms the last byt
 VNI_VALID = 0x08  # VXLAN's I flag (RFC 7348)
 # How long a received probe stays in the nftables set; longer than all attempts of one path test.
 REMEMBERED_S = 10
+
+_port_rotation = itertools.count()
 
 CHAINS = f"""\
 	chain m_probes {{
@@ -49,20 +55,30 @@ def mac_from_nonce(nonce: bytes) -> bytes:
     return b"\x02" + nonce
 
 
-def send(source: str, target: Address, vni: int, nonce: bytes) -> None:
+def send(source: str, target: Address, vni: int, nonce: bytes, ports: Sequence[int]) -> None:
     """Send one probe. Raises OSError if this host's routes or firewall refuse it."""
-    send_vxlan_frame(source, target, vni, DESTINATION + mac_from_nonce(nonce) + ETHER_TYPE)
+    send_vxlan_frame(source, target, vni, DESTINATION + mac_from_nonce(nonce) + ETHER_TYPE, ports)
 
 
-def send_vxlan_frame(source: str, target: Address, vni: int, frame: bytes) -> None:
+def send_vxlan_frame(source: str, target: Address, vni: int, frame: bytes, ports: Sequence[int] = ()) -> None:
     """Send an Ethernet frame in a VXLAN packet. Raises OSError if this host's routes or firewall refuse it.
 
-    Each frame has a new socket, so that no earlier frame's conntrack entry lets it past a new firewall rule.
+    Frames take turns among the source ``ports``, so that the previous frame's conntrack entry does not let
+    the next one past a new firewall rule.
     """
     header = bytes((VNI_VALID, 0, 0, 0)) + (vni << 8).to_bytes(4, "big")
     major, minor = (int(part, 16) for part in PATH_PROBE.split(":"))
     with socket.socket(socket.AF_INET6 if ":" in source else socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, major << 16 | minor)
-        sock.bind((source, 0))
+        _bind_next_port(sock, source, ports)
         sock.sendto(header + frame, tuple(target))
+
+
+def _bind_next_port(sock: socket.socket, source: str, ports: Sequence[int]) -> None:
+    """Bind to the next free one of ``ports``, or else to an ephemeral port. Raises OSError."""
+    for _ in ports:
+        with contextlib.suppress(OSError):
+            sock.bind((source, ports[next(_port_rotation) % len(ports)]))
+            return
+    sock.bind((source, 0))

@@ -18,7 +18,8 @@ import trio
 from meshd import messages, shell
 from meshd.alarms import AlarmKind
 from meshd.config import PEERS_NAMED_MAX
-from meshd.core.plan import tunnel
+from meshd.core.plan import names, tunnel
+from meshd.core.plan.reserved_numbers import VXLAN_SOURCE_PORTS
 from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.events import LinkCut
@@ -64,6 +65,7 @@ class DataPathProber:
         self._stale = True  # whether the paths that are in use must be recomputed
         # A counter that makes successive tests of a path use different networks.
         self._network_rotation = itertools.count()
+        self._source_ports: dict[NetworkId, range] = {}  # of the networks' VXLAN devices, as last read
         self._testing: set[Path] = set()
         self._looking_up: set[tuple[HostId, PathAsk]] = set()  # the questions that await the kernel thread
         # The channel on which each running test awaits its answer, keyed by the peer and the test's nonce.
@@ -151,6 +153,7 @@ class DataPathProber:
                     if is_encrypted(network) or host not in indirect:
                         networks[Path(host, is_encrypted(network))].append(id_)
         self._networks = dict(networks)
+        self._source_ports.clear()
         self._schedule.update(self._networks.keys())
         self.ruleset.put(None, {self.ruleset.key("probed", frames.DESTINATION): b""} if networks else {})
         for outages in (self._outgoing, self._incoming):
@@ -170,9 +173,14 @@ class DataPathProber:
         try:
             # Allow extra attempts, because a peer that is still setting up the path does not answer.
             for attempt in range(2 * ATTEMPTS):
+                ports = self._source_ports.get(network, range(0))
+                # A device without a range gets one when it is recreated, so it is read every time.
+                if networks and (attempt or not ports):
+                    ports = await source_ports(cluster, network)
+                    self._source_ports[network] = ports
                 if network not in cluster.networks or not cluster.hosts.keys() >= {cluster.me, path.host}:
                     return
-                refusal = self._send_probes(path, network, nonce, RETRY_FRAMES if attempt else 1)
+                refusal = self._send_probes(path, network, nonce, ports, RETRY_FRAMES if attempt else 1)
                 with trio.move_on_after(ATTEMPT_S * cluster.node.slowdown):
                     await self._query_probe_arrival(
                         path.host, PathAsk(nonce, network, last=lost == ATTEMPTS - 1)
@@ -205,7 +213,7 @@ class DataPathProber:
             if (arrived := msgspec.json.decode(reply.body, type=QUERY.answer)) is not None:
                 self.answered(peer, PathAnswer(ask.nonce, arrived))
 
-    def _send_probes(self, path: Path, network: NetworkId, nonce: bytes, count: int) -> str:
+    def _send_probes(self, path: Path, network: NetworkId, nonce: bytes, ports: range, count: int) -> str:
         """Send ``count`` probes along a path. Return the error message if the kernel refuses, or else ""."""
         cluster = self._cluster
         source, target = (
@@ -215,7 +223,7 @@ class DataPathProber:
         to = Address(target, cluster.settings.vxlan.port)
         try:
             for _ in range(count):
-                frames.send(source, to, cluster.networks[network].vni, nonce)
+                frames.send(source, to, cluster.networks[network].vni, nonce, ports)
         except OSError as error:
             return error.strerror or str(error)
         return ""
@@ -341,6 +349,16 @@ class DataPathProber:
         if encrypted:
             return f"WireGuard, UDP port {settings.wireguard.port}"
         return f"VXLAN, UDP port {settings.vxlan.port}"
+
+
+async def source_ports(cluster: Cluster, network: NetworkId) -> range:
+    """Return the source ports of a network's VXLAN packets. An empty range stands for the ephemeral ports."""
+    try:
+        return await cluster.reconciler.in_kernel_thread(
+            cluster.kernel.vxlan_source_ports, names.vxlan(network)
+        )
+    except KernelError:
+        return VXLAN_SOURCE_PORTS
 
 
 def transport_name(encrypted: bool) -> str:

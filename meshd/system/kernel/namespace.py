@@ -23,7 +23,7 @@ from meshd.core.state import kubeservices
 from meshd.model import NetworkId
 from meshd.system.kernel import actual, failures
 from meshd.system.kernel.apply import Failures, KernelOpApplier
-from meshd.system.kernel.devices import peer_device, supported, vxlans
+from meshd.system.kernel.devices import linkdump, peer_device, supported, vxlans
 from meshd.system.kernel.devices.bridging import LanBridgeManager
 from meshd.system.kernel.devices.containers import ContainerDevices
 from meshd.system.kernel.devices.lan import LanDevices
@@ -187,6 +187,16 @@ class Namespace:
         from meshd.system.kernel.firewall import kubeproxy
 
         return kubeproxy.read_service_forwarding(source, destination, protocol, port)
+
+    def vxlan_source_ports(self, name: str) -> range:
+        """Return a VXLAN device's source ports. Raises KernelError, also if the device is missing.
+
+        The range is empty if the device uses the ephemeral ports, as those of 0.2.1807 do.
+        """
+        device = linkdump.read_device(self._netlink, name)
+        if device is None or device.kind != "vxlan":
+            raise failures.no_device_error(name)
+        return range(*linkdump.PORT_RANGE.unpack(device.data[linkdump.IFLA_VXLAN_PORT_RANGE]))
 
     def links_exist(self, names: Iterable[str]) -> set[str]:
         """Return those of ``names`` that are devices in this namespace. Raises KernelError."""

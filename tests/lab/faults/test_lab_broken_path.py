@@ -8,11 +8,13 @@ import pytest
 from meshctl.lab.cluster import Lab
 from meshctl.lab.host import SETTLE_S, wait_for
 from tests.lab import wireguard
+from tests.lab.labtools import PREVIOUS, no_ping_is_lost, released_package
 from tests.support.alerts import firing, page
 
 pytestmark = pytest.mark.guest
 
 FOUND_S = 3 * SETTLE_S
+NOT_EPHEMERAL = "udp dport 4789 udp sport != 32768-60999"
 
 
 @contextlib.contextmanager
@@ -82,6 +84,35 @@ def test_an_established_path_that_the_senders_firewall_breaks_is_found(lab3, ove
         assert "from host1 to host2" in line
         assert "this host's kernel refuses to send it" in line
     healed(lab3)
+
+
+@pytest.mark.long
+def test_a_firewall_that_admits_only_other_source_ports_is_found(lab3, overlay, attach):
+    first, second, _ = lab3.hosts
+    with dropping(second, "input", NOT_EPHEMERAL):
+        attach(first, overlay), attach(second, overlay)
+        assert "from host1 to host2" in reported(first)
+        diagnosis = first.meshctl("ping", "host2")
+        assert diagnosis.returncode == 1, diagnosis.stdout
+        assert "theirs" in diagnosis.stdout
+    healed(lab3)
+
+
+@pytest.mark.long
+def test_probes_keep_the_source_ports_of_a_device_from_the_previous_release(lab3, new_network, attach):
+    first, second, _ = lab3.hosts
+    with released_package(lab3, PREVIOUS) as package, dropping(second, "input", NOT_EPHEMERAL):
+        first.stop()
+        first.start(package)
+        network = new_network()
+        ends = attach(first, network), attach(second, network)
+        before = count(second, "arrived")
+        wait_for("the release gets probes", FOUND_S, lambda: count(second, "arrived") > before)
+        first.stop()
+        first.start()
+        wait_for("the path is tested", FOUND_S, lambda: count(first, "arrived") or count(first, "lost"))
+        assert not count(first, "lost")
+        no_ping_is_lost([ends])
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.readiness import ProbeSilenceLevel
 from meshd.errors import KernelError
 from meshd.features.monitor import frames
+from meshd.features.monitor.prober import source_ports
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Address, Endpoint, EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -140,10 +141,14 @@ class BackendLivenessProber:
         for id_ in due:
             probed[id_].due = self._round + SETTLED_EVERY
         await reconciler.settled()
-        sources = {
-            network: self._probe_source_macs(network) for network in {doubted[id_].network for id_ in due}
-        }
-        sent = [id_ for id_ in due if self._send_probes(doubted[id_], sources[doubted[id_].network])]
+        networks = {doubted[id_].network for id_ in due}
+        ports = {network: await source_ports(self._cluster, network) for network in networks}
+        sources = {network: self._probe_source_macs(network) for network in networks}
+        sent = []
+        for id_ in due:
+            backend = doubted[id_]
+            if self._send_probes(backend, sources[backend.network], ports[backend.network]):
+                sent.append(id_)
         await trio.sleep(ROUND_S * self._cluster.node.slowdown)
         if not sent or self.ruleset.error is not None:
             return
@@ -174,7 +179,7 @@ class BackendLivenessProber:
         found = [] if oldest is None else [oldest.mac]
         return [*found, forwarding_source_mac(cluster.me)] if self._served.networks.get(network) else found
 
-    def _send_probes(self, backend: Endpoint, sources: list[bytes]) -> bool:
+    def _send_probes(self, backend: Endpoint, sources: list[bytes], ports: range) -> bool:
         """Probe each of a backend's addresses. Return whether a missing answer would count as silence."""
         cluster = self._cluster
         ends = (self._cluster.me, backend.host)
@@ -192,7 +197,7 @@ class BackendLivenessProber:
             for source in sources:
                 for ip in backend.ips:
                     frames.send_vxlan_frame(
-                        here, target, network.vni, build_probe_frame(source, backend.mac, ip)
+                        here, target, network.vni, build_probe_frame(source, backend.mac, ip), ports
                     )
         except OSError as error:
             return error.errno not in _NOT_SENT
