@@ -31,6 +31,7 @@ import structlog
 
 from meshd.core.plan import kerneloptions, names, pruning
 from meshd.core.plan.elements import (
+    LEARNED_SIZE,
     PREFIX,
     PROTOCOLS,
     SETS,
@@ -594,11 +595,13 @@ class NftTableManager:
         self._extended = ""
         self._objects = []
         for family in families:
-            output = self.socket.listing(family, self.table)
+            large_sets = family == "bridge" and any(
+                spec.family == family and spec.size > LEARNED_SIZE for spec in self._sets.values()
+            )
             try:
-                items = nfttool.parse_json_listing(output)
+                items = self.socket.listing(family, self.table, large_sets=large_sets)
             except ValueError:
-                return _hash(output), None  # unparsable, so these are not the tables that we created
+                return _hash(""), None  # unparsable, so these are not the tables that we created
             for item in items:
                 ((kind, value),) = item.items()
                 self._handles += [value["handle"]] if kind == "table" else []

@@ -7,7 +7,6 @@ change.
 
 import contextlib
 import errno
-import json
 from collections.abc import Container, Mapping, Sequence
 from typing import Any
 
@@ -108,17 +107,21 @@ class NftSocket:
         if known is not None:
             self._expected = _next_generation(known)
 
-    def listing(self, family: str, table: str) -> str:
-        """Return nft's JSON listing of a table, without elements and counters. Raises KernelError."""
-        if family == "bridge":
-            # For `list table`, nft 1.0.6 reads all set elements even if it prints none. With many tracked
-            # connections that takes seconds.
+    def listing(self, family: str, table: str, *, large_sets: bool) -> list[dict[str, Any]]:
+        """Return the items of nft's JSON listing of a table, without elements and counters.
+
+        For `list table`, nft 1.0.6 reads all set elements even if it prints none. With many tracked
+        connections that takes seconds, so a table with ``large_sets`` is taken from its family's listing.
+
+        Raises KernelError, or ValueError if nft does not print JSON.
+        """
+        if large_sets:
             with contextlib.suppress(KernelError, ValueError):
-                items = nfttool.parse_json_listing(
-                    nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "ruleset", family])
-                )
-                return json.dumps({"nftables": [item for item in items if _table_of(item) == table]})
-        return nfttool.run(self._own_events, ["-j", "-s", "-t", "list", "table", family, table])
+                return [item for item in self._list("ruleset", family) if _table_of(item) == table]
+        return self._list("table", family, table)
+
+    def _list(self, *what: str) -> list[dict[str, Any]]:
+        return nfttool.parse_json_listing(nfttool.run(self._own_events, ["-j", "-s", "-t", "list", *what]))
 
     def check_nft_will_not_crash(self) -> None:
         """Raise UnusableNftError if another table would crash nft at the next load. Raises KernelError."""
