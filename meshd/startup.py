@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+import msgspec
 import structlog
 import trio
 
@@ -129,6 +130,8 @@ async def bind_underlay_sockets(
     if not any(item.id != me for item in store.all(Kind.MEMBER)):
         await seeds.resolve(FIRST_S)  # this host's address is chosen by how it reaches the seeds
     want = ownaddress.address_criteria(store, me, settings.gossip.bind, seeds.addresses)
+    if settings.gossip.advertise:  # the record then lists the bound address among the additional ones
+        want = msgspec.structs.replace(want, additional=())
     mark = names.cluster_alias_mark(cluster_id(host.who.secret))
     underlay = ownaddress.find_initial_underlay(
         namespace, want, ownaddress.stored_own_host_facts(store, me), mark

@@ -92,6 +92,8 @@ class HostFacts(Extensible, frozen=True, array_like=True, gc=False):
     addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
     # The stable addresses of the host's NICs, other than ``vtep``. A NetworkPolicy admits a node by these.
     nic_addresses: Annotated[tuple[PackedIp, ...], msgspec.Meta(max_length=64)] = ()
+    # While the host uses a fallback address, the one that it has lost and will return to. Peers ignore it.
+    lost_address: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
 
 
 class Forgotten(Extensible, frozen=True, array_like=True, gc=False):

@@ -72,6 +72,8 @@ def address_criteria(
         nic="" if facts is None else facts.nic,
         seeds=greeted,
         peers=tuple(members.values()),
+        additional=() if facts is None else facts.nic_addresses,
+        lost=b"" if facts is None else facts.lost_address,
     )
 
 
@@ -105,7 +107,7 @@ def find_initial_underlay(
             raise
         address = Address.unpack(want.before, 0).host
         log.warning("this host's address is not available yet", address=address, error=error.what)
-        return Underlay(address, facts.nic, facts.underlay_mtu, facts.routes, up=False)
+        return Underlay(address, facts.nic, facts.underlay_mtu, facts.routes, up=False, lost=want.lost)
 
 
 def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
@@ -128,6 +130,7 @@ def host_facts(cluster: Cluster, underlay: Underlay) -> HostFacts:
         tunnel_port=cluster.settings.wireguard.port,
         addresses=tuple(public)[:HOST_ADDRESSES_MAX],
         nic_addresses=tuple(on_nics)[:HOST_ADDRESSES_MAX],
+        lost_address=underlay.lost,
     )
 
 

@@ -2,13 +2,15 @@
 
 import ipaddress
 import time
+from pathlib import Path
 
 import pytest
 
 from meshctl.lab.host import SETTLE_S, wait_for
 from meshd.core.plan.host.ownaddress import AddressCriteria
 from meshd.errors import ConfigError
-from meshd.model import Address
+from meshd.features.hosts.ownaddress import host_facts
+from meshd.model import Address, HostFacts
 from meshd.system.kernel.host.underlay import read_underlay, source_towards
 from meshd.system.kernel.namespace import Namespace
 from meshd.system.kernel.netlink import netlink
@@ -16,6 +18,7 @@ from meshd.system.kernel.rtnetlink import addresses
 from tests.kernel.inplace import nic
 from tests.kernel.iproute2 import ip_batch
 from tests.kernel.layout import ALIAS, MARK, ip
+from tests.support.world import World
 
 
 @pytest.fixture
@@ -376,3 +379,53 @@ def test_a_source_is_asked_for_by_the_named_card_and_there_is_none_towards_the_h
         read_underlay(here.link, AddressCriteria(bind, seeds=seeds), MARK).address for bind in (None, "eth0")
     ]
     assert chosen == ["10.1.0.1", "10.3.0.1"]
+
+
+LEASE = "valid_lft 600 preferred_lft 600"
+OWN, FLOATING, NEW = "10.0.0.2", "10.0.0.100", "10.0.0.3"
+OWN6, FLOATING6, NEW6 = "fd00::2", "fd00::100", "fd00::3"
+
+
+def gap(own, floating, afterwards):
+    """Return the steps of a host that loses its own address while it has a floating one."""
+    return [f"add {own}", f"add {floating}", f"del {own.split()[0]}", f"add {afterwards}"]
+
+
+HISTORIES = {
+    "floating /32": (gap(f"{OWN}/24", f"{FLOATING}/32", f"{OWN}/24"), OWN),
+    "floating /24": (gap(f"{OWN}/24", f"{FLOATING}/24", f"{OWN}/24"), OWN),
+    "both /32": (gap(f"{OWN}/32", f"{FLOATING}/32", f"{OWN}/32"), OWN),
+    "new static address": (gap(f"{OWN}/24", f"{FLOATING}/32", f"{NEW}/24"), NEW),
+    "new lease": (gap(f"{OWN}/24 {LEASE}", f"{FLOATING}/24", f"{NEW}/24 {LEASE}"), NEW),
+    "new lease without a gap": (
+        [f"add {OWN}/24 {LEASE}", f"add {FLOATING}/24", f"add {NEW}/24 {LEASE}", f"del {OWN}/24"], NEW,
+    ),
+    "floating address arrives in the gap": (
+        [f"add {OWN}/24", f"del {OWN}/24; add {FLOATING}/32", f"add {OWN}/24"], OWN,
+    ),
+    "IPv6": (gap(f"{OWN6}/64 nodad", f"{FLOATING6}/64 nodad preferred_lft 0", f"{OWN6}/64 nodad"), OWN6),
+    "DHCPv6": (gap(f"{OWN6}/128 nodad {LEASE}", f"{FLOATING6}/128 nodad", f"{NEW6}/128 nodad {LEASE}"), NEW6),
+    "renumbered, then a floating address": (gap(f"{OWN}/24", f"{NEW}/24", f"{FLOATING}/24"), NEW),
+    "renumbered, then the old address floats": (gap(f"{OWN}/24", f"{NEW}/24", f"{OWN}/32"), NEW),
+    "renumbered, then a lease elsewhere": (gap(f"{OWN}/24", f"{NEW}/24", f"10.9.0.2/24 {LEASE}"), NEW),
+    "replaced, then the old address too": ([f"add {OWN}/24", f"del {OWN}/24; add {NEW}/24", f"add {OWN}/24"], NEW),
+    "a lease beside a static address": ([f"add {OWN}/24", f"add {NEW}/24 {LEASE}"], OWN),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("bind", [None, "eth0"])
+@pytest.mark.parametrize(("steps", "expected"), HISTORIES.values(), ids=HISTORIES)
+async def test_host_ends_at_its_own_address_and_not_at_a_floating_one(host, steps, expected, bind):
+    (cluster,) = World().hosts
+    ip_batch(host, "addr flush dev eth0")
+    host.call(Path("/proc/sys/net/ipv4/conf/eth0/promote_secondaries").write_text, "1")
+    facts = HostFacts("host", b"", 4789, 1400)
+    for step in steps:
+        ip_batch(host, *(f"addr {change} dev eth0" for change in step.split("; ")))
+        for _ in range(2):  # the periodic check must not forget the lost address
+            wanted = AddressCriteria(
+                bind, before=facts.vtep, nic="eth0", additional=facts.nic_addresses, lost=facts.lost_address
+            )
+            found = host.call(host.kernel.underlay, wanted, MARK)
+            facts = host_facts(cluster, found)
+    assert found.address == expected

@@ -156,5 +156,38 @@ def test_an_address_that_goes_and_comes_back_is_said_so_and_costs_nothing_more(l
         host.wait_alive(3)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("stopped", ["never", "at the loss", "at the return"])
+@pytest.mark.parametrize("lab", [THREE_ON_V4, TWO_ON_V6], indirect=True)
+def test_a_host_returns_from_a_floating_address_also_across_a_restart(lab: Lab, stopped: str) -> None:
+    peer, host = lab.hosts[:2]
+    version, prefix = (6, 64) if ":" in host.address else (4, 24)
+    floating = wires.address(100, version)
+
+    def change(verb: str, address: str, restart: bool = False) -> None:
+        if restart:
+            host.stop()
+        host.run("ip", "addr", verb, f"{address}/{prefix}", "dev", "eth0")
+        if restart:
+            host.start()
+
+    def seen_at(address: str) -> bool:
+        return any((each["address"], each["state"]) == (address, "alive") for each in peer.get("members"))
+
+    host.configure(gossip={"bind": None})
+    wires.set_sysctls(host.ns, {"ipv4/conf/eth0/promote_secondaries": "1"})
+    change("add", floating)
+    wait_for(
+        "the address is usable", 25, lambda: not host.run("ip", "addr", "show", "eth0", "tentative").stdout
+    )
+    host.stop()
+    host.start()
+    change("del", host.address, stopped == "at the loss")
+    wait_for("the fallback is used", 60, lambda: seen_at(floating))
+    change("add", host.address, stopped == "at the return")
+    wait_for("the host returns", 60, lambda: seen_at(host.address))
+    change("del", floating)
+
+
 def details(host: Host) -> str:
     return host.run("ip", "-d", "link", "show", "type", "vxlan").stdout

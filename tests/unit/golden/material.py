@@ -147,6 +147,10 @@ ITEMS: dict[str, Item] = {
         Kind.HOST, b"\xae" * 16, Version(0, 1_790_000_000_002, b"\xae" * 16),
         HostFacts("host7", bytes((10, 0, 0, 7)), 4789, 1500, nic_addresses=(bytes((10, 1, 0, 7)),)),
     ),
+    "host-lost-address": Item(
+        Kind.HOST, b"\xaf" * 16, Version(0, 1_790_000_000_002, b"\xaf" * 16),
+        HostFacts("host8", bytes((10, 0, 0, 100)), 4789, 1500, lost_address=bytes((10, 0, 0, 8))),
+    ),
     "network": Item(Kind.NETWORK, NET, Version(0, 3, A), NETWORK),
     "network-removed": Item(Kind.NETWORK, B, Version(0, 4, A), Removed("green"), dead=True),
     "network-merged": Item(Kind.NETWORK, b"m" * 16, Version(0, 5, A), Removed("green", into=A), dead=True),

@@ -5,6 +5,9 @@ The kernel is asked which source address it would use (``Source``), so routes an
 A host keeps using the same address while any of its interfaces has it, because peers know the host by that
 address. If the interface loses the address, meshd waits for it to get one again. It does not fall back to a
 default route on another interface, which might send overlay traffic into a network that must never see it.
+
+The interface's remaining address may be a floating one, such as keepalived's. The host then uses it only as a
+fallback, until it has an address of its own again (``leave_fallback``).
 """
 
 import ipaddress
@@ -37,6 +40,12 @@ class LocalAddress(NamedTuple):
     here: bool = False  # the address is on the interface that gossip.bind names, or that meshd last used
     lasting: bool = True  # the address is neither temporary nor deprecated
     outward: bool = True  # the address's interface leads to other hosts
+    leased: bool = False  # the address has a lifetime, as those from DHCP and SLAAC do
+
+    @property
+    def has_subnet(self) -> bool:
+        """Whether the prefix is shorter than /32 or /128."""
+        return self.prefix < 8 * len(self.ip)
 
     @property
     def network(self) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
@@ -59,6 +68,8 @@ class AddressCriteria(msgspec.Struct, frozen=True):
     seeds: tuple[bytes, ...] = ()  # packed addresses of the seed hosts
     peers: tuple[bytes, ...] = ()  # packed addresses of known peers
     waited: bool = False  # meshd has waited long enough for the interface used so far to regain an address
+    additional: tuple[bytes, ...] = ()  # the addresses that the host had at the same time as ``before``
+    lost: bytes = b""  # if ``before`` is a fallback, the address that it replaced
 
     @property
     def address(self) -> bytes:
@@ -101,6 +112,39 @@ def choose(wanted: AddressCriteria, held: Sequence[LocalAddress], source: Source
         f"{wanted.nic} no longer has an {kind}",
         f"assign it an address, or {REBIND}",
     )
+
+
+def leave_fallback(
+    chosen: bytes, wanted: AddressCriteria, held: Sequence[LocalAddress]
+) -> tuple[bytes, bytes]:
+    """Replace the result of ``choose`` if it is only a fallback, and the host has its own address again.
+
+    Returns the address to use, and the next value of ``wanted.lost``.
+    """
+    here = {each.ip: each for each in held if each.here and len(each.ip) == len(chosen)}
+    current = here.get(chosen)
+    lost = wanted.lost or wanted.before
+    if current is None or current.leased or lost in (b"", chosen):
+        return chosen, b""
+    may_float = chosen in wanted.additional or not current.has_subnet or not current.lasting
+    if not (wanted.lost or may_float):
+        return chosen, b""
+    if lost in here and here[lost].lasting and not _floats_beside(here[lost], current):
+        return lost, b""
+    for other in here.values():
+        if other.lasting and _floats_beside(current, other):
+            return other.ip, b""
+    return chosen, lost
+
+
+def _floats_beside(address: LocalAddress, own: LocalAddress) -> bool:
+    """Return whether ``address`` looks like a floating address, and ``own`` like the host's own one."""
+    if address.leased:
+        return False
+    same_subnet = own.network.overlaps(address.network)
+    if address.has_subnet:
+        return own.leased and same_subnet
+    return own.leased or (own.has_subnet and same_subnet)
 
 
 def peer_on_other_subnet(

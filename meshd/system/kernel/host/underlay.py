@@ -46,6 +46,7 @@ class Underlay(msgspec.Struct, frozen=True):
     nics: tuple[str, ...] = ()
     up: bool = True  # the device that has the host's address is up and has a carrier
     held: tuple[LocalAddress, ...] = ()  # all addresses of this host
+    lost: bytes = b""  # if ``address`` is a fallback, the address that it replaced
 
 
 class HostRoute(NamedTuple):
@@ -81,7 +82,8 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
     here = _ifindexes_with_masters(wanted.nic if wanted.bind is None else wanted.bind, devices)
     told = _candidate_addresses(held, devices, ours, here)
     moving = {each.ip for each in held if each.protocol == LAN_ADDRESS_PROTOCOL}
-    ip = ownaddress.choose(wanted, [each for each in told if each.ip not in moving], source)
+    usable = [each for each in told if each.ip not in moving]
+    ip, lost = ownaddress.leave_fallback(ownaddress.choose(wanted, usable, source), wanted, usable)
     holder = next(devices[a.ifindex] for a in held if a.ip == ip and a.ifindex in devices)
     routes = {family: hostroutes.read(link, family) for family in (socket.AF_INET, socket.AF_INET6)}
     prefixes = _prefixes(_host_routes([*routes[socket.AF_INET], *routes[socket.AF_INET6]], devices, mark))
@@ -94,9 +96,7 @@ def read_underlay(link: netlink.Netlink, wanted: AddressCriteria, mark: str) -> 
         leave_by = [i for r in out for i in r.devices if i in devices]
         mtu = min((devices[i].mtu for i in leave_by), default=MTU_DEFAULT)
     nics = offload.with_lower_devices(devices.values(), leave_by)
-    return Underlay(
-        str(ipaddress.ip_address(ip)), holder.name, mtu, prefixes, tuple(nics), holder.running, tuple(told)
-    )
+    return Underlay(text_ip(ip), holder.name, mtu, prefixes, tuple(nics), holder.running, tuple(told), lost)
 
 
 def source_towards(link: netlink.Netlink, destination: bytes, device: int = 0) -> bytes | None:
@@ -144,6 +144,7 @@ def _candidate_addresses(
             here=each.ifindex in here,
             lasting=each.lasting,
             outward=each.ifindex not in ours | inward,
+            leased=not each.flags & addresses.IFA_F_PERMANENT,
         )
         for each in held
         if each.scope != addresses.SCOPE_LINK and each.ifindex in devices
