@@ -314,9 +314,8 @@ async def test_all_that_happened_to_the_state_at_once_is_told(server, mock_clock
 
 
 async def test_hosts_answer_each_others_queries_unless_one_is_expelled_or_another_was_meant(
-    server, tmp_path_factory, mock_clock, monkeypatch
+    server, tmp_path_factory, mock_clock
 ):
-    monkeypatch.setattr("meshd.system.agent.streams.REFUSED_PAUSES_S", (0,))
     other = Server(tmp_path_factory.mktemp("host"))
     other.address = THERE
     async with server.started() as here, other.started() as there, trio.open_nursery() as nursery:

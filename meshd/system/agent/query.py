@@ -17,7 +17,10 @@ TIMEOUT_S = 10.0
 
 @dataclass(frozen=True)
 class Query(Generic[Request, Answer]):
-    """A kind of query. Its name and the JSON of its request and answer are part of the wire format."""
+    """A kind of query. Its name and the JSON of its request and answer are part of the wire format.
+
+    A query is sent again if its stream breaks, so answering it twice must do no harm.
+    """
 
     name: str
     request: type[Request]

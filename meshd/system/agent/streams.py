@@ -22,6 +22,7 @@ from meshd.config import STREAM_RECORD_BYTES, SYNC_TIMEOUT_S
 from meshd.core.node.sync import SyncSession, paginate_records, record_request_messages
 from meshd.core.spread import repair
 from meshd.core.state.store import Store
+from meshd.core.swim.members import PARTICIPATES
 from meshd.core.wire.codec import decode_messages, encode_message, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.items import has_ip_address_length
@@ -29,6 +30,7 @@ from meshd.core.wire.stream import EncryptedStream
 from meshd.messages import Done, Message, News, Query, Reply, Stamps, StreamPing, StreamPong, SyncOpen, Want
 from meshd.model import Address, HostId, Item, Key, Kind, MemberFacts
 from meshd.system.agent.gossip import GossipDriver
+from meshd.system.agent.retries import RETRY_S, retry
 
 log = structlog.get_logger()
 
@@ -44,7 +46,6 @@ STREAMS_OUTBOUND = 64
 STREAMS_INBOUND = 64
 # Queries can take seconds to answer. So this many do not count as incoming streams, and further ones wait.
 QUERIES_INBOUND = 128
-REFUSED_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)  # the pauses between a query's attempts to get a stream
 
 Answerer = Callable[[str, bytes], Awaitable[Sequence[Reply]]]
 """A function that answers another host's query, given the query's name and body. It must not raise."""
@@ -61,8 +62,8 @@ class _ClosedError(WireError):
     """The peer closed a stream without the end marker."""
 
 
-class _RefusedError(WireError):
-    """The peer closed a stream during the handshake, as it does when it has too many."""
+_INTERRUPTIONS = (_ClosedError, trio.BrokenResourceError, trio.TooSlowError, OSError)
+"""The failures that come from packet loss, or from a peer that is restarting or has too many streams."""
 
 
 class PeerStreamManager:
@@ -93,6 +94,8 @@ class PeerStreamManager:
         self._open_scopes: set[trio.CancelScope] = set()
         # For each peer, the number of consecutive TCP connections that failed; least recently tried first.
         self.failures: dict[HostId, int] = {}
+        # For each peer whose latest query was interrupted: its incarnation, and when the interruptions began.
+        self._outages: dict[HostId, tuple[int, float]] = {}
 
     async def serve(self) -> None:
         """Accept streams from peers until cancelled."""
@@ -326,13 +329,34 @@ class PeerStreamManager:
     async def query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         """Send ``peer`` a query on behalf of an operator, and return the replies.
 
-        Raises one of FAILURES. A peer whose version does not support queries never answers.
+        An interrupted query is sent again. Raises one of FAILURES. A peer whose version does not support
+        queries never answers.
         """
-        for pause_s in REFUSED_PAUSES_S:
-            with suppress(_RefusedError):  # the query has not been sent, so it is safe to repeat
-                return await self._send_query(peer, address, query)
-            await trio.sleep(pause_s)
-        return await self._send_query(peer, address, query)
+        replies = await retry(
+            lambda: self._send_query(peer, address, query),
+            lambda error: isinstance(error, _INTERRUPTIONS) and self._note_outage(peer),
+        )
+        self._outages.pop(peer, None)
+        return replies
+
+    def _note_outage(self, peer: HostId) -> bool:
+        """Record that a query was interrupted, and return whether the peer may soon answer again.
+
+        All queries share one wait, so that a stopped daemon does not delay each of them in turn.
+        """
+        member = self._node.swim.members.get(peer)
+        if member is None or member.state not in PARTICIPATES:
+            return False
+        now = trio.current_time()
+        incarnation, began = self._outages.get(peer, (None, now))
+        if incarnation != member.incarnation:
+            began = now
+        self._outages[peer] = member.incarnation, began
+        if now >= began + RETRY_S:
+            return False
+        if self.failures.get(peer):
+            self.failures[peer] -= 1  # or the attempts during one restart would raise the alarm about TCP
+        return True
 
     async def _send_query(self, peer: HostId, address: Address, query: Query) -> list[Reply]:
         parts: list[Reply] = []
@@ -367,10 +391,7 @@ class PeerStreamManager:
         with self._abort_on_drop():
             async with stream:
                 conversation = EncryptedMessageStream(stream, self._make_channel(peer))
-                try:
-                    await conversation.complete_handshake(self._node.patience)
-                except (_ClosedError, trio.BrokenResourceError):
-                    raise _RefusedError("cut-short") from None
+                await conversation.complete_handshake(self._node.patience)
                 yield conversation
 
     async def _connect(self, peer: HostId, address: Address) -> trio.SocketStream:

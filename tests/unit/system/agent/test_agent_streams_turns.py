@@ -11,12 +11,14 @@ import trio.testing
 
 from meshd.core.node.sync import SyncSession
 from meshd.core.state.store import Store
+from meshd.core.swim.members import State
 from meshd.core.wire.codec import encode_message, join_messages
 from meshd.core.wire.errors import WireError
 from meshd.core.wire.stream import EncryptedStream
 from meshd.messages import Done, News, Query, Reply, StreamPing, StreamPong, SyncOpen, Want
 from meshd.model import Address, DnsRecord, Item, Kind, Version
 from meshd.system.agent import streams
+from meshd.system.agent.retries import RETRY_S
 from meshd.system.agent.streams import FAILURES, EncryptedMessageStream, PeerStreamManager
 from tests.support.streams import RING, A, B
 from tests.unit.steps import raising
@@ -39,6 +41,7 @@ class Host(nullcontext):
         super().__init__()
         self.node, self.counters, self.told, self.nursery = self, Counter(), [], nursery
         self.peer_says, self.peer_heard = [], []
+        self.swim = SimpleNamespace(members={B: SimpleNamespace(state=State.ALIVE, incarnation=1)})
         self._connect, accepted = trio.open_memory_channel(10)
         self.accept = accepted.receive
         self.streams = PeerStreamManager(
@@ -173,6 +176,63 @@ async def test_a_query_connects_again_if_the_peer_had_no_free_stream(host, monke
     monkeypatch.setattr(trio, "open_tcp_stream", dial)
     host.peer_says = [Reply(b"1")]
     assert await host.streams.query(B, AT, QUERY) == host.peer_says
+
+
+async def refuse(*_, **__):
+    raise ConnectionRefusedError
+
+
+@pytest.mark.parametrize("fault", ["refused", "SYN lost", "closed before the reply"])
+async def test_an_interrupted_query_is_repeated_in_each_outage(host, fault, monkeypatch, autojump_clock):
+    async def read_and_close(stream):
+        async with stream:
+            peer = EncryptedMessageStream(stream, EncryptedStream.responder(B, B, RING, os.urandom))
+            await peer.complete_handshake()
+            await anext(peer)
+
+    async def dial(*_, **__):
+        if trio.current_time() % 100 > 5:
+            return await host.dial()
+        if fault == "refused":
+            await refuse()
+        if fault == "SYN lost":
+            await trio.sleep_forever()
+        near, far = trio.testing.memory_stream_pair()
+        host.nursery.start_soon(read_and_close, far)
+        return near
+
+    monkeypatch.setattr(trio, "open_tcp_stream", dial)
+    host.peer_says = [Reply(b"1")]
+    for start in (0, 100):
+        await trio.sleep_until(start)
+        assert await host.streams.query(B, AT, QUERY) == host.peer_says
+
+
+async def test_queries_wait_once_for_each_stop_of_a_daemon_and_never_for_a_failed_host(
+    host, monkeypatch, autojump_clock
+):
+    async def seconds_for_three_queries():
+        began = trio.current_time()
+        for _ in range(3):
+            with pytest.raises(ConnectionRefusedError):
+                await host.streams.query(B, AT, QUERY)
+        return round(trio.current_time() - began)
+
+    monkeypatch.setattr(trio, "open_tcp_stream", refuse)
+    for incarnation, state, waited in [
+        (1, State.ALIVE, RETRY_S),
+        (2, State.SUSPECT, RETRY_S),
+        (3, State.FAILED, 0),
+    ]:
+        host.swim.members[B] = SimpleNamespace(state=state, incarnation=incarnation)
+        assert await seconds_for_three_queries() == waited
+
+
+async def test_the_attempts_during_a_restart_do_not_count_as_tcp_failures(host, monkeypatch, autojump_clock):
+    monkeypatch.setattr(trio, "open_tcp_stream", refuse)
+    with trio.move_on_after(5):
+        await host.streams.query(B, AT, QUERY)
+    assert host.streams.failures == {B: 0}
 
 
 async def test_a_probe_takes_only_the_answer_to_itself_and_waits_for_three_seconds(host, autojump_clock):
