@@ -117,7 +117,9 @@ async def _create_endpoint(ctx: EndpointContext, network: Item, checked: Checked
         new = _build_records(cluster, network, checked, reserved)
         uplink = reserved.uplink
         try:
-            await hostaccess.reconcile_endpoint(ctx, network)
+            await ctx.address_ctx.grant_requests.with_retries(
+                lambda: hostaccess.reconcile_endpoint(ctx, network)
+            )
             async with cluster.locks.endpoint_lock(new.id):
                 if endpoint_record(cluster, new.id) is not None:
                     # an earlier endpoint with the same id may have left its device behind
