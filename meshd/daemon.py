@@ -28,6 +28,7 @@ from meshd.features.hosts.feature import HostsFeature
 from meshd.features.hosts.health import systemd_status_line, update_status_line
 from meshd.features.networks.ensure import try_ensure_default_bridge
 from meshd.features.policy.enforce import ledger
+from meshd.messages import News
 from meshd.model import HostFacts, Kind
 from meshd.runtimes.cni.server import open_cni_server
 from meshd.runtimes.docker.feature import DockerFeature
@@ -61,6 +62,7 @@ WOKEN_S = 1.1 * PROBE_PERIOD_S
 
 # How long the daemon keeps running after `meshctl leave`, so that all hosts hear of the departure.
 LEAVE_LINGER_S = 1.0
+LEAVE_REPEATS = 4  # how often the departure is announced again in that time
 # The event loop releases the GIL at every system call, and may then wait this long to get it back from a
 # worker thread. With Python's default of 5 ms, those waits add up to 50 ms and more.
 SWITCH_INTERVAL_S = 0.001
@@ -278,9 +280,19 @@ async def _wait_for_shutdown(cluster: Cluster, hosts: HostsFeature) -> None:
         nursery.start_soon(signalled, nursery.cancel_scope)
         await cluster.left.wait()
         await cluster.reconciler.settled()
-        # Keep answering peers' requests for a moment after leaving the cluster.
-        await trio.sleep(LEAVE_LINGER_S)
+        await _linger_after_leave(cluster)
         nursery.cancel_scope.cancel()
+
+
+async def _linger_after_leave(cluster: Cluster) -> None:
+    """Keep answering peers for a moment, and repeat the departure, which they cannot fetch later."""
+    record = cluster.store.get(Kind.MEMBER, cluster.me)
+    peers = [host for host in cluster.alive() if host != cluster.me]
+    began = trio.current_time()
+    for repeat in range(LEAVE_REPEATS):
+        if record is not None and peers:
+            cluster.peers.send(peers[repeat % len(peers)], [News((record,))])
+        await trio.sleep_until(began + LEAVE_LINGER_S * (repeat + 1) / LEAVE_REPEATS)
 
 
 async def _reload_on_sighup(hosts: HostsFeature) -> None:
