@@ -128,6 +128,13 @@ def _no_answer_alarm(cluster: Cluster) -> Alarm | None:
         return _rejoin_alarm(
             f"{source} uses a key that this host does not have, so this host's key may be outdated"
         )
+    if now - at < UNREADABLE_S and node.others() and len(cluster.alive()) == 1:
+        # Only a member that this host knows can give it the key, and all of those may have been replaced.
+        return REFUSED(
+            f"no known member answers, and the unknown host {source} uses a key that this host does not have",
+            f"if that host has joined this cluster meanwhile, {REJOIN}",
+            remedy=JOIN,
+        )
     own = node.hello_schedule.own
     seeds = [address for address in node.hello_schedule.seeds if address != own]
     return _silent_seeds_alarm(own, seeds) if knows_nobody and seeds else None

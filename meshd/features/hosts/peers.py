@@ -130,7 +130,8 @@ class NoPeersWatch:
             "then run here: meshctl join TOKEN"
             if servers
             else "if they all have new addresses or a new port, "
-            "put the current address of one in [gossip] seeds, then meshctl reload"
+            "put the current address of one in [gossip] seeds, then meshctl reload; "
+            "if other hosts have replaced them, run meshctl join with a new token"
         )
         hint = (
             f"if they are running, check that UDP and TCP to them are open; {moved}; "

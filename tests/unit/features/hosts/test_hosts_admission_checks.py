@@ -96,6 +96,15 @@ def test_a_host_that_cannot_read_a_member_says_that_its_key_may_be_outdated(tmp_
     assert ("key may be outdated" in said(host)) == outdated
 
 
+def test_host_whose_peers_were_all_replaced_under_a_new_key_asks_for_a_token(tmp_path):
+    host, other = keyed(tmp_path, 2)
+    host.world.time += admission_checks.UNANSWERED_S
+    host.world.down.add(other.me)
+    assert said(host) == ""
+    host.node.key_exchange.note_unknown_key(Address("192.0.2.9", 7947), host.clock.now())
+    assert said(host).endswith("then run here: meshctl join TOKEN")
+
+
 def test_the_key_is_no_longer_doubted_once_a_peers_records_arrive_even_before_its_first_datagram(tmp_path):
     host, other = keyed(tmp_path, 2)
     host.world.time += admission_checks.UNANSWERED_S
