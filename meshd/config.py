@@ -50,13 +50,9 @@ BLOCK_SHARE = 8
 HOLD_IDS_MAX = 16
 COOLDOWN_S = 120.0  # a released address is not reused for this long, unless no other is free
 BLOCK_ASK_TIMEOUT_S = 2.0
-# The most times in a row that an address block can be passed on. A network's first grant has depth 0, and
-# each transfer adds 1.
+# An address block that has been passed on this many times in a row is granted last, and a single address
+# first returns to an earlier owner. A network's first grant has depth 0, and each transfer adds 1.
 GRANT_DEPTH_MAX = 2
-# The most times in a row that a grant of just one address can be passed on. After GRANT_DEPTH_MAX transfers,
-# the address is normally returned to an earlier owner. If all earlier owners have left, it must still be
-# possible to pass the address on, so this limit is higher.
-GRANT_DEPTH_MAX_ONE = 64
 # A host discards the tombstones of its endpoints (by raising its floor) once there are more than this many,
 # and more tombstones than live endpoints.
 TOMBSTONES_MIN = 64

@@ -4,24 +4,18 @@ The histories have partitions, hosts that are off, new hosts and restored disks.
 They stay within the limits that docs/internals/addresses.md states; the steps say how."""
 
 import pytest
-from addressing import NET, SPACE, Addressing
+from addressing import NET, SPACE, Addressing, forget
 from world import World, cluster
 
 from meshd.core.node import Node
 from meshd.core.node.freshness import StaleStateGuard
 from meshd.core.state.addresses.allocation import free_space_by_owner
 from meshd.core.state.store import Store
-from meshd.model import Forgotten, Item, Kind, Rank, Version
+from meshd.model import Kind
 
 STEPS = 50
 MACHINES_MAX = 8
 NOTICED_S = 15  # until all hosts know which others have failed
-
-
-def forget(world, by, host):
-    body = Forgotten(f"host{host.n}", f"host{by.n}", world.wall_ms())
-    world.put(by, Item(Kind.FORGOTTEN, host.id, Version(0, body.at_ms, by.id), body))
-    world.put(by, by.node.swim.members[host.id].item(Rank.LEFT))
 
 
 def reboot(world, host, journal=None):

@@ -359,7 +359,7 @@ def test_numbers_that_hosts_of_two_versions_must_agree_on_stay():
     agreed = {
         "PROBE_PERIOD_S": 1, "RESTART_MAX_S": 60, "INCARNATION_MAX": 2**53, "ITEM_MAX_BYTES": 65536,
         "DATAGRAM_MAX_BYTES": 1232, "PLAINTEXT_MAX_BYTES": 1192, "STREAM_RECORD_BYTES": 16384,
-        "STREAM_BLOB_MAX_BYTES": 69632, "ARRAY_MAX": 1024, "GRANT_DEPTH_MAX": 2, "GRANT_DEPTH_MAX_ONE": 64,
+        "STREAM_BLOB_MAX_BYTES": 69632, "ARRAY_MAX": 1024, "GRANT_DEPTH_MAX": 2,
         "VNI_MAX": 16_777_215, "SUBNETS_MAX": 16,
     }  # fmt: skip
     assert {name: getattr(config, name) for name in agreed} == agreed

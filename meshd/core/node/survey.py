@@ -12,7 +12,7 @@ That reveals every grant that the forgotten host made, and every expulsion that 
 from collections.abc import Callable, Iterable
 
 from meshd.core.swim.members import PARTICIPATES, Member
-from meshd.model import HostId, Item, Kind, Rank
+from meshd.model import NO_PARENT, Grant, HostId, Item, Kind, Rank
 
 
 class ComparedPeers:
@@ -26,21 +26,30 @@ class ComparedPeers:
         self._compared: set[HostId] = set()
         # The peers with a running sync (anti-entropy over TCP) that began after the last removal of a host.
         self._begun: set[HostId] = set()
+        # The peers that have been offered this host's member record. The first sync with any other peer is no
+        # comparison: until its end, that peer may take itself for the heir in this host's place.
+        self._introduced: set[HostId] = set()
         self._queue: list[Member] = []
 
     def note(self, item: Item) -> None:
-        """If a new record removes a host from the cluster, require a new comparison with every peer.
+        """If a new record removes a host or may change heirs, require a new comparison with every peer.
 
         The removed host may have sent its last records to a peer after this host had compared with that peer.
+        Likewise, the previous heir may have acted since.
         """
         left = item.kind == Kind.MEMBER and item.version.counter == Rank.LEFT
-        if left or item.kind in (Kind.FORGOTTEN, Kind.ROLL):
+        # Grants of a network's first index appoint successors or change its last heir.
+        changes_heirs = (
+            isinstance(item.body, Grant) and item.body.start == 0 and item.body.parent != NO_PARENT
+        )
+        if left or changes_heirs or item.kind in (Kind.FORGOTTEN, Kind.ROLL):
             self._compared.clear()
             self._begun.clear()
 
     def matched(self, peer: HostId) -> None:
         """Record that a peer's digest equals this host's."""
         self._compared.add(peer)
+        self._introduced.add(peer)
 
     def sync_began(self, peer: HostId) -> None:
         """Record that this host has started anti-entropy over TCP with ``peer``."""
@@ -48,8 +57,10 @@ class ComparedPeers:
 
     def sync_ended(self, peer: HostId, ok: bool, now: float) -> None:
         """Record the outcome of anti-entropy over TCP with ``peer``, and start the queued exchanges."""
-        if ok and peer in self._begun:
+        if ok and peer in self._begun and peer in self._introduced:
             self._compared.add(peer)
+        if ok:
+            self._introduced.add(peer)
         self._begun.discard(peer)
         self._start_queued_syncs(now)
 

@@ -8,18 +8,19 @@ host had given away. It would also have learnt if the host that ran `meshctl for
 from collections.abc import Collection, Sequence
 
 from meshd.core.node.core import Node
+from meshd.core.node.expulsion import current_members
 from meshd.core.state.addresses.grants import GrantBook
 from meshd.core.state.addresses.successors import successor_of_forgotten, transfer_grants
 from meshd.model import HostId, Item, Key, Kind, NetworkId, Takeover
 
 
 def inheritance_grants(
-    book: GrantBook, networks: Sequence[NetworkId], giver: HostId, heir: HostId, forgotten: Collection[HostId]
+    book: GrantBook, networks: Sequence[NetworkId], giver: HostId, heir: HostId, members: Collection[HostId]
 ) -> list[Item]:
     """Return the grants by which ``heir`` would take over its share of a forgotten host's blocks."""
 
     def recipient(key: bytes) -> HostId | None:
-        return heir if successor_of_forgotten(book, key, forgotten) == heir else None
+        return heir if successor_of_forgotten(book, key, members) == heir else None
 
     return transfer_grants(book, networks, giver, recipient)
 
@@ -31,9 +32,10 @@ def pending_takeover_records(node: Node, book: GrantBook, networks: Sequence[Net
     host may turn out to be expelled, so each grant comes with a TAKEOVER record that allows it to be undone.
     """
     forgotten = {item.id: item for item in node.store.all(Kind.FORGOTTEN)}
+    members = {member.id for member in current_members(node)}
     records: list[Item] = []
     for host, forget in sorted(forgotten.items()):
-        grants = inheritance_grants(book, networks, host, node.me, forgotten)
+        grants = inheritance_grants(book, networks, host, node.me, members)
         records += grants
         if host not in node.authority.expelled and forget.version.writer != node.me:
             records += [Item(Kind.TAKEOVER, grant.id, grant.version, Takeover(host)) for grant in grants]

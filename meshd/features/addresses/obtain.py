@@ -10,7 +10,6 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from meshd.config import GRANT_DEPTH_MAX_ONE
 from meshd.core.state.addresses.allocation import (
     AddressesExhausted,
     NeedBlock,
@@ -29,6 +28,8 @@ from meshd.system.agent.tables import Tables
 
 BLOCK_ASKS_MAX = 4
 """How many times an attach asks the same owner again after concurrent attaches have used up the new block."""
+OWNERS_ASKED_MAX = 64
+"""How many owners to ask for a fixed address, if each passes it to another host instead."""
 RANGE_TRIES = 16
 """How many random addresses of an --ip-range to request from peers if this host owns no free one there."""
 
@@ -80,13 +81,15 @@ async def reserve_exact_index(recipient: AddressRecipient, space: IndexSpace, wa
     """
     tried: set[HostId] = set()
     grants: list[Item] = []
-    for attempt in range(GRANT_DEPTH_MAX_ONE):
+    for attempt in range(OWNERS_ASKED_MAX):
         result = _try_reserve(recipient, space, tried, want)
         if isinstance(result, int):
             return result
         owner = result.owners[0]
         if owner in recipient.cluster.forgotten:
-            raise pending_takeover_error(recipient.cluster, f"{result.what}, which was forgotten")
+            blocks = recipient.cluster.grants.owned(space.network, owner)
+            grant = next(block.grant for block in blocks if block.start <= want < block.end)
+            raise pending_takeover_error(recipient.cluster, f"{result.what}, which was forgotten", grant)
         # Skip an owner that seems to be down, but only on the first attempt. On later attempts, the previous
         # owner has just handed the index to a host that it considers alive.
         if attempt == 0:
@@ -151,7 +154,8 @@ def _with_refusal_cause(
         if holding.free and holding.owner in cluster.forgotten:
             name = cluster.host_name(holding.owner)
             what = f"no free address of network {space.name} is reachable: {name} has {holding.free} free"
-            return pending_takeover_error(cluster, f"{what} and was forgotten")
+            grant = cluster.grants.owned(space.network, holding.owner)[0].grant
+            return pending_takeover_error(cluster, f"{what} and was forgotten", grant)
     if refusals:
         return Unavailable(f"{error.what}; {refusals[0].what}", refusals[0].hint)
     return error

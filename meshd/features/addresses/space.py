@@ -76,8 +76,12 @@ async def request_block(cluster: Cluster, grant_requests: GrantRequests, network
             for space in filter(
                 _is_low_predicate(cluster), AddressLayout.of(with_granted_subnets(cluster, item)).spaces
             ):
-                for holding in free_space_by_owner(space, cluster.grants, cluster.usage):
-                    if holding.owner in away or not holding.givable:
+                holdings = free_space_by_owner(space, cluster.grants, cluster.usage)
+                own_free = sum(holding.free for holding in holdings if holding.owner == cluster.me)
+                for holding in holdings:
+                    # In an old network, all blocks have had many owners. They move only to a host that has
+                    # far fewer addresses, so that two hosts do not pass the last ones back and forth.
+                    if holding.owner in away or not (holding.givable or holding.free // 2 > own_free):
                         continue
                     with suppress(Unavailable):
                         if await grant_requests.block(

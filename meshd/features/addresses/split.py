@@ -22,7 +22,6 @@ from meshd.features.addresses import obtain
 from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.obtain import AddressRecipient
 from meshd.features.networks.networks import get_live_network, is_host_local
-from meshd.features.networks.peer_waits import pending_takeover_error
 from meshd.model import ID_BYTES, EndpointId, HostId, Item, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
@@ -74,12 +73,8 @@ async def _obtain_root_grant(to: AddressRecipient, place: int) -> None:
     if host is None:
         hint = "retry once this host has synced with the other hosts"
         raise Unavailable("this host does not know yet which host created the network", hint)
-    if host == cluster.me:
+    if host == cluster.me or host in cluster.forgotten:
         await write_root_grant(cluster, network)
-    elif host in cluster.forgotten:
-        raise pending_takeover_error(
-            cluster, f"host {cluster.host_name(host)} created the network and was forgotten"
-        )
     elif host in cluster.alive():
         await to.ctx.grant_requests.block(host, pseudo_network_id(network), 1, place)
     else:
@@ -191,7 +186,7 @@ async def write_root_grant(cluster: Cluster, network: NetworkId) -> Item:
     """Write the root grant for a network's addresses that are allocated singly, not as an IPv4/IPv6 pair.
 
     The grant makes the network's creator the first owner of all such addresses. Only the creator may call
-    this function, or its successor if the creator was forgotten. Raises Unavailable.
+    this function, or any host if the creator was forgotten. Raises Unavailable.
     """
     item = create_root_grant(cluster.grants, network)
     if item is None:

@@ -103,6 +103,11 @@ class HostsFeature(Feature):
         expiry = self.expiry
         no_peers = NoPeersWatch()
         address_checks = AddressChecks()
+        unusable_blocks = succession.UnusableBlockWatch(cluster)
+
+        async def take_over() -> None:
+            await succession.take_over_inherited_blocks(cluster)
+            unusable_blocks.check()
 
         def forgotten(change: Change) -> None:
             if isinstance(change.body, Forgotten) and change.key.id == cluster.me and change.before is None:
@@ -110,7 +115,7 @@ class HostsFeature(Feature):
                     leave.stop_after_removal, cluster, self.endpoint_ctx.adoption, change.body
                 )
             elif change.body is not None and cluster.node.in_sync(cluster.clock.now()):
-                cluster.tasks.background(succession.take_over_inherited_blocks, cluster)
+                cluster.tasks.background(take_over)
 
         def host_changed(update: RecordUpdate) -> None:
             if update.sender is not None and update.key.id == cluster.me:
@@ -211,6 +216,7 @@ class HostsFeature(Feature):
                 PeriodicJob(partial(operators.drop_former_keys, cluster, self.own_record)),
                 PeriodicJob(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
                 PeriodicJob(partial(succession.take_over_inherited_blocks, cluster), needs_sync=True),
+                PeriodicJob(unusable_blocks.check),
                 PeriodicJob(partial(succession.return_inherited_blocks, cluster), needs_sync=True),
                 PeriodicJob(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 PeriodicJob(

@@ -65,11 +65,11 @@ async def commit_removal(cluster: Cluster, member: Member, records: Sequence[Ite
     """
     book = cluster.grants
     networks = grant_network_ids(cluster)
-    forgotten = cluster.forgotten
+    members = cluster.remaining()
     earlier = [
         host
-        for host in sorted(forgotten)
-        if takeover.inheritance_grants(book, networks, host, member.id, forgotten)
+        for host in sorted(cluster.forgotten)
+        if takeover.inheritance_grants(book, networks, host, member.id, members)
     ]
     await cluster.writer.commit(records)
     return [handed for giver in (member.id, *earlier) for handed in list_transferred_blocks(cluster, giver)]
@@ -81,9 +81,9 @@ def list_transferred_blocks(tables: Tables, giver: HostId) -> list[Handed]:
     Covers the blocks that no host has taken over yet, and those that this host has taken over.
     """
     book = tables.grants
-    forgotten = tables.forgotten
+    members = tables.remaining()
     pending = transfer_grants(
-        book, grant_network_ids(tables), giver, lambda key: successor_of_forgotten(book, key, forgotten)
+        book, grant_network_ids(tables), giver, lambda key: successor_of_forgotten(book, key, members)
     )
     return describe_grants(tables, map(grant_body, pending)) + _blocks_inherited_from(tables, giver)
 

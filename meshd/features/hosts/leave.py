@@ -15,6 +15,7 @@ from meshd.core.node.dismissal import FORGOTTEN
 from meshd.core.state.addresses.grants import grant_to_record
 from meshd.core.state.addresses.successors import (
     line_of_succession,
+    service_handover_grants,
     successor_of_leaving,
     transfer_grants,
 )
@@ -140,8 +141,13 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
     earlier_grants = _interrupted_leave_grants(cluster)
     await write_root_grants(cluster, {cluster.me})
     grants = transfer_grants(cluster.grants, grant_network_ids(cluster), cluster.me, successor)
-    if grants:
-        await cluster.writer.commit(grants)
+    for_services = [
+        item
+        for network in cluster.networks
+        for item in service_handover_grants(cluster.grants, network, cluster.me, successor)
+    ]
+    if grants or for_services:
+        await cluster.writer.commit([*for_services, *grants])
     grants_by_host: dict[HostId, list[Item]] = {}
     for item in [*earlier_grants, *grants]:
         for host in {*line_of_succession(cluster.grants, item.id), grant_body(item).owner} & {*alive}:

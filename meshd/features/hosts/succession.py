@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from meshd import shell
-from meshd.alarms import Alarm, AlarmKind
+from meshd.alarms import Alarm
 from meshd.config import BLOCK_ASK_TIMEOUT_S
 from meshd.core.node import takeover
-from meshd.core.state.addresses.grants import grant_to_record
+from meshd.core.state.addresses.grants import GrantId, grant_to_record
 from meshd.core.state.addresses.successors import (
     appointment_grant,
 )
@@ -19,12 +19,11 @@ from meshd.features.hosts.block_transfers import grant_body, grant_network_ids, 
 from meshd.features.networks import peer_waits
 from meshd.features.networks.grant_requests import GrantRequests
 from meshd.features.networks.networks import eligible_block_owners
-from meshd.model import HostId, Item, Kind, text_first
+from meshd.model import HostId, Item, Kind
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
-TAKEOVER_WAITS = AlarmKind("takeover-waits")
-
+TAKEOVER_USUAL_S = 75.0  # an heir needs at most two rounds of its periodic jobs
 
 GRANTS_ASKED = 256
 """The most grants that a peer is asked to confirm within one BLOCK_ASK_TIMEOUT_S. They take 16 requests."""
@@ -35,28 +34,57 @@ async def take_over_inherited_blocks(cluster: Cluster) -> None:
 
     Call when a host was forgotten, and periodically: a takeover waits until every member has answered.
     """
-    alarm = None
-    if cluster.forgotten and not cluster.alarms.allocation_stop_reason:
-        await write_root_grants(cluster, cluster.forgotten)
-        pending_records = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
-        if pending_records(grant_network_ids(cluster)):
-            if await peer_waits.members_blocking_takeover(cluster):
-                alarm = _takeover_waiting_alarm(peer_waits.failed_member_names(cluster))
-            elif not cluster.alarms.allocation_stop_reason:
-                # Compute the grants again, because syncing with the other members may have brought new ones.
-                await cluster.writer.commit(pending_records(grant_network_ids(cluster)))
-    cluster.alarms.update(TAKEOVER_WAITS, alarm)
+    if not cluster.forgotten or cluster.alarms.allocation_stop_reason:
+        return
+    await write_root_grants(cluster, cluster.forgotten)
+    pending_records = partial(takeover.pending_takeover_records, cluster.node, cluster.grants)
+    if not pending_records(grant_network_ids(cluster)):
+        return
+    if await peer_waits.members_blocking_takeover(cluster) or cluster.alarms.allocation_stop_reason:
+        return
+    # Compute the grants again, because syncing with the other members may have brought new ones.
+    records = pending_records(grant_network_ids(cluster))
+    # Peers get the grants before the disk does, because a host that joins during the write may be the next
+    # heir. If a crash loses them, this host gets them back in its next comparison with all members.
+    cluster.node.put(records, cluster.clock.now())
+    cluster.gossip.pump()
+    await cluster.writer.commit(records)
 
 
-def _takeover_waiting_alarm(hosts: Sequence[str]) -> Alarm | None:
-    if not hosts:
+class UnusableBlockWatch:
+    """Reports address blocks that no host can use, because their owner has left or was forgotten."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._since: dict[HostId, float] = {}  # when each such owner was first seen
+
+    def check(self) -> None:
+        """Raise or clear the alarm. Call periodically."""
+        cluster = self._cluster
+        gone = cluster.gone() - {cluster.me}
+        grants = {
+            owner: block.grant
+            for network in grant_network_ids(cluster)
+            for owner in cluster.grants.recipients(network) & gone
+            for block in cluster.grants.owned(network, owner)
+        }
+        self._since = {owner: self._since.get(owner, cluster.clock.now()) for owner in grants}
+        alarms = (self._alarm(owner, grants[owner]) for owner in sorted(grants))
+        cluster.alarms.update(peer_waits.TAKEOVER_WAITS, next(filter(None, alarms), None))
+
+    def _alarm(self, owner: HostId, grant: GrantId) -> Alarm | None:
+        cluster = self._cluster
+        name = cluster.host_name(owner)
+        if owner not in cluster.forgotten:
+            return peer_waits.TAKEOVER_WAITS(
+                f"{name} has left the cluster, but still owns addresses that no other host can use",
+                "if it is permanently off",
+                remedy=shell.forget_host_command(name),
+            )
+        is_overdue = cluster.clock.now() - self._since[owner] > TAKEOVER_USUAL_S
+        if is_overdue or peer_waits.failed_member_names(cluster):
+            return peer_waits.takeover_alarm(cluster, f"{name} was forgotten", grant)
         return None
-    return TAKEOVER_WAITS(
-        "the addresses that this host inherits from a forgotten host stay unused until it has heard from "
-        f"{text_first(hosts, peer_waits.HOSTS_NAMED)}",
-        f"start {hosts[0]}; if it is permanently off",
-        remedy=shell.forget_host_command(hosts[0]),
-    )
 
 
 async def return_inherited_blocks(cluster: Cluster) -> None:

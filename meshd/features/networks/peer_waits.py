@@ -10,11 +10,16 @@ from collections.abc import Callable, Iterable
 import trio
 
 from meshd import shell
+from meshd.alarms import Alarm, AlarmKind
+from meshd.core.state.addresses.grants import GrantId
+from meshd.core.state.addresses.successors import successor_of_forgotten
 from meshd.core.swim.members import Member, State
 from meshd.errors import Unavailable
 from meshd.model import text_first
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
+
+TAKEOVER_WAITS = AlarmKind("takeover-waits")
 
 # How long to wait for live hosts to compare state with this one. It is below BLOCK_ASK_TIMEOUT_S, so that a
 # host that asked for addresses gets the refusal before its request times out.
@@ -63,17 +68,32 @@ def failed_member_names(cluster: Cluster) -> list[str]:
     return member_names(cluster, (member for member in cluster.node.others() if member.state == State.FAILED))
 
 
-def pending_takeover_error(cluster: Cluster, what: str) -> Unavailable:
-    """Return the error for addresses that a forgotten host still owns. ``what`` begins the message."""
+def takeover_alarm(cluster: Cluster, what: str, grant: GrantId) -> Alarm:
+    """Explain what the takeover of a forgotten host's ``grant`` waits for. ``what`` begins the message."""
     if hosts := failed_member_names(cluster):
-        return Unavailable(
+        return TAKEOVER_WAITS(
             f"{what}; the takeover of its addresses waits for {text_first(hosts, HOSTS_NAMED)}",
-            f"start {hosts[0]}; if it is permanently off: {shell.forget_host_command(hosts[0])}",
+            f"start {hosts[0]}; if it is permanently off",
+            remedy=shell.forget_host_command(hosts[0]),
         )
-    return Unavailable(
-        f"{what}; its addresses have not been taken over yet",
-        "try again in a minute; the host that inherits them must be running",
+    heir = successor_of_forgotten(cluster.grants, grant, cluster.remaining())
+    if heir is None or heir == cluster.me:
+        return TAKEOVER_WAITS(
+            f"{what}; this host takes its addresses over once it has synced with all members",
+            "wait a minute, then look for the cause",
+            remedy="meshctl doctor --all",
+        )
+    name = cluster.host_name(heir)
+    return TAKEOVER_WAITS(
+        f"{what}; {name} inherits its addresses, but has not taken them over yet",
+        f"if this lasts, upgrade meshd on {name}, or else run meshctl status there",
     )
+
+
+def pending_takeover_error(cluster: Cluster, what: str, grant: GrantId) -> Unavailable:
+    """Return the error for a ``grant`` that a forgotten host still owns. ``what`` begins the message."""
+    alarm = takeover_alarm(cluster, what, grant)
+    return Unavailable(alarm.summary, alarm.advice)
 
 
 def member_names(tables: Tables, members: Iterable[Member]) -> list[str]:

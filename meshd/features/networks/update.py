@@ -147,19 +147,14 @@ async def add(
 def reachable_subnet_adder(tables: Tables, item: Item) -> HostId:
     """Return the one host that may add subnets to a cluster-wide network.
 
-    Raises Unavailable if that host is not known yet or not alive, and Conflict if no such host is left.
+    Raises Unavailable if that host is not known yet or not alive.
     """
     last = tables.grants.latest_subnet_grant(item.id)
     network = networks.settings_from_record(item).name
-    if last is None:
+    opener = None if last is None else _host_that_adds_subnets(tables, last)
+    if opener is None:
         what = f"this host does not know yet which host created network {network}"
         raise Unavailable(what, "retry once this host has synced with the other hosts")
-    opener = _host_that_adds_subnets(tables, last)
-    if opener is None:
-        name = tables.host_name(last[1].owner)
-        what = f"host {name}, which created network {network}, was forgotten, and so were its successors"
-        hint = "create another network; a container can be attached to both"
-        raise Conflict(f"{what}: subnets can no longer be added to the network", hint)
     if opener not in tables.alive():
         name = tables.host_name(opener)
         raise Unavailable(
@@ -175,7 +170,7 @@ def _host_that_adds_subnets(tables: Tables, last: tuple[GrantId, Grant]) -> Host
     key, grant = last
     if grant.owner not in tables.forgotten:
         return grant.owner
-    return successor_of_forgotten(tables.grants, key, tables.forgotten)
+    return successor_of_forgotten(tables.grants, key, tables.remaining())
 
 
 def _plan_subnets(
@@ -209,7 +204,7 @@ async def _add_subnets_as_creator(
             and await peer_waits.members_blocking_takeover(cluster)
         ):
             what = f"{cluster.host_name(last[1].owner)} created the network and was forgotten"
-            raise peer_waits.pending_takeover_error(cluster, f"no subnet can be added: {what}")
+            raise peer_waits.pending_takeover_error(cluster, f"no subnet can be added: {what}", last[0])
         if not alone:
             await peer_waits.check_state_current(cluster)
             networks.check_allocation_enabled(cluster.alarms, "no subnet can be added")

@@ -86,6 +86,10 @@ class Tables(ABC):
         left = {member.id for member in self.members.values() if member.state == State.LEFT}
         return self.forgotten.keys() | left
 
+    def remaining(self) -> set[HostId]:
+        """Return the hosts, running or not, that have not left and were not forgotten."""
+        return self.members.keys() - self.gone()
+
     def at_different_sites(self, one: HostId, other: HostId) -> bool:
         """Return whether two hosts may have the same address without being in conflict or the same machine.
 

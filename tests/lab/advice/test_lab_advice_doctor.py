@@ -262,7 +262,7 @@ def test_forgetting_a_failed_host_and_then_one_that_the_takeover_waits_for_frees
     three.kill()
     printed(one, "(failed: host2, host3)")
     run(one, forget)
-    run(one, printed(one, "until it has heard from host3; .* permanently off: (.*)"))
+    run(one, printed(one, "its addresses waits for host3; .* permanently off: (.*)"))
     takes_dbs_address(own_site, one)
 
 
@@ -272,7 +272,7 @@ def test_starting_the_host_that_the_takeover_waits_for_frees_the_addresses(own_s
     switch_off(own_site, two)
     three.kill()
     run(one, printed(one, "failed: host2, host3: .* permanently off: (.*)").replace("HOST", "host2"))
-    own_site.lab.host(printed(one, r"until it has heard from host3; start (\w+);")).start()
+    own_site.lab.host(printed(one, r"its addresses waits for host3; start (\w+);")).start()
     takes_dbs_address(own_site, one)
 
 

@@ -110,7 +110,7 @@ def test_a_dead_hosts_fixed_address_is_reused_once_every_remaining_host_was_hear
         assert isinstance(refused, str), refused
     assert "the takeover of its addresses waits for host3" in refused
     wait_for(
-        "the heir says so", NOTICED_S, lambda: "until it has heard from host3" in str(heir.status()["health"])
+        "the heir says so", NOTICED_S, lambda: "its addresses waits for host3" in str(heir.status()["health"])
     )
     off.start()
     wait_for(

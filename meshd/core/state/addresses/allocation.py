@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 import msgspec
 
 from meshd import shell
-from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
+from meshd.config import COOLDOWN_S, GRANT_DEPTH_MAX
 from meshd.core.state.addresses.grants import Block, GrantBook
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.singles import SERVICES, pseudo_network_id
@@ -67,8 +67,7 @@ class FreeSpace(msgspec.Struct, frozen=True):
 
     owner: HostId
     free: int
-    # How many of the free indices the owner may still grant: those transferred fewer than GRANT_DEPTH_MAX
-    # times.
+    # How many of the free indices were transferred fewer than GRANT_DEPTH_MAX times. They are granted first.
     givable: int
 
 
@@ -158,7 +157,7 @@ def _choose_requested_index(
     found = book.owner_and_block_at(space.network, want)
     if found is None:
         raise _no_owner_error(ip, space, book, want, name_of)
-    owner, leaf = found
+    owner, _ = found
     if owner == me:
         return want
     if owner == SERVICES:
@@ -167,11 +166,6 @@ def _choose_requested_index(
         raise Unavailable(
             f"{ip} is allocated separately from its paired address in the other IP family",
             "request this address on its own",
-        )
-    if leaf.depth >= GRANT_DEPTH_MAX_ONE:
-        raise Unavailable(
-            f"{ip} is in a block owned by {name_of(owner)} that cannot be transferred again",
-            f"attach on {name_of(owner)}, or choose another address",
         )
     if owner in tried:
         raise Unavailable(
@@ -200,8 +194,8 @@ def _no_owner_error(
 def _never_used_index(space: IndexSpace, owned: list[Block], use: NetworkIndexUsage) -> int | None:
     """Return an index in ``owned`` that no endpoint has ever used, or None.
 
-    Blocks that were transferred most often are used up first, because a block can be transferred only a
-    limited number of times.
+    Blocks that were transferred most often are used up first, so that the others remain for
+    other hosts, and chains of grants stay short.
     """
     for block in sorted(owned, key=lambda block: (-block.depth, block.start)):
         for index in range(*space.clip_to_auto_range(block.start, block.end)):

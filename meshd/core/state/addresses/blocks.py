@@ -9,7 +9,7 @@ awaits anything, then write them to the journal, and only then send them.
 
 from collections.abc import Collection, Iterator, Sequence
 
-from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX, GRANT_DEPTH_MAX_ONE
+from meshd.config import BLOCK_SHARE, GRANT_DEPTH_MAX
 from meshd.core.state.addresses.grants import Block, GrantBook, grant_to_record
 from meshd.core.state.addresses.layout import IndexSpace
 from meshd.core.state.addresses.spans import floor_power_of_two, gaps, largest_aligned_block
@@ -174,12 +174,6 @@ def _grant_exact_range(
     if to not in chain and leaf.depth >= GRANT_DEPTH_MAX and end - start == 1:
         upward = [host for host in reversed(chain[:GRANT_DEPTH_MAX]) if host in alive and host != me]
         to = upward[0] if upward else to
-    most = GRANT_DEPTH_MAX_ONE if end - start == 1 else GRANT_DEPTH_MAX
-    if leaf.depth >= most and to not in chain:
-        raise Unavailable(
-            f"{what} of network {space.name} has been transferred {most} times and cannot be transferred "
-            "again"
-        )
     taken = min((index for index in busy if start <= index < end), default=None)
     if taken is not None:
         raise Unavailable(f"{space.text(taken)} of network {space.name} is in use or was just released")

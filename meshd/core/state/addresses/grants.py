@@ -16,7 +16,7 @@ two such grants have overlapping subnets, both ranges are quarantined completely
 import bisect
 import hashlib
 import itertools
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Set
 
 import msgspec
 
@@ -273,6 +273,14 @@ class GrantBook:
     def grant(self, key: GrantId) -> Grant | None:
         """Return a grant by its id, even if it is invalid or its parent grant has not arrived."""
         return self._grants.get(key)
+
+    def waiting_for(self, parent: GrantId) -> list[Grant]:
+        """Return the grants that have no effect until the grant ``parent`` has."""
+        return [self._grants[key] for key in self._waiting.get(parent, ())]
+
+    def recipients(self, network: NetworkId) -> Set[HostId]:
+        """Return the hosts that own blocks of a network, or once did."""
+        return self._address_space_of(network).by_owner.keys()
 
     def held_by(self, network: NetworkId, host: HostId) -> list[tuple[GrantId, Grant]]:
         """Return the effective grants that ``host`` received, even if it has passed their blocks on."""

@@ -1,9 +1,13 @@
 """Decides who inherits the addresses of a host that is removed, and creates the grants for that.
 
 A leaving host transfers its space itself. A forgotten host's block is taken over by the nearest earlier
-owner, or else by the first of the network's successors, skipping forgotten hosts. This depends only on the
-grants, so operators on both sides of a partition get the same result. If two hosts take over the same block
-anyway, their grants conflict and the block is quarantined (state/addresses/grants.py).
+owner, or else by the first of the network's successors, or else by the network's last heir. Only current
+members count. Hosts with the same records choose the same heir, and an heir compares its records with all
+members before it acts (node/takeover.py). If two hosts take over the same block anyway, their grants conflict
+and the block is quarantined (state/addresses/grants.py).
+
+0.2.1987 and earlier have no last heir, and wait for an heir that has left. Whenever such a host takes itself
+for the heir, this module agrees.
 
 Successors are appointed when the network is created. If there were fewer than SUCCESSORS, or some have left
 since, the owner of the network's first index appoints more (``appointment_grant``). The appointment is a
@@ -15,8 +19,10 @@ This module must not depend on endpoints, on failure detection or on how grants 
 
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import chain
 
-from meshd.core.state.addresses.grants import GrantBook, grant_to_record
+from meshd.core.state.addresses.grants import GrantBook, grant_id, grant_to_record
+from meshd.core.state.addresses.singles import SERVICES
 from meshd.model import NO_PARENT, Grant, HostId, Item, NetworkId
 
 SUCCESSORS = 2  # how many successors a network should have; Grant.successors holds no more
@@ -93,9 +99,50 @@ def transfer_grants(
     return [*map(grant_to_record, made)]
 
 
-def successor_of_forgotten(book: GrantBook, key: bytes, forgotten: Collection[HostId]) -> HostId | None:
-    """Return the host that inherits the block of grant ``key``, or None if all candidates are forgotten."""
-    return next((host for host in line_of_succession(book, key) if host not in forgotten), None)
+def service_handover_grants(
+    book: GrantBook, network: NetworkId, giver: HostId, to: Callable[[bytes], HostId | None]
+) -> list[Item]:
+    """Create the grants that pass on the addresses that ``giver`` would get when services are removed.
+
+    A removed service's address returns to the service's creator, by a grant whose id is known in advance
+    (services/model/records.py). The new grants derive from that grant, so they have no effect until then.
+    """
+    made = []
+    for block in book.owned(network, SERVICES):
+        reservation = book.grant(block.grant)
+        if reservation is None:
+            continue
+        last = Grant(network, block.start, block.size, reservation.donor, SERVICES, block.grant)
+        while onward := book.waiting_for(grant_id(last)):
+            last = onward[0]
+        if last.owner == giver and (successor := to(block.grant)) is not None:
+            made.append(Grant(network, block.start, block.size, successor, giver, grant_id(last)))
+    return [*map(grant_to_record, made)]
+
+
+def successor_of_forgotten(book: GrantBook, key: bytes, members: Collection[HostId]) -> HostId | None:
+    """Return the host that inherits the block of grant ``key``, or None if the grant is unknown.
+
+    ``members`` holds the hosts, running or not, that have not left and were not forgotten.
+    """
+    grant = book.grant(key)
+    if grant is None:
+        return None
+    candidates = chain(line_of_succession(book, key), _last_heirs(book, grant.network, members))
+    return next((host for host in candidates if host in members), None)
+
+
+def _last_heirs(book: GrantBook, network: NetworkId, members: Collection[HostId]) -> Iterator[HostId]:
+    """Yield the hosts that may inherit a block whose line of succession has no member left.
+
+    The owner of the first index comes first, followed by its own heirs. Only that owner appoints successors,
+    so no new successor can claim a block while the last heir takes it over.
+    """
+    if (found := book.owner_and_block_at(network, 0)) is not None:
+        owner, first = found
+        yield owner
+        yield from line_of_succession(book, first.grant)
+    yield from sorted(members)
 
 
 def successor_of_leaving(

@@ -98,7 +98,7 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
     one, two, three = blue(3)
     give(two, 16, 16)
     give(three, 16, 8)
-    use(two, *range(24, 31))
+    use(two, *range(16, 21), *range(24, 31))
     one.disk.full = True
     await at_once(
         request_block(two, two.features.networks.grant_requests, NET),
@@ -106,6 +106,16 @@ async def test_two_fetches_at_once_ask_each_other_host_that_can_give_once():
         request_block(two, two.features.networks.grant_requests, b"?" * 16),
     )
     assert asked(two) == ["host1"]
+
+
+async def test_block_that_has_had_many_owners_is_fetched_in_advance_too():
+    one, two, three = blue(3)
+    give(two, 16, 16)
+    give(three, 16, 16)
+    one.world.down.add(one.me)
+    await request_block(two, two.features.networks.grant_requests, NET)
+    assert asked(two) == ["host3"]
+    assert owned(two)
 
 
 async def test_a_fetch_waits_for_an_attach_that_asks_and_needs_nothing_after_it():

@@ -185,7 +185,7 @@ async def test_blocks_that_were_taken_over_go_back_once_the_forget_is_withdrawn(
     assert ([*one.store.all(Kind.TAKEOVER)], one.grants.provisional) == ([], set())
 
 
-async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_the_next_in_line_gets_it():
+async def test_heir_that_has_left_is_skipped():
     world = World(3)
     network = await blue(world)
     _, two, three = world.hosts
@@ -195,8 +195,6 @@ async def test_a_successor_that_is_not_there_is_said_so_and_once_forgotten_too_t
     fail(world, 1, Rank.LEFT)
     fail(world, 0)
     _, blocks = await forget(three, ForgetRequest("host1", fenced=True))
-    assert ("host2", "left") in {(each.to, each.away) for each in blocks}
-    _, blocks = await forget(three, ForgetRequest("host2", fenced=True))
     assert {(each.to, each.away) for each in blocks} == {("host3", "")}
     await take_over_inherited_blocks(three)
     assert free_at(three, network) == 256
@@ -607,15 +605,6 @@ async def test_a_leaving_host_asks_only_others_and_only_about_what_it_hands_on()
     nothing, (hosts, grants, _) = asked
     assert nothing == (set(), set(), 5)
     assert (one.me in hosts, grants) == (False, {item.id for item in one.disk.batches[-1]})
-
-
-async def test_a_successor_that_is_not_known_here_yet_is_shown_by_its_id():
-    one, _, three = (world := World(3)).hosts
-    await blue(world)
-    fail(world, 1)
-    del three.members[one.me], three.hosts[one.me]
-    _, (block,) = await forget(three, ForgetRequest("host2", fenced=True))
-    assert (block.to, block.away) == (one.me.hex()[:8], "")
 
 
 async def test_single_addresses_of_each_network_and_added_subnets_are_handed_on():

@@ -33,6 +33,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
         await attach(heir, ask(cookie=cookie))
     await forget_host(heir, "host3")
     await succession.take_over_inherited_blocks(heir)
+    succession.UnusableBlockWatch(heir).check()
     assert forget.members_blocking_takeover(heir) == ["host2"]
     assert [alarm.remedy for alarm in heir.alarms.active()] == ["meshctl forget host2 --fenced"]
     with pytest.raises(
@@ -44,6 +45,7 @@ async def test_a_network_whose_only_free_addresses_were_a_forgotten_hosts_names_
     await forget_host(heir, "host2")
     await succession.take_over_inherited_blocks(heir)
     await attach(heir, ask(cookie=3))
+    succession.UnusableBlockWatch(heir).check()
     assert (forget.members_blocking_takeover(heir), heir.alarms.active(), heir.grants.provisional) == (
         [],
         [],

@@ -202,25 +202,23 @@ async def test_a_successor_adds_nothing_before_it_knows_what_the_creator_did(aut
     world.down.add(one.me)
     two.take(forgotten(one.me, two.me))
     two.knows(b"p" * 16, Rank.ALIVE, two.members[one.me].facts)  # a peer that it has not compared with yet
-    with pytest.raises(Unavailable, match="not been taken over yet"):
+    with pytest.raises(Unavailable, match="once it has synced with all members"):
         await update_network(two, "blue", more("10.2.0.0/24"))
     assert subnets(two) == ["10.1.0.0/24"]
     await update_network(one, "blue", more("10.3.0.0/24"))
     assert subnets(one) == ["10.1.0.0/24", "10.3.0.0/24"], "the creator knows what it did itself"
 
 
-async def test_a_network_whose_creator_and_successors_were_forgotten_gets_no_more_subnets():
+async def test_a_network_whose_creator_and_successors_were_forgotten_still_gets_subnets():
     world = World(4)
     network = await made(world, "10.1.0.0/24")
     successors = {*world.hosts[0].grants.successors(network.id)}
     left = next(host for host in world.hosts[1:] if host.me not in successors)
     for host in {world.hosts[0].me, *successors}:
         left.take(forgotten(host, left.me))
-    with pytest.raises(
-        Conflict, match="which created network blue, was forgotten, and so were its successors"
-    ) as caught:
-        await update_network(left, "blue", more("10.2.0.0/24"))
-    assert "another network" in caught.value.hint
+    await update_network(left, "blue", more("10.2.0.0/24"))
+    found = await attach(left, ask(ips=("10.2.0.7",)))
+    assert [text_ip(address) for address in found.endpoint.ips] == ["10.2.0.7"]
 
 
 async def test_what_only_the_creator_knows_to_overlap_it_refuses_with_its_reason():

@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.config import GRANT_DEPTH_MAX_ONE
-from meshd.core.state.addresses.allocation import choose_address_index
+from meshd.core.state.addresses.allocation import NeedBlock, choose_address_index
 from meshd.core.state.addresses.blocks import (
     create_root_grant,
     create_transfer_grants,
@@ -241,18 +240,17 @@ def test_moving_address_returns_to_a_live_former_owner_or_extends_the_grant_chai
     assert book.owner_and_block_at(NET, 77)[1].depth == 3
 
 
-def test_address_transfer_is_refused_at_the_grant_chain_depth_limit():
+def test_address_can_be_transferred_after_any_number_of_owners():
     book = book_of(create_root_grant(NET, 4096, A, []))
     at = A
-    for number in range(GRANT_DEPTH_MAX_ONE):
+    for number in range(200):
         to = bytes([1, number]) * 8
         (item,) = create_transfer_grants(book, space(), at, to, exact=77, busy=(), live=1)
         book.add(item)
         at = to
-    with pytest.raises(Unavailable, match="has been transferred 64 times"):
-        create_transfer_grants(book, space(), at, B, exact=77, busy=(), live=1)
-    with pytest.raises(Unavailable, match="that cannot be transferred again"):
+    with pytest.raises(NeedBlock) as need:
         choose_address_index(space(), book, IndexUsageTracker(), B, 0.0, want=77)
+    assert need.value.owners == [at]
 
 
 def test_explicitly_requested_block_may_lie_outside_the_ip_range():
@@ -284,12 +282,6 @@ def deep_book():
             "this host cannot transfer 10.1.3.252 to 10.1.4.3 of network blue: it is not the owner",
         ),
         (A, {"exact": 4096}, (), "this host cannot transfer 10.1.16.0 of network blue: it is not the owner"),
-        (
-            C,
-            {"exact": 1030, "size": 2},
-            (),
-            "10.1.4.6 to 10.1.4.7 of network blue has been transferred 2 times and cannot be transferred again",
-        ),
         (D, {}, (), "this host owns no addresses in network blue"),
         (A, {}, range(4096), "this host has no free address in network blue to transfer"),
     ],
@@ -342,15 +334,6 @@ def test_block_is_cut_from_the_end_of_the_smallest_transferable_gap(steps, expec
     assert spans(create_transfer_grants(handed(*steps), space(), B, D, size=4, busy=(), live=3)) == [
         (D, *expected)
     ]
-
-
-def test_requested_block_at_the_transfer_limit_can_only_return_to_a_former_owner():
-    book = handed((16, 8, B), (16, 8, C), (64, 1, C))
-    assert spans(create_transfer_grants(book, space(), C, A, exact=16, size=2, busy=(), live=4)) == [
-        (A, 16, 2)
-    ]
-    with pytest.raises(Unavailable, match="has been transferred 2 times"):
-        create_transfer_grants(book, space(), C, D, exact=16, size=2, busy=(), live=4, alive={A, B, C, D})
 
 
 def test_block_at_the_transfer_limit_is_granted_only_as_a_last_resort():

@@ -42,18 +42,26 @@ def test_forgotten_hosts_blocks_pass_to_the_nearest_heir_not_forgotten():
     grants = book()
 
     def successor(key, *forgotten):
-        return successor_of_forgotten(grants, grant_id(key), {*forgotten})
+        return successor_of_forgotten(grants, grant_id(key), {A, B, C, D, E} - {*forgotten})
 
     assert successor(TO_C, C) == B
     assert successor(TO_C, C, B) == A
     assert successor(GENESIS, A) == D
     assert successor(TO_B, A, B, D) == E
-    assert successor(TO_B, A, B, D, E) is None
+    assert successor(TO_B, A, B, D, E) == C
+
+
+def test_block_without_a_remaining_heir_goes_to_the_owner_of_the_first_index_or_its_heir():
+    low, middle, high = (bytes([letter]) * 16 for letter in b"XYZ")
+    first = Grant(NET, 0, 1, middle, A, grant_id(GENESIS))
+    grants = book(first, Grant(NET, 0, 1, high, middle, grant_id(first)))
+    for members in ([low, middle, high], [low, middle], [low]):
+        assert successor_of_forgotten(grants, grant_id(TO_C), members) == members[-1]
 
 
 def test_inheritance_excludes_blocks_that_the_host_had_already_transferred():
     grants = book()
-    found = transfer_grants(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {B}))
+    found = transfer_grants(grants, [NET], B, lambda key: successor_of_forgotten(grants, key, {A, C, D, E}))
     assert spans(found) == [(A, 144, 48)]
     assert found[0].body.donor == B
     for item in found:

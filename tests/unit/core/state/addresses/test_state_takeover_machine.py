@@ -113,7 +113,7 @@ class Successions(RuleBasedStateMachine):
         def to(key):
             return (
                 successor.me
-                if successor_of_forgotten(successor.book, key, self.forgotten) == successor.me
+                if successor_of_forgotten(successor.book, key, {*HOSTS} - self.forgotten) == successor.me
                 else None
             )
 
