@@ -32,7 +32,8 @@ REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platf
 SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
 SOAK_SIM := tests/sim
 SOAK_PROPERTIES := tests/unit tests/kernel/policy
-SOAK_LABS := tests/lab/faults/test_lab_{healing,crash,faults,monkey,soak_commands}.py tests/lab/networks/test_lab_bridge.py
+SOAK_LABS := tests/lab/faults/test_lab_{healing,crash,faults,monkey,soak_commands}.py tests/lab/networks/test_lab_bridge.py \
+	tests/lab/cluster/test_lab_years.py
 SOAK_HOUR := tests/lab/faults/test_lab_soak.py
 SOAK_PARTS := $(addprefix soak-,sim properties labs hour)
 

@@ -24,12 +24,13 @@ RING = Keyring((RingKey(0x3F2A, b"r" * 32),))
 def build_cluster(
     *, me, facts, store, disk, kernel, reconciler, now, entropy, secret, key,
     cls=Cluster, keyring=RING, boot_id=BOOT, mark="63636363", incarnation=1, wall_ms=Clock.wall_ms,
-    event_time=time.time,
+    event_time=time.time, wall_offset_s=0.0, operator=b"", transport=None,
 ):  # fmt: skip
     """Return a Cluster with its features and a real Node, connected as in ``startup.build_daemon``.
 
     ``facts`` are the host's MemberFacts, ``key`` is its private key and ``now`` is its clock. ``reconciler``
-    is called with the cluster and returns its reconciler. The views are filled from ``store``.
+    is called with the cluster and returns its reconciler. The views are filled from ``store``. ``transport``
+    is called with the node and the cluster, and returns the gossip driver and the streams.
     """
 
     def connect(cluster):
@@ -38,15 +39,17 @@ def build_cluster(
         )
         node = Node(
             me=me, facts=facts, incarnation=incarnation, store=store, keyring=keyring, trust=trust,
-            entropy=entropy, rng=Random(1), now=now(), wall_offset_s=0.0,
+            entropy=entropy, rng=Random(1), now=now(), wall_offset_s=wall_offset_s,
         )  # fmt: skip
+        if transport is not None:
+            return IoDrivers(*transport(node, cluster), reconciler(cluster), None)
         streams = SimpleNamespace(failures={})
         return IoDrivers(Unplugged(node, cluster.on_event, now), streams, reconciler(cluster), None)
 
     cluster = cls(
         me=me, settings=Settings(), source=Path("/nonexistent/meshd.toml"), store=store, disk=disk,
         clock=Clock(now, wall_ms), events=EventBus(event_time), entropy=entropy,
-        boot_id=boot_id, mark=mark, secret=secret, operator=b"", kernel=kernel,
+        boot_id=boot_id, mark=mark, secret=secret, operator=operator, kernel=kernel,
         bound=Address.unpack(facts.address, facts.port), connect=connect,
     )  # fmt: skip
     daemon = startup.assemble_daemon(cluster, Seeds([]), key)
