@@ -41,6 +41,23 @@ WRITABLE_CGROUPS = """[Service]
 ExecStartPre=/bin/sh -c 'for tree in /sys/fs/cgroup/*; do mount -o remount,bind,rw $tree; done'
 """
 """A drop-in for the unit of a container runtime: systemd-nspawn mounts the control groups read-only."""
+EXTRA_UNITS = "/run/systemd/system.attached"  # a separate mount, which searches for leftover files skip
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+OWN_BOOT_ID = f"""[Unit]
+Requires=boot-id.service
+After=boot-id.service
+[Service]
+BindReadOnlyPaths=/run/boot_id:{BOOT_ID}
+"""
+"""A drop-in for meshd's unit. systemd 252 mounts a new /proc for it, which would show this machine's boot id."""
+BOOT_ID_UNIT = f"""[Unit]
+DefaultDependencies=no
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=sh -ec 'cat {BOOT_ID} >/run/boot_id; umount {BOOT_ID}; mount --bind /run/boot_id {BOOT_ID}'
+"""
+"""Replaces nspawn's boot id file with a copy. The original is deleted, so it can be neither bound nor mounted over."""
 BOOT_S = 180.0  # a boot ends only when Docker has started its containers
 POLL_S, POLL_MAX_S = 0.1, 1.0  # most polls start a command, which competes with the work that they wait for
 POWER_OFF = signal.SIGRTMIN + 4  # systemd(1)
@@ -111,6 +128,10 @@ class BootedHost:
         (self.root / "etc" / "machine-id").write_text(f"{secrets.token_hex(16)}\n")
         for unit in UDEV_UNITS:
             self.write(f"/etc/systemd/system/{unit}.d/container.conf", "[Unit]\nConditionPathIsReadWrite=\n")
+        self._units = scratch / self.name / "units"
+        (self._units / "meshd.service.d").mkdir(parents=True)
+        (self._units / "meshd.service.d/boot-id.conf").write_text(OWN_BOOT_ID)
+        (self._units / "boot-id.service").write_text(BOOT_ID_UNIT)
         self._last_journal = ""
         daemons.watch_journal(self.name, self._journal)
 
@@ -124,13 +145,14 @@ class BootedHost:
         return self._last_journal
 
     def boot(self) -> None:
-        """Boot, and wait until systemd has started everything."""
+        """Boot with a new boot id, and wait until systemd has started everything."""
         command = [
             "systemd-nspawn", "--quiet", "--boot", "--register=no", "--keep-unit", f"--machine={self.machine}",
             f"--directory={self.root}", f"--network-namespace-path=/run/netns/{self.ns}", "--bind=/dev/net/tun",
             "--capability=all", "--private-users=no", "--resolv-conf=off", "--link-journal=no", "--console=pipe",
             "--system-call-filter=@keyring bpf fanotify_init fanotify_mark",
             "--drop-capability=CAP_SYS_TIME",  # see argv
+            f"--bind-ro={self._units}:{EXTRA_UNITS}",
             *(f"--bind-ro={folder}" for folder in self._shared),
         ]  # fmt: skip
         with self.console.open("ab") as console:

@@ -184,13 +184,20 @@ def test_mixed_versions_work_together_and_an_upgrade_and_a_rollback_cost_no_pack
 
 def test_a_rebooted_host_is_a_member_again_and_its_neighbours_traffic_goes_on(lan: BootedLan) -> None:
     first, second, third = lan.hosts
+    before = daemons_boot_id(second)
     with pinged(third, first):
         second.power_off()
         second.boot()
         wait_alive(second, 3)
         wait_alive(first, 3)
+    assert daemons_boot_id(second) != before
+    assert "Failed at step" not in second.sh("journalctl -b -u meshd")
     assert ask(second, "endpoint", "ls", "--host", "host2") == []
     wait_in_sync(second)
+
+
+def daemons_boot_id(host: BootedHost) -> str:
+    return host.sh(f"cat /proc/{main_pid(host)}/root/proc/sys/kernel/random/boot_id")
 
 
 def test_a_host_whose_power_fails_comes_back_with_its_networks(
