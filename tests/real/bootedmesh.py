@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import subprocess
+import textwrap
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -77,13 +78,13 @@ def form(lan: BootedLan, package: Path) -> None:
 
 
 def start_wireguard_go(host: BootedHost) -> None:
-    """Run the command of docs/guides/routing.md, and wait for the device."""
-    (command,) = re.findall(
-        r"apt install wireguard-go\n(.*\n.*)", (ROOT / "docs/guides/routing.md").read_text()
+    """Run the commands of docs/guides/routing.md, and wait for the device."""
+    (commands,) = re.findall(
+        r"apt install wireguard-go\n((?:    .*\n)+)", (ROOT / "docs/guides/routing.md").read_text()
     )
     host.put(Path("/usr/bin/wireguard-go"), "/usr/bin/wireguard-go")  # apt has no network here
     digits = json.loads(host.sh("meshctl -o json status", check=False))["host"]["id"][:8]
-    host.sh(command.replace("01234567", digits))
+    host.sh(textwrap.dedent(commands).replace("01234567", digits))
     wait_for("its device", lambda: f"mw{digits}" in host.sh("ip link"), UNIT_S)
 
 

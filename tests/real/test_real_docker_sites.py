@@ -23,7 +23,6 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 PAGE = manual.sections((ROOT / "docs/guides/sites.md").read_text())
 HTTPS = PAGE["Put a Compose application behind HTTPS"]
 IMAGES = {"nginx": ("host2", "host4"), "traefik:v3.7": ("host1",)}
-START_ALL = "docker start $(docker ps --all --quiet)"
 RECOVER_S = 180
 
 
@@ -97,9 +96,6 @@ def test_an_application_at_home_is_served_over_https_and_outlasts_outages(packag
             server.clear_network()
             server.boot()
             wait_ready(server)
-            if not wireguard.in_kernel():  # Docker has tried to start Traefik before there was a tunnel
-                start_wireguard_go(server)
-                wait_for("Traefik", lambda: not homes.shell("host1", START_ALL).returncode, RECOVER_S)
             homes.work()
 
             manual.follow(HTTPS.partition("On the server")[0].replace("host2", "host4"), homes.shell)

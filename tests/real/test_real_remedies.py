@@ -76,7 +76,7 @@ def test_the_manuals_wireguard_go_carries_an_encrypted_network(lan: BootedLan) -
     ping = f"meshctl run safe -- ping -c 1 -w 60 {made['ips'][0].partition('/')[0]}"
     wait_for("the network", lambda: knows(second, "safe"), UNIT_S)
     second.sh(ping)
-    first.sh("systemctl stop meshd-wireguard")  # a reboot ends it too
+    first.sh("systemctl stop meshd-wireguard")
     wait_for("the alarm", lambda: advice in status(first), 90)
     start_wireguard_go(first)
     wait_for("the alarm to end", lambda: "encrypted networks" not in status(first), 90)
