@@ -15,7 +15,12 @@ class Homes:
     def __init__(self, seed):
         self.world, servers, (self.one,), (self.other,) = build(seed, servers=2, homes=(1, 1))
         self.first, self.spare = sorted(servers, key=lambda server: server.id)
-        assert self.use(self.first)
+        # A host that has just joined may choose either server, depending on which has seen its NAT first.
+        self.world.offer_relay(self.spare, offered=False)
+        self.world.run_until(lambda: self.use(self.first), TARGET_S)
+        self.world.run(LINGER_S + 1)
+        self.world.offer_relay(self.spare, offered=True)
+        self.world.run(1)
 
     def use(self, relay):
         ways = (self.one, self.other), (self.other, self.one)

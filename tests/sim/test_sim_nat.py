@@ -7,7 +7,8 @@ from meshd.config import INCARNATION_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.relaychoice import LINGER_S
 from meshd.core.plan.topology import NatTopology
-from meshd.core.swim.events import MemberChanged, MemberFailed
+from meshd.core.swim.events import MemberChanged
+from meshd.core.wire.header import PayloadType
 from meshd.messages import Suspect
 from meshd.model import Address, Item, Kind, Rank, Route, Version
 from tests.lab.labtools import long_except
@@ -35,9 +36,7 @@ def test_two_nat_sites_with_equal_private_addresses_find_stable_paths(seed):
     assert far.node.routes.public_addresses() == ["203.0.113.2"]
     began = world.now
     world.run(size(60, soak=600))
-    # A server may suspect a new host for a moment, until it has learned that host's public address.
-    assert not world.accused(since=began)
-    assert not world.happened(MemberFailed)
+    assert not world.accused()
     assert not world.happened(RouteChanged, since=began + 1)
 
 
@@ -305,6 +304,25 @@ def test_source_port_translation_alone_keeps_plain_vxlan(seed):
         world.run(0.5)
         assert not server.node.routes.topology.indirect
         assert not other.node.routes.topology.indirect
+
+
+@pytest.mark.parametrize("timing", [5, 6, 9])  # seeds with which the server's first probe comes early
+def test_joining_host_behind_nat_is_not_suspected(timing):
+    world, *_ = build(timing)
+    assert not world.accused()
+
+
+def test_replayed_handshake_request_of_a_member_starts_no_path_check(seed):
+    world, (server, other) = build(seed, servers=2, homes=())
+    recorded = []
+    world.tap = lambda source, _, datagram, __: recorded.append(datagram) if source is other else None
+    world.crash(other)
+    world.boot(other)
+    world.run(5)
+    request = next(datagram for datagram in recorded if datagram[1] == PayloadType.HELLO)
+    world._arrive(server, request, ELSEWHERE)
+    world.run(2)
+    assert not other.node.counters["Challenge"]
 
 
 def test_replayed_datagrams_do_not_change_an_offline_hosts_address(seed):

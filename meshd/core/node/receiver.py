@@ -137,6 +137,10 @@ class Receiver:
             self._handshake_done(opened, source, now)
         elif opened.host != self._me:
             self._sender.send_datagram(opened.reply, source)
+            # A joining host behind NAT may send no other datagram before this host first probes it. A request
+            # can be replayed from anywhere, so it must not disturb the path to a host that is already known.
+            if opened.host not in self._swim.members:
+                self._routes.heard(opened.host, source, now)
 
     def _handshake_done(self, handshake: HandshakeCompleted, source: Address, now: float) -> None:
         """Handle a completed handshake. Sync with the peer if it is new, or if this host is still joining."""
