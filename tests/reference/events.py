@@ -25,7 +25,7 @@ EVENTS = {
         "member-suspect": (f"{MEMBER} accuser", "A host stopped answering the probes of `accuser`."),
         "member-failed": (
             MEMBER,
-            "A suspect host did not answer in time. Its containers may still be running.",
+            "A host did not answer in time. Its containers may still be running.",
         ),
         "member-left": (MEMBER, "A host left the cluster."),
         "member-changed": (f"{MEMBER} restarted", "A host's details changed, or its daemon restarted."),

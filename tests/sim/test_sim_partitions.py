@@ -1,9 +1,10 @@
-"""Groups of hosts that return from a partition, and bring their verdicts about the others."""
+"""Groups of hosts that notice a partition, and return from it with their verdicts about the others."""
 
 import pytest
 from world import preloaded, size
 
 from meshd.core.swim.events import MemberFailed, MemberSuspect
+from meshd.core.swim.health import HEALTH_MAX
 from meshd.core.swim.suspicion import SUSPICION_MIN_S
 from meshd.model import Rank
 
@@ -25,6 +26,43 @@ def failures_within(world, *sides):
     side_of = {host.n: index for index, side in enumerate(sides) for host in side}
     pairs = {(n, number[event.id]) for _, n, event in world.happened(MemberFailed)}
     return {(observer, failed) for observer, failed in pairs if side_of[observer] == side_of[failed]}
+
+
+def sees_only_itself(group):
+    ids = {host.id for host in group}
+    return all(set(host.node.swim.alive_and_suspect_ids()) == ids for host in group)
+
+
+@pytest.mark.parametrize(
+    ("few", "count"), [(1, 10), (2, 10), (3, 30), pytest.param(3, 100, marks=pytest.mark.long)]
+)
+def test_small_side_finds_all_lost_hosts_quickly_and_returns_without_false_failures(seed, few, count):
+    world = settled(seed, count)
+    group, rest = world.hosts[:few], world.hosts[few:]
+    world.split(group, rest)
+    world.run_until(lambda: sees_only_itself(group), 12, 0.5)
+    heal(world)
+    assert not failures_within(world, group, rest), f"seed {seed}"
+
+
+def test_short_outage_of_one_host_does_not_make_it_accuse_all_others(seed):
+    world = settled(seed, 12)
+    world.split(world.hosts[1:])
+    world.run(5)
+    world.heal()
+    world.run(10)
+    assert len(world.accused()) <= 3, f"seed {seed}"  # the host itself, and the targets of two probes
+
+
+def test_host_that_receives_nothing_gets_no_other_host_declared_failed(seed):
+    world = settled(seed, 10)
+    deaf, *rest = world.hosts
+    for host in rest:
+        world.block(host, deaf)
+    world.run(15)
+    assert sees_only_itself([deaf])
+    heal(world)
+    assert not failures_within(world, [deaf], rest), f"seed {seed}"
 
 
 @pytest.mark.parametrize("share", [0.1, 0.5])
@@ -55,7 +93,8 @@ def test_a_suspicion_that_outlasts_its_partition_is_refuted(seed):
     world = settled(seed, 20)
     loner = world.hosts[0]
     world.split(world.hosts[1:])
-    world.run(30)  # its health is now so poor that a suspicion lasts 40 seconds
+    loner.node.swim.health.adjust(HEALTH_MAX)  # a suspicion now lasts 40 seconds
+    world.run(12)
     assert any(member.suspicion for member in loner.node.swim.members.values())
     world.heal()
     world.run(3)

@@ -24,8 +24,9 @@ from meshd.core.swim.peer_claims import PeerStates
 from meshd.core.swim.probe import Prober
 from meshd.core.swim.relay import IndirectProbeTable
 from meshd.core.swim.ring import PeriodClock
+from meshd.core.swim.sweep import PartitionSweep
 from meshd.messages import Ack, IndirectAck, Message, Nack, Ping, PingReq, Restarting, Suspect, View
-from meshd.model import Address, Body, HostId, Item, MemberFacts, Rng, SessionId
+from meshd.model import Address, Body, HostId, Item, MemberFacts, Rank, Rng, SessionId
 
 PAUSE_S = 1.0  # if a deadline is missed by more than this, the host assumes that it was paused
 
@@ -63,6 +64,7 @@ class Swim:
             self._member_table, self.health, PeriodClock(me, wall_offset_s), self._outbox, rng
         )
         self._peer_states = PeerStates(self._member_table, self._prober, self.health, self._outbox)
+        self._sweep = PartitionSweep(self._member_table, self.overload, self._outbox, rng)
         self.members = self._member_table.members
         """All known members, this host included. Read only."""
         self.addresses: Mapping[HostId, Address] = self._member_table.addresses
@@ -151,6 +153,7 @@ class Swim:
                 self._start_indirect_probe(sender, message, now)
             case IndirectAck():
                 self._prober.handle_indirect_ack(sender, message.nonce)
+                self._sweep.answered(message.nonce)
             case Nack():
                 self._prober.handle_nack(sender, message.nonce)
             case Suspect() if message.accused == self.me:
@@ -165,6 +168,7 @@ class Swim:
         """Report that ``target`` has answered the TCP ping that a StreamProbe event requested."""
         self._handle_pause(now)
         self._prober.stream_pong(target, nonce, now)
+        self._sweep.stream_pong(nonce)
 
     def tick(self, now: float) -> None:
         """Run the timers that are due. Call this at ``deadline``; earlier calls do nothing."""
@@ -178,8 +182,12 @@ class Swim:
             self._peer_states.accuse(
                 self.members[failed_probe.target], self.me, failed_probe.scale, None, now
             )
+            if len(failed_probe.nacks) < len(failed_probe.helpers) / 2:
+                self._sweep.start(now)
         for target, nonce in self._prober.take_pending_pings():
             self._ping(target, nonce)
+        if now >= self._sweep.deadline:
+            self._continue_sweep(now)
         self._peer_states.tick(now)
 
     def move(self, address: Address, now: float) -> None:
@@ -243,7 +251,12 @@ class Swim:
         """Monotonic seconds when ``tick`` must be called next; inf if never."""
         if self._own_claim.left:
             return math.inf
-        return min(self._prober.deadline(), self._indirect_probes.deadline(), self._peer_states.deadline())
+        return min(
+            self._prober.deadline(),
+            self._indirect_probes.deadline(),
+            self._peer_states.deadline(),
+            self._sweep.deadline,
+        )
 
     @property
     def next_probe(self) -> float:
@@ -263,6 +276,7 @@ class Swim:
         if late_s <= PAUSE_S:
             return
         self._prober.cancel(now)
+        self._sweep.cancel()
         self._indirect_probes.clear()
         self._peer_states.extend_suspicions(late_s)
         self.health.adjust(health.PAUSED)
@@ -296,6 +310,13 @@ class Swim:
     # --- pings --------------------------------------------------------------------------------------------
     def _ping(self, target: HostId, nonce: int) -> None:
         self._outbox.sends.append((target, Ping(nonce, self._digest(), self._member_table.view(target))))
+
+    def _continue_sweep(self, now: float) -> None:
+        pings, lost = self._sweep.tick(now)
+        for target, nonce in pings:
+            self._ping(target, nonce)
+        for member in lost:
+            self._peer_states.declare_failed(member.item(Rank.FAILED), now)
 
     def _start_indirect_probe(self, accuser: HostId, request: PingReq, now: float) -> None:
         target = self.members.get(request.target)

@@ -53,12 +53,12 @@ class PeerStates:
             for member in silent:
                 self.accuse(member, self._roster.me, self._health.scale, None, now)
             for verdict in believed:
-                self._declare_failed(verdict, now)
+                self.declare_failed(verdict, now)
         if self._suspicions:
             self._suspicions.raise_timeout_scale(self._health.overload.slowdown)
         while self._suspicions and (due := self._suspicions.due(now, self._confirmations_needed())):
             for host in due:
-                self._declare_failed(self._roster.members[host].item(Rank.FAILED), now)
+                self.declare_failed(self._roster.members[host].item(Rank.FAILED), now)
         if now >= self._remind_at:
             self._remind_at = math.inf
             for host in self._suspicions.suspects_accused_by(self._roster.me):
@@ -70,7 +70,8 @@ class PeerStates:
         self._outbox.sends.append((member.id, claim))
         self._remind_at = min(self._remind_at, now + REMIND_INTERVAL_S)
 
-    def _declare_failed(self, verdict: Item, now: float) -> None:
+    def declare_failed(self, verdict: Item, now: float) -> None:
+        """Apply a verdict, and queue it to be stored and gossiped."""
         self._outbox.items.append(verdict)
         self.apply_record(verdict, now)
 
