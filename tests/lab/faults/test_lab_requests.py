@@ -42,7 +42,8 @@ def restarting(host: Host, *, crash: bool) -> Iterator[None]:
     """Stop a daemon, and start it again while the ``with`` block runs."""
 
     def start_later() -> None:
-        time.sleep(DOWNTIME_S / 5 if crash else DOWNTIME_S)  # a crashed daemon is soon declared failed
+        if not crash:  # a crashed daemon must be back before it is declared failed
+            time.sleep(DOWNTIME_S)
         host.start()
 
     if crash:
