@@ -211,7 +211,7 @@ def test_random_fault_simulation_detects_each_disabled_allocation_rule(rule, mon
     *patch, outcome = WITHOUT[rule]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=rf"^seed \d+: {outcome}") as failure:  # noqa: PT012
-        for seed in range(40):
+        for seed in range(200):
             History(seed).run(STEPS)
     print(f"\nwithout {rule}: {str(failure.value).partition(';')[0]}")
 
@@ -288,6 +288,8 @@ def test_successor_compares_records_with_many_hosts_within_a_second():
     world.crash(dead)
     forget(world, heir, dead)
     assert len(heir.node.uncompared_members(world.now)) == 22
-    world._drain(heir)
-    world.run(1)
+    for _ in range(20):  # as the daemon does while it waits
+        heir.node.uncompared_members(world.now)
+        world._drain(heir)
+        world.run(0.05)
     assert heir.node.uncompared_members(world.now) == []

@@ -33,7 +33,7 @@ class History:
         choices = [
             self.attach, self.join, self.join, self.partition, self.heal, self.heal, self.lose_the_heirs, self.die,
             self.forget, self.forget, self.expel, self.leave, self.rejoin, self.compare, self.addresses.keep_house,
-            self.addresses.appoint_successors, self.act_apart,
+            self.addresses.appoint_successors, self.act_apart, self.forget_on_both_sides,
         ]  # fmt: skip
         for _ in range(STEPS):
             step = self.random.choice(choices)
@@ -150,6 +150,18 @@ class History:
                 self.world._drain(host)
             self.world.run(0.1)
 
+    def forget_on_both_sides(self, host):
+        """Also let a host join one side, so that the sides disagree about the members."""
+        self.lose_the_heirs(host)
+        self.partition(host)
+        self.random.choice((self.join, self.rejoin))(self.random.choice(self.world.running()))
+        for each in self.world.running():
+            self.forget(each)
+        for _ in range(3):
+            self.world.run(4)
+            for each in self.world.running():
+                self.addresses.keep_house(each)
+
     def act_apart(self, by):
         """Let all hosts compare their records, and act on them only after a partition."""
         self.forget(by)
@@ -210,5 +222,5 @@ def test_succession_simulation_detects_each_disabled_rule(rule, monkeypatch):
     *patch, outcome = WITHOUT[rule]
     monkeypatch.setattr(*patch)
     with pytest.raises(AssertionError, match=rf"^seed \d+: {outcome}"):  # noqa: PT012
-        for seed in range(40):
+        for seed in range(200):
             History(seed).run()

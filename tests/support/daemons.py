@@ -150,6 +150,7 @@ class Daemon:
         loaded = SimpleNamespace(who=SimpleNamespace(new=not journal.found, cloned=False), journal=journal)
         startup.report_lost_or_cloned_state(cluster, features.endpoints.adoption, loaded)
         jobs = [job for job in cluster.hooks.jobs if _package_of(job) in JOBS_OF]
+        jobs += [job for job in cluster.hooks.jobs if job.needs_sync and _package_of(job) == "endpoints"]
         with self._running:
             async with trio.open_nursery() as nursery:
                 cluster.tasks.start(nursery)

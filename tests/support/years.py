@@ -250,6 +250,7 @@ class Years:
 
     async def check(self):
         self.done.append("check")
+        await self.until(self.only_running_hosts_remain)
         await self.use_every_address()
         await self.detach_all()
         web = await self.any().attach("backend", app="web")
@@ -270,10 +271,17 @@ class Years:
         await self.until(self.all_is_well)
         await self.detach_all()
 
+    async def only_running_hosts_remain(self):
+        for host in self.hosts:
+            assert (await host.ask("GET", "status"))["cluster"]["failed"] == 0
+            assert {each["host"] for each in await host.ask("GET", "endpoints")} <= {
+                each.name for each in self.hosts
+            }
+
     async def all_is_well(self):
         for host in self.hosts:
             status = await host.ask("GET", "status")
-            assert (status["health"], status["cluster"]["failed"]) == ([], 0), (host.name, status["health"])
+            assert status["health"] == [], (host.name, status["health"])
             blocks = (await host.ask("GET", "networks/blue"))["blocks"]
             assert {block["owner"] for block in blocks} <= {each.name for each in self.hosts}
 

@@ -20,10 +20,10 @@ from meshd.core.state.addresses.successors import (
     transfer_grants,
 )
 from meshd.errors import Unavailable
-from meshd.features.endpoints.adopt import stop_adoption
+from meshd.features.endpoints.adopt import endpoints_without_attachment, stop_adoption
 from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach_in_batches
+from meshd.features.endpoints.detach import detach, detach_in_batches
 from meshd.features.hosts.block_transfers import (
     Handed,
     describe_grants,
@@ -70,6 +70,9 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
             await _wait_for_attaches(cluster.locks)
             stop_adoption(cluster, endpoint_ctx.adoption)
             await detach_in_batches(endpoint_ctx, [*cluster.attachments])
+            # A restored host learns of its later endpoints from its peers, and has no attachments for them.
+            for endpoint in endpoints_without_attachment(cluster):
+                await detach(endpoint_ctx, endpoint)
             farewell = await transfer_address_blocks(cluster, endpoint_ctx.address_ctx.grant_requests)
         except BaseException:
             cluster.alarms.resume_allocation()
@@ -150,7 +153,7 @@ async def transfer_address_blocks(cluster: Cluster, grant_requests: GrantRequest
         await cluster.writer.commit([*for_services, *grants])
     grants_by_host: dict[HostId, list[Item]] = {}
     for item in [*earlier_grants, *grants]:
-        for host in {*line_of_succession(cluster.grants, item.id), grant_body(item).owner} & {*alive}:
+        for host in sorted({*line_of_succession(cluster.grants, item.id), grant_body(item).owner} & {*alive}):
             grants_by_host.setdefault(host, []).append(item)
     silent = await grant_requests.held_by(grants_by_host, LEAVE_CONFIRM_S)
     return Farewell(describe_grants(cluster, map(grant_body, grants)), sorted(map(cluster.host_name, silent)))

@@ -68,8 +68,11 @@ class UnusableBlockWatch:
             for owner in cluster.grants.recipients(network) & gone
             for block in cluster.grants.owned(network, owner)
         }
+        # The endpoints of a host that has left keep their addresses too, until it is forgotten.
+        left = gone - cluster.forgotten.keys()
+        owners = grants.keys() | {host for host in left if any(cluster.endpoints.of(host))}
         self._since = {owner: self._since.get(owner, cluster.clock.now()) for owner in grants}
-        alarms = (self._alarm(owner, grants[owner]) for owner in sorted(grants))
+        alarms = (self._alarm(owner, grants.get(owner, b"")) for owner in sorted(owners))
         cluster.alarms.update(peer_waits.TAKEOVER_WAITS, next(filter(None, alarms), None))
 
     def _alarm(self, owner: HostId, grant: GrantId) -> Alarm | None:

@@ -8,17 +8,18 @@ from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, Unavailable
 from meshd.features.endpoints.request import AttachRequest
 from meshd.features.hosts.forget import ForgetRequest, forget
+from meshd.features.hosts.leave import leave as leave_cluster
 from meshd.features.hosts.leave import transfer_address_blocks
 from meshd.features.hosts.succession import TAKEOVER_USUAL_S, UnusableBlockWatch, take_over_inherited_blocks
 from meshd.features.networks.networks import create_network
 from meshd.features.services import manage
-from meshd.model import Rank, text_ip
+from meshd.model import Key, Kind, Rank, text_ip
 from tests.support.api_site import WEB
 from tests.support.world import World, attach
 
 
 @pytest.fixture
-async def hosts(autojump_clock):
+async def hosts():
     world = World(3)
     await create_network(world.hosts[0], NetworkRequest("blue", subnets=["10.1.0.0/24"]))
     return world.hosts
@@ -80,6 +81,24 @@ async def test_host_that_left_with_addresses_is_reported_until_it_is_forgotten(h
     assert alarms(two) == alarms(three) == []
 
 
+async def test_leave_releases_an_endpoint_that_a_restored_host_knows_only_from_its_peers(hosts):
+    one, two, _ = hosts
+    await attach_at(one, "10.1.0.9")
+    await one.writer.commit([], [Key(Kind.ATTACHMENT, id_) for id_ in one.attachments])
+    await leave_cluster(one, one.features.endpoints.ctx)
+    assert await attach_at(two, "10.1.0.9") == "10.1.0.9"
+
+
+async def test_host_that_left_an_endpoint_behind_is_reported_until_it_is_forgotten(hosts):
+    one, two, _ = hosts
+    await attach_at(one, "10.1.0.9")
+    await leave(one)
+    assert alarms(two)[0].endswith("meshctl forget host1 --fenced")
+    await forget(two, ForgetRequest("host1", fenced=True))
+    assert await attach_at(two, "10.1.0.9") == "10.1.0.9"
+    assert alarms(two) == []
+
+
 async def test_heir_that_does_not_act_is_named_by_an_attach_and_later_by_status(hosts):
     one, two, three = hosts
     (network,) = one.networks
@@ -95,7 +114,9 @@ async def test_heir_that_does_not_act_is_named_by_an_attach_and_later_by_status(
     assert alarms(three, watch) == []
 
 
-async def test_host_that_syncs_while_the_heir_waits_for_its_disk_learns_of_the_takeover(hosts):
+async def test_host_that_syncs_while_the_heir_waits_for_its_disk_learns_of_the_takeover(
+    hosts, autojump_clock
+):
     one, two, three = hosts
     (network,) = one.networks
     await die(two)
