@@ -1,12 +1,14 @@
 """A cluster of daemons in memory outlives several generations of hosts (tests/support/years.py)."""
 
 import itertools
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 
 import dns.message
 import pytest
 import trio
+from trio.testing import MockClock
 from world import OPERATOR, OPERATORS_KEY, size
 
 from meshd.core.wire.keys import parse_keyring
@@ -95,16 +97,52 @@ class Machine:
         return verdict["allowed"] and [each["endpoint"] for each in backends] == ["backend"]
 
 
+@pytest.fixture(autouse=True)
+def _no_threads(monkeypatch, inline_threads):
+    """Run all work in the event loop, because virtual time does not wait for a thread."""
+
+    async def run_sync(function, *args, **_):
+        return function(*args)
+
+    monkeypatch.setattr(trio.to_thread, "run_sync", run_sync)
+
+
 @pytest.fixture
-def _repeatable(seed, monkeypatch):
-    """Make trio's scheduler follow the seed, and the periodic jobs ignore the CPU's speed."""
+def simulate(seed, monkeypatch):
+    """Return a function that runs ``scenario(lan)`` in virtual time, in an order that depends only on the seed."""
     monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
     monkeypatch.setattr(trio._core._run, "_r", Random(seed))
     monkeypatch.setattr(housekeeping, "REST", 0)
 
+    async def main(scenario):
+        async with trio.open_nursery() as nursery:
+            await scenario(Lan(nursery, Random(seed)))
+            nursery.cancel_scope.cancel()
 
-@pytest.mark.usefixtures("_repeatable", "inline_threads")
-async def test_cluster_works_as_configured_after_each_generation_of_hosts(seed, autojump_clock, nursery):
-    lan = Lan(nursery, Random(seed))
-    numbers = itertools.count(1)
-    await Years(Random(seed), lambda: Machine(lan, next(numbers))).live(size(3, soak=6))
+    return partial(trio.run, main, clock=MockClock(autojump_threshold=0))
+
+
+def test_cluster_works_as_configured_after_each_generation_of_hosts(seed, simulate):
+    async def scenario(lan):
+        numbers = itertools.count(1)
+        await Years(Random(seed), lambda: Machine(lan, next(numbers))).live(size(3, soak=6))
+
+    simulate(scenario)
+
+
+async def test_leaving_hosts_endpoint_is_released_although_the_datagram_is_lost(autojump_clock, nursery):
+    lan = Lan(nursery, Random(1))
+    staying, leaving = Machine(lan, 1), Machine(lan, 2)
+    await staying.init()
+    await staying.ask("POST", "networks", {"name": "blue"})
+    await leaving.join(staying)
+    await trio.sleep(10)
+    await leaving.attach("web")
+    await trio.sleep(1)
+    assert len(await staying.ask("GET", "endpoints")) == 1
+    udp = leaving.daemon.udp
+    udp.sendto = lambda *_: delattr(udp, "sendto")
+    await leaving.ask("POST", "leave")
+    await trio.sleep(0.01)
+    leaving.switch_off()
+    assert await staying.ask("GET", "endpoints") == []

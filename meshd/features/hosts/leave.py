@@ -48,6 +48,7 @@ LEAVE_REST_S = 30.0
 LEAVE_REST_STEP_S = 0.02
 # How long `meshctl leave` waits for other hosts to confirm that they have received its address blocks.
 LEAVE_CONFIRM_S = 5.0
+LEAVE_SYNC_S = 3.0  # time limit for the last sync of a leaving host
 FORGOTTEN_LINGER_S = 30.0  # time limit for a forgotten host to remove its kernel objects before it stops
 
 
@@ -85,6 +86,7 @@ async def leave(cluster: Cluster, endpoint_ctx: EndpointContext) -> Farewell:
         )
     with trio.CancelScope(shield=True):  # the addresses are transferred, so there is no way back
         warnings = await cluster.hooks.hand_over(leaving=True)
+        await _sync_with_a_peer(cluster)
     _announce_and_stop(cluster)
     return msgspec.structs.replace(farewell, warnings=warnings)
 
@@ -103,6 +105,16 @@ async def _wait_for_attaches(locks: Locks) -> None:
             f"an attach or detach has been in progress for {LEAVE_REST_S:g} s; nothing was released",
             "try again when it has finished (see meshctl events)",
         )
+
+
+async def _sync_with_a_peer(cluster: Cluster) -> None:
+    """Give one peer this host's last records over TCP, because a lost datagram cannot be repaired later."""
+    with trio.move_on_after(LEAVE_SYNC_S):
+        for peer in cluster.alive():
+            if peer != cluster.me and await cluster.peers.streams.exchange(
+                peer, cluster.members[peer].address
+            ):
+                return
 
 
 def _announce_and_stop(cluster: Cluster) -> None:
