@@ -228,6 +228,7 @@ async def test_a_daemon_that_is_stopped_tells_its_peers_first_and_flushes_after_
         process.steps.watch("send", cluster.gossip, "pump")
         stopped, stop = set(), ApiServer.stop
         monkeypatch.setattr(ApiServer, "stop", lambda which: stopped.add(which) or stop(which))
+        monkeypatch.setattr(Resolver, "serves", True)
         await process.signal(number)
         assert len(stopped) == 3, "each of the servers"
         assert process.steps == [
