@@ -215,8 +215,7 @@ class HostsFeature(Feature):
                 ),
                 PeriodicJob(partial(operators.drop_former_keys, cluster, self.own_record)),
                 PeriodicJob(partial(reinstalled.forget_former_identities, cluster), needs_sync=True),
-                PeriodicJob(partial(succession.take_over_inherited_blocks, cluster), needs_sync=True),
-                PeriodicJob(unusable_blocks.check),
+                PeriodicJob(take_over, needs_sync=True),
                 PeriodicJob(partial(succession.return_inherited_blocks, cluster), needs_sync=True),
                 PeriodicJob(partial(admission_checks.check_stranded_networks, cluster), needs_sync=True),
                 PeriodicJob(
