@@ -31,6 +31,17 @@ class ExpiringElement(NamedTuple):
     left_s: float
 
 
+class LearnedKeys(NamedTuple):
+    """Some keys for a large dynamic set, each with the seconds until it expires."""
+
+    set: str
+    keys: Sequence[tuple[bytes, float]]
+
+
+ReadSet = Callable[[str], Elements]
+AddLearned = Callable[[LearnedKeys], None]
+
+
 class ReducedTables(NamedTuple):
     """A smaller form of a feature's tables. Sets that two forms share stay in place when the form changes.
 
@@ -147,10 +158,11 @@ class Ruleset:
         A subclass can override this method and ``put`` some of those elements, so that they are not deleted.
         """
 
-    def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
+    def initial_elements(self, read: ReadSet, add: AddLearned) -> Elements:
         """Return elements for the learned sets of tables that are about to be created. By default, none.
 
-        ``read`` returns the elements of a set in the tables that they replace. Runs in the kernel thread.
+        ``read`` returns the elements of a set in the tables that they replace. nft needs about 2 kB for each
+        element, so pass those of large sets to ``add`` instead. Runs in the kernel thread.
         """
         return {}
 

@@ -12,7 +12,7 @@ from meshd import shell
 from meshd.core.plan import barrier, names
 from meshd.core.plan.objects import VXLAN_TTL
 from meshd.core.state.networks.kubernetes import is_kubernetes
-from meshd.features.policy.enforce import tracker
+from meshd.features.policy.enforce import eviction
 from meshd.features.policy.nftables import tracking
 from meshd.features.services.ports.rules import HALF_CLOSED_S
 from meshd.model import text_first
@@ -84,8 +84,8 @@ def check_conntrack_settings() -> Iterator[Finding]:
         yield _ignored_sysctl_finding(
             CONNTRACK + name, value, where, warn=value > max(own, _TIMEOUTS_S[name])
         )
-    if (most := sysctls.read(f"{CONNTRACK}max") or 0) > tracker.CROWDED:
-        where = f"network policy, which keeps {tracker.CROWDED} connections per direction and IP version"
+    if (most := sysctls.read(f"{CONNTRACK}max") or 0) > eviction.CROWDED:
+        where = f"network policy, which keeps {eviction.CROWDED} connections per direction and IP version"
         yield _ignored_sysctl_finding(f"{CONNTRACK}max", most, where)
 
 

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, ClassVar
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.internet import public_host_addresses
-from meshd.core.state.networks.kubernetes import is_kubernetes
 from meshd.core.state.rulings import Flow, PolicyVerdict
 from meshd.core.state.store import Change
 from meshd.features.apply.section import ManifestRunState, Section
@@ -230,7 +229,7 @@ class PolicyFeature(Feature):
         tables = enforcer.tables
         table = f"{names.nft_table_name(cluster.settings.vxlan.port)}_{tables.name}"
         copy = Connections(table, Path(cluster.settings.host.run_dir) / "connections")
-        tracker = ConnectionTracker(cluster.reconciler, tables, copy, partial(_pod_veth_names, cluster))
+        tracker = ConnectionTracker(cluster, tables, copy)
         tables.restore = copy.starting
         tables.unadopted = lambda: {
             port: each.network for port, each in self.adoption.waiting.items() if each.network in cluster.kept
@@ -244,8 +243,7 @@ class PolicyFeature(Feature):
             if isinstance(former := change.former, Endpoint):
                 now = change.body
                 if not isinstance(now, Endpoint) or now.created_ms != former.created_ms:
-                    port = names.veth(change.key.id) if former.host == cluster.me else ""
-                    tracker.end_endpoint_flows({*former.ips}, port)
+                    tracker.endpoint_ended(change.key.id, former)
 
         def attachment_changed(change: Change) -> None:
             tables.endpoint_changed(change.key.id, None)
@@ -271,7 +269,7 @@ class PolicyFeature(Feature):
                 Kind.ATTACHMENT: attachment_changed,
                 Kind.GRANT: grant_changed,
             },
-            tasks=[enforcer.start, tracker.run],
+            tasks=[enforcer.start, tracker.run, tracker.restore_backlog],
             jobs=[PeriodicJob(enforcer.run_periodic_maintenance, polls=lambda: self.policies.networks)],
         )
 
@@ -299,11 +297,6 @@ class PolicyFeature(Feature):
             ],
             queries=[replies.QUERY.make_handler(rules.answer)],
         )
-
-
-def _pod_veth_names(tables: Tables) -> set[str]:
-    networks = (id_ for id_, network in tables.networks.items() if is_kubernetes(network))
-    return {names.veth(id_) for network in networks for id_ in tables.endpoints.at(network, tables.me)}
 
 
 def _publish(cluster: Cluster, change: Change) -> None:

@@ -13,6 +13,7 @@ import pytest
 
 from meshctl.lab.host import wait_for
 from meshd.core.plan import names
+from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
 from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.enforce import connections
@@ -55,11 +56,12 @@ class Bridge:
         """Return the entries for a peer, each with the order of its timeout."""
         for sender, frame in frames:
             self.sockets[sender].send(frame)
-        found = connections.parse_dumped_elements(self.netns.call(self.copy.dump, COMPARED))
+        dump = self.netns.call(self.copy.dump, COMPARED)
         return {
-            entry: sum(usage.expires_s > limit for limit in (LINGER_S, FLOW_S, HALF_CLOSED_S))
-            for entry, usage in found
-            if entry.key[16:].startswith(peer)
+            SetElementKey(name, key): sum(left_s > limit for limit in (LINGER_S, FLOW_S, HALF_CLOSED_S))
+            for name in dump
+            for key, left_s in connections.parse_dumped_set(dump, name)
+            if key[16:].startswith(peer)
         }
 
 

@@ -6,27 +6,33 @@ previous one is kept too.
 
 The log has about 450 bytes for each connection, even for one that has ended, so it is kept compressed. That
 is cheaper than more frequent dumps, in which the kernel also visits the entries that it has yet to free.
+
+Datagram flows are restored before the rules are loaded, because a packet without an entry would open its flow
+anew, perhaps in the other direction. A TCP segment cannot do that, so many TCP entries follow afterwards.
 """
 
 import contextlib
 import errno
+import itertools
 import threading
 import zlib
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
 from pathlib import Path
 
+import msgpack
 import msgspec
 import structlog
 
 from meshd.core.plan import elements, names
-from meshd.core.plan.elements import PREFIX, DynamicElementStats, Elements, SetElementKey, Value
+from meshd.core.plan.elements import IFNAME_BYTES, PREFIX, Elements, SetElementKey, Value
 from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP
+from meshd.core.plan.rulesets import AddLearned, LearnedKeys, ReadSet
 from meshd.errors import KernelError
-from meshd.features.policy.nftables.chains import SETS
-from meshd.features.policy.nftables.reusedports import is_ended_tcp_entry
-from meshd.features.policy.nftables.tables import bridge_port_of_element
+from meshd.features.policy.nftables.chains import RESTORING, SETS
+from meshd.features.policy.nftables.reusedports import LINGER_S
 from meshd.features.policy.nftables.templates import FAMILY, IN
-from meshd.features.policy.nftables.tracking import LASTING
+from meshd.features.policy.nftables.tracking import IDLE_S, LASTING
 from meshd.system.kernel import failures, interfaces
 from meshd.system.kernel.firewall import nflog, nftelements
 from meshd.system.kernel.netlink import netlink
@@ -34,11 +40,16 @@ from meshd.system.kernel.netlink import netlink
 log = structlog.get_logger()
 
 LOG_BYTES = 8 << 20  # a log of this size asks for a new dump; at three times the size it stops growing
-# The most connections of endpoints that are not isolated to restore. Loading them delays the repair.
-RESTORED_OPEN_MAX = 20_000
+# The most datagram flows of endpoints that are not isolated to restore. Loading them delays the repair.
+RESTORED_FLOWS_MAX = 20_000
+AT_ONCE_BYTES = 1 << 20  # the TCP entries of a larger copy are restored after the rules
+BATCH = 2000  # set elements per transaction
+# This element exists until the last TCP entry is restored, so that a new daemon can finish the job.
+UNFINISHED = SetElementKey("totals", elements.encode(SETS["totals"].key, [RESTORING]))
 
 _PORTED = {*elements.PROTOCOLS.values()}
 _IPV6_FRAGMENT = 44
+_Entry = tuple[str, bytes, float]  # a set, a key, and the seconds until it expires
 
 
 class DumpWithLog(msgspec.Struct, array_like=True):
@@ -83,6 +94,9 @@ class Connections:
         self._lock = threading.Lock()
         self._log: nflog.PacketLog | None = None
         self._periods = [DumpWithLog()]
+        self.backlog: Iterator[LearnedKeys] | None = None
+        """The elements that the table still lacks. The caller adds them, and then resets this."""
+        self.on_backlog: Callable[[], None] = lambda: None
 
     @property
     def has_unread_log(self) -> bool:
@@ -113,7 +127,7 @@ class Connections:
         self.listen()
         dump = self.dump(LASTING)
         with self._lock:
-            if dump:  # otherwise the table is missing, and the copy is about to be needed
+            if dump and not self.backlog:  # otherwise the table is missing or incomplete
                 self._periods = [self._periods[-1], DumpWithLog(dump)]
         self.save()
         return dump
@@ -127,7 +141,8 @@ class Connections:
                 periods = [DumpWithLog(each.dump, [*each.iter_log_buffers()]) for each in periods]
             draft = self._path.with_suffix(".new")
             draft.touch(0o600)
-            draft.write_bytes(msgspec.msgpack.encode(periods))
+            with draft.open("wb") as file:
+                file.writelines(_encode_in_pieces(periods))
             draft.replace(self._path)
 
     def close(self) -> None:
@@ -138,7 +153,7 @@ class Connections:
             self._log, self._periods = None, [DumpWithLog()]
 
     def dump(self, sets: Iterable[str]) -> dict[str, list[bytes]]:
-        """Dump sets, for ``parse_dumped_elements``. Missing sets are left out. Raises KernelError."""
+        """Dump sets, for ``parse_dumped_set``. Missing sets are left out. Raises KernelError."""
         found: dict[str, list[bytes]] = {}
         with failures.as_kernel_error("the tracked connections"):
             link = netlink.Netlink(netlink.NETLINK_NETFILTER)
@@ -156,26 +171,56 @@ class Connections:
                     found[name] = chunks
         return found
 
-    def starting(self, read: Callable[[str], Elements], isolated: Collection[str]) -> Elements:
-        """Return the learned elements that a new table starts with, besides those of the table it replaces.
+    def starting(self, read: ReadSet, add: AddLearned, isolated: Collection[str]) -> Elements:
+        """Restore the learned elements that a new table starts with (Ruleset.initial_elements).
 
-        ``read`` reads a set of that table. ``isolated`` are the bridge ports of the isolated endpoints.
+        ``isolated`` are the bridge ports of the isolated endpoints.
         """
         self.listen()
-        if read("tracking"):
+        if read("tracking"):  # the table that is being replaced has the entries
             return {}
-        ports = {*bridge_port_names_by_index().values()}
+        ports = existing_ports()
+        closed = {*map(pack_port_name, isolated)}
+        periods = self._snapshot()
+        others = itertools.count()
+        flows = (
+            (name, key, IDLE_S)  # the set's whole timeout, because the dump may be minutes old
+            for kind in ("flows", "others_in", "others_out")  # pings may run in both directions at once
+            for name, key, _ in _replay(periods, kind, ports)
+            if key[:IFNAME_BYTES] in closed or next(others) < RESTORED_FLOWS_MAX
+        )
+        for batch in _batches(flows):
+            add(batch)
         found = {SetElementKey("legacy", each.key): b"" for each in read("watched")}
-        found |= {SetElementKey("unsure", elements.encode(("ifname",), [name])): b"" for name in ports}
+        dumped = sum(len(chunk) for each in periods for chunks in each.dump.values() for chunk in chunks)
+        if dumped + sum(each.log_bytes for each in periods) > AT_ONCE_BYTES:
+            self.restore_tcp_later()
+            return found | {UNFINISHED: b""}
+        for batch in _batches(_replay(periods, "open", ports)):
+            add(batch)
+        return found | {SetElementKey("unsure", port): b"" for port in ports}
+
+    def restore_tcp_later(self) -> None:
+        """Put the TCP entries into ``backlog``. ``unsure`` comes last, as it resets unknown connections."""
+        self.listen()
+        ports = existing_ports()
+        unsure = LearnedKeys("unsure", [(port, IDLE_S) for port in ports])
+        self.backlog = itertools.chain(_batches(_replay(self._snapshot(), "open", ports)), [unsure])
+        self.on_backlog()
+
+    def _snapshot(self) -> list[DumpWithLog]:
         with self._lock:
-            periods = [*self._periods]
-        room = RESTORED_OPEN_MAX
-        for entry in reversed(_replay_connection_log(periods) if ports else {}):
-            if (name := bridge_port_of_element(entry)) in isolated:
-                found[entry] = b""
-            elif name in ports and room:
-                found[entry], room = b"", room - 1
-        return found
+            return [*self._periods]
+
+
+def pack_port_name(name: str) -> bytes:
+    """Return the name of a bridge port as the sets' keys begin with it."""
+    return name.encode().ljust(IFNAME_BYTES, b"\0")
+
+
+def existing_ports() -> set[bytes]:
+    """Return the packed names of the endpoints' bridge ports that exist in the kernel."""
+    return {*map(pack_port_name, bridge_port_names_by_index().values())}
 
 
 def bridge_port_names_by_index() -> dict[int, str]:
@@ -185,41 +230,61 @@ def bridge_port_names_by_index() -> dict[int, str]:
     }
 
 
-def parse_dumped_elements(
-    dump: Mapping[str, Iterable[bytes]],
-) -> Iterator[tuple[SetElementKey, DynamicElementStats]]:
-    """Yield the elements in a dump of sets, with their remaining lifetime."""
-    for name, chunks in dump.items():
-        for chunk in chunks:
-            yield from nftelements.parse_counters_and_expiry(name, chunk)
+def parse_dumped_set(dump: Mapping[str, Iterable[bytes]], name: str) -> Iterator[tuple[bytes, float]]:
+    """Yield the keys of one set in a dump, with their remaining lifetime."""
+    return itertools.chain.from_iterable(map(nftelements.parse_lifetimes, dump.get(name, ())))
 
 
-def _replay_connection_log(periods: Iterable[DumpWithLog]) -> dict[SetElementKey, None]:
-    """Return the entries that the sets held last, oldest first."""
-    found: dict[SetElementKey, None] = {}
+def _encode_in_pieces(periods: Sequence[DumpWithLog]) -> Iterator[bytes]:
+    """Encode the copy as msgspec would, but without holding it in memory a second time."""
+    packer = msgpack.Packer()
+    yield packer.pack_array_header(len(periods))
+    for dump, *rest in map(msgspec.structs.astuple, periods):
+        yield packer.pack_array_header(1 + len(rest)) + packer.pack_map_header(len(dump))
+        for name, chunks in dump.items():
+            yield packer.pack(name) + packer.pack_array_header(len(chunks))
+            yield from map(packer.pack, chunks)
+        yield from map(packer.pack, rest)
 
-    def add(entry: SetElementKey) -> None:
-        kind, _, rest = entry.set.partition("_")
-        back = f"out{rest[-1]}" if rest.startswith(IN) else f"{IN}{rest[-1]}"
-        if kind != "others":  # pings may run in both directions at once
-            found.pop(SetElementKey(f"{kind}_{back}", entry.key), None)
-        found[entry] = None
 
+def _batches(entries: Iterator[_Entry]) -> Iterator[LearnedKeys]:
+    while some := sorted(itertools.islice(entries, BATCH), key=itemgetter(0)):
+        for name, group in itertools.groupby(some, itemgetter(0)):
+            yield LearnedKeys(name, [each[1:] for each in group])
+
+
+def _replay(periods: Sequence[DumpWithLog], kind: str, ports: Container[bytes]) -> Iterator[_Entry]:
+    """Yield these ports' last entries in the sets whose names begin with ``kind``, newest first.
+
+    Each key is yielded for one set at most. Small sets come first, so that they do not wait for a large one.
+    """
+    seen: dict[bytes, None] = {}  # unlike a set, a large dict is quick to free
+    least_s = LINGER_S if kind == "open" else 0
+    for period in reversed(periods):
+        for name, key, left_s in itertools.chain(
+            _logged_entries(period, kind), _dumped_entries(period, kind)
+        ):
+            if key not in seen:
+                seen[key] = None
+                if left_s > least_s and key[:IFNAME_BYTES] in ports:
+                    yield name, key, left_s
+
+
+def _logged_entries(period: DumpWithLog, kind: str) -> Iterator[_Entry]:
+    """Return the logged changes, newest first. A deleted entry has no lifetime left."""
     devices = bridge_port_names_by_index()
-    for period in periods:
-        for entry, usage in parse_dumped_elements({name: period.dump.get(name, ()) for name in LASTING}):
-            if elements.has_declared_sizes(SETS[entry.set], entry.key, b"") and not is_ended_tcp_entry(
-                entry, usage
-            ):
-                add(entry)
-        for logged in nflog.parse(period.iter_log_buffers()):
-            if (change := _parse_logged_change(logged, devices)) is None:
-                continue
-            if change[0] == "+":
-                add(change[1])
-            else:
-                found.pop(change[1], None)
-    return found
+    packets = nflog.parse(period.iter_log_buffers(), kind.encode())
+    changes = filter(None, (_parse_logged_change(each, devices) for each in packets))
+    return reversed(
+        [(name, key, IDLE_S if sign == "+" else 0) for sign, (name, key) in changes if name.startswith(kind)]
+    )
+
+
+def _dumped_entries(period: DumpWithLog, kind: str) -> Iterator[_Entry]:
+    for name in sorted(period.dump.keys() & LASTING, key=lambda name: len(period.dump[name])):
+        sample = next(parse_dumped_set(period.dump, name), None)
+        if name.startswith(kind) and sample and elements.has_declared_sizes(SETS[name], sample[0], b""):
+            yield from ((name, key, left_s) for key, left_s in parse_dumped_set(period.dump, name))
 
 
 def _parse_logged_change(

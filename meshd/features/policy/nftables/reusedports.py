@@ -18,7 +18,6 @@ The rules are an extension (plan/rulesets.py), for the same reason as those of h
 
 from collections.abc import Iterable
 
-from meshd.core.plan.elements import DynamicElementStats, SetElementKey
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK
 from meshd.features.policy.nftables.templates import (
     ADDRESSES,
@@ -70,11 +69,6 @@ goto m_bare_ack_$here
 m_end_$role $flow @m_reused$v goto m_linger_$role
 m_end_$role tcp flags & rst == rst update @m_closed_$opened$v { $flow }
 """
-
-
-def is_ended_tcp_entry(entry: SetElementKey, usage: DynamicElementStats) -> bool:
-    """Return whether an entry belongs to a TCP connection that has ended."""
-    return entry.set.startswith("open") and usage.expires_s <= LINGER_S
 
 
 def linger_template_vars(way: str) -> dict[str, str]:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from meshd.core.plan import names
 from meshd.core.plan.elements import Elements, SetElementKey, decode_device_name, unpack_key_fields
-from meshd.core.plan.rulesets import Ruleset
+from meshd.core.plan.rulesets import AddLearned, ReadSet, Ruleset
 from meshd.core.state.endpoints import EndpointIndex
 from meshd.core.state.families import ip_version_of
 from meshd.core.state.networks.kubernetes import is_kubernetes
@@ -68,7 +68,7 @@ class PolicyTables(Ruleset):
         """The networks for which this host has an isolation record, even a tombstone."""
         self.unadopted: Callable[[], Mapping[str, NetworkId]] = dict
         """Returns the bridge ports that run on a network of which no host has a record."""
-        self.restore: Callable[[Callable[[str], Elements], set[str]], Elements] = lambda *_: {}
+        self.restore: Callable[[ReadSet, AddLearned, set[str]], Elements] = lambda *_: {}
         """Returns the tracked connections that new tables start with (Connections.starting)."""
         self.lookups: Mapping[EndpointId, EndpointDnsAnswers] = {}
         """The answers that local endpoints have received for the names in domain rules."""
@@ -100,9 +100,9 @@ class PolicyTables(Ruleset):
         """Whether this host tracks connections."""
         return bool(self._needs)
 
-    def initial_elements(self, read: Callable[[str], Elements]) -> Elements:
+    def initial_elements(self, read: ReadSet, add: AddLearned) -> Elements:
         """Return the tracked connections that new tables start with."""
-        return self.restore(read, {port.name for port in [*self.ports.values()]})
+        return self.restore(read, add, {port.name for port in [*self.ports.values()]})
 
     def guards(self, id_: EndpointId) -> bool:
         """Return whether a new endpoint's network has isolated endpoints here, whose rules must know it."""

@@ -16,7 +16,7 @@ from meshd.core.plan.changes.ops import Op
 from meshd.core.plan.changes.rowevents import FdbNeighEvent, RowKey
 from meshd.core.plan.elements import DynamicElementStats, Elements, SetElementKey
 from meshd.core.plan.routing import RouteSet
-from meshd.core.plan.rulesets import ExpiringElement, Ruleset
+from meshd.core.plan.rulesets import ExpiringElement, LearnedKeys, Ruleset
 from meshd.core.plan.tunnel import Tunnel
 from meshd.core.plan.view import View
 from meshd.errors import KernelError
@@ -132,6 +132,10 @@ class Reconciler:
     async def read_elements(self, ruleset: Ruleset) -> Elements:
         """Return the nftables set elements that a ruleset's tables have in the kernel. Raises KernelError."""
         return await self.in_kernel_thread(self._rulesets.tables(ruleset).held)
+
+    async def learn(self, ruleset: Ruleset, learned: LearnedKeys) -> None:
+        """Add keys to a ruleset's large dynamic nftables set, if it exists and has room."""
+        await self.in_kernel_thread(self._rulesets.tables(ruleset).learn, learned)
 
     async def unlearn(self, ruleset: Ruleset, learned: Iterable[SetElementKey]) -> None:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""

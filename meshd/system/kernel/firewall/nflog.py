@@ -74,9 +74,13 @@ class PacketLog:
                     break
 
 
-def parse(chunks: Iterable[bytes]) -> Iterator[LoggedPacket]:
-    """Yield the packets in buffers from ``PacketLog.take``."""
-    for _, attrs in frames.parse(chunks, SUBSYSTEM << 8 | NFULNL_MSG_PACKET, NFGENMSG):
+def parse(chunks: Iterable[bytes], containing: bytes = b"") -> Iterator[LoggedPacket]:
+    """Yield the packets in buffers from ``PacketLog.take``. Skip messages that lack ``containing``."""
+    likely = (chunk for chunk in chunks if containing in chunk)
+    for body in frames.payloads_of_type(likely, SUBSYSTEM << 8 | NFULNL_MSG_PACKET):
+        if containing not in body:
+            continue
+        attrs = frames.parse_attributes(body, NFGENMSG.size)
         came_from = attrs.get(NFULA_IFINDEX_PHYSINDEV) or attrs.get(NFULA_IFINDEX_INDEV, b"")
         goes_to = attrs.get(NFULA_IFINDEX_PHYSOUTDEV) or attrs.get(NFULA_IFINDEX_OUTDEV, b"")
         first, last = (int.from_bytes(each, "big") for each in (came_from, goes_to))

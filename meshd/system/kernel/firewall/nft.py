@@ -15,16 +15,21 @@ seal has a third hash, of those parts. A set's rules are loaded before its first
 comparison some time after its last, so that a restarting container reloads none. Each step is one transaction
 that leaves the other sets in place. So no packet's verdict depends on it.
 
+The policy's large sets never pass through nft, which would need seconds and hundreds of megabytes. They are
+declared and filled by netlink before the rules are loaded, and stay in place when the tables are replaced.
+
 The tables are read again only when the kernel's transaction counter shows a change by another program.
 """
 
+import contextlib
 import errno
+import functools
 import hashlib
 import json
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import structlog
@@ -40,10 +45,11 @@ from meshd.core.plan.elements import (
     SetElementKey,
     SetSpec,
     has_declared_sizes,
+    set_declarations,
     unpack_key_fields,
 )
 from meshd.core.plan.firewall import script_with_elements
-from meshd.core.plan.rulesets import ExpiringElement
+from meshd.core.plan.rulesets import AddLearned, ExpiringElement, LearnedKeys, ReadSet
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall import nftelements, nftforms, nfttool
 from meshd.system.kernel.firewall.nftsocket import NftSocket
@@ -103,6 +109,9 @@ class NftTableManager:
         self.table = table
         self._own_events = own_events
         self._sets = sets
+        self._large_sets = {
+            name: spec for name, spec in sets.items() if spec.family == "bridge" and spec.size > LEARNED_SIZE
+        }
         self._is_feature_table = sets is not SETS
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
@@ -124,7 +133,7 @@ class NftTableManager:
             int
         ] = []  # of our tables, as last listed; a table that is created anew has another
         # Returns further elements for the learned sets of new tables (Ruleset.initial_elements).
-        self.initial_elements: Callable[[Callable[[str], Elements]], Elements] = lambda _: {}
+        self.initial_elements: Callable[[ReadSet, AddLearned], Elements] = lambda *_: {}
         self._unrestored: Elements = {}  # those of them whose sets a reloaded, smaller form lacks
         self._adopted = (
             False  # another process loaded the tables, and ``_recreate_sets_for_old_nft`` has yet to run
@@ -220,15 +229,23 @@ class NftTableManager:
         chunks = self._dump(self.table, name)
         return dict(each for chunk in chunks for each in nftelements.parse_counters_and_expiry(name, chunk))
 
+    def learn(self, learned: LearnedKeys) -> None:
+        """Add keys to a large dynamic set, if it exists and has room."""
+        messages = [*nftelements.pack_add_learned(self.table, learned, self._sets[learned.set])]
+        refused = self.socket.commit(messages, whole=True)
+        if refused and refused[0].errno in (errno.EBUSY, errno.ENOMEM):  # its hash table has yet to grow
+            time.sleep(0.05)
+            refused = self.socket.commit(messages, whole=True)
+        if refused:
+            log.debug("set elements were not restored", set=learned.set, error=refused[0].what)
+
     def unlearn(self, elements: Iterable[SetElementKey]) -> None:
         """Delete elements from dynamic sets. Errors are ignored, because they mean that those are gone."""
         gone = dict.fromkeys(elements, b"")
-        # One element that has expired would abort the transaction, so each is added first.
-        add, delete = (
-            pack(self.table, gone, self._sets) for pack in (nftelements.pack_add, nftelements.pack_delete)
-        )
+        delete = nftelements.pack_delete(self.table, gone, self._sets)
         if self.socket.commit(delete):
-            self.socket.commit([*add, *delete], whole=True)
+            # One element that has expired aborts the transaction, so each is added first.
+            self.socket.commit([*nftelements.pack_add(self.table, gone, self._sets), *delete], whole=True)
 
     def expiring(self, name: str) -> dict[SetElementKey, ExpiringElement]:
         """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
@@ -418,16 +435,52 @@ class NftTableManager:
         families = dict.fromkeys([*self._families_with_table(), *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
         # absent.
-        clear = nfttool.delete_table_script(self.table, families)
+        clear = ""
         if (self.table + _FAST_PATH, "netdev") in self.socket.tables():
             clear += f"delete table netdev {self.table}{_FAST_PATH}\n"
         clear += "".join(
             nfttool.delete_table_script(name, [family])
             for name, family in self._tables_of_old_vxlan_port(elements)
         )
-        learned = self.initial_elements(self.learned) | self._learned_to_keep() if text else {}
-        self._create_tables(clear, text, elements | self._elements_of_declared_sets(text, learned))
+        large = self._large_sets_in(text)
+        initial = self._fill_large_sets(large) if text else {}
+
+        def create(clear: str, spared: Container[str]) -> None:
+            learned = initial | self._learned_to_keep(spared) if text else {}
+            self._create_tables(clear, text, elements | self._elements_of_declared_sets(text, learned))
+
+        if large and "bridge" in self._families_with_table():
+            try:
+                listing = self.socket.listing("bridge", self.table, large_sets=True)
+                emptying, spared = nftforms.clear_except_sets(listing, large)
+                others = nfttool.delete_table_script(self.table, families.keys() - {"bridge"})
+                create(clear + others + emptying, spared)
+            except (KernelError, ValueError) as error:
+                log.warning("the table is recreated as a whole", table=self.table, error=str(error))
+            else:
+                self._record_loaded_ruleset(text, elements, epoch)
+                return
+        create(clear + nfttool.delete_table_script(self.table, families), ())
         self._record_loaded_ruleset(text, elements, epoch)
+
+    def _large_sets_in(self, text: str) -> dict[str, SetSpec]:
+        return {name: spec for name, spec in self._large_sets.items() if f"set {PREFIX}{name} " in text}
+
+    def _fill_large_sets(self, large: Mapping[str, SetSpec]) -> Elements:
+        """Give these sets their initial elements, and return those of the other sets."""
+
+        @functools.cache
+        def declare() -> None:
+            with contextlib.suppress(KernelError):  # loading the rules then reports the cause
+                self.socket.run(
+                    f"table bridge {self.table} {{\n{''.join(set_declarations('bridge', large))}}}\n"
+                )
+
+        def add(learned: LearnedKeys) -> None:
+            declare()
+            self.learn(learned)
+
+        return self.initial_elements(self.learned, add)
 
     def _replace_rules_keeping_sets(self, text: str, elements: Elements, between: str = "") -> None:
         """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place.
@@ -448,7 +501,16 @@ class NftTableManager:
 
     def _restore_learned_elements(self) -> None:
         """Add the initial elements to reloaded tables. Those without a set wait for the change of form."""
-        learned = self.initial_elements(lambda _: {})
+        large = self._large_sets_in(self._text)
+        learned: Elements = {}
+
+        def add(some: LearnedKeys) -> None:
+            if some.set in large:
+                self.learn(some)
+            else:
+                learned.update((SetElementKey(some.set, key), b"") for key, _ in some.keys)
+
+        learned.update(self.initial_elements(lambda _: {}, add))
         declared = self._elements_of_declared_sets(self._text, learned)
         self._unrestored = {element: data for element, data in learned.items() if element not in declared}
         self._commit_element_changes({}, declared)
@@ -549,11 +611,11 @@ class NftTableManager:
         former = {name for name in others if any(of in elements for of in self._read(name, ["bridges"]))}
         return [(name, family) for name, family in tables if name.partition("_")[0] in former]
 
-    def _learned_to_keep(self) -> Elements:
+    def _learned_to_keep(self, spared: Container[str]) -> Elements:
         """Return the set elements that rules added at run time and that must survive replacing the tables."""
         kept: Elements = {}
         for name, spec in self._sets.items():
-            if self._is_feature_table and spec.learned and not spec.initial:
+            if self._is_feature_table and spec.learned and not spec.initial and name not in spared:
                 found = [
                     each
                     for each in self.learned(name).items()
@@ -595,9 +657,7 @@ class NftTableManager:
         self._extended = ""
         self._objects = []
         for family in families:
-            large_sets = family == "bridge" and any(
-                spec.family == family and spec.size > LEARNED_SIZE for spec in self._sets.values()
-            )
+            large_sets = family == "bridge" and bool(self._large_sets)
             try:
                 items = self.socket.listing(family, self.table, large_sets=large_sets)
             except ValueError:

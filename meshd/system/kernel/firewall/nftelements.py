@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping
 
 from meshd.core.plan.elements import PREFIX, SETS, DynamicElementStats, SetElementKey, SetSpec
-from meshd.core.plan.rulesets import ExpiringElement
+from meshd.core.plan.rulesets import ExpiringElement, LearnedKeys
 from meshd.system.kernel.netlink import frames
 
 NFT_ELEMENTS_A_MESSAGE = 500
@@ -35,6 +35,7 @@ FAMILY_NAMES = {number: name for name, number in FAMILIES.items()}
 NFGENMSG = struct.Struct(">BxH")  # starts every nfnetlink message: family, version, resource id
 BODY_BYTES = frames.HEADER_BYTES + NFGENMSG.size
 END = frames.pack_request(NFNL_MSG_BATCH_END, 0, NFGENMSG.pack(0, SUBSYSTEM))  # closes and commits a batch
+_EXPIRATION_HEADER = frames.ATTRIBUTE.pack(12, NFTA_SET_ELEM_EXPIRATION)
 
 
 def pack_request(kind: int, family: str = "", body: bytes = b"", flags: int = 0) -> bytes:
@@ -68,6 +69,20 @@ def pack_add_expiring(
     left_ms = {of: round(each.left_s * 1000) for of, each in elements.items()}
     data = {of: each.data for of, each in elements.items()}
     return _pack_element_messages(NFT_MSG_NEWSETELEM, frames.CREATE, table, data, sets, left_ms)
+
+
+def pack_add_learned(table: str, learned: LearnedKeys, spec: SetSpec) -> Iterator[bytes]:
+    """Pack the messages that add keys of several fields to a set with a timeout. Made for large sets."""
+    for start in range(0, len(learned.keys), NFT_ELEMENTS_A_MESSAGE):
+        keys = learned.keys[start : start + NFT_ELEMENTS_A_MESSAGE]
+        headers = _pack_element(keys[0][0], b"", interval=False, left_ms=1)[:12]
+        packed = b"".join(
+            headers + key + _EXPIRATION_HEADER + int(1000 * min(left_s, spec.timeout_s)).to_bytes(8)
+            for key, left_s in keys
+        )
+        body = _pack_table_and_set(table, PREFIX + learned.set)
+        body += frames.pack_nested(NFTA_SET_ELEM_LIST_ELEMENTS, packed)
+        yield pack_request(NFT_MSG_NEWSETELEM, spec.family, body, frames.CREATE)
 
 
 def pack_delete(
@@ -132,10 +147,12 @@ def parse_expiring(name: str, chunk: bytes) -> Iterator[tuple[SetElementKey, Exp
 def parse_lifetimes(chunk: bytes) -> Iterator[tuple[bytes, float]]:
     """Yield each key in one buffer of a set's dump, with its remaining lifetime. Made for large sets."""
     for _, attrs in frames.parse([chunk], SUBSYSTEM << 8 | NFT_MSG_NEWSETELEM, NFGENMSG):
-        for fields in map(
-            frames.parse_attributes, frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b""))
-        ):
-            yield fields[NFTA_SET_ELEM_KEY][frames.ATTRIBUTE.size :], _remaining_lifetime_s(fields)
+        for element in frames.attribute_values(attrs.get(NFTA_SET_ELEM_LIST_ELEMENTS, b"")):
+            key = element[8 : frames.ATTRIBUTE.unpack_from(element)[0]]  # the first attribute
+            if element[-12:-8] == _EXPIRATION_HEADER:  # usually the last one
+                yield key, int.from_bytes(element[-8:]) / 1000
+            else:
+                yield key, _remaining_lifetime_s(frames.parse_attributes(element))
 
 
 def _remaining_lifetime_s(fields: Mapping[int, bytes]) -> float:

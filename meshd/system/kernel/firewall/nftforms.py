@@ -5,8 +5,10 @@ the new ones. So the sets and chains that both forms have stay in the kernel, an
 """
 
 import re
-from collections.abc import Container, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from meshd.core.plan.elements import PREFIX, SetSpec
 
 KINDS = ("chain", "set", "map")
 _DECLARATION = re.compile(r"^\t?(table|chain|set|map) (\w+) ", re.MULTILINE)
@@ -53,3 +55,29 @@ def cleanup_commands(table: str, existing: Sequence[NftObject], script: str, emp
         elif each.kind != "chain" and each.name in emptied:
             commands.append(f"flush {each.kind} {each.family} {table} {each.name}\n")
     return "".join(commands)
+
+
+def clear_except_sets(
+    listing: Iterable[Mapping[str, Any]], sets: Mapping[str, SetSpec]
+) -> tuple[str, set[str]]:
+    """Return the commands that delete all objects in nft's listing of a table, and the sets that they spare.
+
+    They spare those of ``sets`` that are declared as specified.
+    """
+    first: list[str] = []
+    chains: list[str] = []  # these come last, because a map can refer to them
+    spared = set()
+    for item in listing:
+        ((kind, value),) = item.items()
+        if kind == "table":
+            first.append(f"flush table {value['family']} {value['name']}\n")
+        elif kind not in ("rule", "metainfo"):
+            name = value["name"].partition(PREFIX)[2]
+            declared = (kind, value["name"], *map(value.get, ("type", "size", "timeout")))
+            spec = sets.get(name)
+            if spec and declared == ("set", PREFIX + name, [*spec.key], spec.size, spec.timeout_s):
+                spared.add(name)
+            else:
+                command = f"delete {kind} {value['family']} {value['table']} {value['name']}\n"
+                (chains if kind == "chain" else first).append(command)
+    return "".join(first + chains), spared

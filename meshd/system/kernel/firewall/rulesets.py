@@ -7,7 +7,7 @@ from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
 from meshd.core.plan.changes.kinds import NFT, Named
 from meshd.core.plan.elements import Elements, SetElementKey
 from meshd.core.plan.objects import Finding
-from meshd.core.plan.rulesets import Changes, ExpiringElement, ReducedTables, Ruleset
+from meshd.core.plan.rulesets import Changes, ExpiringElement, LearnedKeys, ReducedTables, Ruleset
 from meshd.errors import KernelError
 from meshd.system.kernel.firewall.nft import NftTableManager
 
@@ -138,6 +138,10 @@ class RulesetTables:
         Raises KernelError.
         """
         return self._firewall.usage(name)
+
+    def learn(self, learned: LearnedKeys) -> None:
+        """Add keys to a large dynamic nftables set, if it exists and has room."""
+        self._firewall.learn(learned)
 
     def unlearn(self, learned: Iterable[SetElementKey]) -> None:
         """Delete elements that rules have added to dynamic nftables sets at run time."""

@@ -1,0 +1,107 @@
+"""The daemon deletes the tracked connections of vanished peers, and keeps idle ones on every kind of path."""
+
+import socket
+import subprocess
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from meshctl.lab import wires
+from meshctl.lab.host import wait_for
+from meshd.features.policy.enforce.connections import existing_ports
+from tests.support import tracked
+from tests.support.lab_services import SPREAD_S, set_br_netfilter, site_in
+from tests.support.policy_bridge import TCP_REPAIR
+from tests.support.sockets import Server, both_ends, connect, entered, exchange, listen
+
+CLEANED_S = 90
+VANISHING_PORT = 81
+
+
+def clean_up_after_an_hour(host):
+    """Age the entries, and restart the daemon, which then cleans up."""
+    host.stop()
+    tracked.age(host.ns, 3600)
+    host.start()
+
+
+def vanish(stack, lab, listener, address, port):
+    """Open a connection from outside, whose client never acknowledges the server's last message."""
+    client, server = both_ends(stack, listener, lab.lan, address, port)
+    rule = f"ipproto tcp sport {client.getsockname()[1]} blackhole"
+    with entered(lab.lan):
+        subprocess.run(["ip", "-6" if ":" in address else "-4", "rule", "add", *rule.split()], check=True)
+    for each in (client, server):
+        if each is server:
+            server.send(b"last")
+        each.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # closes without a packet
+        each.close()
+
+
+def conntrack_has_vanished_clients(host):
+    with entered(host.ns):
+        return f" sport={VANISHING_PORT} " in Path("/proc/thread-self/net/nf_conntrack").read_text()
+
+
+@pytest.mark.parametrize(
+    ("netfilter", "flags"),
+    [
+        pytest.param(False, (), id="plain", marks=pytest.mark.guest),
+        pytest.param(True, (), id="br_netfilter", marks=pytest.mark.long),
+        pytest.param(False, ("--host-access",), id="host access", marks=pytest.mark.long),
+        pytest.param(True, ("--host-access",), id="both", marks=pytest.mark.long),
+    ],
+)
+def test_dead_connections_are_deleted_and_idle_ones_keep_working(lab2, new_network, attach, netfilter, flags):
+    one, two = lab2.hosts
+    set_br_netfilter(lab2, netfilter)
+    wires.set_sysctls(two.ns, {"netfilter/nf_conntrack_tcp_timeout_unacknowledged": "2"})
+    network = new_network("--ipv6", *flags)
+    with site_in(lab2, attach) as site, ExitStack() as stack:
+        web = site.backend(two, network, "--publish", "9080:8000", "--publish", f"9081:{VANISHING_PORT}")
+        near, far, gone = (attach(host, network) for host in (two, one, one))
+        service = site.create(
+            network, ports=["80:8000", str(VANISHING_PORT)], published=["8080:80", "8081:81"]
+        )
+        two.json(
+            "policy", "allow", network, "--from", "*", "--to", web.name, "--port", "8000", "--port", "81"
+        )
+        two.json("policy", "isolate", network, "--select", web.name)
+        two.stop()
+        two.start()  # copies the timeout at once
+        listener = stack.enter_context(listen(web.ns, VANISHING_PORT))
+        stack.enter_context(closing(Server(one.ns, "outside")))
+        paths = []
+        for version, own, shared in zip((4, 6), (web.v4, web.v6), service["ips"], strict=True):
+            entry_host, home = (wires.address(number, version) for number in (1, 2))
+            paths += [(lab2.lan, entry_host, 8080), (lab2.lan, home, 8080), (lab2.lan, home, 9080)]
+            paths += [(each.ns, own, 8000) for each in (near, far, two)]
+            paths += [(each.ns, shared, 80) for each in (near, far, web)]
+            paths += [(each.ns, home, port) for each in (near, far, web, two) for port in (8080, 9080)]
+            paths += [(web.ns, entry_host, 8000)]
+            vanish(stack, lab2, listener, home, 9081)
+            vanish(stack, lab2, listener, entry_host, 8081)
+        idle = [stack.enter_context(connect(*path)) for path in paths]
+        for each in idle:
+            exchange(each)
+        both_ends(stack, listener, gone.ns, web.v6, VANISHING_PORT)
+        one.json("detach", network, "--netns", gone.path)
+        wait_for("conntrack to forget", SPREAD_S * 2, lambda: not conntrack_has_vanished_clients(two))
+
+        def listed_as_open():
+            return sum(each["open"] for each in two.get("flows")["flows"] if each["port"] == "81/tcp")
+
+        def dead():
+            return {each for each in tracked.entries(two.ns) if VANISHING_PORT in tracked.ports_of(each)}
+
+        assert listed_as_open() >= 4
+        with entered(two.ns):
+            ports = tuple(existing_ports())  # without those of earlier tests
+        alive = {each for each in tracked.entries(two.ns) if each.key.startswith(ports)} - dead()
+        clean_up_after_an_hour(two)
+        wait_for("the clean-up", CLEANED_S, lambda: not dead())
+        assert listed_as_open() == 0
+        assert tracked.entries(two.ns).keys() >= alive
+        for each in idle:
+            exchange(each)
