@@ -3,7 +3,8 @@
 ``timeouts``: conntrack forgets a half-closed TCP connection after 60 idle seconds, and its NAT with it, so a
 late answer would be lost. Connections into the listed devices get a timeout policy of their own. A policy
 replaces all of the host's TCP timeouts, so it repeats those that the operator has changed. The chain has the
-type nat only because such a chain sees just the first packet.
+type nat only because such a chain sees just the first packet. The policy also applies if the server has
+closed first, so watch.py shortens those entries.
 
 ``uplinks``: a reply to a client on a second uplink gets the host's address before it is routed, so that it
 follows the operator's routing rules, also if it comes from a backend on another host.

@@ -1,8 +1,11 @@
 """Follows the ports that this host serves, and raises an alarm while a firewall blocks one of them."""
 
+import functools
 import itertools
 from collections.abc import Iterator, Sequence
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
+
+import trio
 
 from meshd.alarms import Alarm
 from meshd.core.plan import names, portranges, publish
@@ -14,16 +17,22 @@ from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.features.services.ports import blocked
 from meshd.features.services.ports.flows import RequiredFlow, TrafficKind
 from meshd.features.services.ports.hostaccess import HostAccessRouting
-from meshd.features.services.ports.rules import Tables
+from meshd.features.services.ports.rules import HALF_CLOSED_S, Tables
 from meshd.model import Endpoint, EndpointId, Service, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.kernel.host import sysctls, uplinks
+from meshd.system.process.ondemand import on_demand
 
 FLOWS_MAX = 256  # bounds the time that one check takes; a firewall that blocks later flows goes unreported
+SERVER_CLOSED_S = 300  # the idle timeout of a connection that only its server has closed
+SWEEP_S = 60.0
+# A sweep costs about 3 us for each conntrack entry, so a large table is swept only as often as necessary.
+LARGE_TABLE = 10_000
+LARGE_SWEEP_S = 240.0
 
 
 class PortFirewallWatch:
-    """Keeps the tables of rules.py in step with the records, and checks the other firewalls."""
+    """Keeps the tables of rules.py in step with the records, sweeps conntrack, and checks other firewalls."""
 
     def __init__(self, cluster: Cluster, services: ServiceTable) -> None:
         self._cluster = cluster
@@ -36,6 +45,7 @@ class PortFirewallWatch:
         self._suspected: set[str] = set()  # the firewalls that blocked a port at the previous check
         self._inputs: object = None  # what the alarms in ``_found`` were computed from
         self._found: list[Alarm] = []
+        self._sweep_at = 0.0
         services.listeners.append(self._service_changed)
 
     @property
@@ -64,13 +74,35 @@ class PortFirewallWatch:
     def _sync_tcp_timeouts(self) -> None:
         self.tables.follow_host(sysctls.non_default_values(sysctls.TCP_TIMEOUT, sysctls.TCP_TIMEOUTS_S))
 
+    @on_demand
+    async def _sweep_conntrack(self) -> None:
+        """Keep clients that never close their end from filling conntrack. Raises KernelError."""
+        from meshd.system.kernel.firewall.halfclosed import shorten_server_closed
+
+        is_large = (sysctls.read(f"{sysctls.CONNTRACK}count") or 0) > LARGE_TABLE
+        self._sweep_at = trio.current_time() + (LARGE_SWEEP_S if is_large else SWEEP_S)
+        networks = self._cluster.networks.values()
+        subnets = [ip_network(subnet.cidr) for network in networks for subnet in network.subnets]
+
+        @functools.cache
+        def is_in_network(ip: bytes) -> bool:
+            address = ip_address(ip)
+            return any(address in subnet for subnet in subnets)
+
+        seconds = max(SERVER_CLOSED_S, sysctls.read(f"{sysctls.TCP_TIMEOUT}close_wait") or 0)
+        await trio.to_thread.run_sync(
+            shorten_server_closed, HALF_CLOSED_S, seconds, is_in_network, abandon_on_cancel=True
+        )
+
     async def check(self) -> None:
-        """Follow the host's conntrack timeouts, and update the alarms. Raises KernelError.
+        """Adjust conntrack's timeouts, and update the alarms. Raises KernelError.
 
         A firewall must block a port at two checks in a row, because meshd may be about to restore its accept
         rules after a reload.
         """
         self._sync_tcp_timeouts()
+        if (self._publishing or self._services) and trio.current_time() >= self._sweep_at:
+            await self._sweep_conntrack()
         await self.host_access.check()
         cluster = self._cluster
         wanted = list(itertools.islice(self._required_flows(), FLOWS_MAX))
