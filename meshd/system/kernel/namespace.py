@@ -304,7 +304,7 @@ class Namespace:
 
     def ruleset(self) -> str:
         """Return the whole nftables ruleset, including other programs' tables. Raises KernelError."""
-        return nfttool.run(self._own_events, ["list", "ruleset"], about="the firewall cannot be listed")
+        return nfttool.list_ruleset(self._own_events)
 
     def forwarding(self) -> ForwardingSettings:
         """Read the IP forwarding and router advertisement settings. Raises KernelError."""

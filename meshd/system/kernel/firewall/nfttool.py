@@ -22,6 +22,8 @@ from meshd.system.kernel.netlink.own_events import OwnEvents
 # The time limit for one run of nft. Loading 90,000 set elements (10,000 local endpoints) takes 2 s on an idle
 # core.
 NFT_TIMEOUT_S = 60.0
+# The limit on the netlink size of the elements in a listing: about 10,000. nft needs 1.5 kB for each.
+LISTED_BYTES_MAX = 1 << 19
 
 OLDEST = "1.0.6"
 _READS_ALL_SETS = "1.1.2"  # the first version that does not crash on ``sets_crashing_old_nft``
@@ -129,20 +131,58 @@ def _is_nft_older_than(program: str, version: str) -> bool:
     return False
 
 
+def list_ruleset(own_events: OwnEvents) -> str:
+    """Return the whole ruleset, without set elements if there are too many. Raises KernelError."""
+    about = "the firewall cannot be listed"
+    size = 0
+    for each in _user_data_by_set():
+        size += sum(map(len, dump_set(each, LISTED_BYTES_MAX)))
+        if size > LISTED_BYTES_MAX:
+            rules = run(own_events, ["-t", "list", "ruleset"], about=about)
+            return "# The sets have too many elements to list.\n" + rules
+    return run(own_events, ["list", "ruleset"], about=about)
+
+
+def dump_set(name: SetName, bytes_max: int = sys.maxsize) -> list[bytes]:
+    """Dump a set, if it exists, and stop after ``bytes_max``. Any thread may call this. Raises KernelError.
+
+    The dump is not repeated after a concurrent change, because packets change a dynamic set all the time.
+    """
+    chunks: list[bytes] = []
+
+    def take(chunk: bytes) -> None:
+        nonlocal bytes_max
+        chunks.append(chunk)
+        bytes_max -= len(chunk)
+        if bytes_max < 0:
+            raise EOFError
+
+    with netlink.connect("reading an nftables set", netlink.NETLINK_NETFILTER) as link, suppress(EOFError):
+        try:
+            link.dump_once(nftelements.dump_request(*name), take)
+        except KernelError as error:
+            if error.errno != errno.ENOENT:
+                raise
+    return chunks
+
+
 def sets_crashing_old_nft() -> list[SetName]:
     """Return the sets of all tables that crash an older nft (plan/elements.py). Raises KernelError."""
+    return [name for name, user_data in _user_data_by_set().items() if _describes_constant(user_data)]
+
+
+def _user_data_by_set() -> dict[SetName, bytes]:
     with netlink.connect("reading the nftables sets", netlink.NETLINK_NETFILTER) as link:
         chunks = link.dump(nftelements.pack_request(NFT_MSG_GETSET))
     sets = frames.parse(chunks, nftelements.SUBSYSTEM << 8 | NFT_MSG_NEWSET, nftelements.NFGENMSG)
-    return [
+    return {
         SetName(
             nftelements.FAMILY_NAMES.get(family, ""),
             frames.parse_string(attrs.get(NFTA_SET_TABLE)),
             frames.parse_string(attrs.get(NFTA_SET_NAME)),
-        )
+        ): attrs.get(NFTA_SET_USERDATA, b"")
         for (family, _), attrs in sets
-        if _describes_constant(attrs.get(NFTA_SET_USERDATA, b""))
-    ]
+    }
 
 
 def _describes_constant(user_data: bytes) -> bool:
