@@ -8,7 +8,7 @@ import pytest
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.errors import KernelError
-from meshd.system.kernel.firewall import nfttool
+from meshd.system.kernel.firewall import nftelements, nfttool
 from meshd.system.kernel.namespace import Namespace
 
 SETS = {
@@ -197,7 +197,8 @@ def test_a_learned_value_is_replaced_only_if_it_is_still_the_one_that_was_read(n
     first, second, third = ({key: ExpiringElement(daemon.rules.value("pins", n), 60)} for n in (1, 2, 3))
 
     def held():
-        return [each.data for each in netns.call(daemon.tables.expiring, "pins").values()]
+        chunks = netns.call(nfttool.dump_set, nfttool.SetName("inet", "meshd_test", "m_pins"))
+        return [each.data for chunk in chunks for _, each in nftelements.parse_expiring("pins", chunk)]
 
     assert netns.call(daemon.tables.relearn, {}, second)
     assert not netns.call(daemon.tables.relearn, first, {})

@@ -274,7 +274,8 @@ def test_connections_to_a_backend_that_is_gone_are_reset(lab):
     with ExitStack() as stack:
         opened = [stack.enter_context(connect(*way)) for way in ways_from_second_host(lab)]
         found = host.call(host.kernel.redirected_tcp, {*packed(*BACKEND)})
-        ResetConnections(host.balancer.rules).add(found, 0.0)
+        refused = ResetConnections(host.balancer.rules)
+        refused.add(refused.keys_of(found), 0.0)
         host.write(host.balancer.rules)
         host.call(host.kernel.forget_tcp, found)
         for connection in opened:

@@ -10,7 +10,7 @@ import trio
 from meshd import shell
 from meshd.alarms import AlarmKind
 from meshd.core.plan.changes.kinds import NFT
-from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowInvalidatingChanges
+from meshd.core.plan.changes.stale_flows import ConntrackEntry, FlowInvalidatingChanges, TcpConnection
 from meshd.core.plan.kerneloptions import MissingOptionError
 from meshd.core.plan.service_devices import PublishedPortClaim, ServiceIndex
 from meshd.core.state.families import ip_version_of
@@ -287,14 +287,17 @@ class DataPlane:
                 local = translated
             return stale.is_stale(flow, local) and not awaits_answer(flow)
 
+        def find_ended(ips: Set[bytes], service_ips: Set[bytes]) -> list[TcpConnection]:
+            found = (each for each in kernel.redirected_tcp(ips) if not awaits_answer(each.tracked))
+            return [each for each in found if ending.ends(each, service_ips)]
+
         await reconciler.settled()
         ending.detached = gone
         if ips := ending.ips():
-            found = await reconciler.in_kernel_thread(kernel.redirected_tcp, ips)
-            found = [each for each in found if not awaits_answer(each.tracked)]
-            service_ips = self._service_ips()
-            if ended := [each for each in found if ending.ends(each, service_ips)]:
-                self._refused.add(ended, self._cluster.clock.now())
+            ended = await reconciler.in_kernel_thread(find_ended, ips, self._service_ips())
+            if ended:
+                keys = await reconciler.in_kernel_thread(self._refused.keys_of, ended)
+                self._refused.add(keys, self._cluster.clock.now())
                 await reconciler.settled()
                 await reconciler.in_kernel_thread(kernel.forget_tcp, ended)
         if gone:

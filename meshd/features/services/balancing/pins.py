@@ -6,17 +6,22 @@ slots are then *displaced*. So a host sends its displaced pins to the others, wi
 
 Pins to a backend that stops being active are deleted. Otherwise they would count again when it returns, and
 pull back callers that have moved on another host.
+
+A full map takes seconds to read. So a thread of its own reads it, and keeps only the pins that matter.
 """
 
+import itertools
+import struct
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Annotated, Literal
 
 import msgspec
 import structlog
 import trio
 
-from meshd.core.plan.elements import SetElementKey, unpack_key_fields
+from meshd.core.plan import names
+from meshd.core.plan.elements import PREFIX, SetElementKey
 from meshd.core.plan.rulesets import ExpiringElement, Ruleset
 from meshd.core.state.families import ip_version_of
 from meshd.errors import KernelError
@@ -26,6 +31,7 @@ from meshd.features.services.balancing.pools import AffinityBackends
 from meshd.features.services.model.table import ServiceId, ServiceTable
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
+from meshd.system.kernel.firewall import nftelements, nfttool
 
 log = structlog.get_logger("meshd.services")
 
@@ -35,13 +41,15 @@ RENEWED_BY_S = 60  # a pin is rewritten only if that extends its life by more th
 PINS_AT_ONCE = 1000  # per query and per nftables transaction
 TRIES = 5  # a write fails if a packet has changed one of its pins since they were read
 
+Version = Literal[4, 6]
+VERSIONS: tuple[Version, ...] = (4, 6)
 U32 = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class AffinityPin(msgspec.Struct, frozen=True, array_like=True):
+class AffinityPin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A caller's backend."""
 
-    version: Literal[4, 6]
+    version: Version
     caller: U32  # the hash of the caller's address
     service: U32  # the hash of the service's address
     backend: U32  # the backend's number
@@ -50,8 +58,8 @@ class AffinityPin(msgspec.Struct, frozen=True, array_like=True):
 
 QUERY = Query("service-pins", list[AffinityPin], type(None))
 
-Pins = dict[tuple[int, int, int], AffinityPin]
-"""Pins by their IP version, caller and service."""
+Pins = dict[int, AffinityPin]
+"""Pins by ``_key``."""
 
 Known = Mapping[tuple[int, int], AffinityBackends]
 """The choices of the service that each active backend belongs to, by IP version and the backend's number."""
@@ -75,6 +83,25 @@ def should_adopt_pin(own: AffinityPin | None, theirs: AffinityPin, known: Known)
         own.left_s,
         own.backend,
     )
+
+
+def plan_adoption(
+    own_pins: Iterable[AffinityPin], received: Iterable[AffinityPin], known: Known
+) -> list[tuple[AffinityPin | None, AffinityPin]]:
+    """Return the received pins to write into one map, each after the own pin that it replaces.
+
+    New pins that do not fit are left out, because the kernel would refuse their whole transaction.
+    """
+    new = {_key(pin): pin for pin in received if should_adopt_pin(None, pin, known)}
+    if not new:
+        return []
+    room = poolrules.PINS_MAX
+    changes: list[tuple[AffinityPin | None, AffinityPin]] = []
+    for own in own_pins:
+        room -= 1
+        if (theirs := new.pop(_key(own), None)) and should_adopt_pin(own, theirs, known):
+            changes.append((own, theirs))
+    return changes + [(None, pin) for pin in itertools.islice(new.values(), max(room, 0))]
 
 
 class AffinityPinExchange:
@@ -108,7 +135,7 @@ class AffinityPinExchange:
 
     async def receive(self, pins: list[AffinityPin]) -> None:
         """Take another host's displaced pins."""
-        if len(self._received) < 2 * poolrules.PINS_MAX:
+        if len(self._received) < poolrules.PINS_MAX:
             for pin in pins:
                 other = self._received.setdefault(_key(pin), pin)
                 self._received[_key(pin)] = max(other, pin, key=lambda each: (each.left_s, each.backend))
@@ -134,12 +161,15 @@ class AffinityPinExchange:
                 for number in choices.members
             }
             try:
-                if lost:
-                    await self._delete_lost_backend_pins(lost)
-                if known and received:
-                    await self._adopt_received_pins(received, known)
+                for version in VERSIONS:
+                    if lost:
+                        await self._delete_lost_backend_pins(version, lost)
+                    if known and received:
+                        await self._adopt_received_pins(version, received, known)
+                received.clear()
                 if known and sends:
-                    await self._send_displaced_pins(known)
+                    for version in VERSIONS:
+                        await self._send_displaced_pins(version, known)
             except KernelError as error:
                 log.warning("callers' backends not shared with other hosts", error=error.what, seldom=True)
             if sends:
@@ -163,11 +193,11 @@ class AffinityPinExchange:
                     grown |= version not in before or bool(after.members.keys() - before[version].members)
         return grown
 
-    async def _delete_lost_backend_pins(self, lost: set[tuple[int, int]]) -> None:
+    async def _delete_lost_backend_pins(self, version: Version, lost: set[tuple[int, int]]) -> None:
         reconciler = self._cluster.reconciler
         await reconciler.settled()
         for _ in range(TRIES):
-            void = [pin for pin in (await self._read()).values() if (pin.version, pin.backend) in lost]
+            void = await self._select(version, lambda pin: (version, pin.backend) in lost)
             parts = (
                 self._elements_from_pins(void[at : at + PINS_AT_ONCE])
                 for at in range(0, len(void), PINS_AT_ONCE)
@@ -176,46 +206,46 @@ class AffinityPinExchange:
             if all(deleted):
                 return
 
-    async def _send_displaced_pins(self, known: Known) -> None:
+    async def _send_displaced_pins(self, version: Version, known: Known) -> None:
         cluster = self._cluster
         await cluster.reconciler.settled()
-        displaced = [pin for pin in (await self._read()).values() if is_pinned_off_default(pin, known)]
+        displaced = await self._select(version, lambda pin: is_pinned_off_default(pin, known))
         for start in range(0, len(displaced), PINS_AT_ONCE):
             some = displaced[start : start + PINS_AT_ONCE]
             await queries.query_hosts(cluster, {*cluster.alive()} - {cluster.me}, QUERY, some)
 
-    async def _adopt_received_pins(self, received: Pins, known: Known) -> None:
-        left = [*received.values()]
+    async def _adopt_received_pins(self, version: Version, received: Pins, known: Known) -> None:
+        left = [pin for pin in received.values() if pin.version == version]
         for _ in range(TRIES):
-            own = await self._read()
-            wanted = [pin for pin in left if should_adopt_pin(own.get(_key(pin)), pin, known)]
+            changes = await trio.to_thread.run_sync(
+                plan_adoption, self._read(version), left, known, abandon_on_cancel=True
+            )
             left = []
-            for start in range(0, len(wanted), PINS_AT_ONCE):
-                some = wanted[start : start + PINS_AT_ONCE]
-                replaced = self._elements_from_pins(own[key] for key in map(_key, some) if key in own)
+            while some := changes[-PINS_AT_ONCE:]:
+                del changes[-PINS_AT_ONCE:]
+                old = self._elements_from_pins(own for own, _ in some if own)
+                new = [theirs for _, theirs in some]
                 if not await self._cluster.reconciler.relearn(
-                    self._rules, replaced, self._elements_from_pins(some)
+                    self._rules, old, self._elements_from_pins(new)
                 ):
-                    left += some
+                    left += new
             if not left:
                 return
 
-    async def _read(self) -> Pins:
-        found: Pins = {}
-        for name in ("pins4", "pins6"):
-            learned = await self._cluster.reconciler.expiring(self._rules, name)
-            for number, pin in enumerate(self._pins_from_elements(learned), 1):
-                found[_key(pin)] = pin
-                if number % PINS_AT_ONCE == 0:
-                    await trio.lowlevel.checkpoint()
-        return found
+    async def _select(self, version: Version, wanted: Callable[[AffinityPin], bool]) -> list[AffinityPin]:
+        return await trio.to_thread.run_sync(
+            lambda: [*filter(wanted, self._read(version))], abandon_on_cancel=True
+        )
 
-    def _pins_from_elements(self, learned: Mapping[SetElementKey, ExpiringElement]) -> Iterator[AffinityPin]:
-        for element, found in learned.items():
-            fields = (*unpack_key_fields(element, self._rules.sets), found.data)
-            caller, service, backend = (int.from_bytes(each, sys.byteorder) for each in fields)
-            left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
-            yield AffinityPin(4 if element.set == "pins4" else 6, caller, service, backend, left_s)
+    def _read(self, version: Version) -> Iterator[AffinityPin]:
+        """Yield the pins of the kernel's map. Iterating blocks, and raises KernelError."""
+        table = f"{names.nft_table_name(self._cluster.settings.vxlan.port)}_{self._rules.name}"
+        name = f"pins{version}"
+        for chunk in nfttool.dump_set(nfttool.SetName("inet", table, PREFIX + name)):
+            for element, found in nftelements.parse_expiring(name, chunk):
+                caller, service, backend = struct.unpack("=III", element.key + found.data)
+                left_s = max(1, min(int(found.left_s), poolrules.PINNED_S))
+                yield AffinityPin(version, caller, service, backend, left_s)
 
     def _elements_from_pins(self, pins: Iterable[AffinityPin]) -> dict[SetElementKey, ExpiringElement]:
         found = {}
@@ -228,5 +258,6 @@ class AffinityPinExchange:
         return found
 
 
-def _key(pin: AffinityPin) -> tuple[int, int, int]:
-    return pin.version, pin.caller, pin.service
+def _key(pin: AffinityPin) -> int:
+    """Combine a pin's IP version, service and caller. A tuple would need more memory."""
+    return pin.version << 64 | pin.service << 32 | pin.caller

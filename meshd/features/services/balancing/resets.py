@@ -107,14 +107,19 @@ class ResetConnections:
         self._rules = rules
         self._until: dict[SetElementKey, float] = {}  # oldest first
 
-    def add(self, connections: Iterable[TcpConnection], now: float) -> None:
-        """Reset the open ones of these connections when their clients next send."""
-        for each in connections:
-            if each.is_open:
-                _, src, dst, dport, *_ = each.tracked
-                key = self._rules.key(f"ended{ip_version_of(src)}", src, each.sport, dst, dport)
-                self._until.pop(key, None)
-                self._until[key] = now + REMEMBERED_S
+    def keys_of(self, connections: Iterable[TcpConnection]) -> list[SetElementKey]:
+        """Return the set elements for as many of the open connections as fit. Any thread may call this."""
+        keys = []
+        for each in itertools.islice((each for each in connections if each.is_open), REMEMBERED_MAX):
+            _, src, dst, dport, *_ = each.tracked
+            keys.append(self._rules.key(f"ended{ip_version_of(src)}", src, each.sport, dst, dport))
+        return keys
+
+    def add(self, keys: Iterable[SetElementKey], now: float) -> None:
+        """Reset the connections with these set elements when their clients next send."""
+        for key in keys:
+            self._until.pop(key, None)
+            self._until[key] = now + REMEMBERED_S
         self._retain_connections(
             itertools.islice(self._until, max(0, len(self._until) - REMEMBERED_MAX), None)
         )

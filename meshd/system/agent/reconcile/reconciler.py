@@ -141,10 +141,6 @@ class Reconciler:
         """Delete elements that packets have added to a ruleset's dynamic nftables sets."""
         await self.in_kernel_thread(self._rulesets.tables(ruleset).unlearn, learned)
 
-    async def expiring(self, ruleset: Ruleset, name: str) -> dict[SetElementKey, ExpiringElement]:
-        """Return the elements of a ruleset's dynamic nftables map ``name``. Raises KernelError."""
-        return await self.in_kernel_thread(self._rulesets.tables(ruleset).expiring, name)
-
     async def relearn(
         self,
         ruleset: Ruleset,

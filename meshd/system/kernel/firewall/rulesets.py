@@ -147,10 +147,6 @@ class RulesetTables:
         """Delete elements that rules have added to dynamic nftables sets at run time."""
         self._firewall.unlearn(learned)
 
-    def expiring(self, name: str) -> dict[SetElementKey, ExpiringElement]:
-        """Return the elements of the dynamic nftables map ``name``. Raises KernelError."""
-        return self._firewall.expiring(name)
-
     def relearn(
         self, old: Mapping[SetElementKey, ExpiringElement], new: Mapping[SetElementKey, ExpiringElement]
     ) -> bool:
