@@ -227,3 +227,20 @@ def test_ranges_of_one_field_can_split_merge_and_touch_without_recreating_the_ta
         assert netns.call(daemon.tables.held) == rules.wanted()
         handles.update(daemon.tables._firewall._handles)
     assert len(handles) == len(CHAINS)
+
+
+@pytest.mark.guest
+@pytest.mark.parametrize(("size", "stays"), [(1 << 18, True), (1 << 19, False)])
+def test_a_large_map_stays_in_place_in_an_upgrade_unless_its_declaration_changes(netns, start, size, stays):
+    pins = SetSpec("inet", ("@nh,96,32",) * 2, ("classid",), learned=True, size=1 << 18, timeout_s=3600)
+    old = start(CHAINS, SETS | {"pins": pins})
+    old.ports("mh1")
+    pin = {old.rules.key("pins", 1, 2): ExpiringElement(old.rules.value("pins", 3), 600)}
+    assert netns.call(old.tables.relearn, {}, pin)
+
+    new = start(CHAINS | {"inet": "chain m_new { }"}, SETS | {"pins": pins._replace(size=size)})
+    new.ports("mh1")
+    (usage,) = netns.call(new.tables.counters, "pins").values()
+    assert (usage.expires_s <= 600) == stays  # a copy gets the whole timeout
+    assert "m_out" not in listed(netns)
+    assert f"size {size}" in listed(netns)

@@ -1,6 +1,5 @@
 """Looks after the tracked connections: keeps their copy current, and deletes unwanted entries."""
 
-import contextlib
 import itertools
 import time
 from collections.abc import Iterator, Mapping
@@ -68,10 +67,6 @@ class ConnectionTracker:
     async def run(self) -> None:
         """Do the periodic work until cancelled, and then save the copy for the next daemon."""
         try:
-            with contextlib.suppress(KernelError):
-                totals = await self._cluster.reconciler.learned(self._tables, UNFINISHED.set)
-                if UNFINISHED in totals and not self._copy.backlog:
-                    await trio.to_thread.run_sync(self._copy.restore_tcp_later)
             while True:
                 try:
                     await self._maintain_connections()
@@ -116,6 +111,8 @@ class ConnectionTracker:
         is_prune_due = now >= self._prune_at or (
             self._lacked_records and self._cluster.may_delete_unrecorded()
         )
+        if is_prune_due:
+            await self._resume_restoring()
         if self._copy.backlog or not (now >= self._dump_at or self._copy.needs_dump or is_prune_due):
             return
         began = time.monotonic()
@@ -129,6 +126,12 @@ class ConnectionTracker:
             since = self._cluster.clock.now() - ENDED_KEPT_S
             self._ended = {ip: each for ip, each in self._ended.items() if each.noticed_at > since}
             await self._delete_entries(self._find_entries_to_evict(dump, known))
+
+    async def _resume_restoring(self) -> None:
+        """Finish a restore during which the daemon was stopped, or the ruleset was saved."""
+        totals = await self._cluster.reconciler.learned(self._tables, UNFINISHED.set)
+        if UNFINISHED in totals and not self._copy.backlog:
+            await trio.to_thread.run_sync(self._copy.restore_tcp_later)
 
     def _entries_for_ips_or_ports(self, ends: set[bytes]) -> Iterator[SetElementKey]:
         """Yield the entries with one of these packed addresses or names of bridge ports."""

@@ -15,7 +15,7 @@ seal has a third hash, of those parts. A set's rules are loaded before its first
 comparison some time after its last, so that a restarting container reloads none. Each step is one transaction
 that leaves the other sets in place. So no packet's verdict depends on it.
 
-The policy's large sets never pass through nft, which would need seconds and hundreds of megabytes. They are
+Large dynamic sets do not pass through nft, which would need seconds and hundreds of megabytes. They are
 declared and filled by netlink before the rules are loaded, and stay in place when the tables are replaced.
 
 The tables are read again only when the kernel's transaction counter shows a change by another program.
@@ -110,8 +110,11 @@ class NftTableManager:
         self._own_events = own_events
         self._sets = sets
         self._large_sets = {
-            name: spec for name, spec in sets.items() if spec.family == "bridge" and spec.size > LEARNED_SIZE
+            name: spec for name, spec in sets.items() if spec.learned and spec.size > LEARNED_SIZE
         }
+        self._large_family = next(
+            (spec.family for spec in self._large_sets.values()), ""
+        )  # all have the same
         self._is_feature_table = sets is not SETS
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
@@ -442,42 +445,46 @@ class NftTableManager:
             nfttool.delete_table_script(name, [family])
             for name, family in self._tables_of_old_vxlan_port(elements)
         )
-        large = self._large_sets_in(text)
-        initial = self._fill_large_sets(large) if text else {}
+        initial = self._fill_large_sets(text) if text else {}
 
         def create(clear: str, spared: Container[str]) -> None:
             learned = initial | self._learned_to_keep(spared) if text else {}
             self._create_tables(clear, text, elements | self._elements_of_declared_sets(text, learned))
 
-        if large and "bridge" in self._families_with_table():
+        if text and self._large_family in self._families_with_table():
             try:
-                listing = self.socket.listing("bridge", self.table, large_sets=True)
-                emptying, spared = nftforms.clear_except_sets(listing, large)
-                others = nfttool.delete_table_script(self.table, families.keys() - {"bridge"})
+                listing = self.socket.listing(self._large_family, self.table, large_sets=True)
+                if any("flags" in item.get("table", ()) for item in listing):
+                    self._declare_large_sets(
+                        ""
+                    )  # wakes a dormant table, which takes a transaction of its own
+                emptying, spared = nftforms.clear_except_sets(listing, self._large_sets_in(text))
+                others = nfttool.delete_table_script(self.table, families.keys() - {self._large_family})
                 create(clear + others + emptying, spared)
             except (KernelError, ValueError) as error:
-                log.warning("the table is recreated as a whole", table=self.table, error=str(error))
+                log.debug("the table is recreated as a whole", table=self.table, error=str(error))
             else:
+                self._adopted = True  # another process may have declared the spared sets
                 self._record_loaded_ruleset(text, elements, epoch)
                 return
         create(clear + nfttool.delete_table_script(self.table, families), ())
         self._record_loaded_ruleset(text, elements, epoch)
 
     def _large_sets_in(self, text: str) -> dict[str, SetSpec]:
-        return {name: spec for name, spec in self._large_sets.items() if f"set {PREFIX}{name} " in text}
+        return {name: spec for name, spec in self._large_sets.items() if f" {PREFIX}{name} {{" in text}
 
-    def _fill_large_sets(self, large: Mapping[str, SetSpec]) -> Elements:
-        """Give these sets their initial elements, and return those of the other sets."""
+    def _declare_large_sets(self, text: str) -> None:
+        sets = "".join(set_declarations(self._large_family, self._large_sets_in(text)))
+        with contextlib.suppress(KernelError):  # loading the rules then reports the cause
+            self.socket.run(f"table {self._large_family} {self.table} {{\n{sets}}}\n")
+        self.socket.foreign_change_epoch()  # the kernel does not count a transaction that changes nothing
 
-        @functools.cache
-        def declare() -> None:
-            with contextlib.suppress(KernelError):  # loading the rules then reports the cause
-                self.socket.run(
-                    f"table bridge {self.table} {{\n{''.join(set_declarations('bridge', large))}}}\n"
-                )
+    def _fill_large_sets(self, text: str) -> Elements:
+        """Give the large sets of ``text`` their initial elements, and return those of the other sets."""
+        declare_once = functools.cache(self._declare_large_sets)
 
         def add(learned: LearnedKeys) -> None:
-            declare()
+            declare_once(text)
             self.learn(learned)
 
         return self.initial_elements(self.learned, add)
@@ -657,9 +664,8 @@ class NftTableManager:
         self._extended = ""
         self._objects = []
         for family in families:
-            large_sets = family == "bridge" and bool(self._large_sets)
             try:
-                items = self.socket.listing(family, self.table, large_sets=large_sets)
+                items = self.socket.listing(family, self.table, large_sets=family == self._large_family)
             except ValueError:
                 return _hash(""), None  # unparsable, so these are not the tables that we created
             for item in items:

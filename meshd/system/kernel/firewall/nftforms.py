@@ -72,12 +72,16 @@ def clear_except_sets(
         if kind == "table":
             first.append(f"flush table {value['family']} {value['name']}\n")
         elif kind not in ("rule", "metainfo"):
-            name = value["name"].partition(PREFIX)[2]
-            declared = (kind, value["name"], *map(value.get, ("type", "size", "timeout")))
-            spec = sets.get(name)
-            if spec and declared == ("set", PREFIX + name, [*spec.key], spec.size, spec.timeout_s):
+            name = value["name"].removeprefix(PREFIX)
+            if name != value["name"] and name in sets and _is_declared_as(value, sets[name]):
                 spared.add(name)
             else:
                 command = f"delete {kind} {value['family']} {value['table']} {value['name']}\n"
                 (chains if kind == "chain" else first).append(command)
     return "".join(first + chains), spared
+
+
+def _is_declared_as(listed: Mapping[str, Any], spec: SetSpec) -> bool:
+    is_raw = any(field.startswith("@") for field in spec.key)  # nft's versions list such types differently
+    has_key = is_raw or listed.get("type") == [*spec.key]
+    return has_key and (listed.get("size"), listed.get("timeout")) == (spec.size, spec.timeout_s)
