@@ -34,7 +34,7 @@ class Surroundings(NamedTuple):
     routed: Mapping[bytes, Collection[bytes]] = {}
     host_ports: Collection[bytes] = ()  # the host's own bridge ports, all of whose traffic passes conntrack
     neighbours: Container[bytes] = ()  # the addresses that endpoints may reach without conntrack
-    ended: Mapping[bytes, float] = {}  # by address: how many seconds ago its former endpoint was gone
+    ended: Mapping[bytes, float] = {}  # by address or bridge port: the seconds since its former endpoint
     conntrack_s: float = 0  # how long conntrack certainly keeps an idle, established connection
 
 
@@ -102,7 +102,7 @@ def _is_dead(key: bytes, left_s: float, mark_left_s: float | None, known: Surrou
         return True
     if idle_s <= QUIET_S:
         return False
-    if idle_s > known.ended.get(peer, IDLE_S):
+    if idle_s > min(known.ended.get(peer, IDLE_S), known.ended.get(port, IDLE_S)):
         return True
     is_routed = port in known.routed and (peer not in known.neighbours or peer in known.routed[port])
     if not (is_routed or port in known.host_ports):

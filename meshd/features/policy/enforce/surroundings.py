@@ -25,7 +25,7 @@ _KEY = b"%b%b%b\0\0%b\0\0"  # bridge port, peer, own port, peer's port
 
 
 class EndedEndpoint(NamedTuple):
-    """The former holder of an address."""
+    """The former holder of an address, or of a bridge port's name."""
 
     id: EndpointId
     record: Endpoint
@@ -51,6 +51,7 @@ def collect_surroundings(
         has_router = FORWARDING in effective_permissions(network.options, _permissions(cluster, local))
         for id_ in local:
             port = pack_port_name(names.veth(id_))
+            holders[port] = id_
             if has_pods and id_ not in isolated:
                 pods.add(port)
             if cluster.endpoints[id_].ifname == host_device:
@@ -75,7 +76,7 @@ def collect_surroundings(
         routed=routed,
         host_ports=host_ports,
         neighbours=neighbours,
-        ended={ip: _seconds_since_end(cluster, each, holders.get(ip)) for ip, each in ended.items()},
+        ended={end: _seconds_since_end(cluster, each, holders.get(end)) for end, each in ended.items()},
         conntrack_s=0.9 * established_s,  # an entry that was restored from a dump seems younger than it is
     )
 

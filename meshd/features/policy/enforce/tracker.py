@@ -43,7 +43,7 @@ class ConnectionTracker:
         self._tables = tables
         self._copy = copy
         self._released: set[bytes] = set()
-        self._ended: dict[bytes, EndedEndpoint] = {}  # by address
+        self._ended: dict[bytes, EndedEndpoint] = {}  # by address or bridge port
         self._wake = trio.Event()
         self._dump_at = 0.0
         self._prune_at = 0.0
@@ -56,12 +56,13 @@ class ConnectionTracker:
         clean-up, because a segment cannot open a connection without a SYN.
         """
         cluster = self._cluster
-        if self._tables.tracked and cluster.endpoints.at(endpoint.network, cluster.me):
-            self._ended |= dict.fromkeys(endpoint.ips, EndedEndpoint(id_, endpoint, cluster.clock.now()))
+        ends = [*endpoint.ips]
+        if is_local := endpoint.host == cluster.me:
+            ends.append(connections.pack_port_name(names.veth(id_)))  # a successor may have the same id
+        if self._tables.tracked and (is_local or cluster.endpoints.at(endpoint.network, cluster.me)):
+            self._ended |= dict.fromkeys(ends, EndedEndpoint(id_, endpoint, cluster.clock.now()))
         if self._tables.ports:
-            self._released.update(endpoint.ips)
-            if endpoint.host == cluster.me:
-                self._released.add(connections.pack_port_name(names.veth(id_)))
+            self._released.update(ends)
             self._wake.set()
 
     async def run(self) -> None:
@@ -124,7 +125,7 @@ class ConnectionTracker:
             self._lacked_records = not self._cluster.may_delete_unrecorded()
             known = surroundings.collect_surroundings(self._cluster, self._tables.ports, self._ended)
             since = self._cluster.clock.now() - ENDED_KEPT_S
-            self._ended = {ip: each for ip, each in self._ended.items() if each.noticed_at > since}
+            self._ended = {end: each for end, each in self._ended.items() if each.noticed_at > since}
             await self._delete_entries(self._find_entries_to_evict(dump, known))
 
     async def _resume_restoring(self) -> None:

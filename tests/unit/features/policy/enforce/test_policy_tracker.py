@@ -89,7 +89,7 @@ FACTS = {
     "routed": {pack_port_name(port(ROUTED)): ips(OWN)},
     "host_ports": [pack_port_name(port(HOSTS))],
     "neighbours": {*ips(OWN), *ips(NEIGHBOUR), *ips(REPLACED)},
-    "ended": dict.fromkeys(ips(REPLACED), 1000),
+    "ended": dict.fromkeys((*ips(REPLACED), pack_port_name(port(REPLACED))), 1000),
     "conntrack_s": 4 * DAY_S,
 }
 CASES = {  # bridge port, peer, idle seconds, whether conntrack has the connection, whether it is dead
@@ -102,6 +102,8 @@ CASES = {  # bridge port, peer, idle seconds, whether conntrack has the connecti
     "ended call of the host": (HOSTS, NEIGHBOUR, 900, False, True),
     "ended call to itself": (ROUTED, OWN, 900, False, True),
     "former holder of an address": (ROUTED, REPLACED, 1100, True, True),
+    "former holder of a bridge port": (REPLACED, NEIGHBOUR, 1100, True, True),
+    "next holder of a bridge port": (REPLACED, NEIGHBOUR, 900, False, False),
     "next holder of an address": (ROUTED, REPLACED, 900, False, False),
 }
 
