@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from meshd.errors import KernelError
 from meshd.features.policy.enforce import connections
 from meshd.features.policy.nftables.tracking import IDLE_S
 from meshd.system.kernel.firewall import nfttool
@@ -102,6 +103,30 @@ def test_a_changed_table_is_repaired_around_its_entries(site, scripts, change):
     assert not site.call(flow(4, 3)).completes(False)
     assert "theirs" not in site.host.run("nft", "-t", "list", "ruleset").stdout
     assert not any(PREFILLED in script for script in scripts)
+
+
+@pytest.mark.parametrize("reloads", [False, True], ids=["flush", "saved ruleset"])
+def test_a_second_flush_during_the_repair_loses_no_entry(site, reloads):
+    site.isolate("c4")
+    site.write()
+    saved = site.host.run("nft", "list", "ruleset").stdout
+    forbidden = site.call(flow(2, 3, "udp"))
+    assert forbidden.completes(True)
+    site.isolate("c3")
+    site.write()
+    site.host.call(site.copy.refresh)
+
+    def restore_and_flush(*arguments):
+        site.tables.restore = site.copy.starting
+        found = site.copy.starting(*arguments)
+        site.host.run("nft", "-f", "-", input="flush ruleset\n" + saved * reloads)
+        return found
+
+    site.tables.restore = restore_and_flush
+    with pytest.raises(KernelError):
+        site.flush()
+    site.host.call(lambda: site.in_kernel.repair(deletions=True))
+    assert forbidden.carries(False) == (False, False)
 
 
 def test_a_restored_entry_keeps_its_idle_time(site):

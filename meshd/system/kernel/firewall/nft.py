@@ -23,7 +23,6 @@ The tables are read again only when the kernel's transaction counter shows a cha
 
 import contextlib
 import errno
-import functools
 import hashlib
 import json
 import re
@@ -69,6 +68,7 @@ UNUSED_S = 10.0  # how long an empty set keeps its rules, at least
 _SEAL = re.compile(PREFIX + r"seal_([0-9a-f]{16})_([0-9a-f]{16})(_[0-9a-f]{16}|)\Z")
 _OUTDATED = "outdated"  # stands for the loaded parts while the rules are another version's
 _ADDED = f"{PREFIX}added_"
+_FILLING = f"{PREFIX}filling"  # an empty chain that marks a table while its large sets are being filled
 _EXTENDED = PREFIX + "extended_"
 # The keys in nft's listing that change although the rules do not. Newer versions list a set's "count".
 _VARYING = ("handle", "elem", "count")
@@ -112,9 +112,8 @@ class NftTableManager:
         self._large_sets = {
             name: spec for name, spec in sets.items() if spec.learned and spec.size > LEARNED_SIZE
         }
-        self._large_family = next(
-            (spec.family for spec in self._large_sets.values()), ""
-        )  # all have the same
+        # All large sets of one feature must be in the same family.
+        self._large_family = next((spec.family for spec in self._large_sets.values()), "")
         self._is_feature_table = sets is not SETS
         self.socket = socket or NftSocket(own_events)
         self._declared = re.compile(rf"^\s*(?:add\s+)?table\s+(\w+)\s+{table}(?=\s)", re.MULTILINE)
@@ -249,11 +248,6 @@ class NftTableManager:
         if self.socket.commit(delete):
             # One element that has expired aborts the transaction, so each is added first.
             self.socket.commit([*nftelements.pack_add(self.table, gone, self._sets), *delete], whole=True)
-
-    def expiring(self, name: str) -> dict[SetElementKey, ExpiringElement]:
-        """Return the elements of a dynamic nftables map, with their data and remaining lifetime."""
-        chunks = self._dump(self.table, name)
-        return dict(each for chunk in chunks for each in nftelements.parse_expiring(name, chunk))
 
     def relearn(
         self, old: Mapping[SetElementKey, ExpiringElement], new: Mapping[SetElementKey, ExpiringElement]
@@ -435,7 +429,8 @@ class NftTableManager:
         kerneloptions.check_script_supported(
             self._without_unsupported_statements(text), self.socket.options.missing
         )
-        families = dict.fromkeys([*self._families_with_table(), *self._declared.findall(text)])
+        existing = self._families_with_table()
+        families = dict.fromkeys([*existing, *self._declared.findall(text)])
         # The old tables are deleted and the new ones created in one transaction, so the firewall is never
         # absent.
         clear = ""
@@ -445,49 +440,60 @@ class NftTableManager:
             nfttool.delete_table_script(name, [family])
             for name, family in self._tables_of_old_vxlan_port(elements)
         )
-        initial = self._fill_large_sets(text) if text else {}
+        initial, is_filled = self._fill_large_sets(text) if text else ({}, False)
+        if is_filled:  # this command fails if another program flushes the ruleset, and so the sets, meanwhile
+            clear += f"flush chain {self._large_family} {self.table} {_FILLING}\n"
 
-        def create(clear: str, spared: Container[str]) -> None:
+        def create(deletions: str, spared: Container[str] = ()) -> None:
             learned = initial | self._learned_to_keep(spared) if text else {}
-            self._create_tables(clear, text, elements | self._elements_of_declared_sets(text, learned))
+            self._create_tables(
+                clear + deletions, text, elements | self._elements_of_declared_sets(text, learned)
+            )
 
-        if text and self._large_family in self._families_with_table():
+        if text and (is_filled or self._large_family in existing):
             try:
-                listing = self.socket.listing(self._large_family, self.table, large_sets=True)
-                if any("flags" in item.get("table", ()) for item in listing):
-                    self._declare_large_sets(
-                        ""
-                    )  # wakes a dormant table, which takes a transaction of its own
-                emptying, spared = nftforms.clear_except_sets(listing, self._large_sets_in(text))
-                others = nfttool.delete_table_script(self.table, families.keys() - {self._large_family})
-                create(clear + others + emptying, spared)
-            except (KernelError, ValueError) as error:
-                log.debug("the table is recreated as a whole", table=self.table, error=str(error))
-            else:
+                create(*self._deletions_around_large_sets(text, families))
                 self._adopted = True  # another process may have declared the spared sets
-                self._record_loaded_ruleset(text, elements, epoch)
-                return
-        create(clear + nfttool.delete_table_script(self.table, families), ())
+            except (KernelError, ValueError) as error:
+                if self._large_family not in self._families_with_table():
+                    raise self._foreign_change_error() from None
+                log.debug("the table is recreated as a whole", table=self.table, error=str(error))
+                create(nfttool.delete_table_script(self.table, families))
+        else:
+            create(nfttool.delete_table_script(self.table, families))
         self._record_loaded_ruleset(text, elements, epoch)
+
+    def _deletions_around_large_sets(self, text: str, families: Iterable[str]) -> tuple[str, Container[str]]:
+        """Return the commands that delete all but the large sets that suit ``text``, and those sets."""
+        listing = self.socket.listing(self._large_family, self.table, large_sets=True)
+        if not listing:
+            raise self._foreign_change_error()
+        if any("flags" in item.get("table", ()) for item in listing):
+            # Waking a dormant table takes a transaction of its own.
+            self.socket.run(f"add table {self._large_family} {self.table}\n")
+        emptying, spared = nftforms.clear_except_sets(listing, self._large_sets_in(text))
+        return nfttool.delete_table_script(self.table, {*families} - {self._large_family}) + emptying, spared
 
     def _large_sets_in(self, text: str) -> dict[str, SetSpec]:
         return {name: spec for name, spec in self._large_sets.items() if f" {PREFIX}{name} {{" in text}
 
-    def _declare_large_sets(self, text: str) -> None:
-        sets = "".join(set_declarations(self._large_family, self._large_sets_in(text)))
-        with contextlib.suppress(KernelError):  # loading the rules then reports the cause
-            self.socket.run(f"table {self._large_family} {self.table} {{\n{sets}}}\n")
-        self.socket.foreign_change_epoch()  # the kernel does not count a transaction that changes nothing
-
-    def _fill_large_sets(self, text: str) -> Elements:
-        """Give the large sets of ``text`` their initial elements, and return those of the other sets."""
-        declare_once = functools.cache(self._declare_large_sets)
+    def _fill_large_sets(self, text: str) -> tuple[Elements, bool]:
+        """Fill the large sets of ``text``. Return the other initial elements, and whether it added any."""
+        is_filled = False
 
         def add(learned: LearnedKeys) -> None:
-            declare_once(text)
+            nonlocal is_filled
+            if not is_filled:
+                sets = "".join(set_declarations(self._large_family, self._large_sets_in(text)))
+                with contextlib.suppress(KernelError):  # loading the rules then reports the cause
+                    self.socket.run(
+                        f"table {self._large_family} {self.table} {{\n{sets}\tchain {_FILLING} {{\n\t}}\n}}\n"
+                    )
+                    is_filled = True
             self.learn(learned)
 
-        return self.initial_elements(self.learned, add)
+        initial = self.initial_elements(self.learned, add)
+        return initial, is_filled
 
     def _replace_rules_keeping_sets(self, text: str, elements: Elements, between: str = "") -> None:
         """Replace the rules in one transaction, but leave the learned sets that ``text`` has in place.
