@@ -33,6 +33,7 @@ from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
 
 NAMED_MAX = 5
+PARSED_AT_ONCE = 250  # denied flows per turn of the event loop
 
 
 class DirectedFlows(msgspec.Struct, frozen=True):
@@ -141,11 +142,11 @@ class NetworkPolicyJudge:
                 learned = await self._cluster.reconciler.learned(
                     self.tables, f"denied_{WAYS[direction]}{version}"
                 )
-                found |= {
-                    each: self._parse_denied_element(direction, each, use)
-                    for each, use in learned.items()
-                    if use.packets
-                }
+                for number, (each, use) in enumerate(learned.items(), 1):
+                    if not number % PARSED_AT_ONCE:
+                        await trio.lowlevel.checkpoint()
+                    if use.packets:
+                        found[each] = self._parse_denied_element(direction, each, use)
         return found
 
     def denying(self, flow: history.DeniedFlowKey) -> tuple[str, ...] | None:

@@ -114,12 +114,11 @@ class DeniedFlowRecorder:
                 learned = await cluster.reconciler.learned(tables, name)
                 overflowed |= len(learned) >= DENIED_MAX
                 now = self._unix_time()
-                found |= {
-                    each: (parse_denied_element(each, use), now)
-                    for each, use in learned.items()
-                    if use.packets
-                }
-                await trio.lowlevel.checkpoint()
+                for number, (each, use) in enumerate(learned.items(), 1):
+                    if not number % AT_ONCE:
+                        await trio.lowlevel.checkpoint()
+                    if use.packets:
+                        found[each] = parse_denied_element(each, use), now
             if overflowed:
                 self.history.gaps |= {port.network: began for port in tables.ports.values()}
             others = await self._ctx.other.denied()

@@ -179,12 +179,14 @@ class KernelEventStream:
         return self._queue.popleft()
 
     def _read(self) -> None:
-        """Queue the pending events, reading at most EVENTS_PER_READ datagrams from each socket."""
+        """Queue the pending events, reading about EVENTS_PER_READ of them from each socket."""
         self._has_backlog = False
         for sock, parse in zip(
             self._sockets, (self._parse_rtnetlink_event, self._nftables_event), strict=False
         ):
-            for _ in range(EVENTS_PER_READ):
+            left = EVENTS_PER_READ
+            while left > 0:
+                left -= 1
                 try:
                     size = sock.recv_into(self._buffer)
                 except BlockingIOError:
@@ -201,7 +203,9 @@ class KernelEventStream:
                     # an event for each set element, and a container may publish thousands of ports.
                     continue
                 chunk = bytes(memoryview(self._buffer)[:size])
-                for kind, _, start, end in frames.split_messages(chunk):
+                messages = [*frames.split_messages(chunk)]
+                left -= len(messages) - 1  # nftables puts dozens of events into one datagram
+                for kind, _, start, end in messages:
                     event = parse(kind, chunk, start, end)
                     if event is not None and (self._own or not event.mine):
                         self._queue.append(event)
