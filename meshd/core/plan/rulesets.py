@@ -93,9 +93,9 @@ class Ruleset:
         # Returns an nft script that adds rules to the tables of the given name. Setting it does not recreate
         # the tables, and neither does a release that lacks it. So the rules must be harmless to that release.
         self.extension: Callable[[str], str] | None = None
-        # Returns more such rules, but no sets. A release with the same extension keeps the tables that have
-        # them. Set it together with the first elements that need the rules.
-        self.addition: Callable[[str], str] | None = None
+        # More such scripts, each with a test for the elements that need it. It is loaded with the first of
+        # those. A release with the same extension keeps the tables, so only rules may depend on their sets.
+        self.additions: Mapping[Callable[[str], str], Callable[[SetElementKey], bool]] = {}
         self.reduced: Sequence[ReducedTables] = ()  # smallest first; they get no extension
         self.on_attach = on_attach
         self.from_records = from_records

@@ -107,7 +107,7 @@ def test_the_policys_marks_are_guarded_while_this_cluster_has_its_table(netns, f
 def test_tracking_trusts_a_mark_only_while_the_main_table_guards_it(netns, firewall):
     policy = Ruleset("policy", chains.SETS, chains.CHAINS)
     tracking = firewall.for_feature_tables(policy.name, policy.sets)
-    netns.call(tracking.set, rulesets_without_verdicts(policy)[0].text(tracking.table), {})
+    netns.call(tracking.set, rulesets_without_verdicts(policy, ())[0].text(tracking.table), {})
     for command in ("add", "delete"):
         netns.run("nft", f"{command} table inet meshd_kubeproxy")
         netns.call(firewall.follow_tables)

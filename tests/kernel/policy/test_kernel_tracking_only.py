@@ -17,7 +17,7 @@ from meshd.core.plan.elements import SetElementKey
 from meshd.core.plan.reserved_numbers import CONNECTION_LOG_GROUP, HEALTH_CHECK_PRIORITY
 from meshd.core.plan.service_devices import SERVICES_MAC
 from meshd.features.policy.enforce import connections
-from meshd.features.policy.nftables import trackingonly
+from meshd.features.policy.nftables import amendments, trackingonly
 from meshd.features.policy.nftables.reusedports import LINGER_S
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S
 from meshd.system.kernel.firewall import nflog
@@ -79,9 +79,12 @@ def conversation(random, version, peer):
     """Yield the sender and the bytes of some frames between the endpoint and a peer."""
     own, icmp = ips(2)[version == 6], 1 if version == 4 else 58
     protocol = random.choice([TCP] * 8 + [UDP, SCTP, GRE, icmp])
+    sent = 2 * int.from_bytes(peer[-2:], "big")  # the rules tell peers apart by their sequence numbers
     for outbound, flags in segments(random):
         order = 1 if outbound else -1
-        body = struct.pack("!HHIIBB6x", *(80, 6000)[::order], 1, random.choice([1, 1, 2]), 0x50, flags)
+        body = struct.pack(
+            "!HHIIBB6x", *(80, 6000)[::order], sent, sent + random.choice([0, 0, 1]), 0x50, flags
+        )
         if protocol == icmp:
             body = bytes([random.choice([0, 3, 8, 13] if version == 4 else [1, 128, 129, 135])]) + bytes(19)
         ends, later_fragment = b"".join((own, peer)[::order]), random.random() < 0.03
@@ -102,7 +105,9 @@ def conversation(random, version, peer):
 def test_both_forms_record_the_same_entries_and_log_the_same_changes(make_netns, versions, seed):
     random, tables, filled = Random(seed), Model().tables, set()
     scripts = (
-        tables.text("meshd_policy") + tables.extension("meshd_policy"),
+        tables.text("meshd_policy")
+        + tables.extension("meshd_policy")
+        + amendments.nft_script("meshd_policy"),
         tables.reduced[6 in versions].text("meshd_policy"),
     )
     with contextlib.ExitStack() as stack:

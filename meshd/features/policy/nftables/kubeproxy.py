@@ -8,7 +8,8 @@ names of the chains that it describes, in either table.
 allows that address, the verdict waits until br_netfilter has translated it. The packet is then judged by its
 backend. It is too late for refusal.py by then, so ``isolate --reject`` answers with an ICMP error; the
 kernel would not translate a reset. If the address was no ClusterIP, the set ``untranslated`` notes that, and
-later packets get the usual answer.
+later packets get the usual answer. A segment that conntrack finds invalid is not translated. It gets the
+priority UNDECIDED, so that forgotten.py does not reset its connection.
 
 ``vouch``: the bridge sees a backend's reply under another address than the request, so it would take the
 reply for a new flow. Replies are marked instead. They exist only if a request has passed.
@@ -45,6 +46,7 @@ from meshd.features.policy.nftables.templates import (
     OUT,
     PORT,
     PROTOCOL,
+    UNDECIDED,
     VERSIONS,
     declare_dynamic_set,
     render,
@@ -131,6 +133,7 @@ _INET_CHAINS = f"""
 	}}
 
 	chain m_deferred {{
+		ct state invalid meta priority set {UNDECIDED}
 		ct direction original meta priority set {DEFERRED_TRACKED}
 		ct status dnat ct direction original meta priority set {DEFERRED_TRANSLATED}
 	}}

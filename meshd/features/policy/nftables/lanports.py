@@ -9,7 +9,7 @@ of groups.py, under a MAC that no sender can have.
 
 from collections.abc import Collection, Iterator
 
-from meshd.core.plan.elements import SetElementKey
+from meshd.core.plan.elements import IFNAME_BYTES, SetElementKey
 from meshd.core.plan.portranges import PROTOCOLS
 from meshd.core.plan.rulesets import Ruleset
 from meshd.core.state.families import ip_version_of
@@ -32,6 +32,11 @@ def nft_script(table: str) -> str:
     """Return the nft script that adds the rules to the policy's table."""
     roles = (template_vars(way, version, OUT) for way in BACK for version in VERSIONS)
     return "".join(render(_RULES, each, insert=f"insert rule {FAMILY} {table}") for each in roles)
+
+
+def is_verdict(element: SetElementKey) -> bool:
+    """Return whether a set element needs these rules."""
+    return element.set.startswith((_ALLOWED, _DENIED)) and element.key.startswith(_NO_MAC, IFNAME_BYTES)
 
 
 def verdict_elements(

@@ -78,8 +78,18 @@ _LATER = """
 	}
 """
 
+# Part of amendments.py. Only an open TCP connection keeps its caller for _KEPT_S, or short calls would fill
+# the map. An update does not change an element's address.
+EXPIRY = """
+	chain m_expire_caller_$here {
+		meta l4proto tcp $flow @m_open_in$v return
+		$cls set $connection update @m_masqueraded$v { $cls timeout ${flow_s}s : $peer }
+		$cls set $passes
+	}
+"""
 
-def _connection_hash_key(way: str, version: int) -> str:
+
+def connection_hash_key(way: str, version: int) -> str:
     """Return the key of the map ``masqueraded``: a hash, as nft 1.0.6 cannot add a key of several fields."""
     said = template_vars(way, version)
     fields = (said["device"], "meta l4proto", said["own_port"], said["peer_port"])
@@ -99,7 +109,7 @@ def caller_match_expressions(way: str, version: int) -> dict[str, str]:
         host = f'iifname != "{names.VETH[0]}*" {peer}'
         return {"from_host": host, "masqueraded": f"{host} {unmask} meta priority map @m_callers{version}"}
     known = (
-        f"meta priority set {_connection_hash_key(way, version)} {unmask} "
+        f"meta priority set {connection_hash_key(way, version)} {unmask} "
         f"meta priority map @m_masqueraded{version}"
     )
     return {"masqueraded": f"meta pkttype host {peer} {known}"}
@@ -116,7 +126,7 @@ def render_chains() -> str:
         for way in BACK:
             template = _LATER + (_FIRST if way == IN else "")
             text += render(
-                template, template_vars(way, version, IN), connection=_connection_hash_key(way, version)
+                template, template_vars(way, version, IN), connection=connection_hash_key(way, version)
             )
     return text
 

@@ -5,7 +5,7 @@ Each need is an element of the set ``tracking``, from which the reconciler choos
 come and go cause no reloads.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from meshd.core.plan import names
 from meshd.core.plan.rulesets import ReducedTables, Ruleset
@@ -18,13 +18,13 @@ TRACKING, VERDICTS, IPV6 = 1, 2, 6
 UNKNOWN_NETWORK = b""  # stands for the networks of containers that have no endpoint record
 
 
-def rulesets_without_verdicts(ruleset: Ruleset) -> list[ReducedTables]:
-    """Return the forms of the tables that give no verdicts."""
+def rulesets_without_verdicts(ruleset: Ruleset, resolvers: Sequence[str]) -> list[ReducedTables]:
+    """Return the forms of the tables that give no verdicts, for a host with these DNS servers."""
     return [
         ReducedTables(
             frozenset(ruleset.key("tracking", need) for need in needs),
             trackingonly.required_set_specs(versions),
-            {FAMILY: trackingonly.render_chains(versions)},
+            {FAMILY: trackingonly.render_chains(versions, resolvers)},
         )
         for needs, versions in (([TRACKING], [4]), ([TRACKING, IPV6], [4, 6]))
     ]

@@ -22,7 +22,7 @@ from meshd.features.policy.nftables.templates import (
 )
 from meshd.features.policy.nftables.tracking import IDLE_S
 
-_FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
+FIRST_CLIENT_PORT = 32768  # the start of Linux's default ip_local_port_range
 
 ROLE_SETS = ("serving", "calling")
 SETS = {
@@ -33,12 +33,12 @@ SETS = {
 _ROLES = f"""
 	chain m_roles {{
 		tcp flags & ack == ack goto m_server
-		tcp sport >= {_FIRST_CLIENT_PORT} delete @m_serving {{ iifname . tcp sport }} return
+		tcp sport >= {FIRST_CLIENT_PORT} delete @m_serving {{ iifname . tcp sport }} return
 		add @m_calling {{ iifname . tcp sport }}
 	}}
 
 	chain m_server {{
-		tcp sport < {_FIRST_CLIENT_PORT} delete @m_calling {{ iifname . tcp sport }} return
+		tcp sport < {FIRST_CLIENT_PORT} delete @m_calling {{ iifname . tcp sport }} return
 		add @m_serving {{ iifname . tcp sport }}
 	}}
 """
@@ -66,6 +66,6 @@ def render_chains() -> str:
         for version in VERSIONS:
             served, called = (template_vars(way, version, opened) for opened in BACK)
             roles = {"served": served["role"], "called": called["role"]}
-            text += render(_ADOPT, template_vars(way, version), client=_FIRST_CLIENT_PORT, **roles)
+            text += render(_ADOPT, template_vars(way, version), client=FIRST_CLIENT_PORT, **roles)
             text += render(_ADOPTED, served) + render(_ADOPTED, called)
     return text

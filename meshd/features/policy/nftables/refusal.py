@@ -118,6 +118,20 @@ INET_CHAINS = f"""
 	}}
 """
 
+# Part of amendments.py. In a zone for one direction, conntrack would take a server's segment for a reply on
+# its own connection, and not translate it. So TCP gets the zone in both directions, and so does the reset.
+TCP_ZONE = f"""\
+table inet $table {{
+	chain m_reset_zone {{
+		type filter hook output priority raw + 10; policy accept;
+		th sport != 0 accept
+		meta l4proto tcp ip saddr {_V4} ct zone set {REFUSAL_ZONE}
+		meta l4proto tcp ip6 saddr {_V6} ct zone set {REFUSAL_ZONE}
+	}}
+}}
+insert rule inet $table m_zone {_REFUSED} meta l4proto tcp ct zone set {REFUSAL_ZONE} accept
+"""
+
 
 def render_chains() -> str:
     """Return the chains of the bridge table, and the sets that only they use."""

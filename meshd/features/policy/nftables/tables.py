@@ -16,7 +16,7 @@ from meshd.features.policy.model.decide import EGRESS, INGRESS, EnforcementMode
 from meshd.features.policy.model.peers import peer_from_endpoint
 from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
 from meshd.features.policy.model.requests import refuse_policy_evasion
-from meshd.features.policy.nftables import groups, hostreplies, lanports, masqueraded, reusedports
+from meshd.features.policy.nftables import amendments, groups, hostreplies, lanports, masqueraded, reusedports
 from meshd.features.policy.nftables.chains import CHAINS, IN, OUT, SETS
 from meshd.features.policy.nftables.classes import (
     IsolatedAddress,
@@ -58,7 +58,8 @@ class PolicyTables(Ruleset):
     ) -> None:
         super().__init__("policy", SETS, CHAINS, on_attach=self._attaching)
         self.extension = lambda table: hostreplies.nft_script(table) + reusedports.nft_script(table)
-        self.reduced = rulesets_without_verdicts(self)
+        self.additions = {amendments.nft_script: lambda _: True, lanports.nft_script: lanports.is_verdict}
+        self.reduced = rulesets_without_verdicts(self, ())
         self.ports: dict[EndpointId, IsolatedPort] = {}
         self.leaving: set[str] = set()
         """The bridge ports of removed endpoints. They stay isolated until ``port_deleted`` is called."""
@@ -90,6 +91,7 @@ class PolicyTables(Ruleset):
         self._stale_ports: set[EndpointId] = set()
         self._stale_isolations: set[NetworkId] = set()
         self._stale_networks: set[NetworkId] = set()
+        self._has_lan_verdicts = False
         self._resolvers: tuple[str, ...] = ()
         self._put_resolvers: tuple[str, ...] = ()
         policies.listeners.append(self._policy_changed)
@@ -147,8 +149,10 @@ class PolicyTables(Ruleset):
 
     def set_resolvers(self, resolvers: Iterable[str]) -> None:
         """Set the DNS servers of this host, which every endpoint may query."""
-        self._resolvers = tuple(resolvers)
-        if self._elements:
+        resolvers = tuple(resolvers)
+        if resolvers != self._resolvers:
+            self._resolvers = resolvers
+            self.reduced = rulesets_without_verdicts(self, resolvers)
             self.defer_until_next_write(self._flush)
 
     def port_deleted(self, name: str) -> None:
@@ -240,7 +244,7 @@ class PolicyTables(Ruleset):
             if update.service:
                 self._put_service(update.network, update.service)
             self._schedule_network_update(update.network)
-            if self.addition:
+            if self._has_lan_verdicts:
                 self.lan_ports_changed()
 
     @contextlib.contextmanager
@@ -318,7 +322,7 @@ class PolicyTables(Ruleset):
         for side in (each for each in port.sides if each.way == OUT):
             wanted += lanports.verdict_elements(self, policy, side, self.lan_ports(port.network))
         if wanted:
-            self.addition = lanports.nft_script
+            self._has_lan_verdicts = True
         self.put(("lan", port.name), dict.fromkeys(wanted, b""))
 
     def _put_multicast_rules(self, id_: NetworkId) -> None:

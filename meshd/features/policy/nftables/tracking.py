@@ -3,6 +3,7 @@
 They run on every endpoint's bridge port, isolated or not, because an isolation must know the connections that
 are older than itself. They end in the chains ``request`` and ``reply`` of chains.py, which judge the packet.
 Until a host has an isolation, the shorter rules of trackingonly.py fill the same sets.
+amendments.py inserts further rules into these chains.
 Each paragraph below begins with the names of the chains that it describes.
 
 ``tcp``, ``control``, ``establish``: a SYN puts a connection into the set ``brief``, and the opener's next
@@ -23,6 +24,7 @@ existing flow alive too, or a server that goes on sending would become its opene
 one container can create. A flow beyond the limit for lasting entries gets a brief one.
 
 ``unsettled``: a TCP segment without an entry passes only if it would whichever end had opened the connection.
+forgotten.py resets the others.
 
 ``passed``, ``error``: an ICMP error passes if the packet that it quotes has just passed the other way. nft
 gives quoted fields no type, so they cannot be looked up in the sets of connections.

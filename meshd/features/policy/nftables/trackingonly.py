@@ -1,8 +1,10 @@
 """The policy's nftables table on a host without isolated endpoints. No I/O.
 
 These rules give no verdicts. They only fill the sets of tracking.py and reusedports.py, exactly as the rules
-there do for a bridge port that is not isolated, and those modules explain each step. The first isolation
-replaces the rules and keeps the sets. tests/kernel/policy/test_kernel_tracking_only.py compares the two.
+there and in amendments.py do for a bridge port that is not isolated, and those modules explain each step. The
+first isolation replaces the rules and keeps the sets. tests/kernel/policy/test_kernel_tracking_only.py
+compares the two. The host's resolvers are part of the rules, because an upgrade that adds a set recreates the
+table.
 
 A TCP segment with data leaves after one test. A bare ACK needs lookups: it completes a handshake, restores a
 connection whose reset was ignored, and keeps an idle connection's entry from expiring.
@@ -14,14 +16,15 @@ IP version has its own chains.
 """
 
 from collections.abc import Sequence
+from ipaddress import ip_address
 
 from meshd.core.plan import marks, names
 from meshd.core.plan.elements import SetSpec
 from meshd.core.plan.reserved_numbers import HEALTH_CHECK
 from meshd.core.plan.service_devices import SERVICES_MAC
-from meshd.features.policy.nftables import reusedports, tracking
+from meshd.features.policy.nftables import hairpins, reusedports, tracking
 from meshd.features.policy.nftables.chains import PORTED, SETS, TO_SERVICES
-from meshd.features.policy.nftables.templates import BACK, render, template_vars
+from meshd.features.policy.nftables.templates import BACK, IN, render, template_vars
 from meshd.features.policy.nftables.tracking import log_statement
 from meshd.model import text_mac
 
@@ -98,6 +101,7 @@ _PACKET = """
 	}
 
 	chain m_remember_$way {
+		meta l4proto udp $peer_port 53 $peer { $resolvers } return
 		[in] update @m_lasting_rates$v { $peer limit rate over $lasting_rate } goto m_briefly_$way
 		update @m_lasting_rates_$way { $device limit rate over $lasting_total } goto m_briefly_$way
 		meta l4proto udp add @m_flows_$way$v { $flow } $log_flow return
@@ -120,6 +124,7 @@ _TCP = """
 		[6] frag frag-off != 0 return
 		[in] $cls $health update @m_checks$v { $flow } $cls set $passes return
 		$is_opening goto m_syn_$here comment "SYN"
+		[out] $apply_fin
 		$is_control goto m_control_$here comment "SYN-ACK, FIN or RST"
 		$flow @m_open_$way$v $flow != @m_reused$v update @m_open_$way$v { $flow } return
 		$flow @m_open_$back$v $flow != @m_reused$v update @m_open_$back$v { $flow } return
@@ -127,6 +132,7 @@ _TCP = """
 	}
 
 	chain m_syn_$here {
+		[out] $peer_port 53 $peer $name_server return
 		[in] update @m_brief_rates$v { $peer limit rate over $brief_rate } return
 		update @m_brief_rates_$way { $device limit rate over $brief_total } return
 		update @m_brief_$way$v { $any_flow }
@@ -138,6 +144,9 @@ _TCP = """
 		$no_rst $any_flow @m_brief_$way$v jump m_establish_$here
 		$flow @m_open_$way$v jump m_end_$request
 		$flow @m_open_$back$v goto m_end_$reply
+		$has_rst $any_flow @m_brief_$way$v $any_flow != @m_brief_$back$v $flow != @m_open_$way$v \
+$flow != @m_closed_$back$v add @m_closed_$way$v { $flow }
+		[in] $is_own_reply goto m_end_own_call$v
 	}
 
 	chain m_answered_$here {
@@ -158,6 +167,7 @@ _TCP = """
 
 _END = """
 	chain m_end_$role {
+		[in reply] $note_fin
 		$flow @m_reused$v update @m_reused$v { $flow } goto m_linger_$role
 		$no_rst $flow != @m_half_$back$v add @m_half_$way$v { $flow } return
 		$has_rst update @m_brief_$opened$v { $any_flow }
@@ -179,7 +189,7 @@ def required_set_specs(versions: Sequence[int]) -> dict[str, SetSpec]:
     return {name: SETS[name] for name in ("tracking", "unsure", *used)}
 
 
-def render_chains(versions: Sequence[int]) -> str:
+def render_chains(versions: Sequence[int], resolvers: Sequence[str]) -> str:
     """Return the chains for these IP versions, and the sets that only they use."""
     text = (
         tracking.render_rate_limit_sets(versions)
@@ -188,17 +198,21 @@ def render_chains(versions: Sequence[int]) -> str:
     )
     text += _HOOKS.replace("$data", f'{_IS_DATA} {_IS_TCP[max(versions)]} accept comment "TCP data"')
     for way, back in BACK.items():
-        text += _render_shared(_PACKET, way, versions)
+        text += _render_shared(_PACKET, way, versions, resolvers)
         for version in versions:
             text += render(_TCP + _END, _tracking_template_vars(way, version, way)) + render(
                 _END, _tracking_template_vars(way, version, back)
             )
-    return text
+    return text + "".join(render(hairpins.END_OWN_CALL, template_vars(IN, each)) for each in versions)
 
 
-def _render_shared(template: str, way: str, versions: Sequence[int]) -> str:
+def _render_shared(template: str, way: str, versions: Sequence[int], resolvers: Sequence[str]) -> str:
     """Fill in chains that the IP versions share. A rule that names a version is repeated for each."""
     each_version = [_tracking_template_vars(way, version, way) for version in versions]
+    # Packing an address removes its scope.
+    servers = {ip_address(ip_address(each).packed) for each in (*names.NAME_SERVERS, *resolvers)}
+    for version, said in zip(versions, each_version, strict=True):
+        said["resolvers"] = ", ".join(sorted(str(each) for each in servers if each.version == version))
     families = "{ " + ", ".join(said["ip"] for said in each_version) + " }"
     return "".join(
         "".join(dict.fromkeys(render(line, said, families=families) for said in each_version))
@@ -218,6 +232,9 @@ def _tracking_template_vars(way: str, version: int, opened: str) -> dict[str, st
     return said | {
         "is_tcp": _IS_TCP[version],
         "delete_halves": render("delete @m_half_in$v { $flow } delete @m_half_out$v { $flow }", said),
+        "note_fin": hairpins.NOTE_FIN,
+        "apply_fin": render(hairpins.APPLY_FIN, said),
+        "is_own_reply": render(hairpins.IS_OWN_REPLY, said),
         "ported": PORTED,
         "health": HEALTH_CHECK,
         "vouched": str(marks.POD_VERDICT),

@@ -1,6 +1,6 @@
 """Keeps one feature's nftables tables in the kernel, as its Ruleset declares them (plan/rulesets.py)."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from meshd.core.plan import elements
 from meshd.core.plan.changes.findings import WHY_ABSENT, WHY_STALE
@@ -28,6 +28,7 @@ class RulesetTables:
                 self._text,
                 *(form.text(self._firewall.table) for form in ruleset.reduced),
             ]
+        self._additions: set[Callable[[str], str]] = set()  # those that an element has needed
         self._wanted: Elements = {}
         # The nftables set elements that were in the kernel at start-up and that the feature has not asked for
         # since. None until the sets have been read.
@@ -64,7 +65,7 @@ class RulesetTables:
         if self._inherited:
             for element in changes:
                 self._inherited.pop(element, None)
-        self._choose_smallest_ruleset()
+        self._choose_smallest_ruleset(puts)
         written = self._written
         self._written = False
         if written and not self._must_compare and existed and self._is_needed():
@@ -158,7 +159,7 @@ class RulesetTables:
         families = (self._reduced or self._ruleset).chains
         return NFT, " and ".join(f"table {each} {self._firewall.table}" for each in families)
 
-    def _choose_smallest_ruleset(self) -> None:
+    def _choose_smallest_ruleset(self, new: Collection[SetElementKey]) -> None:
         """Choose the smallest form of the tables that takes the wanted and the inherited elements."""
         ruleset = self._ruleset
         firewall = self._firewall
@@ -170,13 +171,18 @@ class RulesetTables:
             self._reduced = reduced
             self._chains = chains
             self._text = (reduced or ruleset).text(firewall.table)
+            if reduced and self._text not in firewall.forms:  # the feature has changed the form's rules
+                firewall.forms = [*firewall.forms, self._text]
             firewall.extension = ""
             self._must_compare = True
         if ruleset.extension and not (reduced or firewall.extension):
             firewall.extension = ruleset.extension(firewall.table)
             self._must_compare = True
-        if ruleset.addition and not firewall.addition:
-            firewall.addition = ruleset.addition(firewall.table)
+        needed = {script for script, needs in ruleset.additions.items() if any(map(needs, new))}
+        if not reduced and needed - self._additions:
+            self._additions |= needed
+            scripts = (each(firewall.table) for each in ruleset.additions if each in self._additions)
+            firewall.addition = "".join(scripts)
             self._must_compare = True
 
     def _is_needed(self) -> bool:
@@ -186,7 +192,7 @@ class RulesetTables:
         """Bring the nftables tables to the desired state in one transaction, and return what had differed."""
         if self._inherited is None:
             self._inherited = {each: data for each, data in self.held().items() if each not in self._wanted}
-            self._choose_smallest_ruleset()
+            self._choose_smallest_ruleset(self._inherited)
         wanted = self._inherited | self._wanted
         self._must_compare = False
         text, have = self._firewall.current(self._text)
