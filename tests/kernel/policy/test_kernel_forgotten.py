@@ -4,10 +4,11 @@ import socket
 
 import pytest
 
+from meshd.features.policy.domains.lookups import LAPSED, EndpointDnsAnswers
 from meshd.features.policy.nftables.chains import RESTORING
 from tests.support.forgetting import TABLE, assert_senders_are_reset, forget
-from tests.support.policy import REMOTE
-from tests.support.policy_bridge import HOST, LIMIT_S, OUTSIDE, TCP_REPAIR, flow, waiting
+from tests.support.policy import REMOTE, id_of
+from tests.support.policy_bridge import ADDRESSES, HOST, LIMIT_S, OUTSIDE, TCP_REPAIR, flow, waiting
 from tests.support.safety import promise
 
 
@@ -66,6 +67,27 @@ def test_caller_that_only_the_reverse_rule_covers_gets_no_answer(site, egress):
         assert not waiting(probes[-1], 0.7)  # it retransmits meanwhile
         assert not any(map(waiting, probes))
         assert not any(waiting(each.accepted) for each in calls[:-2])
+
+
+def test_forgotten_connection_to_a_domain_is_reset_after_its_answer_has_lapsed(site):
+    isolate(site, "c3")
+    site.allow("c3", "domain:example.org", "80/tcp")
+    site.write()
+
+    def answer(until):
+        site.tables.lookups = {id_of(3): (answers := EndpointDnsAnswers())}
+        for ip in ADDRESSES[OUTSIDE]:
+            site.tables.resolved_names_changed(id_of(3), answers.add(ip, "example.org", until))
+        site.write()
+
+    answer(until=1)
+    pairs = [
+        (each.client, each.accepted)[::order] for order in (1, -1) for each in opened(site, (3, OUTSIDE))
+    ]
+    answer(until=LAPSED)
+    forget(site.host)
+    end_grace(site)
+    assert_senders_are_reset(pairs)
 
 
 def test_resets_wait_until_a_large_copy_is_restored(site):

@@ -36,7 +36,10 @@ _WITHIN = {
         "$device @m_legacy": (
             "[out] iifname . $own . $own_port . $peer_port @m_closed_in$v goto m_own_call$v"
         ),
-        "$device @m_unsure": "$device != @m_unsure $cls != $undecided goto m_unknown_$here",
+        "$device @m_unsure": (
+            "$device != @m_unsure $cls != $undecided goto m_unknown_$here\n"
+            "[out] iifname @m_proxied $cls != $undecided update @m_forgotten$v { $flow }"
+        ),
     },
     "m_unmasked_$role": {
         "jump m_ask_$role": "meta l4proto != tcp jump m_expire_caller_$here",
