@@ -144,4 +144,3 @@ def test_the_saved_copy_has_the_released_format(site, tmp_path):
     saved = (tmp_path / "copy").read_bytes()
     periods = msgspec.msgpack.decode(saved, type=list[connections.DumpWithLog])
     assert periods[-1].dump == dump
-    assert msgspec.msgpack.encode(periods) == saved

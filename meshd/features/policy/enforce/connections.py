@@ -20,7 +20,6 @@ from collections.abc import Callable, Collection, Container, Iterable, Iterator,
 from operator import itemgetter
 from pathlib import Path
 
-import msgpack
 import msgspec
 import structlog
 
@@ -49,6 +48,8 @@ UNFINISHED = SetElementKey("totals", elements.encode(SETS["totals"].key, [RESTOR
 
 _PORTED = {*elements.PROTOCOLS.values()}
 _IPV6_FRAGMENT = 44
+_ARRAY = b"\xdd"  # MessagePack's "array 32"
+_MAP = b"\xdf"  # and its "map 32"
 _Entry = tuple[str, bytes, float]  # a set, a key, and the seconds until it expires
 
 
@@ -236,15 +237,15 @@ def parse_dumped_set(dump: Mapping[str, Iterable[bytes]], name: str) -> Iterator
 
 
 def _encode_in_pieces(periods: Sequence[DumpWithLog]) -> Iterator[bytes]:
-    """Encode the copy as msgspec would, but without holding it in memory a second time."""
-    packer = msgpack.Packer()
-    yield packer.pack_array_header(len(periods))
+    """Encode the copy as MessagePack, without holding it in memory a second time."""
+    encode = msgspec.msgpack.encode
+    yield _ARRAY + len(periods).to_bytes(4)
     for dump, *rest in map(msgspec.structs.astuple, periods):
-        yield packer.pack_array_header(1 + len(rest)) + packer.pack_map_header(len(dump))
+        yield _ARRAY + (1 + len(rest)).to_bytes(4) + _MAP + len(dump).to_bytes(4)
         for name, chunks in dump.items():
-            yield packer.pack(name) + packer.pack_array_header(len(chunks))
-            yield from map(packer.pack, chunks)
-        yield from map(packer.pack, rest)
+            yield encode(name) + _ARRAY + len(chunks).to_bytes(4)
+            yield from map(encode, chunks)
+        yield from map(encode, rest)
 
 
 def _batches(entries: Iterator[_Entry]) -> Iterator[LearnedKeys]:
