@@ -164,6 +164,7 @@ async def _serve(
         for unserved in passed.close():
             log.warning("ignoring an unused socket passed by systemd", name=unserved)
         notify("STATUS=reading and adopting the kernel's state")
+        features.dns.resolver.reload_host_resolvers()  # the tracking rules name them
         await cluster.reconciler.start()
         nursery.start_soon(cluster.reconciler.run)
         cluster.forwarding = await cluster.reconciler.in_kernel_thread(cluster.kernel.forwarding)

@@ -153,7 +153,7 @@ class Resolver:
     async def _serve(self, sockets: Sequence[socket.socket], flows: Flows) -> None:
         udp = sorted((sock for sock in sockets if sock.type == socket.SOCK_DGRAM), key=lambda s: s.family)
         tcp = [sock for sock in sockets if sock.type == socket.SOCK_STREAM]
-        self._reload_host_resolvers()
+        self.reload_host_resolvers()
         await self.directory.load()
         # The limits below leave half of the file descriptors for other work.
         descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -189,7 +189,7 @@ class Resolver:
         self._refused["isolated"] += 1
         return Route([], flow)
 
-    def _reload_host_resolvers(self) -> bool:
+    def reload_host_resolvers(self) -> bool:
         """Read the host's resolvers. Return whether they have changed."""
         settings = self._cluster.settings
         changed = self._resolvers.refresh(self._run_dir, settings.dns.upstream)
@@ -232,7 +232,7 @@ class Resolver:
                 with trio.move_on_at(wakeups.aligned_deadline_after(BEAT_S)):
                     await self._cluster.activity.wait_for_activity()  # an attach ends this before it returns
                 if not self._stopping and (
-                    self._reload_host_resolvers() or not self._is_idle_without_clients()
+                    self.reload_host_resolvers() or not self._is_idle_without_clients()
                 ):
                     self.reinstall_redirect()
                 continue
@@ -240,7 +240,7 @@ class Resolver:
                 sock.bind((address, 0))  # fails if the address is not local, so no heartbeat leaves the host
                 sock.sendto(b"", (address, 53))  # raises PermissionError when the redirect's rule takes it
             await trio.sleep_until(wakeups.aligned_deadline_after(BEAT_S))
-            if not self._stopping and self._reload_host_resolvers():
+            if not self._stopping and self.reload_host_resolvers():
                 self.reinstall_redirect()
 
     async def _start_redirect(self) -> None:

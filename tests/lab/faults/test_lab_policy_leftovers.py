@@ -72,6 +72,16 @@ def shop(lab2, overlay, attach):
 
 
 @ISOLATED
+def test_restart_leaves_the_rules_in_place(shop, isolated):
+    shop.isolate(isolated)
+    before = table(shop.host)
+    shop.host.stop()
+    shop.host.start()
+    shop.host.wait_in_sync()
+    assert table(shop.host) == before
+
+
+@ISOLATED
 @pytest.mark.parametrize("is_backend", [False, True], ids=["alone", "backend"])
 def test_closed_calls_that_the_bridge_redirects_leave_no_entries(lab2, shop, isolated, is_backend):
     set_br_netfilter(lab2, True)
