@@ -139,6 +139,7 @@ def test_packets_that_belong_to_no_connection_do_not_arrive(site):
     site.host.run(
         "nft", "flush set bridge meshd_policy m_unsure"
     )  # a daemon creates the table before the ports
+    site.host.run("nft", "flush chain bridge meshd_policy m_loaded")  # no grace, in which all is dropped
     ours, theirs = call.flow[:2]
     own_port = call.client.getsockname()[1]
 

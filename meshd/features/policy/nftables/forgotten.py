@@ -11,7 +11,8 @@ reset its server, whose segments still arrive if kubeproxy.py vouches for them.
 endpoint's kernel can tell, so the segment becomes a SYN-ACK, whose data TCP discards. An open socket answers
 with an ACK (RFC 5961), and is reset for it. The set ``forgotten`` then lets the peer be reset too. Without a
 socket, the kernel answers with a reset, which is dropped. ``tcp flags set`` does not work on all kernels, so
-the rule writes the raw byte, and balances the checksum in the unused urgent pointer.
+the rule writes the raw byte, and balances the checksum in the unused urgent pointer. This needs an egress
+rule for that peer and port. Without an egress isolation, anybody's segments would reach the endpoint.
 
 ``loaded``, ``wait``: a saved ruleset has old entries until the daemon restores its copy, so resets wait for
 GRACE_S after the rules are loaded. A ``limit`` detects that, because nft does not save its state. It admits
@@ -76,6 +77,7 @@ INCOMING = """
 		$cls != $passes $cls set $device . $peer map @m_lapsed$v jump m_match_$reply
 		$cls != $passes drop
 		$flow @m_forgotten$v goto m_reset_$here
+		$device != @m_enforced_out drop
 		$device . $own_port @m_serving drop
 		$own_port < $first_client_port $device . $own_port != @m_calling drop
 		meta pkttype { broadcast, multicast } drop
