@@ -184,7 +184,7 @@ ON_HOST = (
     ),
     *_meshd_claims(
         ResourceKind.PACKET_PRIORITY,
-        (range(1, 9), "Intermediate results and counters of the policy"),
+        (range(1, 10), "Intermediate results and counters of the policy"),
         (parse_packet_priority(reserved_numbers.FORWARDED_QUERY), "A DNS query that a container forwards"),
         (reserved_numbers.HEALTH_CHECK_PRIORITY, "A health check"),
         (

@@ -72,7 +72,7 @@ OVERFLOW = 7
 """The key of the nftables set element that counts the connections which got no lasting entry."""
 EXACT_REPLIES = 8
 """The class of no peer. A bridge port that admits it gets the rules of hostreplies.py."""
-RESTORING = 0xF0
+RESTORING = 9
 """The key of the element that ``totals`` has while the daemon restores TCP entries after a flush."""
 FIRST_CLASS = 0x10000
 """The lowest number that can identify a class of peers (remote ends that the policy treats alike).
