@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support import dockers
+from tests.support import dockers, openssh
 
 UP = "meshctl compose up --timeout 90s"
 numbers = itertools.count(1)
@@ -53,6 +53,11 @@ def place(folders, *settings, **services):
     write(folders, "placement.toml", "\n".join(['default = "host1"', *settings, "[services]", *table]))
 
 
+def as_deploy(line):
+    """Return a line that runs ``line`` as the ordinary user of the fixture ``sshd``."""
+    return f"sudo -u {openssh.USER} env -u SUDO_USER -u SUDO_UID -u SUDO_GID sh -c {shlex.quote(line)}"
+
+
 def at_once(folders, line):
     with ThreadPoolExecutor() as pool:
         return [*pool.map(lambda each: each(line), folders)]
@@ -65,6 +70,14 @@ def lab(tmp_path_factory):
         yield made
     for host in made.hosts:
         host.stop()  # reaps a daemon that a test has restarted
+
+
+@pytest.fixture(scope="module")
+def sshd(lab, tmp_path_factory):
+    """Let root and the ordinary user deploy, who may use sudo, log in from each host to each host."""
+    openssh.install(lab.hosts, tmp_path_factory.mktemp("keys"))
+    for host in lab.hosts:
+        openssh.start(host)
 
 
 @pytest.fixture
