@@ -2,7 +2,6 @@
 
 import contextlib
 import io
-import os
 import signal
 from collections.abc import Iterator, Mapping
 from graphlib import TopologicalSorter
@@ -11,39 +10,25 @@ from typing import Any
 import click
 
 from meshctl import dockercli
-from meshctl.compose import checks, locations, override, placement, plan, survey, teardown, waiting
+from meshctl.compose import (
+    checks,
+    locations,
+    override,
+    placement,
+    plan,
+    ps,
+    teardown,
+    waiting,
+    worker,
+)
 from meshctl.compose.balance import BalancingChanges
 from meshctl.compose.placement import format_names
-from meshctl.compose.project import Compose
 from meshctl.compose.rollout import Rollout
-from meshctl.errors import Failed
-from meshctl.group import SuggestingGroup, combine_options, repeatable_option
-from meshctl.listing import Column, ListTable, Record
+from meshctl.compose.selection import Selection, host_name, project_options
+from meshctl.group import SuggestingGroup, repeatable_option
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD
 from meshctl.report import note, warn
-
-CONTAINERS = ListTable(
-    Column("SERVICE", "service"),
-    Column("HOST", "host"),
-    Column("NAME", "name", cut=True),
-    Column("IMAGE", "image", cut=True),
-    Column("STATE", survey.describe_container_state),
-    Column("DATA", "data_host"),
-)
-NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
-FILE = click.Path(exists=True, dir_okay=False)
-
-project_options = combine_options(
-    repeatable_option("-f", "--file", "files", type=FILE, text="Compose file, as in docker compose."),
-    click.option(
-        "-p", "--project-name", type=WORD, metavar="NAME", help="Project name, as in docker compose."
-    ),
-    repeatable_option(
-        "--env-file", "env_files", type=FILE, text="File with variables, as in docker compose."
-    ),
-    repeatable_option("--profile", "profiles", type=WORD, metavar="NAME", text="Enable a Compose profile."),
-)
 
 
 @click.group(cls=SuggestingGroup)
@@ -92,8 +77,8 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     service away from it, is refused before anything changes.
     """
     client = ctx.obj.client
-    me = _host_name(ctx.obj, changing=not dry_run)
-    command, options = _locate_project(ctx)
+    me = host_name(ctx.obj, changing=not dry_run)
+    command, options = Selection.of(ctx).locate()
     placed = placement.read(command.folder / placement.FILE, me)
     override.check_loader_is_used(command)
     project = command.read()
@@ -117,54 +102,7 @@ def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> No
     ctx.obj.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
 
 
-@compose.command()
-@project_options
-@CONTAINERS.command
-def ps(invocation: Invocation, **_: Any) -> list[Record]:
-    """List the project's containers on all hosts.
-
-    A service is "missing" if the placement gives it a host on which it has no container. DATA is the
-    host that has the service's data.
-    """
-    me = _host_name(invocation, changing=False)
-    project = _locate_project(click.get_current_context())[0].read()
-    now = survey.query_hosts(invocation.client, project.name)
-    warn(*now.silent().values())
-    keys = ("service", "state", *NO_CONTAINER)
-    found = [
-        {"host": host} | {key: each[key] for key in keys}
-        for host in now.hosts
-        for each in now.containers(host)
-    ]
-    if (path := project.folder / placement.FILE).exists():
-        placed = placement.read(path, me)
-        for each in found:
-            if each["service"] not in project.services:
-                note(f"the project no longer has {each['service']}; remove {each['name']} on {each['host']}")
-            elif each["host"] in placed.hosts(each["service"]):
-                continue
-            elif each["host"] == now.data.get(each["service"], {}).get("host"):
-                note(f"the data of {each['service']} is on {each['host']}, but {path} places it elsewhere")
-            else:
-                note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
-        found += [
-            {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
-            | NO_CONTAINER
-            for name in filter(project.scale, project.enabled)
-            for host in placed.hosts(name)
-            if not now.containers(host, name)
-        ]
-    for name, location in now.data.items():
-        if name not in project.services:
-            note(f"the project no longer has {name}; to drop its record: meshctl compose forget {name}")
-        if not any(each["service"] == name for each in found):
-            state = "unknown" if location["host"] in now.silent() else "missing"
-            found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)
-    for each in found:
-        each["data_host"] = now.data.get(each["service"], {}).get("host", "")
-        if each["name"] and each["data_host"] not in ("", each["host"]):
-            note(f"{each['name']} on {each['host']} is a second copy: the data is on {each['data_host']}")
-    return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
+compose.add_command(ps.ps)
 
 
 @compose.command()
@@ -176,8 +114,8 @@ def down(ctx: click.Context, /, **_: Any) -> None:
     The last host also removes the project's networks and load-balanced services from the cluster. After that,
     `docker compose up` runs the whole project on one host again.
     """
-    me = _host_name(ctx.obj, changing=True)
-    command = _locate_project(ctx)[0]
+    me = host_name(ctx.obj, changing=True)
+    command = Selection.of(ctx).locate()[0]
     project = command.read()
     removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
     ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)
@@ -193,31 +131,20 @@ def forget(ctx: click.Context, /, services: tuple[str, ...], **_: Any) -> None:
     Run this on any one host, after `down` on all. It covers the named services, or else all of them. With
     --project-name, the project's files are not needed.
     """
-    _host_name(ctx.obj, changing=True)
+    host_name(ctx.obj, changing=True)
     name = ctx.params["project_name"] or (ctx.parent or ctx).params["project_name"]
-    name = name or _locate_project(ctx)[0].read().name
+    name = name or Selection.of(ctx).locate()[0].read().name
     forgotten = locations.forget(ctx.obj.client, name, services)
     if not forgotten:
         note(f"the cluster knows no data of the project {name}")
     ctx.obj.emit({"project": name, "forgotten": forgotten}, lambda: forgotten)
 
 
-def _host_name(invocation: Invocation, *, changing: bool) -> str:
-    name = str(invocation.client.get("status")["host"]["name"])
-    if changing and os.geteuid():
-        raise Failed("this command needs root; nothing was changed", "run it with sudo")
-    return name
-
-
-def _locate_project(ctx: click.Context) -> tuple[Compose, Record]:
-    """Find the project from the options before and after the command."""
-    before = (ctx.parent or ctx).params
-    after = ctx.params
-    files, env_files, profiles = (before[key] + after[key] for key in ("files", "env_files", "profiles"))
-    command, options = override.locate_user_files(
-        files, after["project_name"] or before["project_name"], env_files
-    )
-    return command._replace(profiles=profiles), options
+@compose.command("worker", hidden=True)
+@click.pass_obj
+def run_worker(invocation: Invocation) -> None:
+    """Run this host's operations for a command with --all."""
+    worker.serve(invocation.client)
 
 
 def _describe_plan(made: plan.Plan, balanced: Mapping[str, BalancingChanges]) -> Iterator[str]:

@@ -12,6 +12,7 @@ from meshctl.errors import Failed, os_error_text
 from meshctl.report import closest_match
 
 FILE = "placement.toml"
+DESTINATION = re.compile(r"\w[\w.@:/%+\[\]-]*")
 EXAMPLE = 'default = "{host}"\n[services]\nSERVICE = "HOST"\nREPLICATED_SERVICE = ["HOST", "HOST"]'
 
 
@@ -23,6 +24,7 @@ class Placement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     per_host: tuple[str, ...] = ()  # the volumes and folders of which each host may have its own
     services: dict[str, str | tuple[str, ...]] = {}
     balance: dict[str, bool | str] = {}  # by service: words for its label meshd.service, or on or off
+    ssh: dict[str, str] = {}  # by host: its ssh destination, if that is not its name
 
     def hosts(self, service: str) -> frozenset[str]:
         """Return the hosts that run a service."""
@@ -42,14 +44,20 @@ def read(path: Path, me: str) -> Placement:
         placement = msgspec.convert(document, Placement)
     except OSError as error:
         what = f"{path} cannot be read: {os_error_text(error)}; nothing was changed"
-        raise Failed(what, f"write the same file on all hosts, in this form:\n{example}") from None
+        raise Failed(what, f"write it in this form:\n{example}") from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         why = "it is not UTF-8 text" if isinstance(error, UnicodeError) else str(error).replace("$.", "")
-        hint = f"default, encrypted and per_host come before [services] and [balance], as in:\n{example}"
+        hint = (
+            f"default, encrypted and per_host come before [services] and the other tables, as in:\n{example}"
+        )
         raise Failed(f"{path} is invalid: {why}; nothing was changed", hint) from None
     for service in placement.services:
         if not placement.hosts(service):
             raise Failed(f"{path} gives {service} no host; nothing was changed", "name at least one host")
+    for host, destination in placement.ssh.items():
+        if not DESTINATION.fullmatch(destination):
+            what = f"{path} has an invalid ssh destination for {host}; nothing was changed"
+            raise Failed(what, "write [USER@]HOST or ssh://[USER@]HOST:PORT; options belong in ~/.ssh/config")
     return placement
 
 

@@ -29,6 +29,9 @@ class Plan(NamedTuple):
     per_host: Set[str] = frozenset()
     copied: Set[str] = frozenset()
     abandoned: Set[str] = frozenset()
+    all_hosts: bool = False  # whether `up --all` carries out all hosts' plans together
+    incoming: Set[str] = frozenset()  # the absolute paths that it copies here before anything starts
+    removes_orphans: bool = False
 
     @property
     def confirmed(self) -> Set[str]:

@@ -1,0 +1,71 @@
+"""``meshctl compose ps``."""
+
+from typing import Any
+
+import click
+
+from meshctl.compose import placement, survey
+from meshctl.compose.selection import Selection, host_name, project_options
+from meshctl.listing import Column, ListTable, Record
+from meshctl.output import Invocation
+from meshctl.report import note, warn
+
+CONTAINERS = ListTable(
+    Column("SERVICE", "service"),
+    Column("HOST", "host"),
+    Column("NAME", "name", cut=True),
+    Column("IMAGE", "image", cut=True),
+    Column("STATE", survey.describe_container_state),
+    Column("DATA", "data_host"),
+)
+NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
+
+
+@click.command()
+@project_options
+@CONTAINERS.command
+def ps(invocation: Invocation, **_: Any) -> list[Record]:
+    """List the project's containers on all hosts.
+
+    A service is "missing" if the placement gives it a host on which it has no container. DATA is the
+    host that has the service's data.
+    """
+    me = host_name(invocation, changing=False)
+    project = Selection.of(click.get_current_context()).locate()[0].read()
+    now = survey.query_hosts(invocation.client, project.name)
+    warn(*now.silent().values())
+    keys = ("service", "state", *NO_CONTAINER)
+    found = [
+        {"host": host} | {key: each[key] for key in keys}
+        for host in now.hosts
+        for each in now.containers(host)
+    ]
+    if (path := project.folder / placement.FILE).exists():
+        placed = placement.read(path, me)
+        for each in found:
+            if each["service"] not in project.services:
+                note(f"the project no longer has {each['service']}; remove {each['name']} on {each['host']}")
+            elif each["host"] in placed.hosts(each["service"]):
+                continue
+            elif each["host"] == now.data.get(each["service"], {}).get("host"):
+                note(f"the data of {each['service']} is on {each['host']}, but {path} places it elsewhere")
+            else:
+                note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
+        found += [
+            {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
+            | NO_CONTAINER
+            for name in filter(project.scale, project.enabled)
+            for host in placed.hosts(name)
+            if not now.containers(host, name)
+        ]
+    for name, location in now.data.items():
+        if name not in project.services:
+            note(f"the project no longer has {name}; to drop its record: meshctl compose forget {name}")
+        if not any(each["service"] == name for each in found):
+            state = "unknown" if location["host"] in now.silent() else "missing"
+            found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)
+    for each in found:
+        each["data_host"] = now.data.get(each["service"], {}).get("host", "")
+        if each["name"] and each["data_host"] not in ("", each["host"]):
+            note(f"{each['name']} on {each['host']} is a second copy: the data is on {each['data_host']}")
+    return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
