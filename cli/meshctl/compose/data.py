@@ -40,7 +40,7 @@ class DataMount:
 
     name: str  # as the user knows it: "db", "./media", or SERVICE:PATH for an anonymous volume
     source: str  # as a survey shows it: "shop_db" or "./media"
-    kind: str  # "volume", "folder", ANONYMOUS_VOLUME or NETWORK_VOLUME
+    kind: str  # "volume", "folder", "file" (of a config or secret), ANONYMOUS_VOLUME or NETWORK_VOLUME
     path: PurePath | None = None  # the host's folder, also for a volume that is bound to one
     mounted: set[tuple[str, str]] = field(default_factory=set)  # each service that mounts it, and where
     written_at: set[str] = field(default_factory=set)  # its paths in the containers that may write to it
@@ -62,6 +62,14 @@ class DataMount:
     def is_disposable(self) -> bool:
         """Whether the store has only logs, a cache or a configuration file. A named volume always counts."""
         return self.kind != "volume" and all(DISPOSABLE_PATH.fullmatch(target) for _, target in self.mounted)
+
+    @property
+    def seems_to_be_a_file(self) -> bool:
+        """Whether a service mounts the store at a path that looks like a file's."""
+        return self.kind == "file" or any(
+            PurePath(target).suffix not in ("", ".d") or CONFIG_FILE.fullmatch(target)
+            for _, target in self.mounted
+        )
 
     def is_at(self, paths: re.Pattern[str]) -> bool:
         """Return whether a service may write to the store at one of these paths."""
@@ -131,6 +139,29 @@ def declared_mounts(project: Project) -> list[DataMount]:
                 store.mounted.add((service, _clean_target(mount["target"])))
                 if not mount.get("read_only"):
                     store.written_at.add(_clean_target(mount["target"]))
+    return [*found.values()]
+
+
+def configs_and_secrets(project: Project, service: str) -> Iterator[tuple[str, Record]]:
+    """Yield the path in the container and the definition of each config and secret of a service."""
+    for key, declared, base in (
+        ("configs", project.configs, "/"),
+        ("secrets", project.secrets, "/run/secrets"),
+    ):
+        for each in project.services[service].get(key, ()):
+            target = posixpath.join(base, each.get("target") or each["source"])
+            yield _clean_target(target), declared.get(each["source"], {})
+
+
+def config_and_secret_files(project: Project) -> list[DataMount]:
+    """Return the files of the configs and secrets that containers mount."""
+    found: dict[str, DataMount] = {}
+    for service in project.services:
+        for target, definition in configs_and_secrets(project, service):
+            if definition.get("file"):
+                store = _parse_mount(project, {"type": "bind", "source": definition["file"]})
+                store.kind = "file"
+                found.setdefault(store.source, store).mounted.add((service, target))
     return [*found.values()]
 
 

@@ -1,7 +1,6 @@
 """Lists how a placed project differs from what its files ask for, where that is no reason to refuse."""
 
 from collections.abc import Iterator
-from pathlib import PurePath
 
 from meshctl.compose import data
 from meshctl.compose.locations import exists, has_files
@@ -55,11 +54,10 @@ def _mount_warnings(plan: Plan) -> Iterator[str]:
         if users and store.name.endswith("/docker.sock"):
             yield f"through Docker's socket, {users} can see only this host's containers"
         elif users and store.kind == "folder" and not has_files(store.path):
-            is_file = any(PurePath(target).suffix not in ("", ".d") for _, target in store.mounted)
             is_new_data = store.is_at(data.DATA_PATH) or (
                 store.written_at and store.is_disposable and not store.is_at(data.CONFIG_FILE)
             )
             if not exists(store.path) and not is_new_data:
                 yield f"{store.name} is missing on this host, so {users} gets an empty folder"
-            elif is_file and not is_new_data:
+            elif store.seems_to_be_a_file and not is_new_data:
                 yield f"{store.name} is an empty folder on this host, but {users} seems to expect a file"

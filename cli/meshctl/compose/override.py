@@ -7,10 +7,11 @@ The host's part is an override file in STATE. A file in the project's folder, th
 import contextlib
 import json
 import os
+import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from meshctl.compose import balance
+from meshctl.compose import balance, inputdigests
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Compose
 from meshctl.errors import Failed
@@ -19,6 +20,7 @@ from meshctl.report import warn
 from meshctl.setup.files import replace_atomically
 
 STATE = Path("/var/lib/meshd-compose")
+PREVIOUS_INPUTS = "previous"  # in ``inputs_folder``: the last version of each replaced input
 # The files that Compose looks for. It loads the first of each list that exists.
 BASES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 OVERRIDES = (
@@ -60,7 +62,7 @@ def locate_user_files(
     chosen = (
         options.get("files") or _files_from_environment(folder, env_files) or _default_compose_files(folder)
     )
-    own = tuple(each for each in chosen if not _is_loader_path(folder / each))
+    own = tuple(each for each in chosen if not is_loader_path(folder / each))
     if not own:
         raise Failed(f"{folder} has no Compose file", "change to the project's folder, or use --file")
     return Compose(folder, own, options.get("name"), env_files), options
@@ -71,14 +73,23 @@ def host_override_path(project: str) -> Path:
     return STATE / f"{project}.yaml"
 
 
-def part(plan: Plan, balanced: Mapping[str, balance.BalancingChanges]) -> str:
-    """Return the override file with this host's part."""
+def inputs_folder(project: str) -> Path:
+    """Return the folder with the manifest and the backups of a project's inputs. Only root can read it."""
+    return STATE / f"{project}.inputs"
+
+
+def part(plan: Plan, balanced: Mapping[str, balance.BalancingChanges], command: Compose | None = None) -> str:
+    """Return the override file with this host's part. Without ``command``, it has no digests of inputs."""
+    digests = inputdigests.by_service(command, plan) if command else {}
     lines = [MARK, "services:"]
     for name in plan.project.services:
         if name in plan.local():
             lines += [
                 f"  {_json(name)}:",
-                *(f"    {each}" for each in _service_override_lines(plan, name, balanced.get(name))),
+                *(
+                    f"    {each}"
+                    for each in _service_override_lines(plan, name, balanced.get(name), digests.get(name))
+                ),
             ]
         else:
             lines.append(f"  {_json(name)}: !reset null")
@@ -102,7 +113,7 @@ def check_loader_is_used(compose: Compose) -> None:
     loader = compose.folder / OVERRIDES[0]
     listed = _files_from_environment(compose.folder, compose.env_files)
     purpose = "which limits plain Compose commands to this host's services; nothing was changed"
-    if not _is_loader_path(loader):
+    if not is_loader_path(loader):
         hint = f"give your file the other name that Compose accepts: mv -n {OVERRIDES[0]} {OVERRIDES[1]}"
         raise Failed(f"the name {loader.name} is needed for a generated file, {purpose}", hint)
     if listed and compose.folder / listed[-1] != loader:
@@ -149,22 +160,31 @@ def remove_override_files(compose: Compose, project: str) -> None:
         path.unlink(missing_ok=True)
         if path in listed:  # Compose fails without it
             path.write_text(f"{MARK}\nservices: {{}}\n")
+    # The manifest stays, like the inputs that it describes. So do the backups of this host's own edits.
+    shutil.rmtree(inputs_folder(project) / PREVIOUS_INPUTS, ignore_errors=True)
 
 
 def write_state_file(path: Path, text: str) -> None:
     """Write a file in STATE, where the daemon and all users of Docker can read it."""
-    STATE.mkdir(exist_ok=True)
-    STATE.chmod(0o755)
+    create_state_folder()
     replace_atomically(path, text.encode(), 0o644)
 
 
+def create_state_folder() -> None:
+    """Create STATE, whatever the umask is."""
+    STATE.mkdir(exist_ok=True)
+    STATE.chmod(0o755)
+
+
 def _service_override_lines(
-    plan: Plan, name: str, balanced: balance.BalancingChanges | None
+    plan: Plan, name: str, balanced: balance.BalancingChanges | None, digest: str | None
 ) -> Iterator[str]:
     project = plan.project
     config = plan.project.services[name]
     remote = project.services.keys() - plan.local()
     labels = {balance.LABEL: balanced.label.replace("$", "$$")} if balanced else {}
+    if digest:
+        labels[inputdigests.LABEL] = digest
     if len(plan.placement.hosts(name)) > 1 and plan.networks_of(name) and config.get("volumes"):
         labels["meshd.label.volumes"] = "per-host"  # the plan has checked them, so `status` need not warn
     if any(
@@ -203,7 +223,8 @@ def _generated_loader_files(folder: Path) -> list[Path]:
     return [path for path in paths if path.is_file() and path.read_bytes().startswith(MARK.encode())]
 
 
-def _is_loader_path(path: Path) -> bool:
+def is_loader_path(path: Path) -> bool:
+    """Return whether the loader is at this path, or will be."""
     return path in _generated_loader_files(path.parent) or (path.name == OVERRIDES[0] and not path.exists())
 
 
