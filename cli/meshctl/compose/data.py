@@ -28,6 +28,7 @@ CONFIG_FILE = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|sh|sql|template)|.*/
 DISPOSABLE_PATH = re.compile(
     rf"/(var/)?(run|log|cache)(/.*)?|.*/(tmp|\.?cache|node_modules)|{CONFIG_FILE.pattern}"
 )
+ENV_FILE = re.compile(r"(.*[._-])?env([._-].*)?")
 ANONYMOUS_VOLUME = "anonymous volume"
 NETWORK_VOLUME = "network volume"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
@@ -153,8 +154,8 @@ def configs_and_secrets(project: Project, service: str) -> Iterator[tuple[str, R
             yield _clean_target(target), declared.get(each["source"], {})
 
 
-def config_and_secret_files(project: Project) -> list[DataMount]:
-    """Return the files of the configs and secrets that containers mount."""
+def mounts_and_files(project: Project) -> list[DataMount]:
+    """Return the ``declared_mounts``, and the files of the configs and secrets that containers mount."""
     found: dict[str, DataMount] = {}
     for service in project.services:
         for target, definition in configs_and_secrets(project, service):
@@ -162,7 +163,7 @@ def config_and_secret_files(project: Project) -> list[DataMount]:
                 store = _parse_mount(project, {"type": "bind", "source": definition["file"]})
                 store.kind = "file"
                 found.setdefault(store.source, store).mounted.add((service, target))
-    return [*found.values()]
+    return [*declared_mounts(project), *found.values()]
 
 
 def anonymous_targets(config: Record, image: Record) -> set[str]:
@@ -209,11 +210,16 @@ def tied_to_a_host(project: Project, stores: Iterable[DataMount]) -> Iterator[Da
 def select(where: str, names: Iterable[str], stores: Collection[DataMount], project: Project) -> set[str]:
     """Return the sources of the stores that the user names. Raises Failed."""
     found = set()
+    files = {each.path for each in mounts_and_files(project)}
     for name in names:
         path = PurePath(posixpath.normpath(project.folder / name))
         matching = [each.source for each in stores if name in (each.name, each.source)]
         matching = matching or [each.source for each in stores if each.path == path]
         service, _, target = name.partition(":")
+        # Compose does not list a project's environment files, so per_host accepts any such name.
+        is_file = path in files or ENV_FILE.fullmatch(path.name)
+        if is_file and where == "per_host" and not matching:
+            continue
         if not matching and not (target.startswith("/") and service in project.services):
             require_known_names(where, "volume or folder", [name], [each.name for each in stores])
         found.update(matching or [name])

@@ -11,7 +11,7 @@ from meshctl.compose.plan import Plan
 IGNORED = {
     "placement": "placement.toml chooses the hosts",
     "mode": "list each host that should run it in placement.toml",
-    "update_config": "each host replaces its replicas when you run `up` there",
+    "update_config": "`up` replaces the replicas one host at a time",
     "rollback_config": "a failed update is not rolled back",
     "endpoint_mode": "[balance] in placement.toml decides about load balancing",
 }
@@ -31,7 +31,7 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
         if project.services[name].get("network_mode") == "host":
             yield f"{name} uses the host's network, so it reaches remote containers only by published ports"
         for other, how in project.dependencies(name).items():
-            if how.get("restart") and plan.me not in hosts(other):
+            if how.get("restart") and plan.me not in hosts(other) and not plan.all_hosts:
                 yield f"{name} is not restarted when {other} is updated, because that runs on another host"
     for key, instead in IGNORED.items():
         values = {name: project.services[name].get("deploy", {}).get(key) for name in project.enabled}
@@ -50,6 +50,8 @@ def plan_warnings(plan: Plan) -> Iterator[str]:
 
 def _mount_warnings(plan: Plan) -> Iterator[str]:
     for store in data.declared_mounts(plan.project):
+        if str(store.path) in plan.incoming:
+            continue
         users = format_names(store.users.intersection(plan.starting()))
         if users and store.name.endswith("/docker.sock"):
             yield f"through Docker's socket, {users} can see only this host's containers"

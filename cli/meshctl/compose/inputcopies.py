@@ -63,9 +63,22 @@ def check(inputs: Inputs, plan: Plan, *, is_origin: bool) -> list[str]:
         if inputs.folder not in manifest.digests:
             _check_same_project(plan.project, [each.path for each in changes if each.discards_edit])
         _check_written_paths(inputs, plan, changes)
+        _check_no_data_is_replaced(inputs, changes)
         _check_uncopied(inputs, plan)
         warn(*_warnings(inputs, changes))
     return [str(each) for each in changes if each.present or not (each.wanted and each.wanted.is_folder)]
+
+
+def recreated_services(inputs: Inputs, plan: Plan) -> set[str]:
+    """Return this host's services that mount a file which ``install`` would change. Raises Failed."""
+    changes = _plan_changes(inputs, inputfiles.read_manifest(plan.project.name), is_origin=False)
+    changed = [each.path for each in changes if _digest(each.present) != _digest(each.wanted)]
+    found = set()
+    for store in data.mounts_and_files(plan.project):
+        root = inputs.mounts.get(str(store.path))
+        if root and any(path.is_relative_to(root) for path in changed):
+            found |= store.users
+    return found.intersection(plan.starting())
 
 
 def install(inputs: Inputs, project: Project, *, is_origin: bool) -> None:
@@ -171,7 +184,7 @@ def _check_replaceable(change: Change, folder: Path) -> None:
         raise refusal(f"{path} should be a file or link, but is a folder with files", move)
     if folder not in path.parents and change.discards_content and (change.discards_edit or path.is_symlink()):
         what = f"{path} differs on this host, and is outside the project's folder"
-        raise refusal(what, "copy it here yourself", PER_HOST.format(path))
+        raise refusal(what, "copy it here yourself, or move it into the project's folder")
 
 
 def _check_same_project(project: Project, replaced: list[Path]) -> None:
@@ -228,8 +241,22 @@ def _check_written_paths(inputs: Inputs, plan: Plan, changes: list[Change]) -> N
                 raise refusal(what, *hints)
 
 
+def _check_no_data_is_replaced(inputs: Inputs, changes: list[Change]) -> None:
+    """Raise Failed if a mount that is configuration on the origin seems to be data on this host."""
+    for source, root in inputs.mounts.items():
+        if any(each.discards_edit and each.path.is_relative_to(root) for each in changes):
+            _, why = inputmounts.list_configuration(Path(root), inputs.per_host)
+            if why:
+                what = f"{source} differs on this host, and is not replaced because {why}"
+                raise refusal(what, "move it away if it is outdated", PER_HOST.format(source))
+
+
 def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
     """Raise Failed if a service of this host would lack files that are not copied."""
+    if missing := [each for each in inputs.required if not os.path.exists(each)]:
+        raise refusal(
+            f"this host lacks {format_names(missing)}, which per_host covers", "create this host's own"
+        )
     for mount in inputs.uncopied:
         users = format_names(mount.users.intersection(plan.starting()))
         if not users or not mount.expected:

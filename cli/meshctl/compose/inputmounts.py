@@ -15,6 +15,7 @@ from meshctl.compose.project import Project
 FILES_MAX = 2000
 SIZE_MAX_MIB = 16
 DATA_FILE = re.compile(r"PG_VERSION|ibdata1|WiredTiger|MANIFEST-\d+|.*\.(rdb|aof|ibd|mdb|sst|wal|duckdb|log)")
+DATA_FOLDERS = ("data", "pgdata", "db", "media", "upload", "uploads", "backup", "backups")
 SQLITE_HEADER = b"SQLite format 3\0"
 # Paths in a container of configuration files that their programs only read, even without :ro.
 NEVER_REWRITTEN = re.compile(
@@ -42,7 +43,7 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
     per_host = per_host_paths(project, placement)
     stores = [
         each
-        for each in (*data.declared_mounts(project), *data.config_and_secret_files(project))
+        for each in data.mounts_and_files(project)
         if each.path and not data.HOST_PATH.fullmatch(str(each.path))
     ]
     written = [each for each in stores if each.written_at and not _is_config_file(each)]
@@ -54,7 +55,7 @@ def find(project: Project, placement: Placement) -> Iterator[InputMount]:
         contents: list[Path] = []
         obstacle = _location_obstacle(store, real, project.folder, written)
         if not obstacle and real.exists():
-            contents, obstacle = _list_configuration(real, per_host)
+            contents, obstacle = list_configuration(real, per_host)
         yield InputMount(path, store, contents, obstacle)
 
 
@@ -97,10 +98,13 @@ def _location_obstacle(store: DataMount, real: Path, folder: Path, written: list
         path = resolve(Path(str(other.path)), folder)
         if path.is_relative_to(real) or real.is_relative_to(path):
             return f"a service may write to {other.name}"
+    for _, target in sorted(store.mounted):
+        if real.is_dir() and Path(target).name in DATA_FOLDERS:
+            return f"a folder at {target} usually has data"
     return ""
 
 
-def _list_configuration(root: Path, per_host: list[Path]) -> tuple[list[Path], str]:
+def list_configuration(root: Path, per_host: Collection[Path | str]) -> tuple[list[Path], str]:
     """Return the contents of a mount, or else the reason not to copy them."""
     found = []
     size = 0

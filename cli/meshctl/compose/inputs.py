@@ -31,11 +31,12 @@ class Inputs(msgspec.Struct):
     variables: dict[str, str | None]  # None means that the variable must not be set
     last_deployment: str = ""  # the id in the origin's manifest when the files were read
     files: dict[str, Entry] = {}
-    mounts: set[str] = set()  # the copied mounts, as the project names them
+    mounts: dict[str, str] = {}  # the source of each copied mount, and where symbolic links lead it
     compose_reads: set[str] = set()  # those of the files that Compose or meshctl itself reads
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
+    required: set[str] = set()  # the files in ``per_host`` that Compose reads
     uncopied: list[Uncopied] = []
 
     def paths(self) -> frozenset[str]:
@@ -62,7 +63,7 @@ def collect(
     except OSError as error:
         raise data.refusal(f"{error.filename} cannot be read: {os_error_text(error)}") from None
     # A former input that is still mounted may be data now, or its host may have the only copy.
-    stores = (*data.declared_mounts(project), *data.config_and_secret_files(project))
+    stores = data.mounts_and_files(project)
     mounted = [inputmounts.resolve(Path(each.path), project.folder) for each in stores if each.path]
     for path in map(Path, manifest.digests):
         if not os.path.lexists(path) and not is_within(path, mounted):
@@ -74,10 +75,12 @@ def _add_compose_files(inputs: Inputs, command: Compose, project: Project) -> No
     folder = project.folder
     exported = {name: value for name, value in inputs.variables.items() if value is not None}
     named = references.find(command._replace(name=project.name), exported).files
+    per_host = [each for each in inputs.per_host if not folder.is_relative_to(each)]
     for path in {*named, *_seccomp_profiles(project), folder / FILE, folder / ".env"}:
-        if str(path) in inputs.per_host:
-            continue
-        if path.is_file():
+        if is_within(path, per_host):
+            if path.is_file():
+                inputs.required.add(str(path))
+        elif path.is_file():
             inputs.compose_reads.add(str(_add_path(inputs, path)))
         elif path.name == ".env" and folder in path.parents:
             inputs.forbidden.add(str(path))
@@ -112,7 +115,7 @@ def _add_mount(inputs: Inputs, mount: InputMount) -> None:
         if not below and mount.store.seems_to_be_a_file:
             return  # Docker has created it in place of a missing file
         inputs.mirrored.add(str(root))
-    inputs.mounts.add(str(mount.path))
+    inputs.mounts[str(mount.path)] = str(root)
     for path in (_add_path(inputs, mount.path), *below):
         entry = _add_entry(inputs, path)
         entry.is_mounted = True
@@ -135,5 +138,7 @@ def _add_path(inputs: Inputs, path: Path) -> Path:
 def _add_entry(inputs: Inputs, path: Path) -> Entry:
     entry = inputs.files.get(str(path)) or inputfiles.read(path, Path(inputs.folder))
     if entry is None:
-        raise data.refusal(f"{path} was removed while the project was being read", "repeat the command")
+        raise data.refusal(
+            f"{path} has disappeared", "if a link leads there, make it absolute; repeat the command"
+        )
     return inputs.files.setdefault(str(path), entry)

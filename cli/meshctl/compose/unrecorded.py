@@ -24,7 +24,7 @@ def check_unrecorded_data(client: Client, plan: Plan) -> None:
     for store in plan.stores:
         if not store.written_at or store.source in plan.confirmed or plan.me in store.recorded(before):
             continue
-        if store.kind == "folder":
+        if store.kind == "folder" and str(store.path) not in plan.incoming:
             _check_folder_left_behind(plan, store)
         is_here = store.containers(before, plan.me) or store.source in before.hosts[plan.me]["data"]
         is_starting = plan.hosts_of(store) == {plan.me} and not store.users.isdisjoint(plan.starting())

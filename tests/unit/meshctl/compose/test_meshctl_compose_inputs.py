@@ -1,0 +1,358 @@
+"""Which files `up --all` copies, keeps and refuses, and when they recreate a service."""
+
+import os
+import shutil
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from meshctl import dockercli
+from meshctl.compose import differences, inputcopies, inputdigests, inputmounts, inputs, override
+from meshctl.compose.placement import Placement
+from meshctl.compose.plan import Plan
+from meshctl.compose.project import Compose, Project
+from meshctl.compose.survey import Survey
+from meshctl.errors import Failed
+
+SITE = "conf:/etc/nginx/conf.d:ro"
+REDIS = "redis.conf:/etc/redis.conf"
+
+
+class Hosts:
+    """Two hosts, whose disks take turns at one path. The service web is placed on host2."""
+
+    def __init__(self, root):
+        self.disk = root / "disk"
+        self.folder = self.disk / "shop"
+        self.me = "host1"
+        self.web = {}
+        self.secrets = {}
+        self.containers = []
+        self.placement = Placement("host2")
+        self.command = Compose(self.folder, ("compose.yaml",))
+        self.project = Project(
+            "shop", self.folder, {"web": self.web}, {}, {}, frozenset(["web"]), {}, self.secrets
+        )
+        (root / "host2").mkdir()
+        self.write("host1", {"compose.yaml": "services: {web: {}}"})
+
+    def on(self, host):
+        self.disk.mkdir(exist_ok=True)
+        self.disk.rename(self.disk.with_name(self.me))
+        self.disk.with_name(host).rename(self.disk)
+        self.me = host
+        return self.folder
+
+    def write(self, host, files):
+        for name, text in files.items():
+            path = self.on(host) / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+
+    def files(self, host):
+        paths = (each for each in self.on(host).rglob("*") if each.is_file() and each.name != "compose.yaml")
+        return {str(each.relative_to(self.folder)): each.read_text() for each in paths}
+
+    def mount(self, *mounts):
+        self.web["volumes"] = [
+            {"type": "bind", "source": str(self.folder / source), "target": target, "read_only": bool(ro)}
+            for source, target, *ro in (each.split(":") for each in mounts)
+        ]
+
+    def secret(self, name):
+        self.secrets["key"] = {"file": str(self.folder / name)}
+        self.web["secrets"] = [{"source": "key"}]
+
+    def run_container(self, **written):
+        self.containers.append({"id": "1", "service": "web", "state": "running", "mounts": [written]})
+
+    def plan(self):
+        survey = Survey({"host2": {"containers": self.containers, "error": "", "guards_data": True}}, {})
+        return Plan(self.me, self.project, self.placement, {}, [], survey)
+
+    def collect(self, origin="host1"):
+        self.on(origin)
+        found = inputs.collect(self.command, self.project, self.placement, {})
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(found), type=inputs.Inputs)
+
+    def deploy(self, origin="host1", found=None):
+        found = found or self.collect(origin)
+        lines = []
+        for host in ("host1", "host2"):
+            self.on(host)
+            lines += inputcopies.check(found, self.plan(), is_origin=host == origin)
+        for host in ("host1", "host2"):
+            self.on(host)
+            inputcopies.install(found, self.project, is_origin=host == origin)
+            inputcopies.require_unchanged(found)
+        return lines
+
+    def refuses(self, why):
+        before = self.files("host2")
+        with pytest.raises(Failed, match=why):
+            self.deploy()
+        assert self.files("host2") == before
+
+    def label(self, host="host2"):
+        self.on(host)
+        return inputdigests.by_service(self.command, self.plan()._replace(me="host2")).get("web")
+
+
+@pytest.fixture
+def hosts(tmp_path, monkeypatch):
+    monkeypatch.setattr(override, "STATE", tmp_path / "disk/state")
+    monkeypatch.setattr(dockercli, "run_for_output", lambda *_: "")
+    return Hosts(tmp_path)
+
+
+def test_only_inputs_are_copied_with_their_modes_and_only_once(hosts):
+    wanted = {
+        ".env": "A=1",
+        "conf/-a $b\n'é": "1",
+        f"conf/{'x' * 255}": "2",
+        "keys/db": "3",
+        "redis.conf": "4",
+    }
+    hosts.write("host1", wanted | {"dump.sql": "", "rows/1": "", "conf/.git/HEAD": ""})
+    hosts.write("host1", {"compose.override.yml": override.MARK})
+    (hosts.folder / "keys").chmod(0o710)
+    (hosts.folder / "keys/db").chmod(0o400)
+    hosts.mount(SITE, REDIS, "rows:/rows", "/etc/localtime:/etc/localtime:ro")
+    hosts.secret("keys/db")
+    assert "copy .env" in hosts.deploy()
+    assert hosts.files("host2") == wanted
+    assert [(hosts.folder / each).stat().st_mode & 0o777 for each in ("keys", "keys/db")] == [0o710, 0o400]
+    assert hosts.deploy() == hosts.deploy("host2") == []
+
+
+def test_incoming_files_are_not_reported_as_missing(hosts):
+    hosts.write("host1", {"conf/a": ""})
+    hosts.mount(SITE)
+    incoming = hosts.collect().paths()
+    hosts.on("host2")
+    assert [*differences.plan_warnings(hosts.plan())]
+    assert not [*differences.plan_warnings(hosts.plan()._replace(incoming=incoming))]
+
+
+@pytest.mark.root
+def test_a_private_mounted_file_keeps_its_uid_and_other_files_their_users_name(hosts):
+    hosts.write("host1", {".env": "", "key": "", "placement.toml": ""})
+    (hosts.folder / "key").chmod(0o600)
+    hosts.secret("key")
+    found = hosts.collect()
+    users = {"key": "nobody", ".env": "nobody", "placement.toml": "no-such-user"}
+    for name, user in users.items():
+        found.files[str(hosts.folder / name)].uid = 4321
+        found.files[str(hosts.folder / name)].user = user
+    hosts.on("host2")
+    inputcopies.install(found, hosts.project, is_origin=False)
+    assert [(hosts.folder / name).stat().st_uid for name in users] == [4321, 65534, 0]
+
+
+def test_deleted_inputs_are_removed_but_a_hosts_own_files_stay(hosts, capsys):
+    hosts.write("host1", {"conf/old/a": "", "key": ""})
+    hosts.write("host2", {"conf/own": "1"})
+    hosts.mount(SITE)
+    hosts.secret("key")
+    hosts.deploy()
+    shutil.rmtree(hosts.on("host1") / "conf/old")
+    (hosts.folder / "key").unlink()
+    hosts.deploy()
+    assert hosts.files("host2") == {"conf/own": "1", "key": ""}, "web still needs its secret"
+    assert not (hosts.folder / "conf/old").exists()
+    assert "conf/own" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("per_host", [(), ("./conf",)])
+def test_a_former_input_that_is_now_data_or_per_host_is_left_alone(hosts, per_host):
+    hosts.write("host1", {"conf/a": "1"})
+    hosts.mount(SITE)
+    hosts.deploy()
+    hosts.mount(SITE if per_host else "conf:/conf")
+    hosts.placement = Placement("host2", per_host=per_host)
+    (hosts.on("host1") / "conf/a").rename(hosts.folder / "conf/b")
+    assert hosts.deploy() == []
+
+
+def test_a_per_host_env_file_must_exist_and_is_kept(hosts):
+    hosts.placement = Placement("host2", per_host=("./.env",))
+    hosts.write("host1", {".env": "ID=1"})
+    hosts.refuses("per_host")
+    hosts.write("host2", {".env": "ID=2"})
+    hosts.deploy()
+    assert hosts.files("host2") == {".env": "ID=2"}
+
+
+@pytest.mark.parametrize("name", [".env", "compose.override.yaml", "conf/a"])
+def test_a_hosts_own_version_is_backed_up_and_has_no_effect(hosts, name, capsys):
+    hosts.write("host1", {"conf/a": "new"})
+    hosts.write("host2", {name: "own"})
+    hosts.mount(SITE)
+    hosts.deploy()
+    assert hosts.files("host2") == {"conf/a": "new"}
+    assert Path(capsys.readouterr().err.split()[-1]).read_text() == "own"
+    assert override.inputs_folder("shop").stat().st_mode & 0o077 == 0
+
+
+@pytest.mark.parametrize(
+    ("mounts", "files", "why"),
+    [
+        ([SITE], {"conf/PG_VERSION": "17"}, "database"),
+        ([SITE], {"conf/a": "SQLite format 3\0"}, "database"),
+        ([SITE], {f"conf/{n}": "" for n in range(9)}, "more than"),
+        ([SITE], {"conf/\udcff": ""}, "not UTF-8"),
+        ([SITE, "conf/sub:/sub"], {"conf/a": ""}, "may write"),
+        ([SITE, ".:/app"], {"conf/a": ""}, "may write"),
+        (["files:/srv/uploads:ro"], {"files/a": ""}, "usually has data"),
+        ([".:/app:ro"], {"app.py": ""}, "whole folder"),
+        (["../conf:/conf:ro"], {"../conf/a": ""}, "outside"),
+    ],
+)
+def test_possible_data_is_not_copied_and_its_host_must_have_it(hosts, monkeypatch, mounts, files, why):
+    monkeypatch.setattr(inputmounts, "FILES_MAX", 5)
+    hosts.write("host1", files)
+    hosts.mount(*mounts)
+    hosts.refuses(why)
+    hosts.placement = Placement("host1")
+    assert hosts.deploy() == ["copy compose.yaml"]
+    hosts.placement = Placement("host2")
+    hosts.write("host2", dict.fromkeys(files, "own"))
+    assert hosts.deploy() == []
+
+
+def test_a_folder_that_is_data_on_the_other_host_is_not_overwritten(hosts):
+    hosts.write("host1", {"conf/a": "old"})
+    hosts.write("host2", {"conf/a": "SQLite format 3\0"})
+    hosts.mount(SITE)
+    hosts.refuses("database")
+
+
+def test_a_folder_that_a_container_has_written_is_not_overwritten(hosts):
+    hosts.write("host1", {"conf/a": "old"})
+    hosts.write("host2", {"conf/a": "written"})
+    hosts.mount(SITE)
+    hosts.run_container(source="./conf", target="/conf")
+    hosts.refuses("web may have written")
+    hosts.write("host1", {"conf/a": "written"})
+    hosts.deploy()
+
+
+def test_a_file_that_its_service_rewrites_is_kept_and_a_conflict_is_refused(hosts):
+    hosts.write("host1", {"redis.conf": "1"})
+    hosts.mount(REDIS)
+    hosts.deploy()
+    label = hosts.label()
+    hosts.write("host2", {"redis.conf": "rewritten"})
+    assert hosts.label() == label
+    hosts.run_container(source="./redis.conf", target="/etc/redis.conf")
+    assert hosts.deploy() == []
+    hosts.write("host1", {"redis.conf": "2"})
+    hosts.refuses("web may have written")
+    hosts.mount(f"{REDIS}:ro")
+    hosts.deploy()
+    assert hosts.files("host2") == {"redis.conf": "2"}
+
+
+def test_dockers_empty_folder_is_replaced_but_never_replaces_a_file(hosts):
+    hosts.mount("site.conf:/site.conf:ro")
+    (hosts.on("host1") / "site.conf").mkdir()
+    hosts.write("host2", {"site.conf": "1"})
+    hosts.deploy()
+    hosts.deploy("host2")
+    assert hosts.files("host1") == {"site.conf": "1"}
+
+
+def test_links_are_copied_with_their_targets(hosts):
+    hosts.write("host1", {"prod.env": "A=1", "v1/a": "1"})
+    links = {".env": "prod.env", "conf": "v1", "v1/b": "/only/in/the/container"}
+    for name, target in links.items():
+        (hosts.folder / name).symlink_to(target)
+    hosts.mount(SITE)
+    hosts.deploy()
+    assert hosts.files("host2") == hosts.files("host1")
+    assert {name: os.readlink(hosts.on("host2") / name) for name in links} == links
+    assert hosts.deploy("host2") == []
+
+
+def test_nothing_is_written_through_a_hosts_own_links(hosts):
+    hosts.write("host1", {".env": "A=1", "conf/a": "1"})
+    hosts.write("host2", {"other/a": "own"})
+    (hosts.folder / ".env").symlink_to("other/a")
+    (hosts.folder / "conf").symlink_to("other")
+    hosts.mount(SITE)
+    hosts.refuses("symbolic link")
+    (hosts.folder / "conf").unlink()
+    hosts.deploy()
+    assert hosts.files("host2") == {".env": "A=1", "conf/a": "1", "other/a": "own"}
+
+
+def test_a_secret_outside_the_folder_replaces_only_a_deployed_copy(hosts):
+    hosts.secret("../key")
+    for text in "12":
+        hosts.write("host1", {"../key": text})
+        hosts.deploy()
+        assert (hosts.disk / "key").read_text() == text
+    hosts.write("host2", {"../key": "own"})
+    hosts.refuses("outside the project's folder")
+
+
+@pytest.mark.parametrize("name", ["compose.yaml", "docker-compose.yml"])
+def test_another_application_in_the_same_folder_is_refused(hosts, name):
+    hosts.write("host2", {name: "services: {wiki: {}}"})
+    hosts.refuses("another application")
+
+
+def test_the_origin_restores_what_another_deployment_has_changed(hosts):
+    hosts.mount(SITE)
+    hosts.write("host1", {".env": "A=1", "conf/a": ""})
+    hosts.deploy()
+    hosts.write("host1", {".env": "A=2"})
+    waiting = hosts.collect()
+    (hosts.on("host2") / "conf/a").rename(hosts.folder / "conf/b")
+    hosts.deploy("host2")
+    hosts.deploy(found=waiting)
+    assert hosts.files("host1") == hosts.files("host2") == {".env": "A=2", "conf/a": ""}
+
+
+@pytest.mark.parametrize("edit", [{".env": "A=1"}, {".env": "A=3"}, {"compose.override.yaml": ""}])
+def test_an_edit_during_the_deployment_stops_it_and_stays(hosts, edit):
+    hosts.write("host1", {".env": "A=1"})
+    hosts.deploy()
+    hosts.write("host1", {".env": "A=2"})
+    waiting = hosts.collect()
+    hosts.write("host1", edit)
+    with pytest.raises(Failed, match="edited during"):
+        inputcopies.install(waiting, hosts.project, is_origin=True)
+    with pytest.raises(Failed, match="edited during"):
+        inputcopies.require_unchanged(waiting)
+    assert hosts.files("host1").items() >= edit.items()
+
+
+@pytest.mark.parametrize("name", ["conf/a", "conf/new", "key", "nginx.conf"])
+def test_the_label_is_equal_on_all_hosts_and_follows_each_input(hosts, name):
+    hosts.write("host1", {"conf/a": "1", "key": "1", "nginx.conf": "1"})
+    hosts.mount(SITE, "nginx.conf:/etc/nginx/nginx.conf")
+    hosts.secret("key")
+    hosts.deploy()
+    hosts.write("host1", {name: "2"})
+    label = hosts.label("host1")
+    assert hosts.label("host2") != label
+    hosts.deploy()
+    assert hosts.label("host2") == label
+
+
+@pytest.mark.parametrize(("started_later_s", "is_labelled"), [(5, False), (-5, True)])
+def test_an_older_container_gets_the_label_only_after_a_change(
+    hosts, monkeypatch, started_later_s, is_labelled
+):
+    hosts.write("host2", {"key": "1"})
+    hosts.secret("key")
+    hosts.run_container()
+    started = datetime.fromtimestamp(
+        (hosts.folder / "key").stat().st_ctime + started_later_s, UTC
+    ).isoformat()
+    container = {"Config": {"Labels": {}}, "Created": started, "State": {"StartedAt": started, "Pid": 0}}
+    monkeypatch.setattr(inputdigests, "inspect", lambda *_: container)
+    assert bool(hosts.label()) == is_labelled
