@@ -14,9 +14,9 @@ from meshctl.output import Invocation
 from meshctl.params import WORD
 
 FILE = click.Path(exists=True, dir_okay=False)
+FILE_HELP = "Compose file, as in docker compose."
 
-project_options = combine_options(
-    repeatable_option("-f", "--file", "files", type=FILE, text="Compose file, as in docker compose."),
+_other_options = combine_options(
     click.option(
         "-p", "--project-name", type=WORD, metavar="NAME", help="Project name, as in docker compose."
     ),
@@ -24,6 +24,12 @@ project_options = combine_options(
         "--env-file", "env_files", type=FILE, text="File with variables, as in docker compose."
     ),
     repeatable_option("--profile", "profiles", type=WORD, metavar="NAME", text="Enable a Compose profile."),
+)
+project_options = combine_options(
+    repeatable_option("-f", "--file", "files", type=FILE, text=FILE_HELP), _other_options
+)
+project_options_without_f = combine_options(
+    repeatable_option("--file", "files", type=FILE, text=FILE_HELP), _other_options
 )
 
 
