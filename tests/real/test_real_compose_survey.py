@@ -65,6 +65,7 @@ def test_a_project_that_has_never_used_meshd_is_seen_from_another_host(lab: Lab,
         "image": "busybox",
         "networks": ["shop_default"],
         "meshd": False,
+        "variants": {},
         "mounts": [
             {"type": "volume", "source": "shop_db", "target": "/data", "path": ""},
             {"type": "bind", "source": "./library", "target": "/library", "path": f"{tmp_path}/library"},

@@ -1,11 +1,14 @@
 """``meshctl compose ps``."""
 
+from collections import Counter
 from typing import Any
 
 import click
 
 from meshctl.compose import placement, survey
+from meshctl.compose.placement import format_names
 from meshctl.compose.selection import Selection, host_name, project_options
+from meshctl.errors import InvalidRequest
 from meshctl.listing import Column, ListTable, Record
 from meshctl.output import Invocation
 from meshctl.report import note, warn
@@ -17,6 +20,7 @@ CONTAINERS = ListTable(
     Column("IMAGE", "image", cut=True),
     Column("STATE", survey.describe_container_state),
     Column("DATA", "data_host"),
+    Column("DIFFERS", "differs"),
 )
 NO_CONTAINER = {"name": "", "image": "", "health": "", "exit_code": 0}
 
@@ -28,15 +32,19 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
     """List the project's containers on all hosts.
 
     A service is "missing" if the placement gives it a host on which it has no container. DATA is the
-    host that has the service's data.
+    host that has the service's data. DIFFERS says how a replica differs from the others: in its image,
+    environment, settings, or files (configs and secrets).
     """
     me = host_name(invocation, changing=False)
     project = Selection.of(click.get_current_context()).locate()[0].read()
-    now = survey.query_hosts(invocation.client, project.name)
+    try:
+        now = survey.query_hosts(invocation.client, project.name, compare=True)
+    except InvalidRequest:  # the daemon has not been restarted since an upgrade
+        now = survey.query_hosts(invocation.client, project.name)
     warn(*now.silent().values())
     keys = ("service", "state", *NO_CONTAINER)
-    found = [
-        {"host": host} | {key: each[key] for key in keys}
+    found: list[Record] = [
+        {"host": host} | {key: each[key] for key in keys} | {"differs": differing_aspects(now, each)}
         for host in now.hosts
         for each in now.containers(host)
     ]
@@ -44,13 +52,16 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
         placed = placement.read(path, me)
         for each in found:
             if each["service"] not in project.services:
-                note(f"the project no longer has {each['service']}; remove {each['name']} on {each['host']}")
+                note(
+                    f"the project no longer has {each['service']}; "
+                    f"to remove {each['name']} on {each['host']}: meshctl compose up --all --remove-orphans"
+                )
             elif each["host"] in placed.hosts(each["service"]):
                 continue
             elif each["host"] == now.data.get(each["service"], {}).get("host"):
                 note(f"the data of {each['service']} is on {each['host']}, but {path} places it elsewhere")
             else:
-                note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up there")
+                note(f"{each['service']} is not placed on {each['host']}; run meshctl compose up --all")
         found += [
             {"host": host, "service": name, "state": "unknown" if host in now.silent() else "missing"}
             | NO_CONTAINER
@@ -65,7 +76,26 @@ def ps(invocation: Invocation, **_: Any) -> list[Record]:
             state = "unknown" if location["host"] in now.silent() else "missing"
             found.append({"host": location["host"], "service": name, "state": state} | NO_CONTAINER)
     for each in found:
+        each.setdefault("differs", [])
         each["data_host"] = now.data.get(each["service"], {}).get("host", "")
         if each["name"] and each["data_host"] not in ("", each["host"]):
             note(f"{each['name']} on {each['host']} is a second copy: the data is on {each['data_host']}")
+    if differing := {each["service"] for each in found if each["differs"]}:
+        note(
+            f"the replicas of {format_names(differing)} differ; "
+            "run meshctl compose up --all on the host that has the right files and images"
+        )
     return sorted(found, key=lambda each: (each["service"], each["host"], each["name"]))
+
+
+def differing_aspects(now: survey.Survey, container: Record) -> list[str]:
+    """Return the aspects in which a container does not agree with a majority of its service's replicas."""
+    replicas = [
+        each.get("variants", {}) for host in now.hosts for each in now.containers(host, container["service"])
+    ]
+    differing = []
+    for aspect, variant in container.get("variants", {}).items():
+        counts = Counter(each[aspect] for each in replicas if aspect in each)
+        if 2 * counts[variant] <= counts.total():
+            differing.append(aspect.partition("/")[0])  # images are compared within an architecture
+    return differing

@@ -43,10 +43,19 @@ class Survey(NamedTuple):
 
 
 def query_hosts(
-    client: Client, project: str, *, folders: Iterable[str] = (), **lists: Iterable[str]
+    client: Client,
+    project: str,
+    *,
+    folders: Iterable[str] = (),
+    compare: bool = False,
+    **lists: Iterable[str],
 ) -> Survey:
-    """Ask for a project's containers. ``lists`` may name hosts to ask, and volumes or networks to find."""
+    """Ask for a project's containers. ``lists`` may name hosts to ask, and volumes or networks to find.
+
+    With ``compare``, the containers have their ``variants``.
+    """
     query = {key: ",".join(names) or None for key, names in lists.items()}
+    query["compare"] = "1" if compare else None
     found = client.for_all_hosts().get("compose", project, folders="\n".join(folders) or None, **query)
     if "data" not in found:
         raise Failed(

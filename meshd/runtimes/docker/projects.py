@@ -3,18 +3,26 @@
 Only the fields of ``ProjectInventory`` are passed on, because commands and labels may contain secrets.
 """
 
+import contextlib
+import hashlib
 import re
 from pathlib import PurePosixPath
-from typing import Annotated
+from typing import Annotated, Any
 from urllib.parse import quote
 
 import msgspec
+import trio
 
 from meshd.core.state import compose
 from meshd.runtimes.docker import engine
 from meshd.runtimes.docker.folders import FolderDigest, describe_folders
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
+INPUTS = "meshd.compose.inputs"  # `meshctl compose` sets it to a digest of the mounted configs and secrets
+# The settings that are compared between replicas. Others depend on the host, or on its version of Docker.
+CONFIG_KEYS = ("Cmd", "Entrypoint", "Healthcheck", "StopSignal", "User", "WorkingDir")
+HOST_CONFIG_KEYS = ("Memory", "NanoCpus", "Privileged", "ReadonlyRootfs", "Sysctls")
+GENERATED_LABELS = ("com.docker.compose.", "meshd.compose.", "meshd.label.compose.", "meshd.label.volumes")
 
 ProjectName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
 AbsolutePath = Annotated[str, msgspec.Meta(pattern=r"^/[^\x00]*\Z", max_length=4096)]
@@ -28,6 +36,7 @@ class ProjectQuery(msgspec.Struct, frozen=True):
     volumes: Annotated[list[VolumeName], msgspec.Meta(max_length=200)] = []  # so that it fits in a query
     networks: Annotated[list[str], msgspec.Meta(max_length=200)] = []  # asks which are Docker's own bridges
     folders: Annotated[list[AbsolutePath], msgspec.Meta(max_length=200)] = []  # asks which have files
+    compare: bool = False  # asks for the containers' variants
 
 
 class ComposeMount(msgspec.Struct, frozen=True):
@@ -47,7 +56,9 @@ class ComposeContainer(msgspec.Struct, frozen=True):
     """A container of a Compose project.
 
     ``state`` is Docker's, such as "running" or "exited". ``health`` is "starting", "healthy", "unhealthy" or
-    empty. ``meshd`` is true if the container has a live meshd endpoint.
+    empty. ``meshd`` is true if the container has a live meshd endpoint. On request, ``variants`` has a
+    value for each known aspect: "image/ARCHITECTURE", "environment", "settings" and "files". Within one
+    response, a service's containers have the same value if they agree in that aspect.
     """
 
     id: str
@@ -60,6 +71,7 @@ class ComposeContainer(msgspec.Struct, frozen=True):
     networks: list[str]
     meshd: bool
     mounts: list[ComposeMount]
+    variants: dict[str, str] = {}
 
 
 class ProjectInventory(msgspec.Struct, frozen=True):
@@ -78,6 +90,19 @@ class _ListedContainer(engine.ContainerSummary, frozen=True):
     Status: str = ""  # such as "Up 2 seconds (health: starting)" or "Exited (1) 3 days ago"
     NetworkSettings: engine.ContainerNetworkSettings | None = None
     Mounts: list[engine.Mount] | None = None
+
+
+class _ContainerDetails(msgspec.Struct, frozen=True):
+    Image: str
+    Config: dict[str, Any]
+    HostConfig: dict[str, Any] = {}
+    Mounts: list[engine.Mount] | None = None
+
+
+class _ImageDetails(msgspec.Struct, frozen=True):
+    Architecture: str
+    RootFS: dict[str, Any]
+    Config: dict[str, Any] | None = None
 
 
 class _Volume(msgspec.Struct, frozen=True):
@@ -115,6 +140,51 @@ async def read_project_inventory(path: str, question: ProjectQuery) -> ProjectIn
         present = await engine.get(path, "/networks", list[_Network])
         found.bridges.extend(name for name in question.networks if _Network(name, "bridge") in present)
     found.folders.update(await describe_folders(question.folders))
+    if question.compare:
+        with trio.move_on_after(engine.ANSWER_S / 2):  # Docker does not describe a container that is stuck
+            for container in found.containers:
+                with contextlib.suppress(engine.EngineResponseError):  # the container or its image is gone
+                    container.variants.update(await _digest_container(path, container.id))
+    return found
+
+
+async def _digest_container(path: str, container_id: str) -> dict[str, str]:
+    """Return digests that, unlike Compose's hash and an image's id, are equal for equal replicas."""
+    container = await engine.get(path, f"/containers/{container_id}/json", _ContainerDetails)
+    image = await engine.get(path, f"/images/{container.Image}/json", _ImageDetails)
+    inherited = _comparable_settings(image.Config or {})
+    own = {
+        key: value
+        for key, value in _comparable_settings(container.Config).items()
+        if value != inherited.get(key)
+    }
+    aspects: dict[str, object] = {
+        f"image/{image.Architecture}": [image.RootFS.get("Layers"), inherited],
+        "environment": {key: own[key] for key in own if key.startswith("Env ")},
+        "settings": [
+            {key: own[key] for key in own if not key.startswith("Env ")},
+            [container.HostConfig.get(key) or None for key in HOST_CONFIG_KEYS],
+            sorted((each.Destination, each.RW) for each in container.Mounts or () if each.Type == "bind"),
+        ],
+    }
+    if inputs := (container.Config.get("Labels") or {}).get(INPUTS):
+        aspects["files"] = inputs
+    return {
+        name: hashlib.sha256(msgspec.json.encode(value, order="sorted")).hexdigest()[:16]
+        for name, value in aspects.items()
+    }
+
+
+def _comparable_settings(config: dict[str, Any]) -> dict[str, object]:
+    """Flatten a container's or image's configuration, with an entry for each variable and label."""
+    found = {key: config[key] for key in CONFIG_KEYS if config.get(key)}
+    for variable in config.get("Env") or ():
+        name, has_value, value = variable.partition("=")
+        if has_value:
+            found[f"Env {name}"] = value
+    for name, value in (config.get("Labels") or {}).items():
+        if not name.startswith(GENERATED_LABELS):
+            found[f"Label {name}"] = value
     return found
 
 

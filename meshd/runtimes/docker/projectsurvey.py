@@ -23,7 +23,7 @@ from meshd.runtimes.docker.projects import ComposeContainer, ProjectInventory, P
 from meshd.system.agent import query
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
-from meshd.system.http.route import QueryParameter, RequestContext, Route, resolve_host_ids
+from meshd.system.http.route import SWITCH, QueryParameter, RequestContext, Route, resolve_host_ids
 from meshd.system.storage import files
 
 CAPABILITY = "compose"
@@ -33,6 +33,7 @@ VOLUMES = QueryParameter("volumes", "Names of Docker volumes to look for, separa
 NETWORKS = QueryParameter("networks", "Names of Docker networks to look for, separated by commas.")
 FOLDERS = QueryParameter("folders", "Absolute paths to look for, separated by newlines. Only for root.")
 HOSTS = QueryParameter("hosts", "Ask only these hosts: names or ids, separated by commas.")
+COMPARE = QueryParameter("compare", "1 fills in the containers' variants.", SWITCH)
 
 StartHelper = Callable[[], Awaitable[HelperLink | None]]
 
@@ -77,7 +78,9 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
     if "folders" in given and call.request.peer.uid != 0:
         raise Forbidden("only root may look for folders on the hosts", "run the command with sudo")
     try:
-        question = msgspec.convert({"project": call.path_value, **given}, ProjectQuery)
+        question = msgspec.convert(
+            {"project": call.path_value, **given, "compare": fields.get("compare") == "1"}, ProjectQuery
+        )
     except msgspec.ValidationError as error:
         raise BadRequest(
             f"invalid project or volumes: {error}", "docker compose config shows the names"
@@ -88,6 +91,7 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
         hosts, lambda host: _survey_host(cluster, host, question)
     )
     found = [msgspec.structs.replace(each, host=cluster.host_name(host)) for host, each in answers.items()]
+    _number_variants(found)
     for host, reason in errors.items():
         name = cluster.host_name(host)
         ran = {identity_from_labels(cluster.endpoints[id_].labels) for id_ in cluster.endpoints.of(host)}
@@ -96,6 +100,17 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
     return ComposeProject(
         sorted(found, key=lambda each: each.host), list_locations(cluster, question.project)
     )
+
+
+def _number_variants(hosts: list[ComposeHost]) -> None:
+    """Replace the containers' digests with numbers, because a digest would let a reader guess a password."""
+    numbers: dict[tuple[str, str], int] = {}
+    for host in hosts:
+        for container in host.containers:
+            for aspect, digest in container.variants.items():
+                container.variants[aspect] = str(
+                    numbers.setdefault((container.service, digest), len(numbers))
+                )
 
 
 async def _survey_host(cluster: Cluster, host: HostId, question: ProjectQuery) -> ComposeHost:
@@ -175,5 +190,10 @@ def _attached_container_ids(tables: Tables, found: ProjectInventory) -> set[str]
 
 
 ROUTES = (
-    Route("GET", "/v1/compose/{project}", _show_compose_project, query=(VOLUMES, NETWORKS, FOLDERS, HOSTS)),
+    Route(
+        "GET",
+        "/v1/compose/{project}",
+        _show_compose_project,
+        query=(VOLUMES, NETWORKS, FOLDERS, HOSTS, COMPARE),
+    ),
 )

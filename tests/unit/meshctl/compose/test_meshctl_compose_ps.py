@@ -1,0 +1,76 @@
+"""The replicas that `compose ps` marks as different, from Docker's answers to the column."""
+
+import json
+
+import msgspec
+import pytest
+
+from meshctl.compose.ps import differing_aspects
+from meshctl.compose.survey import Survey
+from meshd.runtimes.docker import engine, projects
+from tests.support.api_site import Site
+
+
+@pytest.fixture
+def survey(monkeypatch):
+    """Survey hosts that each have one replica. A replica is a container's Config, with its image's details."""
+
+    async def ask(*replicas, query="compare=1"):
+        async def fetch(socket, what):
+            replica = replicas[int(socket)]
+            if what.startswith("/containers/json"):
+                return b'[{"Id": "a"}]'
+            if what.startswith("/containers/"):
+                return json.dumps({"Image": socket, "Config": replica}).encode()
+            if replica.get("gone"):
+                raise engine.EngineResponseError
+            image = {"Architecture": replica.get("cpu", "amd64"), "RootFS": {"Layers": replica.get("layers")}}
+            return json.dumps(image | {"Config": replica.get("inherited")}).encode()
+
+        monkeypatch.setattr(engine, "get_bytes", fetch)
+        site = Site(len(replicas))
+        for number, host in enumerate(site.world.hosts):
+            docker = msgspec.structs.replace(host.settings.docker, names=True, socket=str(number))
+            host.settings = msgspec.structs.replace(host.settings, docker=docker)
+        _, found = await site.ask("GET", f"/v1/compose/shop?{query}")
+        return Survey({each["host"]: each for each in found["hosts"]}, {})
+
+    return ask
+
+
+def marks(now):
+    return [",".join(differing_aspects(now, now.containers(host)[0])) for host in now.hosts]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "mark"),
+    [
+        ({"Env": ["A=1"]}, {"Env": ["A=2"]}, "environment"),
+        ({"Env": ["A=1", "B=2"]}, {"Env": ["B=2", "UNSET", "A=1"]}, ""),
+        ({"Cmd": ["serve"]}, {}, "settings"),
+        ({"Hostname": "a", "User": "", "Labels": {engine.COMPOSE_HASH: "1"}}, {}, ""),
+        ({"layers": ["1"]}, {"layers": ["2"]}, "image"),
+        ({"Env": ["A=1"], "inherited": {"Env": ["A=1"]}}, {}, "image"),
+        ({"layers": ["1"]}, {"layers": ["2"], "cpu": "arm64"}, ""),
+        ({"layers": ["1"]}, {"gone": True}, ""),
+        ({"Labels": {projects.INPUTS: "1"}}, {"Labels": {projects.INPUTS: "2"}}, "files"),
+        ({"Labels": {projects.INPUTS: "1"}}, {}, ""),
+    ],
+)
+async def test_two_replicas_are_marked_only_for_a_known_difference(survey, first, second, mark):
+    assert marks(await survey(first, second)) == [mark, mark]
+
+
+async def test_a_majority_is_not_marked(survey):
+    assert marks(await survey({}, {"User": "www"}, {})) == ["", "settings", ""]
+
+
+async def test_replicas_are_compared_only_on_request(survey):
+    assert marks(await survey({}, {"User": "www"}, query="")) == ["", ""]
+
+
+async def test_the_response_does_not_depend_on_a_secret(survey):
+    def replica(secret):
+        return {"Env": [f"PASSWORD={secret}"], "Cmd": [secret], "Labels": {projects.INPUTS: secret}}
+
+    assert await survey(replica("a"), replica("b")) == await survey(replica("c"), replica("d"))
