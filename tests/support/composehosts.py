@@ -30,6 +30,7 @@ from meshctl.compose import (
     teardown,
 )
 from meshctl.compose.placement import Placement
+from meshctl.compose.plan import UpOptions
 from meshctl.compose.project import Compose, Project
 from meshd.api.dispatch import ApiDispatcher
 from meshd.core.state import compose
@@ -95,11 +96,12 @@ class Machine:
         docker = replace(cluster.settings.docker, names=True, socket=self.name)
         cluster.settings = replace(cluster.settings, docker=docker)
 
-    def up(self, *, sudo=False, **confirmed):
+    def up(self, *, sudo=False, copied=(), abandoned=()):
         project = self._enter(sudo)
         placement = Placement("host1", services={"db": self.placed})
-        made = checks.make_plan(self.client, self.name, project, placement, **confirmed)
-        rollout.Rollout(self.client, Compose(project.folder), made, 1, drain=False, recreate=()).run({})
+        options = UpOptions(timeout=1, no_drain=True, copied=copied, abandon=abandoned)
+        made = checks.make_plan(self.client, self.name, project, placement, options)
+        rollout.Rollout(self.client, Compose(project.folder), made, options).run({})
 
     def down(self):
         project = self._enter()

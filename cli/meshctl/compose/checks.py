@@ -1,6 +1,6 @@
 """Makes the plan for `up`, and refuses one that would lose data or fail halfway. It changes nothing."""
 
-from collections.abc import Sequence
+from collections.abc import Set
 
 from meshctl import dockercli
 from meshctl.client import Client
@@ -11,16 +11,23 @@ from meshctl.compose import (
     locations,
     mountchanges,
     networks,
+    retiring,
     survey,
     ties,
     unrecorded,
 )
 from meshctl.compose.placement import Placement, format_names, require_known_names
-from meshctl.compose.plan import Plan
+from meshctl.compose.plan import Plan, UpOptions
 from meshctl.compose.project import Project, inspect
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
+
+
+def check_options(project: Project, options: UpOptions) -> None:
+    """Pass on Compose's warnings. Raises Failed if an option names an unknown service."""
+    require_known_names("--recreate", "service", options.recreate, project.services)
+    warn(*(f"Compose says: {each}" for each in project.warnings))
 
 
 def make_plan(
@@ -28,8 +35,8 @@ def make_plan(
     me: str,
     project: Project,
     placement: Placement,
-    copied: Sequence[str] = (),
-    abandoned: Sequence[str] = (),
+    options: UpOptions,
+    incoming: Set[str] = frozenset(),
 ) -> Plan:
     """Check a placement against the project and the hosts. Raises Failed."""
     require_known_names(
@@ -66,8 +73,11 @@ def make_plan(
         [each for each in data.tied_to_a_host(project, stores) if each.source not in per_host],
         before,
         per_host,
-        data.select("--copied", copied, stores, project),
-        data.select("--abandon", abandoned, stores, project),
+        data.select("--copied", options.copied, stores, project),
+        data.select("--abandon", options.abandon, stores, project),
+        options.all_hosts,
+        incoming,
+        options.remove_orphans,
     )
     if both := plan.copied & plan.abandoned:
         raise Failed(
@@ -79,7 +89,7 @@ def make_plan(
     ]
     found = [
         *ties.shared_mount_constraints(plan.stores),
-        *ties.service_setting_constraints(project, [*plan.networks, *on_lan]),
+        *ties.service_setting_constraints(project, [*plan.networks, *on_lan], all_hosts=plan.all_hosts),
         *datachecks.location_constraints(plan),
     ]
     ties.check_placement(
@@ -90,6 +100,7 @@ def make_plan(
     unrecorded.check_unrecorded_data(client, plan)
     _check_docker_accepts_plan(plan)
     _check_secret_files(plan)
+    retiring.check_orphans(plan)
     warn(*differences.plan_warnings(plan))
     return plan
 
@@ -150,7 +161,7 @@ def _check_secret_files(plan: Plan) -> None:
         for kind, declared in (("secrets", plan.project.secrets), ("configs", plan.project.configs)):
             for each in plan.project.services[name].get(kind, ()):
                 path = declared.get(each["source"], {}).get("file", "").replace("$$", "$")
-                if path and not locations.exists(path):
+                if path and path not in plan.incoming and not locations.exists(path):
                     raise Failed(
                         f"this host lacks the file {path} of {name}; nothing was changed", "copy it here"
                     )

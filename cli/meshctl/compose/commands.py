@@ -1,10 +1,7 @@
-"""``meshctl compose up``, ``ps``, ``down`` and ``forget``."""
+"""``meshctl compose up``, ``down`` and ``forget``."""
 
 import contextlib
 import io
-import signal
-from collections.abc import Iterator, Mapping
-from graphlib import TopologicalSorter
 from typing import Any
 
 import click
@@ -12,23 +9,35 @@ import click
 from meshctl import dockercli
 from meshctl.compose import (
     checks,
+    dryrun,
+    hosts,
+    images,
+    interrupts,
     locations,
+    lock,
+    logs,
     override,
     placement,
     plan,
     ps,
     teardown,
-    waiting,
     worker,
 )
-from meshctl.compose.balance import BalancingChanges
+from meshctl.compose.deployment import Deployment, take_down
 from meshctl.compose.placement import format_names
+from meshctl.compose.plan import UpOptions
 from meshctl.compose.rollout import Rollout
 from meshctl.compose.selection import Selection, host_name, project_options
 from meshctl.group import SuggestingGroup, repeatable_option
+from meshctl.listing import Record
 from meshctl.output import Invocation
 from meshctl.params import DURATION, WORD
-from meshctl.report import note, warn
+from meshctl.report import note
+
+LOCK_S = 300.0  # how long `down` waits for a deployment
+ALL_HOSTS = click.option(
+    "--all", "all_hosts", is_flag=True, help="Do this on all of the project's hosts, over ssh."
+)
 
 
 @click.group(cls=SuggestingGroup)
@@ -44,9 +53,14 @@ def compose(**_: Any) -> None:
 
 @compose.command()
 @project_options
+@ALL_HOSTS
 @click.option("--dry-run", is_flag=True, help="Check the placement and print the plan, but change nothing.")
 @click.option(
-    "--timeout", type=DURATION, default="5m", show_default=True, help="How long to wait for each dependency."
+    "--timeout",
+    type=DURATION,
+    default="5m",
+    show_default=True,
+    help="How long to wait for each dependency, job or replica.",
 )
 @repeatable_option(
     "--copied",
@@ -63,61 +77,116 @@ def compose(**_: Any) -> None:
 @repeatable_option(
     "--recreate", type=WORD, metavar="SERVICE", text="Recreate a service even if it is unchanged."
 )
-@click.option("--build", is_flag=True, help="Build this host's images even if they exist.")
+@click.option("--build", is_flag=True, help="Build the images even if they exist.")
+@click.option(
+    "--pull",
+    type=click.Choice(["always", "missing", "never"]),
+    is_flag=False,
+    flag_value="always",
+    help="When to pull images, instead of each service's pull_policy. Without a value: always.",
+)
+@click.option(
+    "--remove-orphans",
+    is_flag=True,
+    envvar="COMPOSE_REMOVE_ORPHANS",
+    help="Remove the containers of services that the project no longer has.",
+)
 @click.option("--no-drain", is_flag=True, help="Replace replicas at once, even if requests are lost.")
 @click.option(
     "-d", "--detach", is_flag=True, expose_value=False, help="Run in the background, as is always done."
 )
 @click.pass_context
-def up(ctx: click.Context, /, dry_run: bool, timeout: float, **flags: Any) -> None:
-    """Start or update this host's part of the project.
+def up(ctx: click.Context, /, dry_run: bool, **flags: Any) -> None:
+    """Start or update the project: with --all on all hosts, and otherwise this host's part.
 
-    Run this on each host, in any order. A service waits for its dependencies on other hosts. A project that
-    already runs on this host is taken over with its volumes. A placement that would split data, or move a
+    With --all, it checks all hosts, brings them the project's files and images, starts the services in the
+    order of depends_on, and updates replicas in turn. You need ssh to the hosts, as root or with sudo.
+    Without --all, copy the files yourself, and run this on each host, in any order.
+
+    A project that already runs is taken over with its volumes. A placement that would split data, or move a
     service away from it, is refused before anything changes.
     """
-    client = ctx.obj.client
-    me = host_name(ctx.obj, changing=not dry_run)
-    command, options = Selection.of(ctx).locate()
+    options = UpOptions(**{name: flags[name] for name in UpOptions.__struct_fields__})
+    run = _up_on_all_hosts if options.all_hosts else _up_on_this_host
+    run(ctx.obj, Selection.of(ctx), options, dry_run=dry_run)
+
+
+def _up_on_all_hosts(
+    invocation: Invocation, selection: Selection, options: UpOptions, *, dry_run: bool
+) -> None:
+    with hosts.connect(invocation.socket, selection) as group:
+        name = group.project.name
+        deployment = Deployment(group, options)
+        if dry_run:
+            lines = [f"{host}: {step}" for host, step in deployment.describe()]
+            result: Record = {"steps": lines}
+        else:
+            deployment.run()
+            lines = [_describe_result(name, *each) for each in deployment.starting.items()]
+            result = {
+                "hosts": [{"host": host, "services": names} for host, names in deployment.starting.items()]
+            }
+    invocation.emit({"project": name} | result, lambda: lines)
+
+
+def _up_on_this_host(
+    invocation: Invocation, selection: Selection, options: UpOptions, *, dry_run: bool
+) -> None:
+    client = invocation.client
+    me = host_name(invocation, changing=not dry_run)
+    command, remembered = selection.locate()
     placed = placement.read(command.folder / placement.FILE, me)
     override.check_loader_is_used(command)
     project = command.read()
-    placement.require_known_names("--recreate", "service", flags["recreate"], project.services)
-    warn(*(f"Compose says: {each}" for each in project.warnings))
-    made = checks.make_plan(client, me, project, placed, flags["copied"], flags["abandon"])
+    checks.check_options(project, options)
     if dry_run:
-        steps = [*_describe_plan(made, plan.plan_load_balancing(client, made))]
-        ctx.obj.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
+        made = checks.make_plan(client, me, project, placed, options)
+        steps = [*dryrun.describe_plan(made, plan.plan_load_balancing(client, made))]
+        invocation.emit({"project": project.name, "host": me, "steps": steps}, lambda: steps)
         return
-    dockercli.print_dns_setup_note(client)
-    for number in (signal.SIGHUP, signal.SIGTERM):  # like Ctrl-C, these must not leave a replica drained
-        if signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
-    rollout = Rollout(client, command, made, timeout, not flags["no_drain"], flags["recreate"])
-    if rollout.build_and_pull_images(build=flags["build"]):  # a new image may have other volumes
-        with contextlib.redirect_stderr(io.StringIO()):  # the warnings have been shown
-            rollout.plan = checks.make_plan(client, me, project, placed, flags["copied"], flags["abandon"])
-    rollout.run(options)
-    said = f"{project.name} on {me}: {format_names(made.starting()) or 'no service is placed here'}"
-    ctx.obj.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
+    with lock.hold(project.name, options.timeout) as has_waited:
+        if has_waited:  # the other command may have replaced the files
+            placed = placement.read(command.folder / placement.FILE, me)
+            project = command.read()
+        made = checks.make_plan(client, me, project, placed, options)
+        dockercli.print_dns_setup_note(client)
+        interrupts.treat_signals_as_ctrl_c()
+        if images.provide_local_images(command, made, build=options.build, pull=options.pull):
+            with contextlib.redirect_stderr(io.StringIO()):  # the warnings have been shown
+                made = checks.make_plan(client, me, project, placed, options)  # the volumes may have changed
+        Rollout(client, command, made, options).run(remembered)
+    said = _describe_result(project.name, me, made.starting())
+    invocation.emit({"project": project.name, "host": me, "services": made.starting()}, lambda: [said])
+
+
+def _describe_result(project: str, host: str, services: list[str]) -> str:
+    return f"{project} on {host}: {format_names(services) or 'no service is placed here'}"
 
 
 compose.add_command(ps.ps)
+compose.add_command(logs.logs)
 
 
 @compose.command()
 @project_options
+@ALL_HOSTS
 @click.pass_context
-def down(ctx: click.Context, /, **_: Any) -> None:
-    """Remove this host's part of the project. All volumes are kept.
+def down(ctx: click.Context, /, all_hosts: bool, **_: Any) -> None:
+    """Remove the project: with --all from all hosts, and otherwise this host's part. All volumes are kept.
 
     The last host also removes the project's networks and load-balanced services from the cluster. After that,
     `docker compose up` runs the whole project on one host again.
     """
+    if all_hosts:
+        with hosts.connect(ctx.obj.socket, Selection.of(ctx)) as group:
+            parts = [{"host": host, "removed": names} for host, names in take_down(group, LOCK_S).items()]
+        ctx.obj.emit({"project": group.project.name, "hosts": parts}, list)
+        return
     me = host_name(ctx.obj, changing=True)
     command = Selection.of(ctx).locate()[0]
     project = command.read()
-    removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
+    with lock.hold(project.name, LOCK_S):
+        removed = [each["name"] for each in teardown.down(ctx.obj.client, me, command, project)]
     ctx.obj.emit({"project": project.name, "host": me, "removed": removed}, list)
 
 
@@ -145,37 +214,3 @@ def forget(ctx: click.Context, /, services: tuple[str, ...], **_: Any) -> None:
 def run_worker(invocation: Invocation) -> None:
     """Run this host's operations for a command with --all."""
     worker.serve(invocation.client)
-
-
-def _describe_plan(made: plan.Plan, balanced: Mapping[str, BalancingChanges]) -> Iterator[str]:
-    """Describe a plan."""
-    project = made.project
-    hosts = made.placement.hosts
-    for network in made.networks.values():
-        settings = network.existing or network.request
-        details = [
-            *settings["subnets"],
-            *(f"automatic addresses from {each}" for each in settings["ip_range"]),
-        ]
-        details += [
-            key for key in ("ipv6", "internal", "encrypted") if (settings | settings["options"]).get(key)
-        ]
-        yield ", ".join([f"{'use' if network.existing else 'create'} network {network.name}", *details])
-    if outdated := [each.name for each in made.networks.values() if each.outdated]:
-        yield f"stop and recreate the containers, to replace Docker's network {format_names(outdated)}"
-    for store in made.confirmed_stores():
-        yield f"record that the data of {store} is on {format_names(made.hosts_of(store))}"
-    for each in made.leaving():
-        yield f"remove container {each['name']}, and keep its volumes"
-    order = TopologicalSorter({name: project.dependencies(name) for name in made.starting()}).static_order()
-    for name in (each for each in order if each in made.starting()):
-        yield f"run {name}"
-        for other, how in project.dependencies(name).items():
-            if made.me not in hosts(other) and other in project.enabled:
-                yield (
-                    f"  wait for {other} on {format_names(hosts(other))} to {waiting.GOALS[how['condition']]}"
-                )
-        if name in balanced:
-            yield f"  balance over {format_names(hosts(name))}: {balanced[name].label}"
-    for name in sorted(project.enabled.difference(made.local())):
-        yield f"leave {name} to {format_names(hosts(name))}"

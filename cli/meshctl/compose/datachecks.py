@@ -39,7 +39,8 @@ def location_constraints(plan: Plan) -> Iterator[ColocationConstraint]:
 
 def check_data(plan: Plan) -> None:
     """Raise Failed if the plan endangers data, although each service is on the right host."""
-    _check_renamed_services(plan)
+    if not plan.removes_orphans:
+        _check_renamed_services(plan)
     _check_unmanaged_copies(plan)
     for store in plan.stores:
         _check_scale(plan, store)
@@ -78,7 +79,7 @@ def _check_renamed_services(plan: Plan) -> None:
                 raise refusal(
                     f"the project no longer has the service {each['service']}, whose container "
                     f"still uses {store}",
-                    f"docker stop {each['name']} && docker rm {each['name']}",
+                    f"add --remove-orphans, or run: docker stop {each['name']} && docker rm {each['name']}",
                 )
 
 

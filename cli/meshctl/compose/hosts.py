@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from meshctl.compose import interrupts, placement, ssh, survey
+from meshctl.compose import inputs, interrupts, placement, ssh, survey
 from meshctl.compose.connection import Connection, Terminal, on_each
 from meshctl.compose.placement import Placement, format_names, require_known_names
 from meshctl.compose.project import Compose, Project
@@ -148,7 +148,7 @@ def read_project(session: Session, selection: Selection, folder: str, exported: 
     os.chdir(folder)
     os.environ.update({key: exported[key] for key in exported if key == "PWD" or key.startswith("COMPOSE_")})
     command, options = selection.locate()
-    variables: dict[str, str | None] = {}
+    variables = inputs.find_variables(command, exported)
     placed = placement.read(command.folder / placement.FILE, session.me)
     _set_variables(variables)
     source = Source(command, options, command.read(), placed, variables)
@@ -167,6 +167,8 @@ def set_project(session: Session, source: Source) -> None:
 
 def _set_variables(variables: dict[str, str | None]) -> None:
     os.environ.setdefault("DOCKER_CONFIG", os.path.expanduser("~/.docker"))  # HOME may be among them
+    for name in [each for each in os.environ if each.startswith("COMPOSE_")]:
+        del os.environ[name]
     for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)

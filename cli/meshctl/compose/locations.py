@@ -27,6 +27,8 @@ def record_plan(client: Client, plan: Plan) -> None:
         is_confirmed = service in plan.confirmed_services()
         if current and not is_confirmed and plan.me not in {current["host"], *hosts}:
             continue  # this host's files and variables may differ from those that the service runs with
+        if plan.all_hosts and plan.me not in hosts:
+            continue  # the service's own host knows more, and records it at the same time
         is_move = bool(current and current["host"] not in hosts)
         if mounts := _mounts_to_record(plan, plan.before, service):
             _record(client, plan, service, min(hosts), mounts, confirmed=is_confirmed or is_move)

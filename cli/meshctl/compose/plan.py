@@ -3,6 +3,8 @@
 from collections.abc import Set
 from typing import NamedTuple
 
+import msgspec
+
 from meshctl.client import Client
 from meshctl.compose import balance
 from meshctl.compose.balance import BalancingChanges
@@ -14,6 +16,20 @@ from meshctl.compose.survey import Survey
 from meshctl.errors import Failed
 from meshctl.listing import Record
 from meshctl.report import warn
+
+
+class UpOptions(msgspec.Struct, frozen=True):
+    """The options of `up`."""
+
+    timeout: float = 300
+    all_hosts: bool = False
+    copied: tuple[str, ...] = ()
+    abandon: tuple[str, ...] = ()
+    recreate: tuple[str, ...] = ()
+    build: bool = False
+    pull: str | None = None
+    no_drain: bool = False
+    remove_orphans: bool = False
 
 
 class Plan(NamedTuple):
@@ -63,6 +79,16 @@ class Plan(NamedTuple):
         others = self.project.services.keys() - self.local()
         return [each for each in self.before.containers(self.me) if each["service"] in others]
 
+    def orphans(self) -> list[Record]:
+        """Return this host's containers whose services the project no longer has."""
+        return [
+            each for each in self.before.containers(self.me) if each["service"] not in self.project.services
+        ]
+
+    def retiring(self) -> list[Record]:
+        """Return the containers that this host removes."""
+        return self.leaving() + (self.orphans() if self.removes_orphans else [])
+
     def networks_of(self, service: str) -> list[Network]:
         """Return a service's cluster networks."""
         keys = self.project.services[service].get("networks", ())
@@ -109,7 +135,8 @@ def plan_load_balancing(client: Client, plan: Plan) -> dict[str, BalancingChange
 
 def _check_service_label(client: Client, plan: Plan, name: str, label: str) -> None:
     """Raise Failed if the daemon could not apply a service's label."""
-    replaced = ",".join(host for host in plan.before.hosts if name in plan.before.running(host))
+    others = plan.project.services.keys() - {name}  # an orphan may be this service under its former name
+    replaced = ",".join(host for host in plan.before.hosts if plan.before.running(host) - others)
     try:
         client.get("service-labels", name, label=label, project=plan.project.name, skip=replaced or None)
     except Failed as error:

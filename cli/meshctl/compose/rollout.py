@@ -2,16 +2,15 @@
 
 import contextlib
 import tempfile
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from meshctl import dockercli
 from meshctl.client import Client
-from meshctl.compose import balance, locations, override, survey, takeover, waiting
+from meshctl.compose import balance, interrupts, locations, override, retiring, survey, takeover, waiting
 from meshctl.compose.placement import format_names
-from meshctl.compose.plan import Plan, plan_load_balancing
-from meshctl.compose.project import Compose, inspect
+from meshctl.compose.plan import Plan, UpOptions, plan_load_balancing
+from meshctl.compose.project import Compose
 from meshctl.compose.survey import LIVE, Survey
 from meshctl.compose.waiting import ELSEWHERE, Waiter
 from meshctl.errors import CommandError, Failed
@@ -32,56 +31,119 @@ class Rollout:
     client: Client
     original: Compose  # the user's files alone
     plan: Plan
-    timeout: float
-    drain: bool
-    recreate: Collection[str]
+    options: UpOptions
+    check_files: Callable[[], None] = lambda: None  # raises Failed if Compose must not use the files any more
     balanced: dict[str, str] = field(default_factory=dict)  # the label meshd.service, by service
+    _retiring: list[Record] = field(default_factory=list)  # the containers that have yet to be removed
+
+    @property
+    def timeout(self) -> float:
+        """The limit on each wait."""
+        return self.options.timeout
 
     @property
     def compose(self) -> Compose:
         """The command for this host's part."""
         command = self.original.with_file(override.host_override_path(self.plan.project.name))
-        # To Compose, a replica that has yet to be drained is an orphan.
-        return command._replace(variables=("COMPOSE_REMOVE_ORPHANS=0",)) if self.plan.leaving() else command
+        if self.plan.retiring() or self.plan.all_hosts:
+            # To Compose, a replica that has yet to be drained is an orphan.
+            return command._replace(variables=("COMPOSE_REMOVE_ORPHANS=0", "COMPOSE_IGNORE_ORPHANS=1"))
+        return command
 
-    def run(self, options: Record) -> None:
-        """Start this host's part. ``options`` are those that later commands remember. Raises Failed."""
+    @property
+    def _up(self) -> tuple[str, ...]:
+        """Compose's subcommand. A pull_policy must not replace the images that all hosts have agreed on."""
+        return ("up", "--no-build", "--pull=never") if self.plan.all_hosts or self.options.pull else ("up",)
+
+    def run(self, remembered: Record) -> None:
+        """Start this host's part on its own. Later commands use the ``remembered`` options. Raises Failed."""
+        plan = self.plan
+        self.prepare(remembered)
+        # Replicas serve until their successors do. Other containers go first, to free their addresses.
+        self.retire([name for name in plan.project.services if not plan.wants_balancing(name)])
+        self.start_in_order(plan.starting(), set())
+        self.retire(None)
+        # A port cannot be published on all hosts while an old container of the project has it on one of them.
+        now = self._survey_hosts(plan.before.hosts if plan.removes_orphans else ())
+        if hosts := [
+            one for one in now.hosts.keys() - {plan.me} if now.running(one) - {*plan.project.services}
+        ]:
+            note(f"orphans keep their ports until you also run this command on {format_names(hosts)}")
+        elif not takeover.unmigrated_hosts(self.client, plan):
+            self._wait_until_balanced(plan.starting(), healthy=False)
+
+    def prepare(self, remembered: Record) -> None:
+        """Record the data, create the networks and write the generated files. Raises Failed."""
         plan = self.plan
         labels = plan_load_balancing(self.client, plan)
         for name, config in plan.project.services.items():
             if label := labels[name].label if name in labels else config.get("labels", {}).get(balance.LABEL):
                 self.balanced[name] = label
-        part = override.part(plan, labels)
+        part = override.part(plan, labels, self.original)
         with self._with_temporary_override(part) as draft:
             draft.config()  # any error shows before a container is stopped
         locations.record_plan(self.client, plan)
         stopped = takeover.set_up_networks(self.client, self.original, plan, self.timeout)
-        override.write_override_files(self.original, options, plan.project.name, part)
-        # Replicas serve until their successors do. Other containers go first, to free their addresses.
-        replicas = [each for each in plan.leaving() if not stopped and plan.wants_balancing(each["service"])]
-        _remove_containers([each for each in plan.leaving() if each not in replicas])
+        override.write_override_files(self.original, remembered, plan.project.name, part)
+        self._retiring = plan.retiring()
+        if stopped:
+            self._remove(self._retiring)
         if kept := sorted(stopped.intersection(plan.local())):
             # Unlike a removal, this passes anonymous volumes on to the new containers.
-            self.compose.run("up", "--no-start", "--force-recreate", *kept)
+            self.compose.run(*self._up, "--no-start", "--force-recreate", *kept)
+
+    def make_room(self, services: Collection[str]) -> None:
+        """Remove the old containers that would keep services from starting."""
+        self._remove([each for each in self._retiring if retiring.find_conflict(self.plan, each, services)])
+
+    def start_in_order(self, services: list[str], updated: set[str]) -> set[str]:
+        """Start or update services. Return those that were restarted, with those ``updated`` before."""
         try:
-            self._start_in_order()
+            return self._start_when_possible(services, {*updated})
         except BaseException:
             with contextlib.suppress(CommandError):
-                locations.record_started(self.client, plan)
+                locations.record_started(self.client, self.plan)
             raise
+
+    def retire(self, services: Collection[str] | None) -> None:
+        """Drain and remove the containers that services have left behind. None also covers orphans."""
+        plan = self.plan
+        chosen = [each for each in self._retiring if services is None or each["service"] in services]
+        replicas = [
+            each for each in chosen if each in plan.leaving() and plan.wants_balancing(each["service"])
+        ]
         with waiting.drain_during_replacement(
-            self.client, plan, replicas if self.drain else [], self.timeout
+            self.client, plan, [] if self.options.no_drain else replicas, self.timeout
         ):
-            _remove_containers(replicas)
-        for service, backend in waiting.service_backend_pairs(
-            self.client, plan.me, self._survey_hosts().containers(plan.me)
-        ):
+            self._remove(chosen)
+        if services is None:
+            self._warn_of_drained_replicas()
+
+    def containers(self, service: str | None = None) -> list[Record]:
+        """Return this host's present containers. Raises Failed."""
+        now = self._survey_hosts()
+        if why := now.silent().get(self.plan.me):
+            raise Failed(why, "see meshctl status, and repeat the command")
+        return now.containers(self.plan.me, service)
+
+    def why_not_balanced(self, container: Record) -> str:
+        """Say why a replica gets no connections, or return "" if it does."""
+        found = [each for _, each in waiting.service_backend_pairs(self.client, self.plan.me, [container])]
+        for backend in found:
+            if backend["state"] not in ("ready", "draining"):
+                return str(backend["reason"] or backend["state"])
+        is_missing = len(found) < self._expected_service_count(container["service"])
+        return "it is not load-balanced yet" if is_missing else ""
+
+    def _remove(self, containers: list[Record]) -> None:
+        retiring.remove(self.client, self.plan, containers)
+        self._retiring = [each for each in self._retiring if each not in containers]
+
+    def _warn_of_drained_replicas(self) -> None:
+        for service, backend in waiting.service_backend_pairs(self.client, self.plan.me, self.containers()):
             if backend["state"] == "draining":
                 name = f"{service['network']}/{service['name']}"
                 warn(f"{backend['endpoint']} is drained; to use it again: meshctl service undrain {name}")
-        # A port cannot be published on all hosts while the project's old container has it on one of them.
-        if not takeover.unmigrated_hosts(self.client, plan):
-            self._wait_until_balanced(plan.starting(), healthy=False)
 
     def _survey_hosts(self, hosts: Collection[str] = ()) -> Survey:
         return survey.query_hosts(self.client, self.plan.project.name, hosts={self.plan.me, *hosts})
@@ -92,40 +154,16 @@ class Rollout:
             Path(folder, "part.yaml").write_text(part, encoding="utf-8")
             yield self.original.with_file(Path(folder, "part.yaml"))
 
-    def build_and_pull_images(self, *, build: bool) -> bool:
-        """Build and pull images while the old containers still serve. Return whether any may have changed."""
-        changed = False
-        project = self.plan.project
-        with self._with_temporary_override(override.part(self.plan, {})) as draft:
-            # Builds come first, because another service may use their image.
-            for name in sorted(self.plan.starting(), key=lambda name: "build" not in project.services[name]):
-                config = project.services[name]
-                policy = config.get("pull_policy")
-                is_missing = not inspect("image", project.image(name))
-                must_build = "build" in config and (build or policy == "build")
-                if "image" in config and not must_build and (is_missing or policy == "always"):
-                    draft.run("pull", *(["--ignore-pull-failures"] if "build" in config else []), name)
-                    changed = True
-                    is_missing = not inspect("image", project.image(name))
-                if must_build or (is_missing and "build" in config):
-                    draft.run("build", name)
-                    changed = True
-                elif is_missing:
-                    what = f"this host lacks the image {project.image(name)} of {name}; nothing was changed"
-                    raise Failed(what, "pull, load or build it here")
-        return changed
-
-    def _start_in_order(self) -> None:
+    def _start_when_possible(self, pending: list[str], updated: set[str]) -> set[str]:
         plan = self.plan
-        pending = self.plan.starting()
-        updated = set[str]()
+        hint = "see meshctl compose logs, or raise --timeout" if plan.all_hosts else ELSEWHERE
         hosts = {
             host
             for name in pending
             for other in self._awaited_dependencies(name)
             for host in plan.placement.hosts(other)
         }
-        waiter = Waiter(self.timeout, ELSEWHERE)
+        waiter = Waiter(self.timeout, hint)
         while pending:
             now = self._survey_hosts(hosts)
             is_over = waiter.is_over()
@@ -137,9 +175,10 @@ class Rollout:
             if ready := [name for name in reasons if not reasons[name]]:
                 updated |= self._start_services(ready, now, updated)
                 pending = [name for name in pending if name not in ready]
-                waiter = Waiter(self.timeout, ELSEWHERE)
+                waiter = Waiter(self.timeout, hint)
             elif is_over or not waiter.is_over():  # optional dependencies get one more round
                 waiter.pause([reason for each in reasons.values() for reason in each])
+        return updated
 
     def _awaited_dependencies(self, name: str) -> dict[str, Record]:
         project = self.plan.project
@@ -171,27 +210,35 @@ class Rollout:
                 for other, how in self._awaited_dependencies(each["service"]).items()
             )
         }
-        forced = {*names}.intersection(self.recreate)
-        replicas = [each for each in live if self.drain and self._has_other_replicas(each["service"])]
+        forced = {*names}.intersection(self.options.recreate)
+        replicas = [
+            each for each in live if not self.options.no_drain and self._has_other_replicas(each["service"])
+        ]
         if replicas:
-            changing = self.compose.output("up", "--dry-run", "--no-start", *names, errors=True)
+            changing = self.compose.output(*self._up, "--dry-run", "--no-start", *names, errors=True)
             touched = {
                 word for line in changing.splitlines() if "Running" not in line for word in line.split()
             }
             replicas = [
                 each for each in replicas if each["name"] in touched or each["service"] in restarted | forced
             ]
-        with waiting.drain_during_replacement(self.client, plan, replicas, self.timeout):
+        with (
+            waiting.drain_during_replacement(self.client, plan, replicas, self.timeout),
+            interrupts.deferred(),
+        ):
+            self.check_files()
+            self.make_room(names)
             if restarted:
                 self.compose.run("stop", *sorted(restarted))
             if forced:
-                self.compose.run("up", "--no-start", "--force-recreate", *sorted(forced))
+                self.compose.run(*self._up, "--no-start", "--force-recreate", *sorted(forced))
             # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with
             # it, the next plain `up` would take that container for outdated.
-            self.compose.run("up", "--no-start", *names)
-            self.compose.run("up", "--detach", "--no-deps", "--no-recreate", *names)
+            self.compose.run(*self._up, "--no-start", *names)
+            self.compose.run(*self._up, "--detach", "--no-deps", "--no-recreate", *names)
         locations.record_started(self.client, plan)
-        self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
+        if not plan.all_hosts:  # there, the schedule decides when to wait
+            self._wait_until_balanced({each["service"] for each in replicas}, healthy=True)
         remaining = {each["id"] for each in self._survey_hosts().containers(plan.me)}
         return restarted | {each["service"] for each in live if each["id"] not in remaining}
 
@@ -199,7 +246,7 @@ class Rollout:
         before = self.plan.before
         others = self.plan.placement.hosts(name) - {self.plan.me}
         return name in self.balanced and any(
-            before.containers(one, name) or one in before.silent() for one in others
+            self.plan.all_hosts or before.containers(one, name) or one in before.silent() for one in others
         )
 
     def _expected_service_count(self, name: str) -> int:
@@ -224,25 +271,9 @@ class Rollout:
                         what = f"{each['name']} has {survey.describe_container_state(each)}"
                         raise Failed(what, f"docker compose logs {each['service']}")
                     continue
-                found = [
-                    backend for _, backend in waiting.service_backend_pairs(self.client, self.plan.me, [each])
-                ]
-                problems = [one["reason"] for one in found if one["state"] not in ("ready", "draining")]
-                if problems or len(found) < self._expected_service_count(each["service"]):
-                    why = problems[0] if problems else "it is not load-balanced yet"
+                if why := self.why_not_balanced(each):
                     label = self.balanced[each["service"]]
                     reasons.append(f"waiting for {each['name']} to serve {label!r} ({why})")
             if not reasons:
                 return
             waiter.pause(reasons)
-
-
-def _remove_containers(containers: list[Record]) -> None:
-    """Stop and remove containers, but not their volumes."""
-    if ids := [each["id"] for each in containers]:
-        note(
-            f"removing {format_names(each['name'] for each in containers)}, "
-            "placed elsewhere; volumes are kept"
-        )
-        dockercli.run_for_output(None, "stop", *ids)
-        dockercli.run_for_output(None, "rm", *ids)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from meshctl.client import Client
+from meshctl.compose.inputs import Inputs
 from meshctl.compose.placement import Placement
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Compose, Project
@@ -34,6 +35,7 @@ class Session:
     command: Compose  # the user's files, which this host may not have yet
     project: Project  # as read on the origin, the host on which the command was typed
     placement: Placement
+    inputs: Inputs
     plan: Plan
     rollout: Rollout
 

@@ -61,7 +61,7 @@ def data_location_constraint(store: DataMount, survey: Survey) -> ColocationCons
 
 
 def service_setting_constraints(
-    project: Project, reaching: Collection[str]
+    project: Project, reaching: Collection[str], *, all_hosts: bool
 ) -> Iterator[ColocationConstraint]:
     """Yield the ties in the services' settings. ``reaching`` are the keys of the networks that span hosts."""
     named = {f"container:{each.get('container_name')}": name for name, each in project.services.items()}
@@ -76,8 +76,11 @@ def service_setting_constraints(
         for other, how in project.dependencies(name).items():
             shared = _service_networks(config) & _service_networks(project.services[other])
             if how["condition"] == COMPLETED:
-                why = f"{name} waits for the job {other}, and can know of its success only on the same host"
-                yield ColocationConstraint((name, other), why, single=False)
+                why = (
+                    f"{name} waits for the job {other}, which must run on the same host unless you add --all"
+                )
+                if not all_hosts:
+                    yield ColocationConstraint((name, other), why, single=False)
             elif shared and shared.isdisjoint(reaching):
                 why = (
                     f"{name} reaches {other} only over the network {format_names(shared)}, "
@@ -114,6 +117,8 @@ def check_placement(
     if stores := [
         tie.store.name for tie in broken if tie.store and not (tie.holders and tie.store.is_at(DATA_PATH))
     ]:
+        if any(tie.store and tie.store.kind == "folder" and not tie.store.is_at(DATA_PATH) for tie in broken):
+            hints.append("if the services only read a file or folder, mount it with :ro")
         names = json.dumps([*dict.fromkeys([*placement.per_host, *stores])], ensure_ascii=False)
         hints.append(
             "only for code, configuration, a cache or storage that the hosts share, never for a database, "

@@ -72,17 +72,21 @@ def _container_state(client: Client, plan: Plan, host: str, container: Record, c
     service = container["service"]
     state = describe_container_state(container)
     config = plan.project.services[service]
+    is_current = host == plan.me or plan.all_hosts  # otherwise, its host may have yet to run `up`
     has_ended = container["state"] == "exited"
     is_server = config.get("restart") in ("always", "unless-stopped") or "healthcheck" in config
     if state == "exited (0)" and (condition == COMPLETED or (condition == STARTED and not is_server)):
         return ""
-    if host == plan.me and condition == STARTED and container["state"] != "running":
+    if is_current and condition == STARTED and container["state"] != "running":
         return ""  # it has just been started, which is all that Compose asks
-    if host == plan.me and (has_ended or (condition, state) == (HEALTHY, "unhealthy")):
-        raise Failed(f"{service} did not {GOALS[condition]}: {state}", f"docker compose logs {service}")
+    if is_current and (has_ended or (condition, state) == (HEALTHY, "unhealthy")):
+        raise Failed(
+            f"{service} did not {GOALS[condition]}: {state}",
+            f"{'meshctl' if plan.all_hosts else 'docker'} compose logs {service}",
+        )
     if condition == COMPLETED or container["state"] != "running":
         return state
-    if host == plan.me and (condition, state) == (HEALTHY, "running"):
+    if is_current and (condition, state) == (HEALTHY, "running"):
         raise Failed(f"{service} has no health check", "give it one, or use the condition service_started")
     if condition == HEALTHY and state != "healthy":
         return state if container["health"] else "it has no health check"
@@ -124,7 +128,8 @@ def drain_during_replacement(
     try:
         while found := service_backend_pairs(client, plan.me, containers):
             # Hosts that update at the same time take turns by the clock, or each would rely on the other.
-            time.sleep((hosts.index(plan.me) * TURN_S - time.time()) % (len(hosts) * TURN_S))
+            if not plan.all_hosts:
+                time.sleep((hosts.index(plan.me) * TURN_S - time.time()) % (len(hosts) * TURN_S))
             if not (needed := _services_without_other_backends(client, plan.me, containers)):
                 ids = [*{each["id"] for _, each in found if each["state"] != "draining"}]
                 endpoints = servicedrain.set_draining(client, ids, "drain")

@@ -11,6 +11,7 @@ import pytest
 from meshctl import dockercli
 from meshctl.compose import checks, locations, mountchanges, networks, placement
 from meshctl.compose.placement import Placement
+from meshctl.compose.plan import UpOptions
 from meshctl.compose.project import COMPLETED, STARTED, Project
 from meshctl.errors import Failed, NotFound
 
@@ -92,7 +93,11 @@ def make(services, hosts, *, me="host2", per_host=(), copied=(), abandoned=(), d
     configs = {name: {"networks": {"default": None}} | config for name, config in services.items()}
     project = Project("shop", FOLDER, configs, NETWORKS, VOLUMES, frozenset(services))
     return checks.make_plan(
-        Daemon(answers, data), me, project, Placement("host1", False, per_host, hosts), copied, abandoned
+        Daemon(answers, data),
+        me,
+        project,
+        Placement("host1", False, per_host, hosts),
+        UpOptions(copied=copied, abandon=abandoned),
     )
 
 
