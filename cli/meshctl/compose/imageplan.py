@@ -144,16 +144,18 @@ class Distribution:
 
     def source_for(self, host: str, fresh: Set[str] = frozenset()) -> str | None:
         """Return the host whose copy a host should receive. ``fresh`` hosts have just built or pulled it."""
+        policy = self.need.policy
+        decisive = fresh if policy.may_build or policy.must_pull else frozenset()
 
         def rank(name: str) -> tuple[bool, bool, float, bool, bool]:
             copy = self.copies[name]
             is_involved = name in (self.origin, *self.need.hosts) or copy.is_used
-            return name in fresh, is_involved, copy.created, copy.is_used, name == self.origin
+            return name in decisive, is_involved, copy.created, copy.is_used, name == self.origin
 
         holders = [
             name for name, each in self.copies.items() if each.architecture == self.architectures[host]
         ]
-        if not holders or host in fresh or "@" in self.need.image:  # `docker save` drops a pinned digest
+        if not holders or host in decisive or "@" in self.need.image:  # `docker save` drops a pinned digest
             return None
         source = max(holders, key=rank)
         best = self.copies[source]
@@ -161,10 +163,11 @@ class Distribution:
             return source
         if own.digest == best.digest:
             return None
-        if self.need.policy.may_build or (source in fresh and self.need.policy.must_pull):
+        if policy.may_build or source in decisive:
             return source
         # Without --pull, a newer image from a registry replaces nothing: it might restart a database.
-        is_made_by_hand = source == self.origin and (best.is_local or own.is_local)
+        is_ahead_of_registry = host in fresh and best.created > own.created
+        is_made_by_hand = source == self.origin and (best.is_local or own.is_local or is_ahead_of_registry)
         return source if is_made_by_hand else None
 
     def refusal(self, host: str) -> Failed:
@@ -196,18 +199,18 @@ class Distribution:
                 f"{need.image} may be outdated on {format_names(others)}: "
                 f"{self.origin} builds for another architecture, so build or pull it there"
             )
-        if len({each.digest for each in final.values()}) > len(
-            {each.architecture for each in final.values()}
-        ):
-            yield (
-                f"{format_names(final)} have different images named {need.image}; "
-                "add --pull, or give the right image a new tag"
-            )
-        elif own and any(each.digest != own.digest for each in alike.values()):
-            if need.policy.may_build:
-                yield f"{need.image} on {self.origin} is outdated and not used; to rebuild it, add --build"
-            elif own.is_local:
-                yield f"{need.image} on {self.origin} is outdated and not used; to deploy it, use a new tag"
+        digests = {each.digest for each in final.values()}
+        architectures = {each.architecture for each in final.values()}
+        remedy = "add --pull, or give the right image a new tag"
+        if need.policy.may_build:
+            remedy = "to deploy this folder's source code, add --build"
+        if len(digests) > len(architectures):
+            yield f"{format_names(final)} have different images named {need.image}; {remedy}"
+        elif own and alike and own.digest not in digests:
+            if all(own.created > each.created for each in alike.values()):
+                yield f"{self.origin} has a newer {need.image}, which is not used; {remedy}"
+            elif need.policy.may_build or own.is_local:
+                yield f"{need.image} on {self.origin} is outdated, and is not used; {remedy}"
 
 
 def _docker_architecture(machine: str) -> str:

@@ -158,12 +158,15 @@ async def _digest_container(path: str, container_id: str) -> dict[str, str]:
         for key, value in _comparable_settings(container.Config).items()
         if value != inherited.get(key)
     }
+    published = container.HostConfig.get("PortBindings") or {}
     aspects: dict[str, object] = {
         f"image/{image.Architecture}": [image.RootFS.get("Layers"), inherited],
         "environment": {key: own[key] for key in own if key.startswith("Env ")},
         "settings": [
             {key: own[key] for key in own if not key.startswith("Env ")},
             [container.HostConfig.get(key) or None for key in HOST_CONFIG_KEYS],
+            container.HostConfig.get("RestartPolicy", {}).get("Name") or "no",
+            {port: sorted(each["HostPort"] for each in published[port] or ()) for port in published},
             sorted((each.Destination, each.RW) for each in container.Mounts or () if each.Type == "bind"),
         ],
     }

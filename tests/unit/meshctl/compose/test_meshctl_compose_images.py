@@ -92,6 +92,13 @@ def test_different_pulled_images_cause_only_a_warning():
     assert warnings(NAMED, hosts="b pi", b=PULLED_OLD, pi=ARM) == ""
 
 
+def test_an_image_that_is_newer_than_the_registrys_counts_as_built_by_hand():
+    found = distribution(NAMED, hosts="b", a=PULLED_NEW, b=PULLED_OLD)
+    assert "a has a newer shop-api, which is not used" in next(found.warnings())
+    assert found.source_for("b", fresh={"b"}) == "a"
+    assert not distribution(NAMED, a=NEW, b=PULLED_OLD, pull="always").source_for("b", fresh={"b"})
+
+
 def test_without_pulls_an_image_must_come_from_another_host():
     assert steps(NAMED, b=PULLED_OLD, pull="never") == "c receive from b"
     with pytest.raises(Failed, match="b lacks the image shop-api of api"):
