@@ -91,15 +91,14 @@ async def _show_compose_project(cluster: Cluster, call: RequestContext) -> Compo
         hosts, lambda host: _survey_host(cluster, host, question)
     )
     found = [msgspec.structs.replace(each, host=cluster.host_name(host)) for host, each in answers.items()]
-    _number_variants(found)
     for host, reason in errors.items():
         name = cluster.host_name(host)
         ran = {identity_from_labels(cluster.endpoints[id_].labels) for id_ in cluster.endpoints.of(host)}
         services = sorted({each.service for each in ran if each.project == question.project})
         found.append(ComposeHost(name, reason.removeprefix(f"host {name}: "), last_services=services))
-    return ComposeProject(
-        sorted(found, key=lambda each: each.host), list_locations(cluster, question.project)
-    )
+    found.sort(key=lambda each: each.host)
+    _number_variants(found)
+    return ComposeProject(found, list_locations(cluster, question.project))
 
 
 def _number_variants(hosts: list[ComposeHost]) -> None:
