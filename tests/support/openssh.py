@@ -25,10 +25,9 @@ ln -sf "$meshctl" /usr/local/bin/meshctl
 cat "$keys/hosts" >>/etc/hosts
 
 id sshd || useradd --system sshd
-id {USER} || useradd --no-log-init {USER}
-usermod --home {HOME} --shell /bin/sh --groups '' {USER}
-# sshd refuses a locked account. No password matches this hash.
-usermod --password '*' {USER}
+sed -i /^{USER}:/d /etc/passwd /etc/shadow /etc/group /etc/gshadow
+# sshd refuses a locked account. No password matches the hash *.
+useradd --no-log-init --home-dir {HOME} --shell /bin/sh --password '*' {USER}
 usermod --password '*' root
 mkdir -p /run/sshd /etc/sudoers.d
 echo '{USER} ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/{USER}
