@@ -20,6 +20,7 @@ from meshctl.compose.placement import format_names
 from meshctl.compose.plan import Plan
 from meshctl.compose.project import Project
 from meshctl.errors import Failed, os_error_text
+from meshctl.listing import Record
 from meshctl.report import warn
 from meshctl.table import abbreviate_names
 
@@ -42,6 +43,12 @@ class Change(NamedTuple):
         return bool(
             self.present and not self.present.is_folder and self.present.digest != _digest(self.wanted)
         )
+
+    @property
+    def changes_files(self) -> bool:
+        """Whether a file or link is added, replaced or removed."""
+        has_file = any(each and not each.is_folder for each in (self.present, self.wanted))
+        return has_file and _digest(self.present) != _digest(self.wanted)
 
     @property
     def discards_edit(self) -> bool:
@@ -72,7 +79,7 @@ def check(inputs: Inputs, plan: Plan, *, is_origin: bool) -> list[str]:
 def recreated_services(inputs: Inputs, plan: Plan) -> set[str]:
     """Return this host's services that mount a file which ``install`` would change. Raises Failed."""
     changes = _plan_changes(inputs, inputfiles.read_manifest(plan.project.name), is_origin=False)
-    changed = [each.path for each in changes if _digest(each.present) != _digest(each.wanted)]
+    changed = [each.path for each in changes if each.changes_files]
     found = set()
     for store in data.mounts_and_files(plan.project):
         root = inputs.mounts.get(str(store.path))
@@ -210,35 +217,42 @@ def _check_same_project(project: Project, replaced: list[Path]) -> None:
 
 
 def _check_written_paths(inputs: Inputs, plan: Plan, changes: list[Change]) -> None:
-    """Raise Failed if a change would touch files that a service may have written on this host."""
+    """Raise Failed if the inputs differ from files that a service may have written on this host."""
+    never_data = inputs.compose_reads | inputs.forbidden
+    for service, mount, root in _written_mounts(plan):
+        below = [
+            each for each in changes if each.path.is_relative_to(root) and str(each.path) not in never_data
+        ]
+        hints = ["copy the right version yourself, so that the hosts agree", PER_HOST.format(mount["source"])]
+        if data.CONFIG_FILE.fullmatch(mount["target"]) and root.is_file():
+            differs = any(each.discards_edit and each.wanted and each.wanted.is_rewritable for each in below)
+            hints.append("if the service only reads it, mount it :ro")
+        else:
+            differs = any(each.changes_files for each in below)
+            if is_within(root, inputs.mirrored) and _extra_files(inputs, root):
+                differs = True
+        if differs:
+            raise refusal(
+                f"{mount['source']} differs on this host, where {service} may have written to it", *hints
+            )
+
+
+def _written_mounts(plan: Plan) -> Iterator[tuple[str, Record, Path]]:
+    """Yield the service, mount and path of this host's writable bind mounts that have files."""
     folder = plan.project.folder
     recorded = [each for each in plan.before.data.values() if each["host"] == plan.me]
-    touched = [
-        each
-        for each in changes
-        if str(each.path) not in inputs.compose_reads | inputs.forbidden
-        and (each.discards_content or (not each.present and each.wanted and each.wanted.is_mounted))
-    ]
     for writer in (*plan.before.started(plan.me), *recorded):
         for mount in writer["mounts"]:
             source = mount["source"]
-            root = inputmounts.resolve(folder / source, folder)
-            if (
-                not source.startswith((".", "/"))
-                or data.HOST_PATH.fullmatch(source)
-                or not locations.has_files(root)
-            ):
-                continue
-            found = [each for each in touched if each.path.is_relative_to(root)]
-            hints = ["copy the right version yourself, so that the hosts agree", PER_HOST.format(source)]
-            if data.CONFIG_FILE.fullmatch(mount["target"]) and root.is_file():
-                found = [
-                    each for each in found if each.discards_edit and each.wanted and each.wanted.is_rewritable
-                ]
-                hints.append("if the service only reads it, mount it :ro")
-            if found:
-                what = f"{found[0].name} differs here, and {writer['service']} may have written to {source}"
-                raise refusal(what, *hints)
+            is_bind = source.startswith((".", "/")) and not data.HOST_PATH.fullmatch(source)
+            if is_bind and locations.has_files(folder / source):
+                yield writer["service"], mount, inputmounts.resolve(folder / source, folder)
+
+
+def _extra_files(inputs: Inputs, root: Path) -> set[str]:
+    """Return this host's files at or below a path that the origin lacks."""
+    paths = itertools.islice(inputmounts.walk(root, inputs.per_host), 2 * inputmounts.FILES_MAX)
+    return {str(each) for each in paths if each.is_file()} - inputs.files.keys()
 
 
 def _check_no_data_is_replaced(inputs: Inputs, changes: list[Change]) -> None:
@@ -275,10 +289,9 @@ def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
 
 
 def _warnings(inputs: Inputs, changes: list[Change]) -> Iterator[str]:
-    known = inputs.files.keys() | {str(each.path) for each in changes}
+    removed = {str(each.path) for each in changes}
     for root in sorted(inputs.mirrored):
-        paths = itertools.islice(inputmounts.walk(Path(root), inputs.per_host), 2 * inputmounts.FILES_MAX)
-        if extra := [str(each) for each in paths if str(each) not in known and each.is_file()]:
+        if extra := sorted(_extra_files(inputs, Path(root)) - removed):
             yield f"this host also has {abbreviate_names(extra)}; remove any such file that is outdated"
     for change in changes:
         entry = change.wanted

@@ -39,8 +39,7 @@ def by_service(command: Compose, plan: Plan) -> dict[str, str]:
             warn(*_rewritten_file_warnings(containers[0], service, mounts))
         # Adding the label would recreate a container that an earlier version of meshd has started.
         if not containers or any(
-            LABEL in each["Config"]["Labels"] or _is_outdated(each, service, mounts, texts)
-            for each in containers
+            LABEL in each["Config"]["Labels"] or _is_outdated(each, mounts, texts) for each in containers
         ):
             found[service] = _digest(f"{plan.project.name}/{service}", mounts, texts)
     return found
@@ -79,12 +78,10 @@ def _versions(mount: InputMount) -> Iterator[tuple[str, str, bytes]]:
         yield mount.store.name, str(path.relative_to(mount.contents[0])), version
 
 
-def _is_outdated(container: Record, service: str, mounts: list[InputMount], texts: dict[str, str]) -> bool:
+def _is_outdated(container: Record, mounts: list[InputMount], texts: dict[str, str]) -> bool:
     """Return whether an input has changed since a container without the label started."""
     for mount in mounts:
-        if _is_replaced(container, service, mount) or (
-            not mount.is_rewritable and _is_newer(container, mount)
-        ):
+        if _is_replaced(container, mount) or (not mount.is_rewritable and _is_newer(container, mount)):
             return True
     return any(
         _read_in_container(container, path) not in (None, text.encode()) for path, text in texts.items()
@@ -92,22 +89,26 @@ def _is_outdated(container: Record, service: str, mounts: list[InputMount], text
 
 
 def _is_newer(container: Record, mount: InputMount) -> bool:
-    started = max(map(datetime.fromisoformat, (container["Created"], container["State"]["StartedAt"])))
     for path in mount.contents:
         status = path.lstat()
         # A copied file may keep its old mtime. But the ctime also changes if the container runs chown.
         changed = status.st_mtime if mount.store.written_at else status.st_ctime
-        if changed > started.timestamp():
+        if changed > _start_time(container):
             return True
     return False
 
 
-def _is_replaced(container: Record, service: str, mount: InputMount) -> bool:
-    """Return whether a running container still has a file that another has replaced on the host."""
-    target = min(target for user, target in mount.store.mounted if user == service)
-    with contextlib.suppress(OSError):
-        return not mount.path.samefile(f"/proc/{container['State']['Pid']}/root{target}")
+def _is_replaced(container: Record, mount: InputMount) -> bool:
+    """Return whether a mounted file was created after the container started. Python cannot read that time."""
+    done = subprocess.run(["stat", "-Lc", "%.6W", mount.path], capture_output=True, text=True, check=False)
+    with contextlib.suppress(ValueError):
+        return float(done.stdout.replace(",", ".")) > _start_time(container)
     return False
+
+
+def _start_time(container: Record) -> float:
+    times = (container["Created"], container["State"]["StartedAt"])
+    return max(map(datetime.fromisoformat, times)).timestamp()
 
 
 def _read_in_container(container: Record, path: str) -> bytes | None:
@@ -124,11 +125,7 @@ def _read_in_container(container: Record, path: str) -> bytes | None:
 
 def _rewritten_file_warnings(container: Record, service: str, mounts: list[InputMount]) -> Iterator[str]:
     for mount in mounts:
-        if (
-            mount.is_rewritable
-            and _is_newer(container, mount)
-            and not _is_replaced(container, service, mount)
-        ):
+        if mount.is_rewritable and _is_newer(container, mount) and not _is_replaced(container, mount):
             yield (
                 f"{mount.store.name} has changed, but {service} may have written it, and is not recreated "
                 f"for that; if the change is yours, mount the file :ro, or add: --recreate {service}"

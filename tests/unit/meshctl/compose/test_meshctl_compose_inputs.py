@@ -229,13 +229,14 @@ def test_a_folder_that_is_data_on_the_other_host_is_not_overwritten(hosts):
     hosts.refuses("database")
 
 
-def test_a_folder_that_a_container_has_written_is_not_overwritten(hosts):
+@pytest.mark.parametrize("name", ["conf/a", "conf/b"])
+def test_a_folder_that_a_container_has_written_must_equal_the_origins(hosts, name):
     hosts.write("host1", {"conf/a": "old"})
-    hosts.write("host2", {"conf/a": "written"})
+    hosts.write("host2", {"conf/a": "old"} | {name: "written"})
     hosts.mount(SITE)
     hosts.run_container(source="./conf", target="/conf")
     hosts.refuses("web may have written")
-    hosts.write("host1", {"conf/a": "written"})
+    hosts.write("host1", {"conf/a": "old"} | {name: "written"})
     hosts.deploy()
 
 
@@ -353,6 +354,6 @@ def test_an_older_container_gets_the_label_only_after_a_change(
     started = datetime.fromtimestamp(
         (hosts.folder / "key").stat().st_ctime + started_later_s, UTC
     ).isoformat()
-    container = {"Config": {"Labels": {}}, "Created": started, "State": {"StartedAt": started, "Pid": 0}}
+    container = {"Config": {"Labels": {}}, "Created": started, "State": {"StartedAt": started}}
     monkeypatch.setattr(inputdigests, "inspect", lambda *_: container)
     assert bool(hosts.label()) == is_labelled
