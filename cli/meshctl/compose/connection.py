@@ -4,6 +4,7 @@ import contextlib
 import getpass
 import os
 import queue
+import re
 import subprocess
 import sys
 import threading
@@ -19,6 +20,11 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 UPGRADE = "install the same version of meshd on all of the project's hosts"
+# Compose's progress lines that add nothing to "Recreate", "Started", "Stopped" and "Removed".
+REDUNDANT = re.compile(
+    r"(Container|Volume) \S+ +(Running|Creating|Created|Recreated|Starting|Stopping|Removing)"
+)
+TERMINAL = "/dev/tty"
 SSH_FAILED = 255  # the exit status of ssh for its own errors
 
 
@@ -32,6 +38,9 @@ class Terminal:
 
     def show(self, host: str, line: str) -> None:
         """Print a line of a host's output. A warning that several hosts or checks give is printed once."""
+        if REDUNDANT.fullmatch(line):
+            return
+        line = line.removeprefix("note: ")
         with self._lock, contextlib.suppress(OSError):
             if line.startswith("warning: "):
                 warning = (host if "this host" in line else "", line)
@@ -45,7 +54,7 @@ class Terminal:
         """Return the last password, or ask for one. Raises Failed."""
         if self._password is None or was_wrong:
             try:
-                with open("/dev/tty", "rb"):
+                with open(TERMINAL, "rb"):
                     self._password = getpass.getpass(f"password for sudo on {host}: ")
             except (OSError, EOFError):
                 what = f"sudo on {host} needs a password; nothing was changed"

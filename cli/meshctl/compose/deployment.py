@@ -13,10 +13,11 @@ from meshctl.compose.plan import UpOptions
 from meshctl.compose.schedule import Action, Step, make_schedule
 from meshctl.compose.survey import Survey, describe_container_state
 from meshctl.errors import CommandError, Failed
-from meshctl.report import note
+from meshctl.report import note, warn
 from meshctl.table import table
 
 REPEAT = "repeat the command to finish the deployment, or restore the former files first to go back"
+COPIES_SHOWN = 10
 PLANNED = {
     Action.START: "start {}",
     Action.UPDATE: "update {}, if changed",
@@ -46,7 +47,8 @@ class Deployment:
         """Check all hosts, and yield each planned step after its host. Raises Failed."""
         self._check_hosts()
         yield from ((each.host, str(each)) for each in self._plan_images())
-        yield from ((host, line) for host, plan in self._plans.items() for line in plan.preparations)
+        for host, plan in self._plans.items():
+            yield from ((host, line) for line in plan.copies + plan.preparations)
         for step in (each for each in self._schedule() if each.action in PLANNED):
             for host, names in step.services.items():
                 for name in sorted(names):
@@ -92,7 +94,23 @@ class Deployment:
         ]
         serving = on_each(kept, lambda each: each.call(readiness.find_serving))
         self._balanced = {name for services in serving.values() for name in services if services[name]}
+        warn(*self._new_address_warnings(serving))
         return make_schedule(self._group.project, self.starting, serving)
+
+    def _new_address_warnings(self, serving: dict[str, dict[str, bool]]) -> Iterator[str]:
+        """Warn of running callers that may keep a service's former address, as nginx does."""
+        project = self._group.project
+        served = {name for services in serving.values() for name in services}
+        balanced = {name for plan in self._plans.values() for name in plan.balanced}
+        moved = {name for host in serving for name in serving[host] if name not in self.starting[host]}
+        readdressed = served & ((balanced ^ self._balanced) | (moved - balanced))
+        for caller in sorted(served & project.enabled - {*self._options.recreate}):
+            for name, how in project.dependencies(caller).items():
+                if name in readdressed and not how.get("restart"):
+                    yield (
+                        f"the address of {name} may change; if {caller} looks it up only once, "
+                        f"repeat the command with --recreate {caller}"
+                    )
 
     def _change_hosts(self) -> None:
         group = self._group
@@ -100,8 +118,8 @@ class Deployment:
         for each in self._all:
             for job in sorted(jobs):  # an interrupted deployment may have left one running
                 each.call(readiness.wait_for_job, job, True)
-        group.origin.call(steps.install_inputs, True)  # first, because it refuses files that were just edited
-        on_each({*self._all} - {group.origin}, lambda each: each.call(steps.install_inputs, False))
+        self._install_inputs(group.origin)  # first, because it refuses files that were just edited
+        on_each({*self._all} - {group.origin}, self._install_inputs)
         for takes_over in (True, False):  # Docker's old networks may have the subnets of the new ones
             chosen = (each for each in self._all if self._plans[each.name].takes_over == takes_over)
             on_each(chosen, lambda each: each.call(steps.prepare_host, group.source.options))
@@ -110,6 +128,12 @@ class Deployment:
         servers = {name for names in self.starting.values() for name in names} - jobs
         on_each(self._all, lambda each: each.call(readiness.wait_until_ready, servers, servers))
         on_each(self._all, lambda each: each.call(steps.retire_services, None))
+
+    def _install_inputs(self, host: Connection) -> None:
+        copies = self._plans[host.name].copies
+        for line in copies if len(copies) <= COPIES_SHOWN else [f"update {len(copies)} files"]:
+            host.show(line)
+        host.call(steps.install_inputs, host is self._group.origin)
 
     def _take_step(self, step: Step, host: Connection) -> None:
         names = step.services[host.name]

@@ -21,8 +21,11 @@ class HostPlan(NamedTuple):
 
     starting: list[str]
     takes_over: bool  # whether it must stop its containers to replace Docker's networks
-    preparations: list[str]  # for --dry-run, like the next two
-    labels: dict[str, str]  # of the load-balanced services
+    balanced: list[str]  # the services that will be load-balanced
+    labels: dict[str, str]  # the generated labels of those
+    # Descriptions for the user:
+    copies: list[str]
+    preparations: list[str]
     removals: list[str]
 
 
@@ -56,8 +59,10 @@ def check_host(session: Session, incoming: Inputs, options: UpOptions, is_origin
     return HostPlan(
         plan.starting(),
         any(each.outdated for each in plan.networks.values()),
-        [*copies, *dryrun.describe_preparations(plan)],
+        [*filter(plan.wants_balancing, plan.starting())],
         {name: each.label for name, each in plan_load_balancing(client, plan).items()},
+        copies,
+        [*dryrun.describe_preparations(plan)],
         [*dryrun.describe_removals(plan)],
     )
 

@@ -1,0 +1,105 @@
+"""A connection to a real worker process, with shell scripts in place of ssh and sudo."""
+
+import fcntl
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from meshctl.compose import hosts, session, ssh, steps
+from meshctl.compose.connection import Connection, Terminal
+from meshctl.errors import Failed
+
+pytestmark = pytest.mark.slow
+
+LOGIN = f"echo {ssh.LOGGED_IN} >&2"
+WORKER = """
+import pathlib, sys, types
+from meshctl.compose import commands, lock, session, worker
+lock.FOLDER = pathlib.Path(sys.argv[1])
+worker.SILENCE_S = float(sys.argv[2])
+session.Session.project = types.SimpleNamespace(name="shop")
+try:
+    worker.serve({"status": {"host": {"name": "host2", "id": "22"}}})
+except KeyboardInterrupt:
+    pass
+"""
+
+
+@pytest.fixture
+def connect(tmp_path):
+    started = []
+
+    def start(script=LOGIN, terminal=None, silence_s=60):
+        worker = [sys.executable, "-c", WORKER, str(tmp_path), str(silence_s)]
+        command = ["sh", "-c", f'{script}; exec "$@"', "sh", *worker]
+        started.append(connection := Connection("host2", command, terminal or Terminal(), "try ssh"))
+        connection.wait_for_login()
+        connection.wait_for_worker()
+        return connection
+
+    yield start
+    for each in started:
+        each.stop()
+        each.wait_until_stopped()
+
+
+def test_the_output_of_login_scripts_does_not_disturb_calls(connect, capsys):
+    connection = connect(f"printf 'hello\\nno newline'; printf 'banner\\033[2J\\n' >&2; {LOGIN}")
+    assert connection.call(hosts.identify) == ("host2", "22")
+    said = capsys.readouterr().err
+    assert said.startswith("host2 | banner")
+    assert "\033" not in said
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        ("exit 255", "cannot be reached by ssh"),
+        (f"{LOGIN}; echo 'deploy is not in the sudoers file' >&2; exit 1", "cannot run meshctl as root"),
+        (f"{LOGIN}; echo 'error: no such command: meshctl compose worker' >&2; exit 2", "too old"),
+        (f"{LOGIN}; echo {session.GREETING}99 >&2; exit", "incompatible"),
+    ],
+)
+def test_a_worker_that_does_not_start_is_refused_with_the_cause(connect, script, error):
+    with pytest.raises(Failed, match=f"host2.* {error}.*nothing was changed"):
+        connect(script)
+
+
+def test_a_wrong_sudo_password_is_asked_again_and_the_right_one_is_reused(connect, monkeypatch):
+    typed = ["wrong", "right"]
+    monkeypatch.setattr("meshctl.compose.connection.TERMINAL", os.devnull)
+    monkeypatch.setattr("getpass.getpass", lambda _: typed.pop(0))
+    ask = f'printf {ssh.PASSWORD_PROMPT} >&2; read word; [ "$word" = right ]'
+    terminal = Terminal()
+    for _ in range(2):
+        connection = connect(f"{LOGIN}; ({ask}) || ({ask}) || exit 1", terminal)
+        assert connection.call(hosts.identify) == ("host2", "22")
+    assert not typed
+
+
+def test_a_sudo_password_without_a_terminal_is_refused(connect, monkeypatch, tmp_path):
+    monkeypatch.setattr("meshctl.compose.connection.TERMINAL", tmp_path / "missing")
+    with pytest.raises(Failed, match="sudo on host2 needs a password"):
+        connect(f"{LOGIN}; printf {ssh.PASSWORD_PROMPT} >&2; read word; exit 1")
+
+
+def test_the_lock_passes_to_the_next_worker_when_the_first_stops(connect):
+    first = connect()
+    second = connect()
+    first.call(steps.take_lock, 0)
+    with pytest.raises(Failed, match=r"host2: .*another deployment of shop"):
+        second.call(steps.take_lock, 0)
+    first.stop()
+    second.call(steps.take_lock, 60)
+
+
+def test_a_worker_releases_its_lock_when_the_origin_falls_silent(connect, monkeypatch, tmp_path):
+    monkeypatch.setattr(session, "HEARTBEAT_S", 999)
+    connection = connect(silence_s=3)
+    connection.call(steps.take_lock, 0)
+    with Path(tmp_path, "shop.lock").open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+    with pytest.raises(Failed, match="connection to host2 was lost"):
+        connection.call(hosts.identify)
