@@ -18,7 +18,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "file": ("a.tgz",), "filename": ("-",), "url": ("https://192.0.2.1:6443",),
     "ifname": ("eth1",), "integer": ("1",), "ip": ("10.1.0.5", "fd00::5"), "key=value": ("a=b", "a"),
     "host[:port]": ("vpn.example.org", "192.0.2.1:443", "[2001:db8::1]:443"), "key": ("B" * 42 + "A=",),
-    "mac": ("02:00:00:00:00:01",), "name": ("web",), "path": ("/",),
+    "mac": ("02:00:00:00:00:01",), "name": ("web",), "path": ("/",), "lines": ("10", "all"), "time": ("10m", "2026-01-31T12:00"),
     "publish": ("8080:80", "192.0.2.1:8080-8089:80-89/udp", "[2001:db8::1]:53:53/sctp"), "text": ("a",),
 }  # fmt: skip
 """What is said for a parameter, by the name of its type."""

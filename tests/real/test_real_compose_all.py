@@ -201,7 +201,7 @@ def test_an_interrupted_update_keeps_serving_and_is_finished_by_the_next(first, 
     write_project(first, SHOP, api=BOTH)
     first(UP)
     with answered_only_by(first, "1", "2"):
-        for moment in ("draining", "api-1  Recreate"):
+        for moment in ("draining", "api-1 *Recreate"):
             with in_background(first, f"VERSION=2 {UP}") as command:
                 first(f"timeout 90 sh -c 'until grep -q \"{moment}\" said; do sleep .02; done'")
                 first(f"kill -{signal} -$(cat pid)")
@@ -240,6 +240,10 @@ def test_a_published_service_goes_from_one_host_to_several_and_back(first, folde
         first(UP)
         assert [each.host.name for each in folders if each.containers()] == hosts
         assert first(f"busybox wget -qO- 192.0.2.{hosts[0][-1]}:8080") == "hello"
+    for setting in ("web = false", "web = true", "web = false"):
+        write_project(first, services, "[balance]", setting, web=BOTH)
+        first(UP)
+        assert first("busybox wget -qO- 192.0.2.2:8080 192.0.2.3:8080").split() == ["hello"] * 2
 
 
 def test_a_fixed_address_moves_and_restarts_its_dependant_on_another_host(first, folders):
@@ -296,3 +300,32 @@ def test_names_and_values_stay_text_and_out_of_the_process_list(first, folders):
     assert not [each for each in seen if "s3cret `" in each]
     assert folders[1](f"docker exec {first.project}-app-1 cat /tmp/index.html") == secret
     assert folders[1]("ls") == folder
+
+
+def test_a_moved_service_keeps_its_old_container_until_the_new_one_is_ready(first, folders):
+    services = """
+services:
+  api: {<<: *server, healthcheck: {test: "test ${VERSION} != broken", interval: 1s}}
+  web: {<<: *server, depends_on: [api]}
+"""
+    write_project(first, services, api="host2")
+    first(UP)
+    before = folders[1].containers()
+    place([first], api="host3")
+    said = first.refuses(f"VERSION=broken {UP} --timeout 5s")
+    assert reported(said, "api") == {"host2": "previous", "host3": "new"}
+    assert folders[1].containers() == before
+
+    assert "--recreate web" in first(UP)
+    assert not folders[1].containers()
+    first.inside("web", "wget -qO- api")
+
+
+def test_a_member_is_reached_at_its_address_if_its_name_does_not_resolve(first, folders):
+    write_project(first, "services: {app: *server}", app="host2")
+    first("cp /etc/hosts hosts && grep -v host2 hosts >/etc/hosts")
+    try:
+        first(UP)
+    finally:
+        first("cat hosts >/etc/hosts")
+    assert "app" in folders[1].containers()

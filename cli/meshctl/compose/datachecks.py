@@ -22,6 +22,8 @@ def location_constraints(plan: Plan) -> Iterator[ColocationConstraint]:
     for store in plan.stores:
         holders = store.holders(before)
         placed = plan.hosts_of(store)
+        if str(store.path) in plan.incoming and not store.written_at and holders <= placed:
+            continue  # it has become configuration, and inputcopies.py compares it with the holders' copies
         is_recorded = bool(store.recorded(before))
         if store.is_per_service and len(placed) > 1:
             ran_alone = any(

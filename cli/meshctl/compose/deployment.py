@@ -75,7 +75,8 @@ class Deployment:
         except Failed as error:
             self._report_versions(before)
             what = error.what.removesuffix("; nothing was changed")
-            raise Failed(what, f"{error.hint}\n{REPEAT}".strip()) from None
+            hint = error.hint if "repeat" in error.hint else f"{error.hint}\n{REPEAT}".strip()
+            raise Failed(what, hint) from None
 
     def _check_hosts(self) -> None:
         origin = self._group.origin
@@ -94,14 +95,19 @@ class Deployment:
         ]
         serving = on_each(kept, lambda each: each.call(readiness.find_serving))
         self._balanced = {name for services in serving.values() for name in services if services[name]}
-        warn(*self._new_address_warnings(serving))
-        return make_schedule(self._group.project, self.starting, serving)
+        balanced = {name for plan in self._plans.values() for name in plan.balanced}
+        warn(*self._new_address_warnings(serving, balanced))
+        # Docker can publish a port only after the last load-balanced replica has released it.
+        project = self._group.project
+        at_once = {name for name in self._balanced - balanced if project.services.get(name, {}).get("ports")}
+        return make_schedule(
+            project, self.starting, {host: serving[host].keys() - at_once for host in serving}
+        )
 
-    def _new_address_warnings(self, serving: dict[str, dict[str, bool]]) -> Iterator[str]:
+    def _new_address_warnings(self, serving: dict[str, dict[str, bool]], balanced: set[str]) -> Iterator[str]:
         """Warn of running callers that may keep a service's former address, as nginx does."""
         project = self._group.project
         served = {name for services in serving.values() for name in services}
-        balanced = {name for plan in self._plans.values() for name in plan.balanced}
         moved = {name for host in serving for name in serving[host] if name not in self.starting[host]}
         readdressed = served & ((balanced ^ self._balanced) | (moved - balanced))
         for caller in sorted(served & project.enabled - {*self._options.recreate}):

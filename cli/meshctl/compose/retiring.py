@@ -17,6 +17,7 @@ from meshctl.compose.teardown import remove_unused_services
 from meshctl.listing import Record
 from meshctl.report import note, warn
 
+RELEASE_ATTEMPTS = 20  # a second each, which gives other hosts time to stop their replicas
 PUBLISHED = re.compile(r"publish=(?:\[[^]]*\]:|\d+\.[\d.]+:)?([\d-]+)[\d:-]*(?:/(\w+))?")
 
 
@@ -56,16 +57,30 @@ def _conflicts(plan: Plan, container: Record, details: Record, service: str) -> 
         held |= {str(each) for each in plan.stores if container in each.containers(plan.before, plan.me)}
 
     label = config.get("labels", {}).get(balance.LABEL) or plan.placement.balance.get(service)
-    needed = _ports_of_label(str(label))
-    needed |= {
-        f"port {each.get('published')}/{each.get('protocol', 'tcp')}" for each in config.get("ports", ())
-    }
+    needed = _ports_of_label(str(label)) | _ports_of_service(config)
     for settings in (config, *filter(None, config.get("networks", {}).values())):
         keys = settings.keys() & {"ipv4_address", "ipv6_address", "mac_address"}
         needed |= {f"address {settings[key].lower()}" for key in keys}
     needed.add(f"name {config.get('container_name')}")
     needed |= {str(each) for each in plan.stores if service in each.users}
     yield from (f"the {each} of {service}" for each in sorted(held & needed))
+
+
+def release_ports(client: Client, plan: Plan, unbalanced: Collection[str]) -> None:
+    """Remove the project's load-balanced services whose ports Docker is about to publish for these services.
+
+    If a replica stays on another host, so does its service, and Docker then reports that the port is taken.
+    """
+    ports = {port for name in unbalanced for port in _ports_of_service(plan.project.services[name])}
+    for _ in range(RELEASE_ATTEMPTS if ports else 0):
+        own = (each for each in client.get("services") if each["project"] == plan.project.name)
+        if not (names := {each["name"] for each in own if ports & _ports_of_label(each["label"])}):
+            return
+        remove_unused_services(client, plan.project.name, names)
+
+
+def _ports_of_service(config: Record) -> set[str]:
+    return {f"port {each.get('published')}/{each.get('protocol', 'tcp')}" for each in config.get("ports", ())}
 
 
 def _ports_of_label(label: str) -> set[str]:

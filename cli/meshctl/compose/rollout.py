@@ -235,6 +235,7 @@ class Rollout:
             # --no-deps keeps completed jobs from running again. But if Compose 2.26 created a container with
             # it, the next plain `up` would take that container for outdated.
             self.compose.run(*self._up, "--no-start", *names)
+            retiring.release_ports(self.client, plan, {*names} - self.balanced.keys())
             self.compose.run(*self._up, "--detach", "--no-deps", "--no-recreate", *names)
         locations.record_started(self.client, plan)
         if not plan.all_hosts:  # there, the schedule decides when to wait
