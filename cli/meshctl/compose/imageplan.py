@@ -193,8 +193,7 @@ class Distribution:
         final = {host: self.copies[self.source_for(host, fresh) or host] for host in need.hosts}
         alike = {host: copy for host, copy in final.items() if self.is_like_origin(host)}
         own = self.copies.get(self.origin)
-        was_built = need.policy.must_build or (need.policy.may_build and self.origin in fresh)
-        if was_built and not need.policy.must_pull and (others := final.keys() - alike):
+        if need.policy.must_build and (others := final.keys() - alike):
             yield (
                 f"{need.image} may be outdated on {format_names(others)}: "
                 f"{self.origin} builds for another architecture, so build or pull it there"

@@ -34,8 +34,6 @@ def _parse_since(value: str) -> float:
     """Return a Unix time, which means the same on hosts in all time zones."""
     with contextlib.suppress(ValueError):
         return time.time() - float(DURATION.parse(value))
-    if re.fullmatch(r"[0-9]{10}(\.[0-9]+)?", value):
-        return float(value)
     with contextlib.suppress(ValueError):
         return datetime.fromisoformat(value).timestamp()
     raise ValueError(f"{value!r} is neither a duration nor a time, e.g. 10m or 2026-01-31T12:00")

@@ -22,7 +22,7 @@ INPUTS = "meshd.compose.inputs"  # `meshctl compose` sets it to a digest of the 
 # The settings that are compared between replicas. Others depend on the host, or on its version of Docker.
 CONFIG_KEYS = ("Cmd", "Entrypoint", "Healthcheck", "StopSignal", "User", "WorkingDir")
 HOST_CONFIG_KEYS = ("Memory", "NanoCpus", "Privileged", "ReadonlyRootfs", "Sysctls")
-GENERATED_LABELS = ("com.docker.compose.", "meshd.compose.", "meshd.label.compose.", "meshd.label.volumes")
+GENERATED_LABELS = ("com.docker.compose.", INPUTS, "meshd.label.compose.", "meshd.label.volumes")
 
 ProjectName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9][a-z0-9_-]*\Z", max_length=240)]
 AbsolutePath = Annotated[str, msgspec.Meta(pattern=r"^/[^\x00]*\Z", max_length=4096)]

@@ -5,9 +5,10 @@ import json
 import msgspec
 import pytest
 
+from meshctl.compose import inputdigests
 from meshctl.compose.ps import differing_aspects
 from meshctl.compose.survey import Survey
-from meshd.runtimes.docker import engine, projects
+from meshd.runtimes.docker import engine
 from tests.support.api_site import Site
 
 
@@ -53,8 +54,8 @@ def marks(now):
         ({"Env": ["A=1"], "inherited": {"Env": ["A=1"]}}, {}, "image"),
         ({"layers": ["1"]}, {"layers": ["2"], "cpu": "arm64"}, ""),
         ({"layers": ["1"]}, {"gone": True}, ""),
-        ({"Labels": {projects.INPUTS: "1"}}, {"Labels": {projects.INPUTS: "2"}}, "files"),
-        ({"Labels": {projects.INPUTS: "1"}}, {}, ""),
+        ({"Labels": {inputdigests.LABEL: "1"}}, {"Labels": {inputdigests.LABEL: "2"}}, "files"),
+        ({"Labels": {inputdigests.LABEL: "1"}}, {}, ""),
     ],
 )
 async def test_two_replicas_are_marked_only_for_a_known_difference(survey, first, second, mark):
@@ -71,6 +72,6 @@ async def test_replicas_are_compared_only_on_request(survey):
 
 async def test_the_response_does_not_depend_on_a_secret(survey):
     def replica(secret):
-        return {"Env": [f"PASSWORD={secret}"], "Cmd": [secret], "Labels": {projects.INPUTS: secret}}
+        return {"Env": [f"PASSWORD={secret}"], "Cmd": [secret], "Labels": {inputdigests.LABEL: secret}}
 
     assert await survey(replica("a"), replica("b")) == await survey(replica("c"), replica("d"))
