@@ -76,18 +76,6 @@ def check(inputs: Inputs, plan: Plan, *, is_origin: bool) -> list[str]:
     return [str(each) for each in changes if each.present or not (each.wanted and each.wanted.is_folder)]
 
 
-def recreated_services(inputs: Inputs, plan: Plan) -> set[str]:
-    """Return this host's services that mount a file which ``install`` would change. Raises Failed."""
-    changes = _plan_changes(inputs, inputfiles.read_manifest(plan.project.name), is_origin=False)
-    changed = [each.path for each in changes if each.changes_files]
-    found = set()
-    for store in data.mounts_and_files(plan.project):
-        root = inputs.mounts.get(str(store.path))
-        if root and any(path.is_relative_to(root) for path in changed):
-            found |= store.users
-    return found.intersection(plan.starting())
-
-
 def install(inputs: Inputs, project: Project, *, is_origin: bool) -> None:
     """Write the inputs that differ, and remove those that the origin has deleted. Raises Failed."""
     changes = _plan_changes(inputs, inputfiles.read_manifest(project.name), is_origin=is_origin)
@@ -257,9 +245,10 @@ def _extra_files(inputs: Inputs, root: Path) -> set[str]:
 
 def _check_no_data_is_replaced(inputs: Inputs, changes: list[Change]) -> None:
     """Raise Failed if a mount that is configuration on the origin seems to be data on this host."""
-    for source, root in inputs.mounts.items():
+    for source in sorted(inputs.mounts):
+        root = inputmounts.resolve(Path(source), Path(inputs.folder))
         if any(each.discards_edit and each.path.is_relative_to(root) for each in changes):
-            _, why = inputmounts.list_configuration(Path(root), inputs.per_host)
+            _, why = inputmounts.list_configuration(root, inputs.per_host)
             if why:
                 what = f"{source} differs on this host, and is not replaced because {why}"
                 raise refusal(what, "move it away if it is outdated", PER_HOST.format(source))

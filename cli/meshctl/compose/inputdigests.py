@@ -21,7 +21,7 @@ from meshctl.compose.project import Compose, inspect
 from meshctl.listing import Record
 from meshctl.report import warn
 
-LABEL = "meshd.compose.inputs"
+LABEL = "meshctl.compose.inputs"  # the daemon reports an unknown label that starts with "meshd."
 
 
 def by_service(command: Compose, plan: Plan) -> dict[str, str]:

@@ -31,7 +31,7 @@ class Inputs(msgspec.Struct):
     variables: dict[str, str | None]  # None means that the variable must not be set
     last_deployment: str = ""  # the id in the origin's manifest when the files were read
     files: dict[str, Entry] = {}
-    mounts: dict[str, str] = {}  # the source of each copied mount, and where symbolic links lead it
+    mounts: set[str] = set()  # the sources of the copied mounts
     compose_reads: set[str] = set()  # those of the files that Compose or meshctl itself reads
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
@@ -115,7 +115,7 @@ def _add_mount(inputs: Inputs, mount: InputMount) -> None:
         if not below and mount.store.seems_to_be_a_file:
             return  # Docker has created it in place of a missing file
         inputs.mirrored.add(str(root))
-    inputs.mounts[str(mount.path)] = str(root)
+    inputs.mounts.add(str(mount.path))
     for path in (_add_path(inputs, mount.path), *below):
         entry = _add_entry(inputs, path)
         entry.is_mounted = True

@@ -114,8 +114,6 @@ def find(command: Compose, exported: Mapping[str, str]) -> References:
     """Return a project's references, given the user's environment. Raises Failed."""
     found = References(exported)
     found.names.update(name for name in (*exported, *os.environ) if name.startswith("COMPOSE_"))
-    if any(value.startswith("~/") for value in exported.values()):
-        found.names.add("HOME")
     listed = tuple(filter(None, exported.get("COMPOSE_ENV_FILES", "").split(",")))
     found.add_project(command._replace(env_files=command.env_files or listed))
     return found

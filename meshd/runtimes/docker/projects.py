@@ -18,7 +18,7 @@ from meshd.runtimes.docker import engine
 from meshd.runtimes.docker.folders import FolderDigest, describe_folders
 
 WORKING_DIR = "com.docker.compose.project.working_dir"
-INPUTS = "meshd.compose.inputs"  # `meshctl compose` sets it to a digest of the mounted configs and secrets
+INPUTS = "meshctl.compose.inputs"  # `meshctl compose` sets it to a digest of the mounted configs and secrets
 # The settings that are compared between replicas. Others depend on the host, or on its version of Docker.
 CONFIG_KEYS = ("Cmd", "Entrypoint", "Healthcheck", "StopSignal", "User", "WorkingDir")
 HOST_CONFIG_KEYS = ("Memory", "NanoCpus", "Privileged", "ReadonlyRootfs", "Sysctls")
