@@ -13,7 +13,7 @@ from typing import IO, Any, Concatenate, ParamSpec, TypeVar, cast, get_args, get
 
 from meshctl.compose import session, ssh
 from meshctl.compose.session import Session
-from meshctl.errors import Failed
+from meshctl.errors import EXIT_UNREACHABLE, Failed, Unreachable
 from meshctl.table import escape_unprintable
 
 P = ParamSpec("P")
@@ -148,9 +148,10 @@ class Connection:
             raise Failed(f"meshctl on {self.name} is too old for this command; nothing was changed", UPGRADE)
         for each in said:
             self.show(each)
-        what = (
-            "cannot be reached by ssh" if self._process.wait() == SSH_FAILED else "cannot run meshctl as root"
-        )
+        status = self._process.wait()
+        if status == EXIT_UNREACHABLE:
+            raise Unreachable(f"meshd does not answer on {self.name}; nothing was changed")
+        what = "cannot be reached by ssh" if status == SSH_FAILED else "cannot run meshctl as root"
         raise Failed(f"{self.name} {what}; nothing was changed", self._hint)
 
     def _relay_output(self) -> None:

@@ -60,11 +60,15 @@ class Deployment:
     def run(self) -> None:
         """Deploy the project. Raises Failed."""
         group = self._group
-        before = _lock_hosts(group, self._options.timeout)
-        self._check_hosts()
-        if missing := self._plan_images():
-            images.provide_images(group, missing)
-            self._check_hosts()  # a new image may have other volumes and ports
+        try:
+            before = _lock_hosts(group, self._options.timeout)
+            self._check_hosts()
+            if missing := self._plan_images():
+                images.provide_images(group, missing)
+                self._check_hosts()  # a new image may have other volumes and ports
+        except KeyboardInterrupt:
+            note("stopping; no container or project file was changed")
+            raise
         try:
             self._change_hosts()
         except KeyboardInterrupt:

@@ -17,7 +17,7 @@ from meshctl.compose.project import Compose, Project
 from meshctl.compose.selection import Selection
 from meshctl.compose.session import Session, operation
 from meshctl.compose.survey import Survey
-from meshctl.errors import Failed
+from meshctl.errors import CommandError, Failed
 from meshctl.listing import Record
 from meshctl.report import warn
 
@@ -120,7 +120,7 @@ def connect(api_socket: str, selection: Selection, *, optional: bool = False) ->
 def _warning_of_failure(is_optional: bool) -> Iterator[None]:
     try:
         yield
-    except Failed as error:
+    except CommandError as error:
         if not is_optional:
             raise
         warn(error.what.removesuffix("; nothing was changed"))

@@ -28,7 +28,9 @@ def find_serving(session: Session) -> dict[str, bool]:
         states = {
             one["state"] for _, one in waiting.service_backend_pairs(session.client, session.me, [each])
         }
-        if describe_container_state(each) in ("running", "healthy") and (not states or "ready" in states):
+        if describe_container_state(each) not in ("running", "healthy"):
+            continue
+        if "ready" in states or not (states or _why_not_ready(session.rollout, each, ())):
             found[each["service"]] = bool(states)
     return found
 
@@ -72,7 +74,7 @@ def _why_not_ready(rollout: Rollout, container: Record, balanced: Collection[str
 def wait_for_job(session: Session, job: str, is_earlier_run: bool) -> None:
     """Wait until a job has ended on this host. Raises Failed if this run has failed, and is required."""
     project = session.project
-    hint = f"see meshctl compose logs {job}; it keeps running unless you end it with docker stop"
+    hint = f"see meshctl compose logs {job}, or raise --timeout; the job runs on unless you stop it"
     waiter = Waiter(session.rollout.timeout, hint)
     unfinished = ("running", "paused") if is_earlier_run else ("running", "paused", "restarting")
     while any(each["state"] in unfinished for each in session.rollout.containers(job)):

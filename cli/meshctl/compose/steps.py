@@ -8,12 +8,14 @@ from typing import NamedTuple
 from meshctl import dockercli
 from meshctl.compose import checks, dryrun, inputcopies, inputs, lock, override, teardown
 from meshctl.compose.inputs import Inputs
+from meshctl.compose.placement import format_names
 from meshctl.compose.plan import UpOptions, plan_load_balancing
 from meshctl.compose.project import Compose
 from meshctl.compose.rollout import Rollout
 from meshctl.compose.session import Session, operation
 from meshctl.errors import Failed
 from meshctl.listing import Record
+from meshctl.report import note
 
 
 class HostPlan(NamedTuple):
@@ -34,6 +36,9 @@ def collect_inputs(session: Session, variables: dict[str, str | None], options: 
     """Read the files that all hosts need."""
     override.check_loader_is_used(session.command)
     checks.check_options(session.project, options)
+    for job in filter(session.project.is_awaited_to_complete, sorted(session.project.enabled)):
+        if len(hosts := session.placement.hosts(job)) > 1:
+            note(f"the job {job} runs on {format_names(hosts)} in turn; to run it once, place it on one host")
     return inputs.collect(session.command, session.project, session.placement, variables)
 
 

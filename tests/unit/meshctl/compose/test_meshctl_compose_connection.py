@@ -9,7 +9,7 @@ import pytest
 
 from meshctl.compose import hosts, session, ssh, steps
 from meshctl.compose.connection import Connection, Terminal
-from meshctl.errors import Failed
+from meshctl.errors import Failed, Unreachable
 
 pytestmark = pytest.mark.slow
 
@@ -65,6 +65,11 @@ def test_the_output_of_login_scripts_does_not_disturb_calls(connect, capsys):
 def test_a_worker_that_does_not_start_is_refused_with_the_cause(connect, script, error):
     with pytest.raises(Failed, match=f"host2.* {error}.*nothing was changed"):
         connect(script)
+
+
+def test_a_stopped_daemon_is_reported_as_unreachable(connect):
+    with pytest.raises(Unreachable, match="meshd does not answer on host2"):
+        connect(f"{LOGIN}; exit 3")
 
 
 def test_a_wrong_sudo_password_is_asked_again_and_the_right_one_is_reused(connect, monkeypatch):
