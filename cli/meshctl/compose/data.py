@@ -28,7 +28,6 @@ CONFIG_FILE = re.compile(r".*\.(conf|cnf|cfg|ini|toml|ya?ml|sh|sql|template)|.*/
 DISPOSABLE_PATH = re.compile(
     rf"/(var/)?(run|log|cache)(/.*)?|.*/(tmp|\.?cache|node_modules)|{CONFIG_FILE.pattern}"
 )
-ENV_FILE = re.compile(r"(.*[._-])?env([._-].*)?")
 ANONYMOUS_VOLUME = "anonymous volume"
 NETWORK_VOLUME = "network volume"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs")
@@ -216,9 +215,7 @@ def select(where: str, names: Iterable[str], stores: Collection[DataMount], proj
         matching = [each.source for each in stores if name in (each.name, each.source)]
         matching = matching or [each.source for each in stores if each.path == path]
         service, _, target = name.partition(":")
-        # Compose does not list a project's environment files, so per_host accepts any such name.
-        is_file = path in files or ENV_FILE.fullmatch(path.name)
-        if is_file and where == "per_host" and not matching:
+        if path in files and where == "per_host" and not matching:
             continue
         if not matching and not (target.startswith("/") and service in project.services):
             require_known_names(where, "volume or folder", [name], [each.name for each in stores])

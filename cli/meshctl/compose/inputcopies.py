@@ -130,7 +130,7 @@ def _plan_changes(inputs: Inputs, manifest: Manifest, *, is_origin: bool) -> lis
             if change.wanted and change.wanted.is_rewritable:
                 continue
             raise Failed(f"{name} was edited during the deployment; no container was changed", REPEAT)
-        _check_replaceable(change, folder)
+        _check_replaceable(change, inputs)
         changes.append(change)
     return changes
 
@@ -165,9 +165,13 @@ def _is_needed(change: Change) -> bool:
     return present.mode != wanted.mode or (present.uid, present.gid) != wanted.local_owner(present)
 
 
-def _check_replaceable(change: Change, folder: Path) -> None:
+def _check_replaceable(change: Change, inputs: Inputs) -> None:
     """Raise Failed if something is in an input's way."""
     path = change.path
+    folder = Path(inputs.folder)
+    if change.discards_edit and is_within(path, inputs.per_host - {inputs.folder}):
+        what = f"{path} differs on this host, and per_host covers it, but Compose needs it to be equal"
+        raise refusal(what, "make the copies equal, or run meshctl compose up on each host, without --all")
     if not change.present or not change.wanted:
         return
     move = f"move it away on this host: mv {shlex.quote(str(path))} {shlex.quote(f'{path}.old')}"
@@ -256,10 +260,6 @@ def _check_no_data_is_replaced(inputs: Inputs, changes: list[Change]) -> None:
 
 def _check_uncopied(inputs: Inputs, plan: Plan) -> None:
     """Raise Failed if a service of this host would lack files that are not copied."""
-    if missing := [each for each in inputs.required if not os.path.exists(each)]:
-        raise refusal(
-            f"this host lacks {format_names(missing)}, which per_host covers", "create this host's own"
-        )
     for mount in inputs.uncopied:
         users = format_names(mount.users.intersection(plan.starting()))
         if not users or not mount.expected:

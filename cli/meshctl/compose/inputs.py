@@ -36,7 +36,6 @@ class Inputs(msgspec.Struct):
     forbidden: set[str] = set()  # files that Compose loads by default, and that the origin lacks
     mirrored: set[str] = set()  # at and below these paths, the origin has nothing but ``files``
     per_host: set[str] = set()  # the exceptions to ``mirrored``
-    required: set[str] = set()  # the files in ``per_host`` that Compose reads
     uncopied: list[Uncopied] = []
 
     def paths(self) -> frozenset[str]:
@@ -75,12 +74,8 @@ def _add_compose_files(inputs: Inputs, command: Compose, project: Project) -> No
     folder = project.folder
     exported = {name: value for name, value in inputs.variables.items() if value is not None}
     named = references.find(command._replace(name=project.name), exported).files
-    per_host = [each for each in inputs.per_host if not folder.is_relative_to(each)]
     for path in {*named, *_seccomp_profiles(project), folder / FILE, folder / ".env"}:
-        if is_within(path, per_host):
-            if path.is_file():
-                inputs.required.add(str(path))
-        elif path.is_file():
+        if path.is_file():
             inputs.compose_reads.add(str(_add_path(inputs, path)))
         elif path.name == ".env" and folder in path.parents:
             inputs.forbidden.add(str(path))

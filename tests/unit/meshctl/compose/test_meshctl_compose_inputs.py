@@ -176,13 +176,11 @@ def test_a_former_input_that_is_now_data_or_per_host_is_left_alone(hosts, per_ho
     assert hosts.deploy() == []
 
 
-def test_a_per_host_env_file_must_exist_and_is_kept(hosts):
-    hosts.placement = Placement("host2", per_host=("./.env",))
-    hosts.write("host1", {".env": "ID=1"})
+def test_a_hosts_own_env_file_in_a_per_host_folder_is_refused(hosts):
+    hosts.placement = Placement("host2", per_host=("./app",))
+    hosts.write("host1", {"compose.yaml": "services: {web: {env_file: app/env}}", "app/env": "ID=1"})
+    hosts.write("host2", {"app/env": "ID=2"})
     hosts.refuses("per_host")
-    hosts.write("host2", {".env": "ID=2"})
-    hosts.deploy()
-    assert hosts.files("host2") == {".env": "ID=2"}
 
 
 @pytest.mark.parametrize("name", [".env", "compose.override.yaml", "conf/a"])
