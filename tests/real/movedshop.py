@@ -21,7 +21,7 @@ GUIDE = manual.sections((ROOT / "docs/start/compose.md").read_text())
 ADDITIONS = manual.sections((ROOT / "docs/start/compose-additions.md").read_text())
 BY_HAND = manual.sections((ROOT / "docs/start/compose-by-hand.md").read_text())
 FOLDER = "/opt/shop"
-PACKAGES = ("docker.io", "docker-compose", "openssl", "openssh-server", "rsync")
+PACKAGES = ("docker.io", "docker-compose", "openssl", "openssh-server", "rsync", "sudo")
 ORIGINAL = textwrap.dedent("".join(re.findall(r"(?m)^    .*\n", GUIDE["The application"])))
 ENV = "DB_PASSWORD=secret\nVERSION=1"  # some editors write no final newline
 SITE_CONF = "server { listen 80; location / { proxy_pass http://api:8000; } }\n"
@@ -67,6 +67,10 @@ class Shop:
         """Do something on all hosts at the same time."""
         with ThreadPoolExecutor() as pool:
             list(pool.map(action, self.hosts))
+
+    def containers(self) -> list[str]:
+        """Return the ids of the running containers of all hosts."""
+        return [each for host in self.hosts for each in host.sh("docker ps --quiet").split()]
 
     @contextmanager
     def serving(self, task: str, *, downtime: bool = False) -> Iterator[None]:

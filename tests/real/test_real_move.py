@@ -7,7 +7,7 @@ import manual
 import pytest
 from booted import BootedHost
 from bootedmesh import NEXT, VERSION, has_version
-from movedshop import BY_HAND, GUIDE, ORIGINAL, RECOVER_S, Shop, on_one_host
+from movedshop import BY_HAND, FOLDER, GUIDE, ORIGINAL, RECOVER_S, Shop, on_one_host
 
 from meshctl.lab.host import wait_for
 
@@ -47,13 +47,22 @@ def update_the_application(shop: Shop) -> None:
 def roll_back_a_failed_migration(shop: Shop) -> None:
     choose, *_, update = (line for _, line, _ in manual.steps(GUIDE["Update the application"]))
     with shop.serving("A failed migration and its rollback"):
-        running = shop.hosts[0].sh("docker ps --quiet")
+        running = shop.containers()
         failed = shop.shell("host1", f"{choose.replace('=2', '=broken')} && {update}")
         assert failed.returncode != 0
         assert "migrate did not complete" in failed.stdout
         done = shop.shell("host1", f"{choose} && {update}")
         assert done.returncode == 0, done.stdout
-        assert shop.hosts[0].sh("docker ps --quiet") == running
+        assert shop.containers() == running
+
+
+def update_without_ssh(shop: Shop) -> None:
+    (job,) = re.findall(r"`(migrate = .*?)`", GUIDE["Without ssh"])
+    for host in shop.hosts[:2]:
+        host.sh(f"cd {FOLDER}; sed -i '/^.services/a {job}' placement.toml; sed -i s/=2/=1/ .env")
+    shop.follow("Without ssh")
+    assert all("shop-api:1" in host.sh("docker ps") for host in shop.hosts[:2])
+    shop.hosts[0].sh(f"sed -i /^migrate/d {FOLDER}/placement.toml")
 
 
 def roll_back_a_failed_migration_by_hand(shop: Shop) -> None:
@@ -138,7 +147,7 @@ def restore_after_the_death_of_the_databases_host(shop: Shop) -> None:
             shop.order(host)
         assert "orders" in shop.shell("host3", "docker compose exec -T db pg_dump -U postgres").stdout
         manual.follow(after_return, shop.shell)
-    assert "postgres" not in third.sh("docker ps --all")
+    assert "shop-" not in third.sh("docker ps --all")
 
 
 def remove_meshd(shop: Shop) -> None:
@@ -167,6 +176,8 @@ WITH_MESHCTL = (
     add_additions,
     update_the_application,
     roll_back_a_failed_migration,
+    update_without_ssh,
+    update_the_application,
     update_meshd,
     move_services,
     back_up,
