@@ -26,7 +26,7 @@ ARCHES ?= $(sort amd64 arm64 $(shell dpkg --print-architecture))
 
 PYTEST := $(BIN)/python -m pytest -q -p no:cacheprovider --progress
 LONG_TESTS := MESHD_REAL=1 $(PYTEST) --workers=4
-DOCKER_TESTS := tests/real/test_real_{docker*,compose*,tutorial,overlap,lost_state,systemd_docker,systemd_maintenance}.py
+DOCKER_TESTS := tests/real/test_real_{docker*,compose*,deploy,tutorial,overlap,lost_state,systemd_docker,systemd_maintenance}.py
 REAL_PARTS := $(addprefix test-real-,runtimes docker26 docker28 labs large platforms)
 
 SOAK_TESTS := MESHD_SOAK=1 $(PYTEST)
