@@ -2,13 +2,15 @@
 
 import json
 import re
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
 
 from meshctl.lab.host import wait_for
-from tests.support import composefolders, openssh
+from tests.lab.labtools import released_package
+from tests.support import composefolders, dockers, openssh
 from tests.support.composefolders import as_deploy, place, write
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.usefixtures("sshd")]
@@ -179,9 +181,9 @@ def test_a_failed_migration_or_replica_leaves_the_others_serving(first, folders)
         said = first.refuses(f"VERSION=broken {UP}")
         assert "migrate did not complete" in said
         assert reported(said, "api") == dict.fromkeys(ALL, "previous")
-        for _ in range(2):  # repeating the command must not take another replica
+        for state in ("new", "current"):  # repeating the command must not take another replica
             said = first.refuses(f"VERSION=deaf {UP} --timeout 10s")
-            assert reported(said, "api") == {"host1": "new", "host2": "previous", "host3": "previous"}
+            assert reported(said, "api") == {"host1": state, "host2": "previous", "host3": "previous"}
             assert versions(folders) == ["deaf", "1", "1"]
         first(f"VERSION=2 {UP}")
     assert versions(folders) == ["2"] * 3
@@ -192,7 +194,7 @@ def test_a_crashing_worker_without_a_check_stops_the_update(first, folders):
     write_project(first, f"services: {{worker: {worker}}}", worker=BOTH)
     first(UP)
     before = folders[2].containers()
-    assert "to become ready" in first.refuses(f"LIFE=1 {UP} --timeout 10s")
+    assert "keeps restarting" in first.refuses(f"LIFE=1 {UP} --timeout 20s")
     assert folders[2].containers() == before
 
 
@@ -329,3 +331,46 @@ def test_a_member_is_reached_at_its_address_if_its_name_does_not_resolve(first, 
     finally:
         first("cat hosts >/etc/hosts")
     assert "app" in folders[1].containers()
+
+
+def test_a_key_that_one_hosts_older_compose_lacks_is_refused_before_any_change(first, folders):
+    plugin = f"/{dockers.PLUGINS}/docker-compose"
+    original = first(f"readlink {plugin}")
+    try:
+        for each, version in zip(folders, (28, 26, 28), strict=True):
+            each(f"ln -sf {dockers.unpacked(version)}{plugin} {plugin}")
+        write_project(first, SHOP, api=BOTH)
+        first(UP)
+        write_project(first, SHOP.replace("ports:", "post_start: [{command: id}]\n    ports:"), api=BOTH)
+        before = snapshot(folders)
+        assert "host2: Compose 2.26" in first.refuses(UP)
+        assert snapshot(folders) == before
+    finally:
+        for each in folders:
+            each(f"ln -sf {original} {plugin}")
+
+
+@pytest.mark.parametrize("release", ["5d646a5f", "191f6897"])
+def test_a_member_with_an_earlier_release_is_refused_only_as_a_host_of_the_project(
+    lab, first, folders, release
+):
+    third = folders[2]
+    program = "/usr/local/bin/meshctl"
+    with released_package(lab, release) as old:
+        third(f"mv {program} {program}.new")
+        try:
+            write(
+                [third], program, f'#!/bin/sh\nPYTHONPATH={old.parent}/cli {sys.executable} -m meshctl "$@"'
+            )
+            third(f"chmod +x {program}")
+            third.host.stop()
+            third.host.start(old)
+            write_project(first, SHOP, api=BOTH)
+            assert "meshctl on host3 is too old" in first.refuses(UP)
+            write_project(first, SHOP, api=["host1", "host2"])
+            first(f"{UP} && VERSION=2 {UP} && meshctl compose ps")
+            assert third("busybox wget -qO- 192.0.2.3:8080") == "2"
+        finally:
+            third(f"mv {program}.new {program}")
+            third.host.stop()
+            third.host.start()

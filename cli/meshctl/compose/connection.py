@@ -151,7 +151,11 @@ class Connection:
         status = self._process.wait()
         if status == EXIT_UNREACHABLE:
             raise Unreachable(f"meshd does not answer on {self.name}; nothing was changed")
-        what = "cannot be reached by ssh" if status == SSH_FAILED else "cannot run meshctl as root"
+        what = (
+            "cannot be reached by ssh, or refuses the login"
+            if status == SSH_FAILED
+            else "cannot run meshctl as root"
+        )
         raise Failed(f"{self.name} {what}; nothing was changed", self._hint)
 
     def _relay_output(self) -> None:

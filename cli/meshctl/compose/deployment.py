@@ -174,11 +174,12 @@ class Deployment:
             old = {each["id"] for each in before.containers(host)}
             is_known = host in now.hosts.keys() - now.silent().keys()
             for each in now.containers(host):
-                is_new = each["id"] not in old or (host, each["service"]) in self._done
-                version = "new" if is_new else "previous"
+                version = "new"
+                if each["id"] in old:
+                    version = "current" if (host, each["service"]) in self._done else "previous"
                 rows.append((each["service"], host, each["image"], describe_container_state(each), version))
             for name in (each for each in services if not now.containers(host, each)):
-                version = "new" if (host, name) in self._done else ""
+                version = "current" if (host, name) in self._done else ""
                 rows.append((name, host, "", "missing" if is_known else "unknown", version))
         note("the deployment is incomplete; the hosts now run:")
         for line in table(("SERVICE", "HOST", "IMAGE", "STATE", "VERSION"), sorted(rows)):

@@ -42,11 +42,19 @@ def wait_until_ready(session: Session, services: set[str], balanced: set[str]) -
     services = services.intersection(session.plan.starting())
     waiter = Waiter(rollout.timeout, NOT_READY)
     while reasons := [
-        f"waiting for {each['name']} to become ready ({why})"
+        _describe_wait(each, why)
         for each in rollout.containers()
         if each["service"] in services and (why := _why_not_ready(rollout, each, balanced))
     ]:
         waiter.pause(reasons)
+
+
+def _describe_wait(container: Record, why: str) -> str:
+    goal = f"waiting for {container['name']} to become ready"
+    # This is no failure yet, because many programs exit until their database is up.
+    if inspect("container", container["id"]).get("RestartCount", 0) > 1:
+        return f"{goal}, but it keeps restarting: see meshctl compose logs {container['service']}"
+    return f"{goal} ({why})"
 
 
 def _why_not_ready(rollout: Rollout, container: Record, balanced: Collection[str]) -> str:
