@@ -341,7 +341,7 @@ def test_a_key_that_one_hosts_older_compose_lacks_is_refused_before_any_change(f
             each(f"ln -sf {dockers.unpacked(version)}{plugin} {plugin}")
         write_project(first, SHOP, api=BOTH)
         first(UP)
-        write_project(first, SHOP.replace("ports:", "post_start: [{command: id}]\n    ports:"), api=BOTH)
+        write_project(first, SHOP.replace("ports:", "use_api_socket: true\n    ports:"), api=BOTH)
         before = snapshot(folders)
         assert "host2: Compose 2.26" in first.refuses(UP)
         assert snapshot(folders) == before
