@@ -45,7 +45,10 @@ groups:
             for {{ $value | humanizeDuration }}
           action: "Check that TCP port 7947 is open between the hosts. On that host, run: meshctl doctor"
       - alert: MeshdHealth
-        expr: meshd_health_findings > 0
+        # Crashed containers have their own alerts.
+        expr: >-
+          (meshd_health_findings - count without (host, container, state, reason) (meshd_container_crashed)
+          or meshd_health_findings) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -61,9 +64,26 @@ groups:
             because it does not get enough CPU time
           action: "On that host, run: top"
       - alert: MeshdServiceDown
-        expr: count by (network, service) (meshd_service_backends{state="ready"} == 0)
+        # meshd_service_down is 0 for a service that was stopped on purpose. Earlier versions lack it.
+        expr: >-
+          count by (network, service)
+          (meshd_service_backends{state="ready"} == 0 unless ignoring (state) meshd_service_down == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} hosts see no ready backend of service {{ $labels.network }}/{{ $labels.service }}"
           action: "Run: meshctl service inspect {{ $labels.network }}/{{ $labels.service }}"
+      - alert: MeshdContainerCrashed
+        expr: max by (host, container, reason) (meshd_container_crashed{state="exited"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.container }} on {{ $labels.host }} has crashed ({{ $labels.reason }})"
+          action: "On {{ $labels.host }}, run: docker logs {{ $labels.container }}; meshctl status"
+      - alert: MeshdContainerCrashLoop
+        expr: max by (host, container) (meshd_container_crashed{state="restarting"})
+        for: 3m  # many applications crash until their database has started
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.container }} on {{ $labels.host }} keeps crashing"
+          action: "On {{ $labels.host }}, run: docker logs {{ $labels.container }}; meshctl status"

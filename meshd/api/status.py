@@ -10,7 +10,7 @@ from meshd.features.acceleration.feature import AccelerationSwitch
 from meshd.features.acceleration.status import AccelerationShape
 from meshd.features.hosts.admission_checks import JoinRefusal, join_refusal
 from meshd.features.hosts.checksums import ChecksumOffloadTester
-from meshd.features.hosts.health import health, is_repairable
+from meshd.features.hosts.health import crashed_containers, health, is_repairable
 from meshd.features.hosts.mtuwatch import MtuWatch
 from meshd.features.networks import networks
 from meshd.features.services.model.table import ServiceTable
@@ -86,12 +86,21 @@ class UnhealthyShape(msgspec.Struct, frozen=True, order=True):
     host: str
 
 
+class CrashedShape(msgspec.Struct, frozen=True):
+    """A container that has crashed or, if it is ``restarting``, keeps crashing."""
+
+    name: str
+    host: str
+    reason: str
+    restarting: bool
+
+
 class StatusShape(msgspec.Struct, frozen=True):
     """The summary shown by ``meshctl status``.
 
     Hosts with the same ``digest`` have the same state. ``health`` lists one-line warnings for the operator.
     ``encryption`` is the WireGuard implementation in use, "kernel" or "wireguard-go", and is empty if this
-    host is on no encrypted network. ``unhealthy`` covers the whole cluster.
+    host is on no encrypted network. ``unhealthy`` and ``crashed`` cover the whole cluster.
     """
 
     ready: bool
@@ -112,6 +121,7 @@ class StatusShape(msgspec.Struct, frozen=True):
     network_policy: NetworkPolicyShape
     acceleration: AccelerationShape
     unhealthy: list[UnhealthyShape]
+    crashed: list[CrashedShape]
 
 
 def status(
@@ -150,6 +160,10 @@ def status(
         network_policy=network_policy(pod_enforcer),
         acceleration=accelerator.status(),
         unhealthy=unhealthy_containers(cluster),
+        crashed=[
+            CrashedShape(each.name, host, each.reason, each.is_loop)
+            for host, each in crashed_containers(cluster)
+        ],
     )
 
 

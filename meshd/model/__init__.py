@@ -87,6 +87,9 @@ from meshd.model.records import KindSpec as KindSpec
 from meshd.model.records import Opaque as Opaque
 from meshd.model.records import Version as Version
 from meshd.model.records import carries_authority as carries_authority
+from meshd.model.services import CRASHES_MAX as CRASHES_MAX
+from meshd.model.services import Crash as Crash
+from meshd.model.services import Crashes as Crashes
 from meshd.model.services import DataLocation as DataLocation
 from meshd.model.services import DnsRecord as DnsRecord
 from meshd.model.services import Isolation as Isolation

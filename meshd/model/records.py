@@ -21,6 +21,7 @@ from meshd.model.hosts import (
 )
 from meshd.model.networks import Bridge, Confirmed, DockerNetwork, Grant, Network, Removed, Takeover
 from meshd.model.services import (
+    Crashes,
     DataLocation,
     DnsRecord,
     Isolation,
@@ -60,6 +61,7 @@ class Kind(enum.IntEnum):
     LAN_CLAIMS = 15  # a host's part in the elections for services' LAN addresses. id: host id
     CLIENT_REMOVAL = 16  # states that a LOCAL_CLIENT was removed. id: the client's id; never deleted
     DATA_LOCATION = 17  # the host that has a Compose service's data. id: hash of project and service
+    CRASHES = 18  # a host's crashed containers. id: host id
     LOCAL_NETWORK = 32  # a `bridge` network: exists on this host only
     LOCAL_ENDPOINT = 33  # an endpoint on a `bridge` network
     ATTACHMENT = 34  # a local endpoint's network namespace and devices. id: endpoint id
@@ -162,6 +164,7 @@ KINDS: dict[int, KindSpec] = {
     Kind.LAN_CLAIMS: KindSpec(LanClaims),  # not signed: an expelled host's claims are ignored
     Kind.CLIENT_REMOVAL: KindSpec(ClientRemoval),  # not signed: it grants nothing
     Kind.DATA_LOCATION: KindSpec(DataLocation, DataLocation, signed=True),
+    Kind.CRASHES: KindSpec(Crashes),  # not signed: it only raises alarms
     Kind.ADMISSION: KindSpec(Admission, signed=True, restorable=False),
     Kind.FORGOTTEN: KindSpec(Forgotten, signed=True, once_unsigned=True),
     Kind.RING_KEY: KindSpec(RingKeyFacts, signed=True, once_unsigned=True, restorable=False),

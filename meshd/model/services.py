@@ -163,3 +163,30 @@ class DataLocation(Extensible, frozen=True, array_like=True, gc=False):
     mounts: Annotated[tuple[RecordedMount, ...], msgspec.Meta(max_length=256)]
     folder: _Path = ""  # the project's folder on that host, if it is known
     proof: Proof = b""
+
+
+CRASHES_MAX = 100  # per host
+
+
+class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A container that has crashed, or keeps crashing (docker/crashes.py)."""
+
+    id: Short  # Docker's id
+    name: Short
+    reason: Short  # such as "exit code 1"
+    ended_ms: Annotated[int, msgspec.Meta(ge=0, lt=2**48)] = 0  # Unix time; 0 for a crash loop
+    stable_s: U16 = 0  # a crash loop has ended once the container has run for this long
+    dismissed: bool = False  # the operator has cleared the alarm
+
+    @property
+    def is_loop(self) -> bool:
+        """Whether Docker keeps restarting the container."""
+        return self.stable_s > 0
+
+
+class Crashes(Extensible, frozen=True, array_like=True, gc=False):
+    """A host's crashed containers. Only that host writes them."""
+
+    containers: Annotated[tuple[Crash, ...], msgspec.Meta(max_length=CRASHES_MAX)]
+    # PROJECT/SERVICE of the Compose containers that were stopped on purpose. Their services may be empty.
+    stopped: Annotated[tuple[Short, ...], msgspec.Meta(max_length=CRASHES_MAX)] = ()

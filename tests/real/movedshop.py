@@ -52,7 +52,8 @@ class Shop:
         self.figures: list[str] = []
         self.pages = GUIDE | (BY_HAND if docker == 20 else ADDITIONS)  # the sections to type, by heading
         self._docker = docker
-        self._customers = Customers(wires.lan_namespace(lan.id))
+        self.lan_namespace = wires.lan_namespace(lan.id)
+        self._customers = Customers(self.lan_namespace)
 
     def shell(self, name: str, line: str) -> subprocess.CompletedProcess[str]:
         """Type a line on a host, in the application's folder."""

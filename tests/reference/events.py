@@ -65,6 +65,10 @@ EVENTS = {
             "An endpoint's host failed or its parent interface disappeared. `more` counts those beyond 32.",
         ),
         "endpoint-up": (f"{ENDPOINT} more", "A stale endpoint is usable again."),
+        "container-exited": (
+            "name exit_code out_of_memory requested",
+            "A Docker container on this host ended. `requested` is true if Docker had told it to stop.",
+        ),
     },
     "Services": {
         "service-created": (SERVICE, "A service was created."),

@@ -19,7 +19,11 @@ SHOWN = 5  # maximum number of hosts named in one line
 
 @click.command()
 @click.option("--verbose", "-v", is_flag=True, help="Show this host's full status.")
-@click.option("--dismiss", is_flag=True, help="Clear the warnings about changes that another host overwrote.")
+@click.option(
+    "--dismiss",
+    is_flag=True,
+    help="Clear the warnings about crashed containers, and about changes that another host overwrote.",
+)
 @click.pass_obj
 def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     """Show the health of this host and the cluster.
@@ -27,12 +31,15 @@ def status(invocation: Invocation, verbose: bool, dismiss: bool) -> None:
     Prints one line if all is well. Otherwise, it lists each problem and how to fix it. The exit status is 0
     in both cases.
 
-    It also counts and names the containers that are unhealthy, or that stopped in the last hour. They do not
-    count as problems, because a container may be stopped on purpose.
+    A Docker container on any host that has crashed, or keeps crashing, is a problem. Containers that are
+    unhealthy, or were stopped in the last hour, are named too, but do not count as problems.
     """
     if dismiss:
         invocation.client.delete("replaced")
     found = invocation.client.get("status")
+    if dismiss and found.get("crashed"):
+        invocation.client.delete("crashes")
+        found = invocation.client.get("status")
     invocation.emit(
         found, lambda: _detail_lines(found) if verbose else _summary_lines(invocation.client, found)
     )

@@ -35,6 +35,7 @@ _MINIMUM = frozenset(
 SUPPORTED: tuple[str, ...] = (
     *sorted(_MINIMUM),
     "compose",  # answers queries about a Compose project's containers and data
+    "crashes",  # keeps its CRASHES record up to date
 )
 
 

@@ -1,7 +1,8 @@
 """Collects this host's warnings, for `status` and for the service manager."""
 
 import errno
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from typing import cast
 
 import trio
 
@@ -11,21 +12,24 @@ from meshd.core.plan import desired
 from meshd.core.plan.changes.kinds import Named
 from meshd.core.plan.host.forwarding import forwarding_alarms
 from meshd.core.plan.kerneloptions import MissingOptionError
-from meshd.core.swim.members import State
+from meshd.core.swim.members import Member, State
 from meshd.errors import KernelError
 from meshd.features.hosts.address_checks import tcp_only_alarms
 from meshd.features.hosts.mtuwatch import MISMATCH, MtuWatch
 from meshd.features.networks import encryption
+from meshd.model import Crash, Crashes, HostId, Kind
 from meshd.system.agent import wakeups
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.notify import notify
 from meshd.system.agent.reconcile import Reconciler
+from meshd.system.agent.tables import Tables
 
 DISK = AlarmKind("disk", check="state", fatal=True)
 SHUT = AlarmKind("forward-chain", check="other firewalls")
 UNSENT = AlarmKind("send-errors")
 STATUS_S = 5.0  # interval for updating the status line that `systemctl status` shows
 QUIET_STATUS_S = 25.0  # added to that interval while nothing happens
+REMOTE_CRASHES_MAX = 20  # limits the lines of `status` and the time series when a whole fleet crashes
 
 
 def collect_alarms(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
@@ -47,6 +51,32 @@ def collect_alarms(cluster: Cluster, mtu_watch: MtuWatch) -> list[Alarm]:
     if unusable := cluster.reconciler.unusable_nft():
         found.append(unusable.alarm)
     return found
+
+
+def crash_records(tables: Tables) -> Iterator[tuple[Member, Crashes]]:
+    """Yield the members' CRASHES records. That of a host that was rolled back is outdated."""
+    for item in tables.store.live(Kind.CRASHES):
+        member = tables.members.get(item.id)
+        if member and member.state != State.LEFT and "crashes" in member.facts.features:
+            yield member, cast("Crashes", item.body)
+
+
+def crashes_by_host(tables: Tables) -> dict[HostId, list[Crash]]:
+    """Return the crashes that were not dismissed. A failed host is reported instead of its containers."""
+    return {
+        member.id: crashes
+        for member, record in crash_records(tables)
+        if member.state != State.FAILED
+        if (crashes := [each for each in record.containers if not each.dismissed])
+    }
+
+
+def crashed_containers(tables: Tables) -> list[tuple[str, Crash]]:
+    """Return the crashes that this host reports, each with its host's name."""
+    found = crashes_by_host(tables)
+    own = [(tables.host_name(tables.me), crash) for crash in found.pop(tables.me, ())]
+    remote = [(tables.host_name(host), crash) for host in sorted(found) for crash in found[host]]
+    return own + remote[:REMOTE_CRASHES_MAX]
 
 
 def _kernel_errors(reconciler: Reconciler) -> list[KernelError | None]:

@@ -1,7 +1,7 @@
 """Sends queries (agent/query.py) to one host or to many, and answers those of other hosts.
 
-Except for `token revoke` and `endpoint drain`, queries change nothing. They use the encrypted streams between
-members, so any user who may read one host's API can read every host's.
+Except for `token revoke`, `endpoint drain` and `status --dismiss`, queries change nothing. They use the
+encrypted streams between members, so any user who may read one host's API can read every host's.
 
 A query waits for a free stream, and its timeout starts when it has one. So a larger cluster makes a command
 take longer, but does not make it fail. Only commands whose answers are large have a limit (SURVEYED_MAX).

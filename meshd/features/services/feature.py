@@ -118,6 +118,12 @@ class ServicesFeature(Feature):
             lambda services: services.monitor.backends(),
             ("network", "service", "state"),
         ),
+        Metric(
+            "service_down",
+            "1 if `meshctl status` reports that the service has no ready backend, and 0 otherwise.",
+            lambda services: services.monitor.outages(),
+            ("network", "service"),
+        ),
     )
 
     @on_demand
@@ -243,6 +249,7 @@ class ServicesFeature(Feature):
                 Kind.SERVICE: service_changed,
                 Kind.LOCAL_SERVICE: service_changed,
                 Kind.NETWORK: network_changed,
+                Kind.CRASHES: monitor.crashes_changed,
             },
             tasks=[checker.run, monitor.run],
             jobs=[

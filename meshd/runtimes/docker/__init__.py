@@ -8,5 +8,6 @@ Docker tells a driver little about a container, so a root helper (namesender.py)
 * Former addresses: requesters.py works out which container is asking, with starts.py in the helper.
 * DNS: intercept.py opens sockets inside the container, and dnsproxies.py serves them in the daemon.
   sandboxes.py and shortnames.py decide which names are left to Docker.
+* Crashes: exits.py reads how containers ended, crashes.py judges that, and crashalarms.py reports it.
 * Compose projects: projects.py lists their containers and volumes, and projectsurvey.py asks all hosts.
 """

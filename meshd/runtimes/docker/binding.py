@@ -74,6 +74,11 @@ def _all_bindings(tables: Tables) -> list[DockerNetwork]:
     return [item.body for item in items if isinstance(item.body, DockerNetwork)]
 
 
+def bound_networks(tables: Tables) -> frozenset[str]:
+    """Return Docker's ids of the networks that map to meshd's."""
+    return frozenset(each.docker_id for each in _all_bindings(tables))
+
+
 def networks_using_meshd_ipam(tables: Tables, network: bytes | None = None) -> frozenset[str]:
     """Return the Docker networks whose addresses meshd assigns: all, or those that map to ``network``."""
     return frozenset(

@@ -35,6 +35,7 @@ from meshd.features.services.balancing.replyroutes import ReplyRoutes
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import EndpointId, Kind
 from meshd.runtimes.docker import containerlabels, engine, helperlink
+from meshd.runtimes.docker.crashes import CrashWatcher
 from meshd.runtimes.docker.describe import EndpointMetadataWriter
 from meshd.runtimes.docker.dnsproxies import DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
@@ -82,6 +83,7 @@ class ContainerNameSync:
         self.describer = EndpointMetadataWriter(cluster)
         self.proxies = DnsProxies(cluster, resolver, service_table)
         self.requesters = RequesterIdentifier(cluster, endpoint_ctx, self.proxies, self.wanted.set)
+        self.crashes = CrashWatcher(cluster, endpoint_ctx.former_addresses, self.requesters.saved_runs)
         self._labels = LabelStore(cluster.settings.host.state_dir)
         self._reply_routes = ReplyRoutes(cluster, service_table, self._add_routes_via_helper)
         self._failure: Exception | None = None  # why the names cannot be read
@@ -97,6 +99,7 @@ class ContainerNameSync:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.proxies.run)
             nursery.start_soon(self._reply_routes.run)
+            nursery.start_soon(self.crashes.run)
             if direct:
                 nursery.start_soon(self._keep_following_source, self._follow_engine, True)
             await self._keep_following_source(self._follow_helper, not direct)
@@ -238,6 +241,9 @@ class ContainerNameSync:
         if self._failure is not None:
             self._failure = None
             self.review()
+        self.crashes.containers_changed()
+        if container and container[0].exit:
+            self.crashes.note_exit(container[0].exit)
         described = [await self._labels.complete(each) for each in container]
         if described:
             self._track_compose_project(described[0])

@@ -16,6 +16,7 @@ import os
 import re
 import stat
 import time
+from datetime import datetime
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,7 @@ import msgspec
 from meshd.core.state import compose
 
 CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
+LOST_EXIT_CODE = 255  # after a power cut, dockerd saves this code with the time of its own start
 TRACE_S = 120  # an older trace is a leftover, such as a mount that dockerd failed to remove
 
 
@@ -54,6 +56,10 @@ class DockerdInfo(msgspec.Struct, frozen=True):
                 raise PermissionError(f"users other than root can write to {root}")
         return msgspec.structs.replace(self, DockerRootDir=str(root))
 
+    def started_at(self) -> float:
+        """Return the Unix time of dockerd's start, when it recreates the folder `runtimes`. 0 if unknown."""
+        return _file_ctime_ns(f"{self.DockerRootDir}/runtimes") / 10**9
+
     def containers(self) -> list["ContainerFiles"]:
         """List all containers. Raises OSError."""
         names = (each.name for each in Path(self.DockerRootDir, "containers").iterdir())
@@ -78,6 +84,9 @@ class _State(msgspec.Struct, frozen=True):
     Restarting: bool = False  # waiting for the restart policy's delay; ``Running`` is true as well
     ExitCode: int = 0
     FinishedAt: str = ""
+    StartedAt: str = ""
+    OOMKilled: bool = False
+    Error: str = ""  # why the last start failed
 
 
 class _ComposeLabels(msgspec.Struct, frozen=True):
@@ -88,6 +97,7 @@ class _ComposeLabels(msgspec.Struct, frozen=True):
 
 class _Config(msgspec.Struct, frozen=True):
     Labels: _ComposeLabels | None = None
+    AttachStdout: bool = False  # false after `docker run --detach`
 
 
 class SavedContainerConfig(msgspec.Struct, frozen=True):
@@ -98,6 +108,15 @@ class SavedContainerConfig(msgspec.Struct, frozen=True):
     NetworkSettings: _Networks = _Networks()
     Config: _Config = _Config()
     HasBeenManuallyStopped: bool = False
+    RestartCount: int = 0
+
+
+def unix_time(text: str) -> float:
+    """Parse one of Docker's timestamps. Return 0 if it is unset or invalid."""
+    try:
+        return max(datetime.fromisoformat(text).timestamp(), 0)
+    except ValueError:
+        return 0
 
 
 class ContainerFiles:

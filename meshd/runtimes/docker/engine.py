@@ -21,6 +21,7 @@ import trio
 from meshd.config import API_READ_BYTES
 from meshd.core.state import compose
 from meshd.core.state.readiness import Health
+from meshd.runtimes.docker.exits import ContainerExit, ExitTracker
 from meshd.system.agent import units
 
 log = structlog.get_logger("meshd.docker")
@@ -33,7 +34,7 @@ T = TypeVar("T")
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 FILTERS = (
     '{"type":["network","container"],"event":["create","destroy","connect","disconnect",'
-    '"start","rename","health_status","pause","unpause","kill","die"]}'
+    '"start","rename","health_status","pause","unpause","kill","oom","die"]}'
 )
 
 # The keys of labels that are meant for meshd, including misspelt ones, which the daemon reports.
@@ -68,6 +69,7 @@ class ContainerFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     mounts: dict[str, str] = {}  # the type of each writable named volume and bind mount, by its path
     running: str = ""  # the container's name in Docker, if the container runs
     inherited: dict[str, str] = {}  # the labels for meshd that are ignored, because the image has them
+    exit: ContainerExit | None = None  # set if the container has just ended
 
 
 class NetworkAttachment(msgspec.Struct, frozen=True):
@@ -172,6 +174,7 @@ class Event(msgspec.Struct, frozen=True):
     Type: str = ""
     Action: str = ""
     Actor: EventActor = EventActor()
+    time_ns: int = msgspec.field(default=0, name="timeNano")
 
     @property
     def container(self) -> str:
@@ -215,11 +218,12 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
     """Yield the description of each container's endpoints, until the engine's event stream ends.
 
     Yields [] once the engine answers, then a list for each running container, and then one whenever a
-    container is started, (dis)connected, renamed, paused, unpaused or signalled, or its health changes. A
-    container with labels for meshd is also reported while it is stopped, and when it is created or removed,
-    because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
+    container is started, (dis)connected, renamed, paused, unpaused or signalled, when it ends, or its health
+    changes. A container with labels for meshd is also reported while it is stopped, and when it is created or
+    removed, because its image may be gone by the time it starts. Raises UNANSWERED, trio.TooSlowError.
     """
     running: dict[str, _InspectedContainer] = {}
+    exits = ExitTracker()
     async with await connect(path) as stream:
         events = EngineRequest(stream)
         await events.ask(f"/events?filters={quote(FILTERS)}")
@@ -232,14 +236,19 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
         async with contextlib.aclosing(events.lines()) as lines:
             async for line in lines:
                 event = msgspec.json.decode(line, type=Event)
+                stop_signal = running.get(event.container, _InspectedContainer([])).stop_signal
+                ended = exits.note(
+                    event.container, event.Action, event.Actor.Attributes, event.time_ns / 10**9, stop_signal
+                )
                 if event.Action in ("create", "destroy") and not _has_relevant_labels(event.Actor.Attributes):
                     continue
                 if event.Action == "destroy":
                     yield [ContainerFacts("", container=event.container, removed=True)]
                 elif event.Action == "die":
                     running.pop(event.container, None)
-                    if _has_relevant_labels(event.Actor.Attributes):
-                        yield [ContainerFacts("", labels=None, container=event.container)]
+                    labelled = event.container if _has_relevant_labels(event.Actor.Attributes) else ""
+                    if labelled or ended:
+                        yield [ContainerFacts("", labels=None, container=labelled, exit=ended)]
                 # If the signal stops the container, mark its endpoints as stopping at once, without the delay
                 # of inspecting it. Until then, services keep sending requests to the container, and those are
                 # lost.
@@ -251,7 +260,9 @@ async def watch_containers(path: str) -> AsyncGenerator[list[ContainerFacts], No
                         if stopping:  # inspecting it at its `disconnect` would hold up later events
                             del running[event.container]
                         yield stopping
-                elif event.container and (event.Action != "disconnect" or event.container in running):
+                elif event.container and (
+                    event.Action not in ("disconnect", "oom") or event.container in running
+                ):
                     found = await _inspect(path, event.container)
                     # No later event may follow, so a failed inspection must not leave the container paused.
                     if event.Action == "unpause" and not found.endpoints:

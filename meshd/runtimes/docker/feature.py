@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 import trio
 
 from meshd.core.state.store import Change
-from meshd.features.base import Feature, LazyPart
+from meshd.features.base import Feature, LazyPart, Metric
 from meshd.features.diagnose import dockeradvice
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints.context import EndpointContext
 from meshd.features.endpoints.propagation import PropagationAckTracker
+from meshd.features.hosts.health import crashed_containers
 from meshd.features.policy.model.records import PoliciesByNetwork
 from meshd.features.services.model.table import ServiceTable
 from meshd.model import Attachment, EndpointId, Kind
@@ -26,6 +27,7 @@ from meshd.system.process.ondemand import DeferredHandlers, on_demand
 
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
+    from meshd.runtimes.docker.crashalarms import CrashAlarms
     from meshd.runtimes.docker.helperlink import HelperLink
     from meshd.runtimes.docker.secondcopies import SecondCopyGuard
 
@@ -44,12 +46,35 @@ async def _compose_routes() -> Sequence[Route]:
     return (*projectsurvey.ROUTES, *datalocations.ROUTES)
 
 
+@on_demand
+async def _crash_routes() -> Sequence[Route]:
+    from meshd.runtimes.docker.crashalarms import ROUTES
+
+    return ROUTES
+
+
+def _crash_series(docker: "DockerFeature") -> dict[tuple[str, ...], float]:
+    return {
+        (host, crash.name, "restarting" if crash.is_loop else "exited", crash.reason): 1
+        for host, crash in crashed_containers(docker.cluster)
+    }
+
+
 class DockerFeature(Feature):
     """Follows Docker's containers and networks."""
 
     routes = (
         DeferredHandlers(("/v1/docker",), _load_routes),
         DeferredHandlers(("/v1/compose",), _compose_routes),
+        DeferredHandlers(("/v1/crashes",), _crash_routes),
+    )
+    metrics = (
+        Metric(
+            "container_crashed",
+            "1 for each crashed container in the cluster. `state` is `exited`, or `restarting` in a loop.",
+            _crash_series,
+            ("host", "container", "state", "reason"),
+        ),
     )
 
     def __init__(
@@ -73,6 +98,14 @@ class DockerFeature(Feature):
         self._policies = policies
         self._in_use = trio.Event()
         self.second_copies = LazyPart(cluster, self._build_second_copy_guard, {Kind.DATA_LOCATION: bool})
+        self._crash_alarms = LazyPart(
+            cluster, self._build_crash_alarms, {Kind.CRASHES: lambda crashes: crashes.containers}
+        )
+
+    def _build_crash_alarms(self) -> "CrashAlarms":
+        from meshd.runtimes.docker.crashalarms import CrashAlarms
+
+        return CrashAlarms(self.cluster)
 
     def _build_second_copy_guard(self) -> "SecondCopyGuard":
         from meshd.runtimes.docker.secondcopies import SecondCopyGuard
@@ -115,6 +148,7 @@ class DockerFeature(Feature):
     def hooks(self) -> Iterator[Hooks]:
         """Follow Docker's containers and networks, and answer queries about them."""
         yield from self.second_copies.hooks()
+        yield from self._crash_alarms.hooks()
         sync = self.network_sync
         on_record: dict[int, Callable[[Change], None]] = {
             Kind.ATTACHMENT: self._attachment_changed,
@@ -135,6 +169,7 @@ class DockerFeature(Feature):
                 dockeradvice.HEALTH_LOG_QUERY.make_handler(self._health_log_advice),
                 DeferredHandlers(("compose",), self._compose_handlers),
                 DeferredHandlers(("last-runs",), self._last_run_handlers),
+                DeferredHandlers(("dismiss-crashes",), self._dismiss_handlers),
             ],
         )
 
@@ -154,6 +189,13 @@ class DockerFeature(Feature):
                 partial(list_last_runs, self.cluster, self._endpoint_ctx.former_addresses, self.ctx)
             )
         ]
+
+    @on_demand
+    async def _dismiss_handlers(self) -> list[Handler]:
+        from meshd.runtimes.docker.crashalarms import DISMISS
+
+        crashes = (await self.load()).container_names.crashes
+        return [DISMISS.make_handler(lambda _: crashes.dismiss())]
 
     async def _start_helper(self) -> "HelperLink | None":
         return await (await self.load()).requesters.helper()

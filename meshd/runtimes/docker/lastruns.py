@@ -5,8 +5,6 @@ they ended, even if meshd was down at the time. Other runtimes do not report rem
 found only by name.
 """
 
-import contextlib
-from datetime import datetime
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -22,15 +20,13 @@ from meshd.features.diagnose.stopped import (
 )
 from meshd.model import FormerAddress, text_ip
 from meshd.runtimes.docker import binding
+from meshd.runtimes.docker.datadir import LOST_EXIT_CODE, SavedContainerConfig, unix_time
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.tables import Tables
 
 if TYPE_CHECKING:
     from meshd.runtimes.docker.context import DockerContext
-    from meshd.runtimes.docker.datadir import SavedContainerConfig
-
-LOST_EXIT_CODE = 255  # after a power cut, dockerd saves this code with the time of its own start
 
 
 async def list_last_runs(
@@ -65,7 +61,7 @@ def _has_left_network(tables: Tables, former: FormerAddress) -> bool:
     return former.network in tables.networks and all(each.network != former.network for each in endpoints)
 
 
-def _would_rejoin_network(tables: Tables, former: FormerAddress, saved: "SavedContainerConfig") -> bool:
+def _would_rejoin_network(tables: Tables, former: FormerAddress, saved: SavedContainerConfig) -> bool:
     """Return whether a stopped container would join the network again at its next start."""
     networks = (saved.NetworkSettings.Networks or {}).values()
     bound = (binding.existing_network(tables, each.NetworkID) for each in networks)
@@ -73,7 +69,7 @@ def _would_rejoin_network(tables: Tables, former: FormerAddress, saved: "SavedCo
 
 
 def _last_run(
-    tables: Tables, former: FormerAddress, saved: "SavedContainerConfig | None"
+    tables: Tables, former: FormerAddress, saved: SavedContainerConfig | None
 ) -> ContainerLastRun | None:
     """Combine a record with Docker's state of a stopped container. Skips `compose run` and laptops."""
     origin = compose.identity_from_labels(former.labels)
@@ -98,9 +94,8 @@ def _last_run(
         state = saved.State
         is_job = not (former.serving or former.rebooted or saved.HasBeenManuallyStopped or state.Restarting)
         container = replace(container, exit_code=state.ExitCode, finished=is_job and state.ExitCode == 0)
-        with contextlib.suppress(ValueError):
-            if (ended := datetime.fromisoformat(state.FinishedAt).timestamp()) > 0:
-                container = replace(container, stopped_at=ended)
+        if ended := unix_time(state.FinishedAt):
+            container = replace(container, stopped_at=ended)
     return ContainerLastRun(
         container, former.network, former.labels, saved.Name.removeprefix("/") if saved else ""
     )

@@ -27,6 +27,7 @@ from meshd.runtimes.docker import binding, engine, joining, starts
 from meshd.runtimes.docker.datadir import DockerdInfo, SavedContainerConfig
 from meshd.runtimes.docker.dnsproxies import JOIN_S, START_S, DnsProxies
 from meshd.runtimes.docker.engine import ContainerFacts
+from meshd.runtimes.docker.exits import SavedRuns
 from meshd.runtimes.docker.helperlink import HelperError, HelperLink, Verb
 from meshd.runtimes.docker.ownership import OWNER
 from meshd.runtimes.docker.starts import ContainerStartQuery, Survey
@@ -176,6 +177,14 @@ class RequesterIdentifier:
             found |= msgspec.json.decode(words[0], type=dict[str, SavedContainerConfig])
         return found
 
+    async def saved_runs(self) -> SavedRuns | None:
+        """Return Docker's state of the containers that may have crashed. None if it cannot be read."""
+        if self._installation is None:
+            return None
+        question = ContainerStartQuery(self._installation, binding.bound_networks(self._cluster))
+        words = await self._ask_helper_or_docker("exits", question)
+        return msgspec.json.decode(words[0], type=SavedRuns) if words else None
+
     async def helper(self) -> HelperLink | None:
         """Start the helper unit if necessary, and return the link to it. None if it cannot be reached."""
         proxies = self._proxies
@@ -205,7 +214,8 @@ class RequesterIdentifier:
                     return await self._starts.answer(verb, subject)
         except (*engine.UNANSWERED, trio.TooSlowError, HelperError) as error:
             say = log.warning if verb in ("survey", "hold") and proxies.link is not None else log.info
-            say("cannot tell which container is starting", error=engine.describe_error(error), seldom=True)
+            state = "has ended" if verb in ("stopped", "exits") else "is starting"
+            say(f"cannot tell which container {state}", error=engine.describe_error(error), seldom=True)
         return None
 
     async def on_container_described(

@@ -13,13 +13,13 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from meshd.runtimes.docker import engine
+from meshd.runtimes.docker import engine, exits
 from meshd.runtimes.docker.datadir import CONTAINER_ID, ContainerFiles, DockerdInfo
 from meshd.runtimes.docker.start_queue import ContainerStartQueue
 
 T = TypeVar("T")
 
-VERBS = ("installation", "survey", "locked", "hold", "stopped")
+VERBS = ("installation", "survey", "locked", "hold", "stopped", "exits")
 QUIET_S = 0.05  # how long dockerd must have answered nothing in a round of ``find_locked_containers``
 QUIET_ROUNDS = 2
 LISTED_MAX = 300  # the most containers in one list, so that it fits into a message
@@ -28,7 +28,7 @@ PING_S, BOOTING_PING_S = 2.0, 0.25
 
 
 class ContainerStartQuery(msgspec.Struct, frozen=True):
-    """The subject of the verbs "survey", "hold" and "stopped"."""
+    """The subject of the verbs "survey", "hold", "stopped" and "exits"."""
 
     installation: DockerdInfo
     networks: frozenset[str]  # Docker's ids of the networks whose addresses meshd assigns
@@ -74,6 +74,8 @@ class StartingContainerFinder:
         if verb == "installation":
             return [msgspec.json.encode(await engine.get(self._path, "/info", DockerdInfo)).decode()]
         asked = msgspec.json.decode(subject, type=ContainerStartQuery)
+        if verb == "exits":
+            return [msgspec.json.encode(await self._saved_runs(asked)).decode()]
         self._networks, installation = asked.networks, asked.installation.with_verified_paths()
         running, stopped = await trio.to_thread.run_sync(_running_and_stopped, installation)
         if verb == "stopped":
@@ -93,6 +95,14 @@ class StartingContainerFinder:
         ours = (each for each in stopped if {"", *asked.networks} & {*each.networks().values()})
         self._turns.hold(ours, filter(CONTAINER_ID.fullmatch, asked.containers))
         return []
+
+    async def _saved_runs(self, asked: ContainerStartQuery) -> exits.SavedRuns:
+        # While dockerd starts or shuts down, its containers look crashed. It answers no ping at those times.
+        installation = asked.installation.with_verified_paths()
+        await engine.get_bytes(self._path, "/_ping")
+        runs = await trio.to_thread.run_sync(exits.read_saved_runs, installation, asked.networks)
+        await engine.get_bytes(self._path, "/_ping")
+        return exits.SavedRuns(runs[:LISTED_MAX], installation.started_at())
 
     async def _find_candidates(
         self, asked: ContainerStartQuery, running: list[ContainerFiles], stopped: list[ContainerFiles]

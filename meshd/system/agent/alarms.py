@@ -39,8 +39,8 @@ class ActiveAlarms(Mapping[str, str]):
 
     def clear(self, kind: AlarmKind, subject: str = "") -> None:
         """Clear an alarm, if it is active."""
-        if self._active.pop(_alarm_key(kind, subject), None) is not None:
-            log.info("alarm over", kind=kind.code)
+        if (alarm := self._active.pop(_alarm_key(kind, subject), None)) is not None:
+            log.info("alarm over", kind=kind.code, was=alarm.summary)
 
     def update(self, kind: AlarmKind, alarm: Alarm | None) -> None:
         """Raise ``alarm``, or, if it is None, clear the active alarm of this ``kind``."""

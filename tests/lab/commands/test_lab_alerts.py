@@ -76,6 +76,16 @@ def test_a_service_without_backends_fires(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("findings", "others"), [(1, set()), (2, {"MeshdHealth"})])
+def test_a_crash_fires_only_its_own_alert_but_hides_no_other_problem(findings, others, tmp_path) -> None:
+    crash = 'meshd_container_crashed{host="a",container="db",state="exited",reason="exit code 1"} 1'
+    assert firing(f"{crash}\nmeshd_health_findings {findings}", tmp_path) == {
+        "MeshdContainerCrashed",
+        *others,
+    }
+
+
+@pytest.mark.long
 def test_an_open_key_fires(lab2: Lab, tmp_path: Path) -> None:
     first = lab2.hosts[0]
     (first.dir / "state" / "keyring").chmod(0o644)

@@ -12,6 +12,7 @@ from meshd.core.state import checkresults, readiness
 from meshd.core.state.checkresults import HealthCheckResult
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.state.store import Change
+from meshd.features.hosts.health import crash_records
 from meshd.features.services.health.debounce import FaultHistory
 from meshd.features.services.model.table import Backend, ServiceId, ServiceTable
 from meshd.model import Endpoint, EndpointId, HostId, Service, text_first, text_id, text_ip
@@ -134,13 +135,30 @@ class Monitor:
             else self._cluster.node.routes.topology.indirect
         )
 
+    def crashes_changed(self, _: Change) -> None:
+        """Review the alarms, because a host's list of stopped Compose services may have changed."""
+        self._wake.set()
+
+    def _unplanned_faults(self) -> dict[ServiceId, _ServiceFaultHistory]:
+        """Return the faults, except those of services whose containers were stopped on purpose."""
+        records = crash_records(self._cluster) if self._faults else ()
+        stopped = {name for _, record in records for name in record.stopped}
+        return {
+            id_: faults
+            for id_, faults in self._faults.items()
+            if id_ in self._table and (self._counts[id_].total() or self._table[id_].owner not in stopped)
+        }
+
+    def outages(self) -> dict[tuple[str, str], bool]:
+        """Return whether each service is reported as down, by network and service."""
+        down = {id_ for id_, faults in self._unplanned_faults().items() if faults.is_down}
+        return {self._network_and_service_names(each): id_ in down for id_, each in self._table.items()}
+
     def _update_alarms(self) -> None:
         down = []
         flapping = []
         partial = {}
-        for id_, faults in self._faults.items():
-            if id_ not in self._table:
-                continue
+        for id_, faults in self._unplanned_faults().items():
             name = "/".join(self._network_and_service_names(self._table[id_]))
             if faults.outage.flapping:
                 flapping.append(name)

@@ -79,6 +79,7 @@ async def test_events_are_asked_for_before_the_list_and_a_container_that_is_gone
         "pause",
         "unpause",
         "kill",
+        "oom",
         "die",
     ]
 

@@ -1,0 +1,88 @@
+"""Raises an alarm for each crashed container in the cluster, and lets the operator dismiss these alarms."""
+
+import time
+from collections.abc import Iterator
+from types import NoneType
+
+import msgspec
+import trio
+
+from meshd.alarms import Alarm, AlarmKind
+from meshd.errors import Unavailable
+from meshd.features.hosts import queries
+from meshd.features.hosts.health import crashed_containers, crashes_by_host
+from meshd.model import Crash, Kind
+from meshd.shell import quote_command
+from meshd.system.agent.cluster import Cluster
+from meshd.system.agent.hooks import Hooks
+from meshd.system.agent.query import Query
+from meshd.system.http.route import RequestContext, Route
+
+CRASHED = AlarmKind("container-crashed", check="containers")
+DISMISS = Query("dismiss-crashes", NoneType, int, timeout_s=5.0)
+GOSSIP_S = 2.0
+POLL_S = 0.05
+
+
+class CrashAlarms:
+    """Keeps the alarms in line with the hosts' CRASHES records."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._changed = trio.Event()
+
+    def hooks(self) -> Iterator[Hooks]:
+        """Review the alarms when a host's crashes or its membership change."""
+        kinds = (Kind.CRASHES, Kind.MEMBER, Kind.FORGOTTEN)
+        yield Hooks(on_record=dict.fromkeys(kinds, lambda _: self._changed.set()), tasks=[self._run])
+
+    async def _run(self) -> None:
+        alarms = self._cluster.alarms
+        raised: dict[str, Alarm] = {}
+        while True:
+            self._changed = trio.Event()
+            before = raised
+            found = (_alarm(host, crash) for host, crash in crashed_containers(self._cluster))
+            raised = {alarm.subject: alarm for alarm in found}
+            for subject in before.keys() - raised.keys():
+                alarms.clear(CRASHED, subject)
+            for alarm in raised.values():
+                alarms.report(alarm)
+            await self._changed.wait()
+
+
+def _alarm(host: str, crash: Crash) -> Alarm:
+    when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(crash.ended_ms // 1000))
+    ended = "crashed at" if "exit code" in crash.reason else "has been down since"
+    state = "keeps crashing" if crash.is_loop else f"{ended} {when}"
+    logs = quote_command("docker", "logs", crash.name)
+    return CRASHED(
+        f"{crash.name} on {host} {state} ({crash.reason})",
+        f"see why with `{logs}`, then either run `meshctl status --dismiss`, or fix the cause and run",
+        remedy=quote_command("docker", "restart" if crash.is_loop else "start", crash.name),
+        subject=f"{host} {crash.id}",
+        host=host,
+    )
+
+
+class DismissedCrashes(msgspec.Struct, frozen=True):
+    """The number of crashed containers that are no longer reported."""
+
+    dismissed: int
+
+
+async def _dismiss_crashes(cluster: Cluster, call: RequestContext) -> DismissedCrashes:
+    """Stop reporting the crashed containers of all hosts, until they have recovered and crash again."""
+    answers, errors = await queries.query_hosts(cluster, crashes_by_host(cluster), DISMISS, None)
+    if errors:
+        raise Unavailable(
+            f"some crashes were not dismissed: {min(errors.values())}",
+            "run meshctl status --dismiss on that host",
+        )
+    with trio.move_on_after(GOSSIP_S):  # the caller's next request should see the result
+        while any(alarm.kind is CRASHED for alarm in cluster.alarms.active()):  # noqa: ASYNC110
+            await trio.sleep(POLL_S)
+    return DismissedCrashes(sum(answers.values()))
+
+
+ROUTES = (Route("DELETE", "/v1/crashes", _dismiss_crashes, "crashes-dismiss"),)
