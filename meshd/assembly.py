@@ -18,6 +18,7 @@ from meshd.features.endpoints.feature import EndpointsFeature
 from meshd.features.feeds.feature import FeedsFeature
 from meshd.features.flows.feature import FlowsFeature
 from meshd.features.hosts.feature import HostsFeature
+from meshd.features.hosts.queries import ask
 from meshd.features.hosts.seeds import Seeds
 from meshd.features.lanaddress.feature import LanAddressFeature
 from meshd.features.monitor.feature import MonitorFeature
@@ -89,10 +90,10 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
     networks = NetworksFeature(cluster, grant_requests, cluster_lock)
     addresses = AddressesFeature(cluster, grant_requests, served)
     dns = DnsFeature(cluster)
-    endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver)
+    endpoints = EndpointsFeature(cluster, addresses.ctx, addresses.former_addresses, dns.resolver, ask)
     monitor = MonitorFeature(cluster, served)
     hosts = HostsFeature(cluster, seeds, endpoints.ctx, monitor.prober, served)
-    relays = RelaysFeature(cluster)
+    relays = RelaysFeature(cluster, served)
     bridges = BridgesFeature(cluster)
     clients = ClientsFeature(endpoints.ctx, dns.resolver, host_key)
     services = ServicesFeature(

@@ -1,5 +1,6 @@
 """The objects that attaching and detaching use."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from meshd.features.addresses.context import AddressContext
@@ -16,3 +17,4 @@ class EndpointContext:
     address_ctx: AddressContext
     former_addresses: FormerAddresses
     adoption: AdoptionState
+    ask_host: Callable[..., Awaitable[object]]  # ``ask`` of hosts/queries.py, whose package imports this one

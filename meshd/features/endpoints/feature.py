@@ -1,6 +1,6 @@
 """Endpoints: their API routes, and the jobs that release, adopt and update them."""
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from meshd.alarms import Alarm
@@ -12,7 +12,7 @@ from meshd.features.addresses.context import AddressContext
 from meshd.features.addresses.former import FormerAddresses
 from meshd.features.base import Feature
 from meshd.features.dns.server import Resolver
-from meshd.features.endpoints import hostaccess, inherited, reserved, staleflows, views
+from meshd.features.endpoints import hostaccess, inherited, reclaim, reserved, staleflows, views
 from meshd.features.endpoints.abandoned import UnfinishedAttachTracker
 from meshd.features.endpoints.adopt import adoption_pending, finish_adoptions
 from meshd.features.endpoints.adoption import AdoptionState
@@ -45,12 +45,13 @@ class EndpointsFeature(Feature):
         address_ctx: AddressContext,
         former_addresses: FormerAddresses,
         resolver: Resolver,
+        ask_host: Callable[..., Awaitable[object]],
     ) -> None:
         self.cluster = cluster
         self.tables: Tables = cluster
         self.resolver = resolver
         self.adoption = AdoptionState()
-        self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption)
+        self.ctx = EndpointContext(cluster, address_ctx, former_addresses, self.adoption, ask_host)
         self.propagation = PropagationAckTracker(cluster)
         self.voided = DroppedEndpointRecords(cluster)
         self.stale_flows = staleflows.StaleFlowCleaner(cluster, address_ctx.served)
@@ -107,6 +108,7 @@ class EndpointsFeature(Feature):
                 RowsAsk: cluster.tasks.as_background_handler(propagation.handle_ack_request),
                 RowsTold: propagation.handle_ack,
             },
+            queries=[reclaim.RELEASE.make_handler(partial(reclaim.release_if_ended, self.ctx))],
             blocks_deletions=[lambda: bool(self.voided.records) or adoption_pending(cluster, adoption)],
             jobs=[
                 PeriodicJob(

@@ -2,25 +2,33 @@
 
 The request usually comes from the same service, restarted after being killed. Without such a request, a
 periodic job releases the endpoint after VANISHED_GRACE_S. If the conflicting endpoint is still being created,
-the request waits for that attach, because the process that began it may be dead too.
+the request waits for that attach, because the process that began it may be dead too. If the endpoint is
+on another host, that host is asked, because only its kernel can tell whether the container has ended.
 """
 
 import os
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import TypeVar
+
+import trio
 
 from meshd import shell
 from meshd.core.state.addresses.allocation import AddressesExhausted
 from meshd.core.swim.members import State
-from meshd.errors import InUse
+from meshd.errors import InUse, Unavailable
 from meshd.features.endpoints.context import EndpointContext
-from meshd.features.endpoints.detach import detach_vanished_endpoints
+from meshd.features.endpoints.detach import detach_nowait, detach_vanished_endpoints
 from meshd.model import HOST_NETNS, EndpointId
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.locks import Locks
+from meshd.system.agent.query import Query
 from meshd.system.agent.tables import Tables
 
 T = TypeVar("T")
+
+RELEASE = Query("release-if-ended", bytes, bool, timeout_s=3.0)
+TOMBSTONE_POLL_S = 0.02
 
 
 async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -36,6 +44,8 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             if isinstance(error, InUse) and await cluster.locks.attached(error.holders):
                 continue
             holders = {*error.holders} if isinstance(error, InUse) else {*cluster.attachments}
+            if len(holders) == 1 and await _reclaim_from_peer(ctx, *holders):
+                continue
             ended = await endpoints_of_dead_containers(cluster, holders)
             if not ended or (isinstance(error, InUse) and ended != holders):
                 if isinstance(error, InUse):
@@ -44,6 +54,26 @@ async def reclaim_and_retry(ctx: EndpointContext, attempt: Callable[[], Awaitabl
             await detach_vanished_endpoints(ctx, sorted(ended))
             if ended & cluster.attachments.keys():
                 raise
+
+
+async def _reclaim_from_peer(ctx: EndpointContext, id_: EndpointId) -> bool:
+    """Ask another host to release its endpoint if the container has ended. Return whether it is gone."""
+    cluster = ctx.cluster
+    endpoint = cluster.endpoints.get(id_)
+    if endpoint is None or endpoint.host == cluster.me or endpoint.host not in cluster.alive():
+        return False
+    with suppress(Unavailable), trio.move_on_after(RELEASE.timeout_s):
+        is_released = await ctx.ask_host(cluster, endpoint.host, RELEASE, id_)
+        while is_released and id_ in cluster.endpoints:  # noqa: ASYNC110 (the tombstone comes by gossip)
+            await trio.sleep(TOMBSTONE_POLL_S)
+    return id_ not in cluster.endpoints
+
+
+async def release_if_ended(ctx: EndpointContext, id_: EndpointId) -> bool:
+    """Release a local endpoint if its container has ended. Return whether the endpoint is gone."""
+    for ended in await endpoints_of_dead_containers(ctx.cluster, [id_]):
+        await detach_nowait(ctx, ended)  # in a task of its own, which the query's timeout cannot interrupt
+    return id_ not in ctx.cluster.endpoints
 
 
 def _forget_failed_host_hint(tables: Tables, holders: Iterable[EndpointId]) -> str:

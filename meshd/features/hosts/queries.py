@@ -1,6 +1,6 @@
 """Sends queries (agent/query.py) to one host or to many, and answers those of other hosts.
 
-Except for `token revoke`, `endpoint drain` and `status --dismiss`, queries change nothing. They use the
+Only a few queries, such as those of `token revoke` and `endpoint drain`, change anything. Queries use the
 encrypted streams between members, so any user who may read one host's API can read every host's.
 
 A query waits for a free stream, and its timeout starts when it has one. So a larger cluster makes a command

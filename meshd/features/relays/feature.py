@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from meshd.core.node import RouteChanged, TopologyChanged
+from meshd.core.plan.service_devices import ServiceIndex
 from meshd.core.swim.events import LinkCut
 from meshd.features.base import Feature
 from meshd.features.hosts.reload import Reloaded
@@ -18,8 +19,9 @@ from meshd.system.agent.hooks import Hooks, PeriodicJob
 class RelaysFeature(Feature):
     """Reaches hosts behind NAT and relayed hosts through the tunnel, and relays for other hosts."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self.cluster = cluster
+        self._served = served
         self._upkeep = TunnelMaintainer(cluster)
         self._rules = RelayRules()
         self._update_rules()
@@ -28,7 +30,7 @@ class RelaysFeature(Feature):
         """Follow the topology and the setting [wireguard] relay, and report the paths that do not work."""
         cluster = self.cluster
         routes = self.cluster.node.routes
-        path_watch = PeerPathAlarms(cluster)
+        path_watch = PeerPathAlarms(cluster, self._served)
         yield Hooks(
             on_event={
                 TopologyChanged: self._topology_changed,

@@ -12,9 +12,10 @@ from meshd.alarms import Alarm, AlarmKind
 from meshd.config import PEERS_NAMED_MAX
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import CAPABILITY
+from meshd.core.plan.service_devices import ServiceIndex, published_port_claims
 from meshd.core.state.networks.encrypted import is_encrypted
 from meshd.core.swim.members import State
-from meshd.model import HostId, Network, NetworkId, text_first, text_id
+from meshd.model import HostId, Kind, LanClaims, Network, NetworkId, text_first, text_id, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.servers import members_called_through_nat
 from meshd.system.agent.tables import Tables
@@ -30,8 +31,9 @@ NO_PATH_S = 30.0  # finding another path may take this long, so a shorter outage
 class PeerPathAlarms:
     """Raises and clears the alarms about peers behind NAT and relayed peers."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, served: ServiceIndex) -> None:
         self._cluster = cluster
+        self._served = served
         self._lost_since: dict[HostId, float] = {}
         self._plain: set[str] = set()  # the names of the plain overlays that have an alarm
         self._announced: dict[HostId, tuple[str, HostId]] = {}  # each peer's latest `path-changed` event
@@ -70,15 +72,22 @@ class PeerPathAlarms:
 
     def _plain_overlay_alarms(self, peers: set[HostId]) -> Iterator[Alarm]:
         cluster = self._cluster
-        # A service is published on every host, but its clients do not enter through another site's home.
-        used = (
-            cluster.endpoints.networks_of(cluster.me)
-            if members_called_through_nat(cluster)
-            else cluster.networks_in_use()
-        )
-        for id_ in sorted(used):
+        for id_ in sorted({*cluster.endpoints.networks_of(cluster.me), *self._entry_networks()}):
             if alarm := plain_overlay_alarm(cluster, id_, peers & cluster.endpoints.hosts_on_network(id_)):
                 yield alarm
+
+    def _entry_networks(self) -> Iterator[NetworkId]:
+        """Yield the networks of the published services whose clients can enter through this host."""
+        cluster = self._cluster
+        own = cluster.store.get(Kind.LAN_CLAIMS, cluster.me)
+        lan_claims = own.body.claims if own and isinstance(own.body, LanClaims) else ()
+        can_hold = {text_ip(each.ip) for each in lan_claims if each.mac}
+        # A service is published on every host, but its clients do not enter through another site's home.
+        at_home = members_called_through_nat(cluster)
+        for id_, service in self._served.services.items():
+            has_port = not self._served.absent.issuperset(published_port_claims(id_, service))
+            if (has_port and not at_home) or can_hold.intersection(service.lan_addresses):
+                yield service.network
 
 
 def has_no_path(cluster: Cluster, peer: HostId) -> bool:

@@ -151,3 +151,10 @@ def test_a_far_end_has_its_own_addresses_and_is_up_with_both_ends(here, box):
         peer_device.read_veth_container_end(here.link, "eth0"),
         peer_device.read_device_in_namespace(here.link, 0, 99),
     ] == [None] * 3
+
+
+def test_a_container_whose_veth_was_renamed_has_not_ended(here, box, devices):
+    id_ = b"r" * 16
+    alias = names.ownership_alias("12345678", b"n" * 16, id_)
+    here.ip(pair("renamed", box, "eth0"), f"link set renamed alias {alias}")
+    assert devices.ended({names.veth(id_): 0}) == set()

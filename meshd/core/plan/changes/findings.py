@@ -1,6 +1,6 @@
 """Describes how the kernel differs from the desired state, for ``meshctl diff``."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 
 import msgspec
 
@@ -13,9 +13,6 @@ from meshd.core.plan.changes.kinds import Kind, Named
 from meshd.core.plan.objects import Finding, KernelDump, KernelObjects, made_by_attach
 
 WHY_ABSENT = "not in the kernel"
-WHY_NO_VETH = (
-    "missing: its namespace or the device was deleted; the endpoint is released unless the device reappears"
-)
 WHY_STALE = "it belongs to no known network or endpoint"
 WHY_LOST = "a LAN bridge whose record was lost"
 
@@ -35,6 +32,8 @@ def list_kernel_differences(
 
     This modifies ``dump``, so do not use it afterwards. ``refused`` holds the errors of failed kernel
     operations, by the object's display name. ``table`` is the name that all of meshd's nftables tables share.
+
+    A container's device ends with its container, so its absence is no difference unless ``refused`` has it.
     """
     actual = msgspec.structs.replace(dump.ours)
     refused = refused or {}
@@ -47,21 +46,27 @@ def list_kernel_differences(
         also = refused.get(named, why)
         return Finding(*kinds.with_table_name(named, table), why if also == why else f"{why}; {also}")
 
-    missing = [finding(*each) for each in (*misnamed, *_missing_objects(desired, actual))]
+    missing = [finding(*each) for each in (*misnamed, *_missing_objects(desired, actual, refused))]
     missing += (finding(kinds.ROUTE.named(route), WHY_ABSENT) for route in dump.lost_routes)
     stale = [finding(*each) for each in _stale_objects(desired, actual)]
     return {"missing": missing, "stale": stale, "foreign": list(dump.foreign)}
 
 
-def _missing_objects(desired: KernelObjects, actual: KernelObjects) -> Iterator[tuple[Named, str]]:
+def _missing_objects(
+    desired: KernelObjects, actual: KernelObjects, refused: Mapping[Named, str]
+) -> Iterator[tuple[Named, str]]:
+    ended = set()
     for name, want in desired.links.items():
         have = actual.links.get(name)
-        if have is None:
-            yield kinds.LINK.named(name), WHY_NO_VETH if made_by_attach(want) else WHY_ABSENT
+        named = kinds.LINK.named(name)
+        if have is None and made_by_attach(want) and named not in refused:
+            ended.add(name)
+        elif have is None:
+            yield named, refused[named] if made_by_attach(want) else WHY_ABSENT
         elif told := describe_differences(want, have):
-            yield kinds.LINK.named(name), told
+            yield named, told
     for kind in kinds.ON_DEVICES:
-        yield from _absent_or_different(kind, desired, actual)
+        yield from _absent_or_different(kind, desired, actual, ended)
     if desired.firewall and desired.firewall != actual.firewall:
         yield kinds.FIREWALL, "differs from the desired rules" if actual.firewall else WHY_ABSENT
     else:
@@ -69,14 +74,15 @@ def _missing_objects(desired: KernelObjects, actual: KernelObjects) -> Iterator[
 
 
 def _absent_or_different(
-    kind: Kind, desired: KernelObjects, actual: KernelObjects
+    kind: Kind, desired: KernelObjects, actual: KernelObjects, ended_devices: Set[str] = frozenset()
 ) -> Iterator[tuple[Named, str]]:
     """Remove the desired objects of one kind from ``actual``, and yield those that are absent or differ."""
     take = kind.of(actual).pop
     for key, value in kind.of(desired).items():
         have = take(key, _ABSENT)
         if have is _ABSENT:
-            yield kind.named(key), WHY_ABSENT
+            if kind.device(key) not in ended_devices:
+                yield kind.named(key), WHY_ABSENT
         elif have != value:
             yield (
                 kind.named(key),

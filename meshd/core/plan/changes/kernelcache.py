@@ -255,17 +255,9 @@ class KernelCache:
                 treat_existing_as_desired(part, dump.ours, view.cluster)
         refused = {op.named: _failure_reason(error) for op, error in self.failed.items()}
         wanted = desired.merge_network_states(view, parts)
+        for id_, reason in orphans(view.attachments, view.attachments, dump.devices).items():
+            refused[kinds.LINK.named(view.attachments[id_].host_if)] = reason
         result = list_kernel_differences(wanted, dump, refused, names.nft_table_name(view.vxlan_port))
-        orphaned = orphans(view.attachments, view.attachments, dump.devices)
-        reasons = {
-            kinds.LINK.named(view.attachments[id_].host_if): reason for id_, reason in orphaned.items()
-        }
-        result["missing"] = [
-            objects.Finding(
-                finding.object, finding.what, reasons.get((finding.object, finding.what), finding.why)
-            )
-            for finding in result["missing"]
-        ]
         for part in parts.values():
             result["missing"].extend(part.omitted.values())
         for kernel in (dump.ours, *(part.kernel for part in parts.values())):
@@ -274,7 +266,7 @@ class KernelCache:
 
     def counts(self) -> dict[str, int]:
         """Return how many objects are ``missing`` and ``stale``, as far as is known without a dump."""
-        missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.vanished)
+        missing = sum(self.desired.omitted.values()) + len(self.failed) + len(self.local.orphans)
         return {"missing": missing, "stale": set_operations.count_objects(self._actual.unwanted)}
 
 

@@ -13,6 +13,7 @@ device counts as ours only if its parent interface is in our namespace.
 import errno
 from collections.abc import Mapping
 
+from meshd.core.plan import names
 from meshd.errors import KernelError
 from meshd.system.kernel.devices import lanlinks, linkdump, nsids
 from meshd.system.kernel.devices.linkdump import LinkInfo
@@ -120,8 +121,12 @@ class ContainerDevices:
             for seen, answer in zip(away, answers, strict=True)
             if isinstance(answer, KernelError) and answer.errno == errno.EINVAL  # no such namespace
         }
-        missing = ends.keys() - here.keys()
+        # The alias identifies a veth that another program has renamed.
+        marked = filter(linkdump.has_meshd_alias, devices)
+        missing = ends.keys() - here.keys() - {names.VETH + seen.alias.rpartition(":")[2] for seen in marked}
         if any(ends[name] for name in missing):
+            # A moving device is in no namespace. This request takes the RTNL lock, so it waits for the move.
+            linkdump.read_device(self._netlink, "lo")
             self.search()
         indices = {0, *(seen.ifindex for seen in devices)}
         return gone | {name for name in missing if name not in self.found and ends[name] in indices}

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.errors import Conflict, InUse
-from meshd.features.endpoints.reclaim import endpoints_of_dead_containers, reclaim_and_retry
+from meshd.features.endpoints.reclaim import RELEASE, endpoints_of_dead_containers, reclaim_and_retry
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks import networks
 from meshd.features.networks.removal import remove_network
@@ -242,3 +242,23 @@ async def test_the_hint_about_an_address_on_a_failed_host_quotes_its_name_once()
     with pytest.raises(InUse) as refused:
         await attach(one, ask(8, ips=("10.1.0.9",)))
     assert refused.value.hint.endswith(": meshctl forget 'old box' --fenced")
+
+
+@pytest.mark.parametrize("what", ["address", "two addresses", "MAC"])
+async def test_another_host_gets_an_address_once_its_holders_host_confirms_the_end(
+    what, nursery, autojump_clock
+):
+    world = World(2)
+    one, two = world.hosts
+    await networks.create_network(one, NetworkRequest("blue", "overlay", ("10.1.0.0/24", "fd00:1::/64")))
+    old = await attach(one, ask(7, **ASKED[what]))
+    world.nursery = nursery
+    with pytest.raises(InUse):  # the container runs
+        await attach(two, ask(8, **ASKED[what]))
+    one.kernel.links.pop(old.attachment.host_if)
+    handler = one.peers.handlers.pop(RELEASE.name)
+    with pytest.raises(InUse):  # its host has an earlier version
+        await attach(two, ask(8, **ASKED[what]))
+    one.peers.handlers[RELEASE.name] = handler
+    new = await attach(two, ask(8, **ASKED[what]))
+    assert ([*one.attachments], [*one.endpoints.values()]) == ([], [new.endpoint])

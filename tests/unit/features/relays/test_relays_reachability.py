@@ -5,12 +5,13 @@ from msgspec.structs import replace
 
 from meshd.core.node import RouteChanged
 from meshd.core.node.routes import PeerReachability
+from meshd.core.plan.service_devices import ServiceIndex, published_port_claims
 from meshd.core.plan.topology import NatTopology
 from meshd.core.state.networks.request import NetworkRequest
 from meshd.features.endpoints.request import AttachRequest, Netns
 from meshd.features.networks.networks import create_network
 from meshd.features.relays.reachability import NO_PATH_S, PeerPathAlarms
-from meshd.model import Rank
+from meshd.model import Item, Kind, LanClaim, LanClaims, Rank, Service, Version
 from tests.support.world import World, attach
 
 
@@ -21,7 +22,8 @@ class Home:
         self.world = World(3)
         self.host, self.server, self.far = self.world.hosts
         self.paths = {self.server.me: {"kind": "nat"}, self.far.me: {"kind": "none"}}
-        self.watch = PeerPathAlarms(self.host)
+        self.served = ServiceIndex()
+        self.watch = PeerPathAlarms(self.host, self.served)
         for each in (self.host, self.far):
             self.describe(each, hidden=True)
 
@@ -100,13 +102,33 @@ def test_a_forgotten_host_is_not_reported_as_one_without_a_path(home):
     assert home.alarms(NO_PATH_S) == {}
 
 
+def publish(home, network, ports, **more):
+    service = Service(network.id, "media", 9, (), home.server.me, published=(ports,), **more)
+    home.served.put(b"media", service)
+    return published_port_claims(b"media", service)
+
+
+@pytest.mark.parametrize("part", ["none", "has the address", "can hold the LAN address"])
+async def test_a_service_on_one_address_alarms_only_the_hosts_that_have_a_part_in_it(home, part):
+    blue = await create_network(home.server, NetworkRequest("blue"))
+    await attach(home.server, AttachRequest("blue", Netns(1)))
+    home.describe(home.host, hidden=False)
+    ports = publish(home, blue, "192.168.1.50:80:80/tcp", lan_addresses=("192.168.1.50",))
+    if part != "has the address":
+        home.served.absent.update(ports)
+    claim = LanClaim(bytes((192, 168, 1, 50)), b"\2mymac" if part == "can hold the LAN address" else b"")
+    me = home.host.me
+    await home.host.writer.commit([Item(Kind.LAN_CLAIMS, me, Version(1, 0, me), LanClaims((claim,)))])
+    assert bool(home.alarms()) == (part != "none")
+
+
 @pytest.mark.parametrize("calls_the_other", [True, False], ids=["home", "cloud"])
 async def test_a_service_published_from_another_sites_plain_overlay_alarms_only_a_server(
     home, calls_the_other
 ):
     blue = await create_network(home.server, NetworkRequest("blue"))
     await attach(home.server, AttachRequest("blue", Netns(1)))
-    home.host.hooks.networks_in_use.append(lambda: [blue.id])
+    publish(home, blue, "80:80/tcp")
     for each in (home.host, home.server):
         home.describe(each, hidden=True)
     home.host.node.use_seeds([home.host.members[home.server.me].address] if calls_the_other else [])

@@ -547,7 +547,7 @@ async def test_a_vanished_link_is_released_only_after_its_grace(rig, autojump_cl
     await trio.sleep(1)
     assert rig.reconciler.vanished(trio.current_time()) == []
     assert rig.reconciler.vanished(trio.current_time() + VANISHED_GRACE_S) == [id_of("web")]
-    assert rig.reconciler.counts()["missing"] == 1
+    assert rig.reconciler.counts()["missing"] == 0
     rig.kernel.plug(names.veth(id_of("web")))
     rig.event(KernelEvent("link", 6, names.veth(id_of("web"))))
     await trio.sleep(1)

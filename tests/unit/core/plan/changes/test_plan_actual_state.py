@@ -297,7 +297,7 @@ def test_only_a_recorded_endpoints_deleted_veth_counts_as_vanished():
     bench.kernel.apply([ops.DelLink(VETH)])
     bench.kernel.rename(BR, "mine0")
     bench.compare(now=5.0)
-    assert (bench.cache.local.vanished, counts(bench)[0]) == ({id_of("web"): 5.0}, 1)
+    assert (bench.cache.local.vanished, counts(bench)[0]) == ({id_of("web"): 5.0}, 0)
     bench.world.release("web")
     changed(bench, "web")
     assert bench.kernel.state == desired_kernel_state(bench.world.view())

@@ -487,14 +487,6 @@ def test_a_finding_says_which_field_of_a_device_is_wrong():
     assert finding.why == "mtu is 1500, should be 1450"
 
 
-def test_missing_veth_is_reported_with_its_likely_cause():
-    have = wanted()
-    del have.links[VETH]
-    (finding,) = found(have)["missing"]
-    assert finding.what == f"dev {VETH}"
-    assert "namespace or the device was deleted" in finding.why
-
-
 def test_refused_operation_is_reported_with_the_kernel_error():
     have = wanted()
     del have.links[VXLAN]

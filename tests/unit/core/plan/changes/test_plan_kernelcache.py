@@ -305,14 +305,14 @@ def test_vanished_veth_is_timestamped_until_it_is_recreated():
     assert bench.kernel.state == desired_kernel_state(bench.world.view())
 
 
-def test_vanished_veth_is_no_longer_missing_after_its_endpoints_release():
+def test_vanished_veth_is_forgotten_after_its_endpoints_release():
     bench = running()
     bench.kernel.state.links.pop(names.veth(id_of("web")))
     bench.compare()
-    assert bench.cache.counts()["missing"]
+    assert bench.cache.local.vanished
     bench.world.release("web")
     bench.change(endpoints={BLUE: {id_of("web")}})
-    assert bench.cache.counts()["missing"] == 0
+    assert not bench.cache.local.vanished
 
 
 def test_missing_veth_fails_once_and_is_configured_when_it_appears():

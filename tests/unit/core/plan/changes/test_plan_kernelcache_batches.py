@@ -89,12 +89,13 @@ def test_batch_detach_after_a_reconcile_removes_each_ports_fdb_entry(bench):
     assert_settled(bench)
 
 
-def test_each_vanished_device_is_missing_until_its_own_endpoint_is_attached_again(bench):
+def test_each_vanished_device_is_tracked_without_a_finding_until_its_own_endpoint_is_attached_again(bench):
     bench.kernel.apply([ops.DelLink(names.veth(id_)) for id_ in every(2, 3, 4)])
     for network, n in NETWORKS.items():
         bench.kernel.rename(names.bridge(network), f"mine{n}")
     bench.compare(now=5.0)
-    assert (bench.cache.local.vanished, counts(bench)) == (dict.fromkeys(every(2, 3, 4), 5.0), (6, 0))
+    assert (bench.cache.local.vanished, counts(bench)) == (dict.fromkeys(every(2, 3, 4), 5.0), (0, 0))
+    assert inspect(bench)["missing"] == []
     assert bench.change(BLUE, RED) == []
     attach(bench, 2, 3)
     assert sorted(bench.cache.local.vanished) == every(4)
