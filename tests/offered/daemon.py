@@ -143,7 +143,13 @@ def events() -> Iterator[str]:
                     yield from (f"{kind.value} {field.arg}" for field in node.keywords if field.arg)
 
 
-PUBLISHING = ("publish", "_publish", "_publish_member_event", "_publish_endpoint_events")
+PUBLISHING = (
+    "publish",
+    "_publish",
+    "_publish_member_event",
+    "_publish_endpoint_events",
+    "_publish_when_named",
+)
 """Functions whose first argument is an event's kind."""
 
 

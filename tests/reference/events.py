@@ -57,9 +57,18 @@ EVENTS = {
         "network-created": ("network id", "A network was created."),
         "network-updated": ("network id subnets labels", "A network's subnets or labels changed."),
         "network-removed": ("network id", "A network was removed."),
-        "endpoint-added": (ENDPOINT, "An endpoint was attached."),
+        "endpoint-added": (
+            f"{ENDPOINT} container",
+            (
+                "An endpoint was attached. Before Docker 29, `name` is an id at first. The event then waits up to "
+                "5 seconds for the container's name, which is in `container`."
+            ),
+        ),
         "endpoint-removed": (ENDPOINT, "An endpoint was detached."),
-        "endpoint-moved": (f"{ENDPOINT} from_host", "An endpoint moved to another host."),
+        "endpoint-moved": (
+            f"{ENDPOINT} from_host container",
+            "An endpoint moved to another host. `container` is as above.",
+        ),
         "endpoint-stale": (
             f"{ENDPOINT} why more",
             "An endpoint's host failed or its parent interface disappeared. `more` counts those beyond 32.",

@@ -27,6 +27,16 @@ def _time_text(event: Record) -> str:
     return format_timestamp(event.get("time"), local=terminal.width() > 0)
 
 
+def _name(event: Record) -> object:
+    return event.get("container") or event.get("name")
+
+
+def _with_name_first(event: Record) -> Record:
+    """Put an endpoint's or a service's name in place of its ids."""
+    rest = {key: value for key, value in event.items() if key not in ("name", "container", "id", "host_id")}
+    return {"name": _name(event), **rest} if "name" in event else event
+
+
 def _format_event_fields(event: Record) -> str:
     shown = {key: value for key, value in event.items() if key not in ("time", "kind")}
     return " ".join(
@@ -39,7 +49,7 @@ EVENTS = ListTable(
     Column("KIND", "kind"),
     Column("HOST", "host"),
     Column("NETWORK", "network"),
-    Column("NAME", "name"),
+    Column("NAME", _name),
     Column("ID", "id"),
     Column("DETAILS", _format_event_fields),
     quiet="KIND",
@@ -65,7 +75,7 @@ def events(invocation: Invocation, choice: ListOptions, follow: bool) -> None:
 def _format_event_lines(found: list[Record]) -> list[str]:
     return [
         f"{_time_text(event)}  {format_value(event.get('kind'))}  {_format_event_fields(event)}".rstrip()
-        for event in found
+        for event in map(_with_name_first, found)
     ]
 
 

@@ -215,7 +215,7 @@ class ClientReconciler:
             removal = [table.removal(id_)] if client.ips and not table.was_removed(id_) else []
             await cluster.writer.commit([*freed, *removal], [Key(Kind.LOCAL_CLIENT, id_)])
             cluster.alarms.clear(RESTORED, text_id(id_))
-            log.info("client removed", name=client.name, network=text_id(client.network))
+            log.info("client removed", name=client.name, network=cluster.network_name(client.network))
 
     async def release_ports(self) -> None:
         """Let the helper free the UDP ports of removed clients. If it is slow, the next sync does that."""

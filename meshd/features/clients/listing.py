@@ -13,7 +13,7 @@ from meshd.features.clients.context import ClientContext
 from meshd.features.clients.helper import ClientReport
 from meshd.features.clients.records import ClientId
 from meshd.features.hosts import queries
-from meshd.model import text_id, text_ip
+from meshd.model import text_ip
 from meshd.system.agent.query import Query
 from meshd.system.http.route import NOTHING, EmptyShape
 
@@ -53,7 +53,7 @@ def describe(ctx: ClientContext, id_: ClientId) -> ClientShape:
     served = ctx.keeper.served.get(id_, PENDING)
     return ClientShape(
         name=client.name,
-        network=cluster.networks.display_name(client.network) or text_id(client.network),
+        network=cluster.network_name(client.network),
         host=cluster.host_name(cluster.me),
         ips=[*map(text_ip, client.ips)],
         labels=to_mapping(client.labels),
@@ -84,7 +84,7 @@ async def list_all(ctx: ClientContext) -> list[ClientShape]:
     for host, error in errors.items():
         for endpoint in (cluster.endpoints[id_] for id_ in cluster.endpoints.of(host)):
             if endpoint.ifname == CLIENT_IFNAME:
-                network = cluster.networks.display_name(endpoint.network) or text_id(endpoint.network)
+                network = cluster.network_name(endpoint.network)
                 ips = [*map(text_ip, endpoint.ips)]
                 labels = to_mapping(endpoint.labels)
                 found.append(

@@ -240,5 +240,5 @@ async def _adopt_or_release_unattached(ctx: EndpointContext) -> None:
             await adopt_running_endpoint(cluster, ctx.adoption, found, endpoint_record(cluster, id_))
             continue
         await originals.copy_original_to_adopted(cluster, id_)
-        log.info("endpoint released: its device no longer exists", endpoint=text_id(id_))
+        log.info("endpoint released: its device no longer exists", endpoint=text_id(id_), name=body.name)
         await detach(ctx, id_)

@@ -14,7 +14,7 @@ from meshd.features.endpoints.adoption import AdoptionState
 from meshd.features.endpoints.records import local_endpoint_record, next_record_version
 from meshd.features.endpoints.request import AttachedEndpoint, CheckedRequest
 from meshd.features.networks import networks
-from meshd.model import Body, EndpointId, Item, Kind, text_id, text_ip, text_mac
+from meshd.model import Body, EndpointId, Item, Kind, text_ip, text_mac
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.eventlog import endpoint_event_fields
 from meshd.system.agent.tables import Tables
@@ -32,7 +32,7 @@ def require_matching_endpoint(
         whose = attachment.owner or f"endpoint {endpoint.name}, created by meshctl attach"
         raise InUse(f"{here} already attached: {whose}", "detach it first", [there])
     if endpoint.network != network.id:
-        other = tables.networks.display_name(endpoint.network) or text_id(endpoint.network)
+        other = tables.network_name(endpoint.network)
         what = f"{here} endpoint {endpoint.name} of network {other}"
         raise InUse(what, "use another --ifname, or detach it", [there])
     ips = AddressLayout.of(network).parse_requested_ips(request.ips)

@@ -306,7 +306,7 @@ def _publish(cluster: Cluster, change: Change) -> None:
         return
     id_ = text_id(change.key.id)
     text = requests.describe_entry(entry)
-    network = cluster.networks.display_name(entry.network) or text_id(entry.network)
+    network = cluster.network_name(entry.network)
     what = records.entry_type_name(entry)
     if change.body:
         cluster.events.publish("policy-added", network=network, id=id_, entry=what, text=text)

@@ -14,7 +14,7 @@ import trio
 from meshd import shell
 from meshd.errors import Conflict, Forbidden, MeshdError
 from meshd.features.endpoints.reclaim import reclaim_and_retry
-from meshd.runtimes.docker import driver, ipam, ports
+from meshd.runtimes.docker import binding, driver, ipam, ports
 from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.responses import build_plugin_response, error_text_response, response_for_error
@@ -132,11 +132,11 @@ class CnmApi:
         if method is None:
             return error_text_response(f"{NO_METHOD}: {request.path[:PATH_MAX_CHARS]}", 404)
 
+        subject, names = _audited_object(self._ctx, request.body)  # now, because a detach deletes the names
+
         def record(result: str, error: str = "") -> None:
             verb = method.verb or request.path[1:]
-            write_audit_entry(
-                self.log, request.peer, verb, _audited_object_name(request.body), started, result, error
-            )
+            write_audit_entry(self.log, request.peer, verb, subject, started, result, error, **names)
 
         try:
             if not self.access.may_change(request.peer):
@@ -153,9 +153,17 @@ class CnmApi:
         return build_plugin_response({} if answer is None else answer)
 
 
-def _audited_object_name(body: bytes) -> str:
+def _audited_object(ctx: DockerContext, body: bytes) -> tuple[str, dict[str, str]]:
+    """Return Docker's ids in a request, and the known names of its endpoint and network."""
     try:
         said = decode(body, dict[str, Any])
     except MeshdError:
-        return ""
-    return " ".join(word[:64] for word in map(said.get, AUDITED) if isinstance(word, str) and word)
+        return "", {}
+    ids = {key: word[:64] for key in AUDITED if isinstance(word := said.get(key), str) and word}
+    names = {}
+    if network := binding.binding_of(ctx.cluster, ids.get("NetworkID", "")):
+        names["network"] = network.name
+        id_ = binding.endpoint_of(ctx.cluster, network.docker_id, ids.get("EndpointID", ""))
+        if id_ is not None and id_ in ctx.cluster.endpoints:
+            names["name"] = ctx.cluster.endpoints[id_].name
+    return " ".join(ids.values()), names

@@ -1,10 +1,12 @@
 """Reports cluster changes as events (`meshctl events`), log entries and alarms. It changes no records."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Set
 from typing import get_args
 
 import structlog
+import trio
 
 from meshd.alarms import AlarmKind
 from meshd.core.node import NodeEvent, SessionRenewed
@@ -42,6 +44,9 @@ log = structlog.get_logger()
 REPAIRS_NAMED_MAX = 8
 # When a host fails or returns, at most this many of its endpoints get an event. The rest are only counted.
 STALE_EVENTS_MAX = 32
+# Before Docker 29, an endpoint is named after an id until its container has started.
+PLACEHOLDER_NAME = re.compile(r"[0-9a-f]{12}")
+NAME_WAIT_S = 5.0  # how long a new endpoint's event waits for the container's name
 
 FIGHT = AlarmKind("kernel-fight", check="other programs")
 QUARANTINE = AlarmKind("quarantine", conflict=True)
@@ -55,6 +60,7 @@ class ClusterEventReporter:
         self._table = names.nft_table_name(cluster.settings.vxlan.port)
         self.repairs: Counter[str] = Counter()  # the number of repaired kernel objects of each kind
         self.flapping_objects = 0  # the number of kernel objects that another program keeps changing
+        self._waiting: dict[EndpointId, tuple[str, dict[str, object]]] = {}  # events that wait for a name
 
     # --- the kernel -----------------------------------------------------------------------------------------
     def repaired(self, objects: Iterable[kinds.Named]) -> None:
@@ -111,14 +117,44 @@ class ClusterEventReporter:
                     for space in (item_id, pseudo_network_id(item_id)):
                         self.report_double_grants(space)
             case Kind.ENDPOINT | Kind.LOCAL_ENDPOINT:
+                if not _awaits_name(body):
+                    self._publish_waiting_event(item_id)
                 former = was.host if isinstance(was, Endpoint) else before.origin if before else None
                 if isinstance(body, Endpoint) and former not in (None, bytes(ID_BYTES), body.host):
-                    fields = endpoint_event_fields(self._cluster, item_id, body)
-                    self._publish("endpoint-moved", **fields, from_host=self._cluster.host_name(former))
+                    from_host = self._cluster.host_name(former)
+                    self._publish_when_named("endpoint-moved", item_id, body, from_host=from_host)
                 elif isinstance(body, Endpoint) and was is None:
-                    self._publish("endpoint-added", **endpoint_event_fields(self._cluster, item_id, body))
+                    self._publish_when_named("endpoint-added", item_id, body)
                 elif body is None and isinstance(was, Endpoint):
-                    self._publish("endpoint-removed", **endpoint_event_fields(self._cluster, item_id, was))
+                    self._publish_when_named("endpoint-removed", item_id, was)
+
+    def _publish_when_named(self, kind: str, id_: EndpointId, endpoint: Endpoint, **more: object) -> None:
+        """Publish an endpoint's event, but let a starting container get its name first."""
+
+        async def publish_at_timeout() -> None:
+            await trio.sleep(NAME_WAIT_S)
+            if self._waiting.get(id_) == (kind, fields):
+                self._publish_waiting_event(id_)
+
+        fields = endpoint_event_fields(self._cluster, id_, endpoint) | more
+        self._waiting[id_] = kind, fields
+        if _awaits_name(self._cluster.endpoints.get(id_)):
+            self._cluster.tasks.background(publish_at_timeout)
+        else:
+            self._publish_waiting_event(id_)
+
+    def _publish_waiting_event(self, id_: EndpointId) -> None:
+        """Publish an endpoint's waiting event, if it has one. The endpoint's own host also logs it."""
+        if id_ not in self._waiting:
+            return
+        kind, fields = self._waiting.pop(id_)
+        endpoint = self._cluster.endpoints.get(id_)
+        if endpoint is not None and endpoint.name != fields["name"]:
+            fields["container"] = endpoint.name
+        self._publish(kind, **fields)
+        if fields["host_id"] == text_id(self._cluster.me):
+            name = fields.get("container", fields["name"])
+            log.info(kind, name=name, network=fields["network"], ips=fields["ips"])
 
     def report_network_update(self, network_id: NetworkId, network: Network) -> None:
         """Report a network's new subnets and labels."""
@@ -228,12 +264,16 @@ class ClusterEventReporter:
         self._cluster.events.publish(kind, **fields)
 
 
+def _awaits_name(body: object) -> bool:
+    return isinstance(body, Endpoint) and body.labels_pending and bool(PLACEHOLDER_NAME.fullmatch(body.name))
+
+
 def endpoint_event_fields(cluster: Tables, id_: EndpointId, endpoint: Endpoint) -> dict[str, object]:
     """Return the fields that describe an endpoint in an event."""
     network = cluster.networks.get(endpoint.network)
     return {
         "id": text_id(id_),
-        "network": network.name if network is not None else text_id(endpoint.network),
+        "network": network.name if network is not None else cluster.network_name(endpoint.network),
         "host": cluster.bare_name(endpoint.host),
         "host_id": text_id(endpoint.host),
         "name": endpoint.name,

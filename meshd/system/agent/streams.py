@@ -235,9 +235,7 @@ class PeerStreamManager:
                 log.debug("synced", peer=peer.hex(), items=session.received)
                 await conversation.finish()
         except FAILURES as error:
-            log.info(
-                "sync failed", peer=peer.hex(), address=str(address), error=_error_text(error), seldom=True
-            )
+            self._log_failure("sync failed", peer, address, error)
         finally:
             self._outbound_syncs.discard(peer)
             self._node.sync_ended(peer, ok, self._gossip.now())
@@ -257,7 +255,14 @@ class PeerStreamManager:
                     self._gossip.pump()
         except FAILURES as error:
             what = "fetch failed; the next digest comparison will recover the records"
-            log.info(what, peer=peer.hex(), error=_error_text(error), seldom=True)
+            self._log_failure(what, peer, address, error)
+
+    def _log_failure(self, what: str, peer: HostId, address: Address, error: Exception) -> None:
+        member = self._node.swim.members.get(peer)
+        name = member.facts.name if member else ""
+        log.info(
+            what, host=name, peer=peer.hex(), address=str(address), error=_error_text(error), seldom=True
+        )
 
     async def probe(self, peer: HostId, address: Address, nonce: int) -> None:
         """Probe ``peer`` over TCP after it failed to answer over UDP."""

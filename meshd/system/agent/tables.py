@@ -21,6 +21,7 @@ from meshd.model import (
     HostId,
     Kind,
     NetworkId,
+    Removed,
     text_first,
     text_id,
 )
@@ -138,11 +139,18 @@ class Tables(ABC):
 
     def bare_name(self, host: HostId) -> str:
         """Return the name that ``host`` has given itself, which other hosts may share."""
-        facts = self.hosts.get(host)
+        facts = self.hosts.get(host) or self.forgotten.get(host)
         if facts is not None:
             return facts.name
         member = self.members.get(host)
         return member.facts.name if member is not None else text_id(host)[:SHORT_ID]
+
+    def network_name(self, id_: NetworkId) -> str:
+        """Return a network's display name, even after its removal, or its id if the name is unknown."""
+        item = self.store.get(Kind.NETWORK, id_) or self.store.get(Kind.LOCAL_NETWORK, id_)
+        if item is not None and isinstance(item.body, Removed):
+            return item.body.name
+        return self.networks.display_name(id_) or text_id(id_)
 
     @property
     def draining(self) -> bool:

@@ -41,11 +41,19 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 def write_audit_entry(
-    log: Any, peer: PeerCredentials, verb: str, what: str, started: float, result: str | int, error: str = ""
+    log: Any,
+    peer: PeerCredentials,
+    verb: str,
+    what: str,
+    started: float,
+    result: str | int,
+    error: str = "",
+    **names: str,
 ) -> None:
     """Log a change or a rejected request, with its caller, verb, object and result.
 
     ``started`` is a time on trio's clock. Bodies are never logged, because they may contain secrets.
     """
     ms = round((trio.current_time() - started) * 1000)
-    log.info("audit", uid=peer.uid, pid=peer.pid, verb=verb, object=what, result=result, error=error, ms=ms)
+    outcome = {"result": result, "error": error, "ms": ms}
+    log.info("audit", uid=peer.uid, pid=peer.pid, verb=verb, **names, object=what, **outcome)

@@ -53,6 +53,8 @@ def entry_from_event(event: Mapping[str, Any]) -> JournaldEntry:
             *(f"{key}={_quote_if_needed(value)}" for key, value in values.items() if value not in ("", None)),
         ]
     )
+    if said == "audit":  # shorten runtimes' ids as `docker ps` does; MESHD_OBJECT has them in full
+        line = re.sub(r"\b([0-9a-f]{12})[0-9a-f]{52}\b", r"\1", line)
     fields = {
         "MESSAGE": line,
         "PRIORITY": str(PRIORITIES.get(str(event.get("level")), PRIORITIES["info"])),

@@ -211,7 +211,7 @@ class Monitor:
                 self._cluster.events.publish("endpoint-readiness", **fields, state=state, reason=reason)
 
     def _network_and_service_names(self, service: Service) -> tuple[str, str]:
-        return self._cluster.networks.display_name(service.network) or text_id(service.network), service.name
+        return self._cluster.network_name(service.network), service.name
 
     def _fields(self, id_: ServiceId, service: Service) -> dict[str, object]:
         network, name = self._network_and_service_names(service)

@@ -16,7 +16,15 @@ def ndjson(*documents: object) -> bytes:
 
 EVENTS = [
     {"time": 1767225600.25, "kind": "member-alive", "host": "host2", "address": "192.0.2.2"},
-    {"time": 1767225601.9996, "kind": "endpoint-added", "ips": ["10.1.0.2/20"], "new": True},
+    {
+        "time": 1767225601.9996,
+        "kind": "endpoint-added",
+        "id": "e" * 32,
+        "name": "e8b9a43242b1",
+        "container": "shop-db-1",
+        "ips": ["10.1.0.2/20"],
+        "new": True,
+    },
 ]
 
 
@@ -31,7 +39,7 @@ def test_events_are_one_line_each_for_people(daemon, meshctl):
     daemon.answers["GET /v1/events?follow=0"] = ndjson(*EVENTS)
     assert meshctl("events").stdout.splitlines() == [
         "2026-01-01T00:00:00.250Z  member-alive  host=host2 address=192.0.2.2",
-        "2026-01-01T00:00:02.000Z  endpoint-added  ips=10.1.0.2/20 new=yes",
+        "2026-01-01T00:00:02.000Z  endpoint-added  name=shop-db-1 ips=10.1.0.2/20 new=yes",
     ]
 
 

@@ -37,6 +37,8 @@ async def test_changes_and_refusals_are_logged_and_calls_without_effect_are_not(
         ("NetworkDriver.Join", f"{NET} {EP}", "not-found"),
         ("docker-network-remove", NET, "ok"),
     ]
+    detach = engine.log.lines[-3]
+    assert (detach["network"], detach["name"]) == ("blue", EP[:12])
     assert engine.cluster.locks.left == set()
 
 

@@ -4,13 +4,17 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import trio
 
 from meshd.core.plan.changes.ops import DelLink
 from meshd.core.plan.objects import ForeignChain
 from meshd.core.state.addresses.singles import pseudo_network_id
+from meshd.core.state.networks.request import NetworkRequest
 from meshd.core.state.store import Change
 from meshd.core.swim import events as swim
 from meshd.core.swim.events import MemberAlive, MemberDegraded, MemberFailed
+from meshd.features.networks.networks import create_network
+from meshd.features.networks.removal import remove_network
 from meshd.model import (
     Forgotten,
     Item,
@@ -22,7 +26,7 @@ from meshd.model import (
     Subnet,
     Version,
 )
-from meshd.system.agent.eventlog import REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, ClusterEventReporter
+from meshd.system.agent.eventlog import NAME_WAIT_S, REPAIRS_NAMED_MAX, STALE_EVENTS_MAX, ClusterEventReporter
 from tests.support.events import ABOUT, NET, endpoint, events
 from tests.support.single import FACTS, ME, OTHER, PEER, cluster
 from tests.support.world import World
@@ -226,3 +230,32 @@ def test_an_event_has_all_addresses_of_an_endpoint_and_the_id_of_a_network_that_
     ClusterEventReporter(host).report_membership_change(MemberFailed(PEER, ABOUT, 1, "suspect"))
     (event,) = events(host, "member-failed")
     assert (event["ips"], event["network"]) == (["10.1.0.5", "fd00::5"], NET.hex())
+
+
+@pytest.mark.parametrize("then", ["named", "removed", "nothing"])
+async def test_the_event_of_a_new_docker_endpoint_waits_for_its_name(then, host, nursery, autojump_clock):
+    def take(seq, body, dead=False):
+        host.take(
+            Item(Kind.ENDPOINT, b"e" * 16, Version(1, seq, PEER), body, origin=PEER, seq=seq, dead=dead)
+        )
+
+    host.world.nursery = nursery
+    before = len(events(host))
+    new = msgspec.structs.replace(endpoint(1), name="e8b9a43242b1", labels_pending=True)
+    take(1, new)
+    take(2, msgspec.structs.replace(new, health="starting"))
+    if then == "named":
+        take(3, msgspec.structs.replace(new, name="shop-db-1"))
+    elif then == "removed":
+        take(3, Released(NET, 1), dead=True)
+    await trio.sleep(2 * NAME_WAIT_S)
+    added, *rest = events(host, "endpoint-readiness")[before:]
+    assert (added["kind"], added["name"]) == ("endpoint-added", new.name)
+    assert added.get("container") == ("shop-db-1" if then == "named" else None)
+    assert [each["kind"] for each in rest] == ["endpoint-removed"] * (then == "removed")
+
+
+async def test_a_removed_network_keeps_its_name_for_late_events(host):
+    blue = await create_network(host, NetworkRequest("blue"))
+    await remove_network(host, "blue")
+    assert (host.network_name(blue.id), host.network_name(NET)) == ("blue", NET.hex())

@@ -41,7 +41,8 @@ class Host(nullcontext):
         super().__init__()
         self.node, self.counters, self.told, self.nursery = self, Counter(), [], nursery
         self.peer_says, self.peer_heard = [], []
-        self.swim = SimpleNamespace(members={B: SimpleNamespace(state=State.ALIVE, incarnation=1)})
+        peer = SimpleNamespace(state=State.ALIVE, incarnation=1, facts=SimpleNamespace(name="b"))
+        self.swim = SimpleNamespace(members={B: peer})
         self._connect, accepted = trio.open_memory_channel(10)
         self.accept = accepted.receive
         self.streams = PeerStreamManager(

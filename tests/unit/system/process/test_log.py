@@ -209,3 +209,9 @@ def test_the_journal_gets_entries_while_it_is_there_and_no_format_is_set(
     stderr.write = raising(OSError())
     for form in ("auto", "json"):
         logger(format=form).info("lost")
+
+
+def test_an_audit_entry_has_a_containers_whole_id_only_in_its_field():
+    made = journald.entry_from_event({"event": "audit", "object": "e" * 64})
+    assert made.line == "audit object=eeeeeeeeeeee"
+    assert b"MESHD_OBJECT=" + b"e" * 64 in made
