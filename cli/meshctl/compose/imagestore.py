@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import json
 import os
-import re
 import subprocess
 from collections.abc import Iterator
 from datetime import datetime
@@ -42,21 +41,13 @@ def list_images(session: Session, names: list[str]) -> Inventory:
         project.image(each) for each in project.services if session.plan.before.containers(session.me, each)
     }
     images = {}
-    for found in json.loads(dockercli.run(["docker", "image", "inspect", "--", *names]).stdout or "[]"):
-        references = [found["Id"], *(found.get("RepoTags") or ()), *(found.get("RepoDigests") or ())]
-        for name in names:
-            if short_reference(name) in map(short_reference, references):
-                images[name] = _describe_image(found, is_used=name in used)
+    for name in names:
+        for found in json.loads(dockercli.run(["docker", "image", "inspect", "--", name]).stdout or "[]"):
+            images[name] = _describe_image(found, is_used=name in used)
     buildable = [
         name for name, config in project.services.items() if _has_dockerfile(config.get("build", {}))
     ]
     return Inventory(os.uname().machine, images, buildable)
-
-
-def short_reference(name: str) -> str:
-    """Return an image's name without the optional parts, so that its spellings compare equal."""
-    name = re.sub(r"^((index\.)?docker\.io/)?(library/)?", "", name)
-    return re.sub(r":[^:/]+@", "@", name).removesuffix(":latest")
 
 
 def _describe_image(found: Record, *, is_used: bool) -> Image:

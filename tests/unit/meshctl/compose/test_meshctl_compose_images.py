@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from meshctl.compose.imageplan import Distribution, Image, Inventory, list_needs
-from meshctl.compose.imagestore import short_reference
 from meshctl.compose.project import Project
 from meshctl.errors import Failed
 
@@ -118,11 +117,3 @@ def test_a_host_of_another_architecture_must_have_or_pull_the_image():
 def test_the_services_platform_overrides_the_hosts_architecture():
     assert steps(BUILT | {"platform": "linux/arm64/v8"}, hosts="pi", a=NEW) == "a build, pi receive from a"
     assert steps(NAMED | {"platform": "linux/amd64"}, hosts="pi", pi=ARM) == "pi pull"
-
-
-@pytest.mark.parametrize(
-    ("name", "reported"),
-    [("library/nginx", "nginx:latest"), ("store.test:5000/db:17@sha256:1", "store.test:5000/db@sha256:1")],
-)
-def test_an_image_is_found_under_the_name_that_docker_reports(name, reported):
-    assert short_reference(name) == short_reference(reported)
