@@ -34,6 +34,7 @@ class Terminal:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._warnings: set[tuple[str, str]] = set()
+        self._states: dict[tuple[str, str], str] = {}  # the last printed state, by host and container
         self._password: str | None = None
 
     def show(self, host: str, line: str) -> None:
@@ -47,6 +48,11 @@ class Terminal:
                 if warning in self._warnings:
                     return
                 self._warnings.add(warning)
+            elif progress := re.fullmatch(r"Container (\S+) +(\w+)", line):
+                container, state = progress.groups()
+                if self._states.get((host, container)) == state:  # `down` after `stop` repeats "Stopped"
+                    return
+                self._states[host, container] = state
             sys.stderr.write(f"{escape_unprintable(f'{host} | {line}')}\n")
             sys.stderr.flush()
 

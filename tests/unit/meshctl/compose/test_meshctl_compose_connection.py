@@ -108,3 +108,11 @@ def test_a_worker_releases_its_lock_when_the_origin_falls_silent(connect, monkey
         fcntl.flock(file, fcntl.LOCK_EX)
     with pytest.raises(Failed, match="connection to host2 was lost"):
         connection.call(hosts.identify)
+
+
+def test_a_containers_state_is_printed_only_when_it_changes(capsys):
+    terminal = Terminal()
+    for state in ("Stopped", "Stopping", "Stopped", "Started", "Stopped"):
+        for host in ("host1", "host2"):
+            terminal.show(host, f"Container shop-db-1  {state}")
+    assert capsys.readouterr().err.count("Stopped") == 4
