@@ -7,6 +7,7 @@ import http.server
 import json
 import re
 import secrets
+import select
 import socket
 import socketserver
 import time
@@ -39,6 +40,7 @@ ENDPOINT_FIELDS = (
 )
 GRAPH_SCRIPTS = ("mapmodel.js", "maplayout.js", "mapgraph.js")  # inserted into the script of map.html
 REQUEST_S = 10.0  # time limit for a browser to send its request
+SELF_TEST_S = 2.0  # time limit for the server's connection to itself
 
 
 @click.command("map")
@@ -156,10 +158,26 @@ def _serve(invocation: Invocation, client: Client, listener: tuple[str, int]) ->
         what = f"cannot listen on {address} port {port}: {os_error_text(error)}"
         raise Failed(what, "--serve without an address picks a free port") from None
     with server:
+        if port and not receives_connections(server.socket):
+            raise Failed(
+                f"connections to {address} port {port} would not reach the map: "
+                "a service or container publishes that port, or a firewall blocks it",
+                "choose another port; --serve without an address picks a free one",
+            )
         shown = f"[{address}]" if ":" in address else address
         url = f"http://{shown}:{server.server_address[1]}{folder}"
         invocation.emit({"url": url}, lambda: [url])
         server.serve_forever()
+
+
+def receives_connections(listener: socket.socket) -> bool:
+    """Return whether a connection reaches a socket. A published port can be bound, but NAT diverts it."""
+    try:
+        with socket.create_connection(listener.getsockname()[:2], SELF_TEST_S):
+            readable, _, _ = select.select([listener], [], [], SELF_TEST_S)
+    except OSError:
+        return False
+    return bool(readable)
 
 
 class _Server(socketserver.ThreadingTCPServer):
