@@ -83,8 +83,8 @@ def policy() -> None:
     All traffic on a network passes until you isolate endpoints. An isolated endpoint gets only the traffic
     that a rule allows, plus replies and DNS.
 
-    A selector is an endpoint's name, a service, labels that must all match (app=web,tier=front), a CIDR,
-    domain:NAME, domain:*.NAME, host, outside, internet, or '*'.
+    A selector is an endpoint's name, a service, a Compose project's service (shop/db), labels that must all
+    match (app=web,tier=front), a CIDR, domain:NAME, domain:*.NAME, host, outside, internet, or '*'.
     """
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeVar
 
 from meshd.core.plan import portadvice
 from meshd.core.plan.elements import PROTOCOL_NAMES, PROTOCOLS
-from meshd.core.state import labels
+from meshd.core.state import compose, labels
 from meshd.errors import BadRequest
 from meshd.features.policy.model.peers import FlowPeer, PeerRole
 
@@ -29,11 +29,14 @@ WILDCARD = "*."
 INTERNET_WORD = "internet"
 SERVICE_INTERNET = "service:internet"  # how to name a service that is called internet
 FORMS = (
-    "a selector is a name, a service, labels (app=web,tier=front), a CIDR, domain:NAME, host, outside, "
-    "internet or *"
+    "a selector is a name, a service, PROJECT/SERVICE, labels (app=web,tier=front), a CIDR, domain:NAME, "
+    "host, outside, internet or *"
 )
 
 _NAME = re.compile(r"[a-z0-9_][a-z0-9_.-]{0,62}")
+# PROJECT/SERVICE. A number on either side is a mistyped CIDR or a port.
+_COMPOSE_SERVICE = re.compile(r"(?!\d+/)([\w-]+)/(?!\d+$)([\w.-]+)", re.ASCII)
+_KIND_AND_NAME = re.compile(r"(?:service|svc|container|pod|cidr|ip)[:/](\S+)")  # as other programs write it
 _NUMERIC = re.compile(r"[0-9]+(\.[0-9]*)+")  # a mistyped address must not pass as a name
 _ADDRESS_RANGE = re.compile(r"([0-9]{1,3}\.){3}([0-9]{1,3}-[0-9.]+|[xX])")
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?")
@@ -88,6 +91,9 @@ def parse_operator_selector(text: str) -> Selector:
 
 def parse_selector(text: str) -> Selector:
     """Parse a selector as records hold it, where ``internet`` is a name. Raises BadRequest."""
+    if (found := _COMPOSE_SERVICE.fullmatch(text)) and not _KIND_AND_NAME.fullmatch(text):
+        # Only a shorthand: records hold the labels, which all versions enforce.
+        text = f"{compose.PROJECT}={found[1].lower()},{compose.SERVICE}={found[2]}"
     if len(text) > SELECTOR_MAX_CHARS:
         raise BadRequest(f"a selector has {len(text)} characters; the limit is {SELECTOR_MAX_CHARS}")
     if "=" in text:
@@ -109,7 +115,7 @@ def parse_selector(text: str) -> Selector:
 
 def _selector_syntax_hint(text: str) -> str:
     """Say how to write a selector, in case it is refused."""
-    if found := re.fullmatch(r"(?:service|svc|container|pod|cidr|ip)[:/](\S+)", text):
+    if found := _KIND_AND_NAME.fullmatch(text):
         return f"write {found[1]}"
     if found := re.fullmatch(r"(?:https?://|dns:|fqdn:|(?=\*\.))([\w*.-]+[a-z])/?", text):
         return f"for a DNS name, write {DOMAIN_PREFIX}{found[1]}"

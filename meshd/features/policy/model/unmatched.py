@@ -2,6 +2,7 @@
 
 from collections.abc import Container, Iterable, Mapping
 
+from meshd.core.state import compose
 from meshd.features.policy.model.peers import PeerRole, peer_from_endpoint
 from meshd.features.policy.model.rules import PolicyService
 from meshd.features.policy.model.selectors import (
@@ -73,6 +74,8 @@ def kubernetes_service_hint(name: str) -> str:
 
 def selector_mistake_hint(selector: Selector) -> str:
     """Return "; " and a tip if a selector looks like a common mistake, or else ""."""
+    if selector.value.startswith(f"{compose.PROJECT}="):
+        return "; PROJECT/SERVICE takes a Compose project, not a network"
     if selector.form is not SelectorKind.NAME_OR_SERVICE:
         return ""
     if selector.value in ("all", "any"):

@@ -54,6 +54,23 @@ async def test_a_rule_opens_one_port_of_an_isolated_endpoint_on_every_host(site)
     assert kinds == ["policy-added", "policy-added", "policy-removed", "policy-added"]
 
 
+async def test_a_compose_service_is_selected_as_flows_prints_it_and_stored_as_labels(site):
+    for project, service in (("shop", "api"), ("shop", "db"), ("wiki", "api")):
+        labels = {"com.docker.compose.project": project, "com.docker.compose.service": service}
+        await site.run(f"{project}-{service}-1", **labels)
+    await site.isolate(select="shop/db")
+    await site.allow("shop/api", "shop/db", "5432")
+    assert (await site.judge("shop/api", "shop/db", "5432")).allowed
+    assert not (await site.judge("wiki/api", "shop/db", "5432")).allowed
+    stored = "com.docker.compose.project=shop,com.docker.compose.service=db"
+    exported = await site.export()
+    assert exported.count(stored) == 2
+    await site.apply(exported.replace(stored, "shop/db"))
+    assert await site.export() == exported
+    with pytest.raises(NotFound, match="a Compose project, not a network"):
+        await site.judge("blue/web", "shop/db")
+
+
 async def test_a_repeated_request_writes_nothing_however_it_is_spelled(site):
     await site.isolate()
     await site.allow("tier=x,app=web", "DB", "80", "53/udp")

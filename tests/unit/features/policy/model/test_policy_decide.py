@@ -175,7 +175,7 @@ def test_selectors_have_one_spelling(given, canonical):
         "10.0.0.300",
         "10.0.0",
         "10.0.0.7/24",
-        "blue/web",
+        "blue/shop/web",
         "fe80::1%eth0",
         "web*",
         "name:",
