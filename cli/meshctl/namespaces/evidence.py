@@ -84,7 +84,9 @@ def collect_container_evidence(
             size = (
                 within(lambda: probe.largest_probe_size(target["ip"], mtu)) if reply["full"] is False else 0
             )
-            stack.enter_context(probe.probe_in_background(within, *at, size, udp=udp))
+            # No host traces the probes to a working service, and they would fill a slow backend's queue.
+            if not (works and ends.get("port")):
+                stack.enter_context(probe.probe_in_background(within, *at, size, udp=udp))
         if any(entered.values()) and not works:
             with progress("inspecting the containers"), _probes_for_remote_source(ends, port, udp=udp):
                 fields["inside"] = _inspect_containers(entered, source, target, port, udp=udp)

@@ -33,6 +33,7 @@ SERIES, SERIES_FULL = 250, 8  # numbers of pings: small ones to measure loss, MT
 SERIES_EVERY_S = 0.002
 SERIES_LOST_MAX = 12  # with more loss than this, the silence of large pings says nothing about the MTU
 CONNECTIONS = 12  # how often to connect to a service; enough to reach several of its backends
+UNCLOSED_MAX = 3  # stop after this many connections that may still be in a server's accept queue
 CLOSED_S = 1.0  # how long an application may take to close a connection that its client has ended
 DISCARD = 9  # a TCP port that is normally closed, so that the kernel answers with a reset
 AGAIN_S = 0.1  # interval between probes while the daemons trace them
@@ -158,14 +159,25 @@ def probe_path(source: str, target: str, port: int, mtu: int, *, udp: bool = Fal
 
 
 def count_service_failures(source: str, target: str, port: int) -> dict[str, int]:
-    """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``)."""
+    """Connect to a service repeatedly. Return the numbers of attempts (``sent``) and failures (``lost``).
+
+    Each connection waits for the server to handle the previous one. A burst would overflow a short accept
+    queue, which looks like packet loss.
+    """
     durations = []
-    for _ in range(CONNECTIONS):
+    sent = 0
+    unclosed = 0
+    while sent < CONNECTIONS and unclosed < UNCLOSED_MAX:
+        sent += 1
         began = time.monotonic()
-        if _probe_port(source, target, port) == "answered":
+        with suppress(OSError), socket.socket(_family(target)) as sock:
+            sock.settimeout(ANSWER_S)
+            _bind(sock, source, "")
+            sock.connect((target, port))
             durations.append(time.monotonic() - began)
+            unclosed += _is_shutdown_ignored(sock)
     prompt = sum(each < min(durations) + RETRANSMITTED_S for each in durations)
-    return {"sent": CONNECTIONS, "lost": CONNECTIONS - prompt}
+    return {"sent": sent, "lost": sent - prompt}
 
 
 def is_connection_ignored(source: str, target: str, port: int) -> bool:
@@ -177,11 +189,18 @@ def is_connection_ignored(source: str, target: str, port: int) -> bool:
         sock.settimeout(CLOSED_S)
         _bind(sock, source, "")
         sock.connect((target, port))
-        sock.shutdown(socket.SHUT_WR)
-        try:
-            sock.recv(1)
-        except TimeoutError:
-            return True
+        return _is_shutdown_ignored(sock)
+    return False
+
+
+def _is_shutdown_ignored(sock: socket.socket) -> bool:
+    """End a connection, and return True if the peer does not react in time. Raises OSError."""
+    sock.settimeout(CLOSED_S)
+    sock.shutdown(socket.SHUT_WR)
+    try:
+        sock.recv(1)
+    except TimeoutError:
+        return True
     return False
 
 

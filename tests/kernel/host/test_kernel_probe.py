@@ -1,6 +1,8 @@
 """What `meshctl trace` finds by its own probes, from a container's namespace."""
 
 import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -59,3 +61,30 @@ def test_an_endpoint_that_shares_its_parents_mac_is_found_by_its_alias(pair, mak
 
     assert host.call(devices, endpoint) == ["lo", "shared"]
     assert host.call(devices, "e2" * 16) is None
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_slow_server_with_a_short_accept_queue_shows_only_real_loss(pair, lost):
+    one, two, _ = pair
+    chain = "add table ip lossy; add chain ip lossy in { type filter hook input priority 0; }"
+    two.run("nft", f"{chain}; add rule ip lossy in tcp flags == syn numgen inc mod 100 < {lost} drop")
+
+    def serve():
+        for _ in range(probe.CONNECTIONS):
+            with server.accept()[0]:
+                time.sleep(0.02)
+
+    with two.call(lambda: socket.create_server(("", 80), backlog=1)) as server, ThreadPoolExecutor() as pool:
+        server.settimeout(10)
+        pool.submit(serve)
+        assert one.call(probe.count_service_failures, "10.8.0.1", "10.8.0.2", 80) == {
+            "sent": 12,
+            "lost": lost,
+        }
+
+
+def test_the_connections_to_a_busy_server_stop_before_its_accept_queue_is_full(pair, monkeypatch):
+    one, two, _ = pair
+    monkeypatch.setattr(probe, "CLOSED_S", 0.01)
+    with two.call(lambda: socket.create_server(("", 80), backlog=5)):
+        assert one.call(probe.count_service_failures, "10.8.0.1", "10.8.0.2", 80) == {"sent": 3, "lost": 0}
