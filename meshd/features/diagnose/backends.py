@@ -52,11 +52,10 @@ async def first_fault(
         path = collect.describe_path(cluster, source, end, endpoint.network)
         path = replace(path, source=end if path.looped else source, port=port, sockets=sockets)
         path = replace(path, original=trace.command if port else "")
-        fault = most_likely_fault(
-            check_container_path(await collect.collect_path_evidence(cluster, path, endpoint.network))
-        )
+        path = await collect.collect_path_evidence(cluster, path, endpoint.network)
+        fault = most_likely_fault(check_container_path(path))
         if fault is not None and fault.cause is Cause.PORT:
-            return port_closed(fault, sockets.listening_ports(end.ip))
+            return port_closed(fault, path.sockets.listening_ports(end.ip))
         if fault is not None and fault.certainty not in (Certainty.BESIDE, Certainty.UNASKED):
             return fault
         found += filter(None, [fault])

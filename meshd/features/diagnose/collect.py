@@ -1,16 +1,22 @@
 """Describes a path from the cluster's records, and collects the evidence about it from its hosts."""
 
+import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from ipaddress import ip_address, ip_network
 
 from msgspec.structs import replace
 
+from meshd.core.state.labels import DOCKER_IFNAME
 from meshd.core.state.networks.encrypted import is_encrypted, required_underlay_mtu
+from meshd.errors import MeshdError
 from meshd.features.diagnose import evidence, evidence_request, relay
-from meshd.features.diagnose.facts import End, HostUnderlayInfo, PathEvidence
+from meshd.features.diagnose.dockeradvice import LISTENING_QUERY
+from meshd.features.diagnose.facts import End, HostUnderlayInfo, PathEvidence, Survey
 from meshd.features.diagnose.targets import ResolvedTrace, meshd_assigns_all_addresses, same_container
+from meshd.features.hosts import queries
 from meshd.features.networks import networks
-from meshd.model import NetworkId, text_ip
+from meshd.model import EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 
 WATCH_ID_BYTES = 4
@@ -119,7 +125,23 @@ async def collect_path_evidence(
     facts = {**by_host, **hosts.silent}
     relayed = frozenset(hosts.through)
     path = replace(path, facts=facts, relayed=relayed, connections_lost=hosts.connections_lost)
+    is_inspected = path.target.id in path.inside or path.sockets.listening is not None
+    if (path.reply or path.of(path.target)).answer == "refused" and not is_inspected:
+        path = replace(
+            path, sockets=await fetch_sockets(cluster, bytes.fromhex(path.target.id), udp=path.udp)
+        )
     if path.reply and path.ends_with_small_mtu():
         # Full-size probes cannot pass, which loss_checks.py reports as a warning.
         return replace(path, reply=replace(path.reply, full=None))
     return path
+
+
+async def fetch_sockets(cluster: Cluster, id_: EndpointId, *, udp: bool = False) -> Survey:
+    """Ask an endpoint's host where its container listens. A host can tell only for Docker's containers."""
+    endpoint = cluster.endpoints.get(id_)
+    if endpoint is not None and endpoint.ifname == DOCKER_IFNAME:
+        protocol: int = socket.IPPROTO_UDP if udp else socket.IPPROTO_TCP
+        with suppress(MeshdError):
+            listening = await queries.ask(cluster, endpoint.host, LISTENING_QUERY, (id_, protocol))
+            return Survey(listening=tuple(listening))
+    return Survey()

@@ -8,6 +8,8 @@ from meshd.system.agent.query import Query
 # These ask an endpoint's host for the commands that unpause its container and that show its health log.
 UNPAUSE_QUERY = Query("docker-unpause", EndpointId, str, timeout_s=1.0)
 HEALTH_LOG_QUERY = Query("docker-health-log", EndpointId, str, timeout_s=1.0)
+# This asks on which addresses and ports the container listens for an IP protocol.
+LISTENING_QUERY = Query("docker-listening", tuple[EndpointId, int], list[tuple[str, int]], timeout_s=2.0)
 
 
 def _docker_command(settings: DockerSettings, *arguments: str) -> str:

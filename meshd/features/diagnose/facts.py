@@ -319,7 +319,7 @@ class PathEvidence(msgspec.Struct, frozen=True):
     looped: bool = False  # both ends are in one network namespace, so the probes use its loopback interface
     # If the path is only one part of the user's trace: the command that repeats that trace.
     original: str = ""
-    sockets: Survey = Survey()  # for such a part: the target's survey, of which only ``listening`` applies
+    sockets: Survey = Survey()  # if the target is not in ``inside``: a survey with only its ``listening``
     onward: bool = False  # the target is a cluster host's address, and that host follows the probes further
     remote: bool = False  # the source is on another host than the one that runs the trace
 

@@ -17,7 +17,6 @@ import msgspec
 from meshd.errors import KernelError
 from meshd.features.diagnose import routing, survey
 from meshd.features.diagnose.facts import Seen, Survey
-from meshd.model import text_ip
 from meshd.system.kernel.firewall import packetwatch, probe_matches
 from meshd.system.kernel.firewall.nft import NftTableManager
 from meshd.system.kernel.host import freezer, sockets
@@ -51,15 +50,7 @@ class ContainerSurveyRequest(msgspec.Struct, frozen=True):
 def survey_container(asked: ContainerSurveyRequest) -> Survey:
     """Trace the probes briefly, then read this namespace's devices and routes. Raises KernelError."""
     protocol = socket.IPPROTO_UDP if asked.udp else socket.IPPROTO_TCP
-    listening = tuple(
-        sorted(
-            {
-                (_listen_address_text(each), each.port)
-                for each in sockets.listeners()
-                if each.protocol == protocol
-            }
-        )
-    )
+    listening = sockets.listening_addresses(protocol)
     if asked.only_sockets:
         return Survey(listening=listening)
     own = ip_address(asked.sender or asked.address).packed
@@ -98,7 +89,7 @@ def survey_container(asked: ContainerSurveyRequest) -> Survey:
     found = msgspec.structs.replace(found, listening=listening)
     if not asked.serves:
         return msgspec.structs.replace(found, seen=seen, exhausted_ports=_exhausted_ephemeral_range(asked))
-    listeners = tuple(map(_listen_address_text, _listeners_on_port(protocol, asked.port)))
+    listeners = tuple(each.address_text for each in _listeners_on_port(protocol, asked.port))
     stuck = not asked.udp and queue[0] and queue == sorted(queue)
     frozen = freezer.frozen_cgroup(each.inode for each in _listeners_on_port(protocol, asked.port))
     return msgspec.structs.replace(
@@ -128,11 +119,6 @@ def to_observed_probes(result: packetwatch.FlowTrace) -> Seen:
 
 def _listeners_on_port(protocol: int, port: int) -> list[sockets.Listener]:
     return [each for each in sockets.listeners() if (each.protocol, each.port) == (protocol, port)]
-
-
-def _listen_address_text(listener: sockets.Listener) -> str:
-    every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
-    return text_ip(listener.address) if listener.address else every.get(listener.families, "*")
 
 
 def _exhausted_ephemeral_range(asked: ContainerSurveyRequest) -> tuple[int, int] | None:

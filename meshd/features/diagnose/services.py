@@ -138,15 +138,22 @@ async def _no_ready_backend_fault(
         remedy = shell.meshctl("endpoint", "undrain", id_)
     elif all(failures.get(each.id) == refused for each in trace.backends[:LISTED_MAX]):
         what = f"the health check's connections to that port are refused, so {what}"
-        inside = trace.request.inside.get(backend.id.hex())
-        ports = (
-            inside.listening_ports(endpoint_as_path_end(cluster, backend.id, trace.family).ip)
-            if inside
-            else []
+        inside = trace.request.inside.get(backend.id.hex()) or await collect.fetch_sockets(
+            cluster, backend.id
         )
-        ports = [] if to in ports else ports
-        what += f": {name} {describe_open_ports(ports)}" if ports else ""
-        remedy = remedy if inside else f"examine {name}, as root on {host}: {trace.command}"
+        ports = inside.listening_ports(endpoint_as_path_end(cluster, backend.id, trace.family).ip)
+        if inside.listening is None:
+            remedy = f"examine {name}, as root on {host}: {trace.command}"
+        elif to in ports:
+            ports = []
+        else:
+            remedy = f"start the service in {name} on port {to} of all addresses, and not on 127.0.0.1"
+            if addresses := [address for address, port in inside.listening if port == to]:
+                what += f": {name} listens only on {', '.join(addresses)}"
+            elif ports:
+                what += f": {name} {describe_open_ports(ports)}"
+            else:
+                what += f": nothing listens on that port of {name}"
         fault = Fault(Cause.BACKENDS, what, remedy=remedy)
         return backends.add_port_mapping_hint(cluster, fault, service, trace.port, to, ports)
     elif failure := failures.get(backend.id):

@@ -6,6 +6,7 @@
     udp KEY         pass a socket whose queries reach Docker's resolver; likewise tcp
     probe KEY       pass a socket whose queries are treated like the container's own
     route JSON      add source routing to a container (services/balancing/replyroutes.py)
+    ports JSON      list the addresses and ports on which a container listens
     snapshot TEXT   add to the next snapshot for the standby (dns/standby.py); an empty text completes it
     release KEY     stop intercepting
     forwarders ID   list the resolvers to which Docker forwards a container's queries
@@ -40,7 +41,12 @@ from meshd.features.dns.snapshot import NameSnapshot
 from meshd.features.dns.standby import StandbyDnsServer
 from meshd.runtimes.docker import engine, helperlink, joining, projects, sandboxes, starts
 from meshd.runtimes.docker.helperlink import Described, EngineState, HelperError, Reply, Request
-from meshd.runtimes.docker.intercept import DnsInterception, namespace_inode, open_netlink_in_namespace
+from meshd.runtimes.docker.intercept import (
+    DnsInterception,
+    listening_addresses_in_namespace,
+    namespace_inode,
+    open_netlink_in_namespace,
+)
 from meshd.system.kernel.devices.inside import add_source_routing
 from meshd.system.kernel.firewall import ownedtable
 
@@ -136,6 +142,9 @@ class DnsHelper:
             return await sandboxes.read_upstream_resolvers(self._engine, request.subject)
         if verb == "resolvers":
             return await self._resolvers(key)
+        if verb == "ports":
+            key, protocol = msgspec.json.decode(request.subject, type=tuple[str, int])
+            return [f"{address} {port}" for address, port in listening_addresses_in_namespace(key, protocol)]
         if verb in starts.VERBS:
             return await self._starts.answer(verb, request.subject)
         if verb in joining.VERBS:

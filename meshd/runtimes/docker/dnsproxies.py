@@ -7,6 +7,7 @@ resolver does (intercept.py), answers those for cluster names, and passes on the
 
 import contextlib
 import errno
+import json
 import os
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -16,6 +17,7 @@ import structlog
 import trio
 
 from meshd.core.state.networks.lan import LAN_DRIVERS
+from meshd.errors import Unavailable
 from meshd.features.dns import message
 from meshd.features.dns.proxy import BEAT_S, Proxy, Socket
 from meshd.features.dns.resolvconf import parse_server_addresses
@@ -300,6 +302,15 @@ class DnsProxies:
     def proxy_of(self, endpoint: EndpointId) -> Proxy | None:
         """Return the proxy that receives the queries of an endpoint's container, if it has one."""
         return next((each.proxy for each in self._containers.values() if endpoint in each.endpoints), None)
+
+    async def listening_addresses(self, endpoint: EndpointId, protocol: int) -> list[tuple[str, int]]:
+        """Ask the helper on which addresses and ports an endpoint's container listens. Raises Unavailable."""
+        if self.link is not None and endpoint in self._reported:
+            _, key = self._reported[endpoint]
+            with contextlib.suppress(HelperError):
+                words = await self.link.ask("ports", json.dumps([key, protocol]))
+                return [(address, int(port)) for address, port in map(str.split, words or ())]
+        raise Unavailable("the helper unit cannot inspect the container")
 
     async def prepare(self, key: str) -> None:
         """Wait until the helper knows of a container that is joining a network, unless the helper is down."""

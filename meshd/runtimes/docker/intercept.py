@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from meshd.core.plan.names import DOCKER_RESOLVER
 from meshd.core.plan.reserved_numbers import DOCKER_QUERY, DOCKER_QUERY_PRIORITY
 from meshd.system.kernel.firewall import ownedtable
+from meshd.system.kernel.host import sockets
 from meshd.system.kernel.netlink.netlink import Netlink
 
 ALIVE_S = 4
@@ -105,6 +106,12 @@ def open_netlink_in_namespace(key: str) -> Netlink:
     """Open a routing socket in the namespace at ``key``. Raises OSError, KernelError."""
     with _in_namespace(key):
         return Netlink()
+
+
+def listening_addresses_in_namespace(key: str, protocol: int) -> tuple[tuple[str, int], ...]:
+    """List the sockets in the namespace at ``key``, except the resolver's. Raises OSError, KernelError."""
+    with _in_namespace(key):
+        return tuple(each for each in sockets.listening_addresses(protocol) if each[0] != DOCKER_RESOLVER)
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshd.errors import KernelError
+from meshd.model import text_ip
 from meshd.system.kernel import failures
 from meshd.system.kernel.netlink import frames, netlink
 
@@ -43,6 +44,12 @@ class Listener(NamedTuple):
     inode: int = 0  # the inode by which /proc/PID/fd refers to the socket
     waiting: int = 0  # for TCP, the connections in the accept queue
 
+    @property
+    def address_text(self) -> str:
+        """The local address as text. "*" stands for all addresses of both families."""
+        every: dict[tuple[int, ...], str] = {(4,): "0.0.0.0", (6,): "::"}
+        return text_ip(self.address) if self.address else every.get(self.families, "*")
+
 
 def listeners() -> list[Listener]:
     """Return the listening sockets in the current namespace. Raises KernelError."""
@@ -55,6 +62,13 @@ def listeners() -> list[Listener]:
                 raise failures.with_context("reading sockets", error) from None
             found += listeners_from_proc(protocol, family)
     return found
+
+
+def listening_addresses(protocol: int) -> tuple[tuple[str, int], ...]:
+    """Return the address and port of each listening socket of an IP protocol. Raises KernelError."""
+    return tuple(
+        sorted({(each.address_text, each.port) for each in listeners() if each.protocol == protocol})
+    )
 
 
 def _listeners_from_sock_diag(protocol: int, family: int) -> list[Listener]:
