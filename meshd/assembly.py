@@ -116,7 +116,7 @@ def build_features(cluster: Cluster, seeds: Seeds, host_key: bytes) -> Features:
         services.ctx,
         kubernetes.verdicts,
     )
-    flows = FlowsFeature(policy.policy_ctx, policy.recorder)
+    flows = FlowsFeature(policy.policy_ctx, policy.recorder, dns.resolver.directory)
     sections = [networks.manifest, services.manifest, policy.manifest, clients.manifest, dns.manifest]
     apply = ApplyFeature(cluster_lock, policy.editor.lock, lambda: Rollout(cluster), sections)
     judges = [policy.judge, kubernetes.verdicts.judge]

@@ -92,7 +92,7 @@ class Scene:
         )  # fmt: skip
 
     def stop(self, project: str, service: str, ago_s: float = 0, *, finished: bool = False) -> None:
-        """Stop a service's first container. Its flows end, because its name no longer resolves."""
+        """Stop a service's first container. Its flows end."""
         name, end = f"{project}-{service}-1", party(f"{project}/{service}")
         self.endpoints[:] = [each for each in self.endpoints if each["name"] != name]
         self.flows[:] = [each for each in self.flows if end not in (each["from"], each["to"])]

@@ -237,6 +237,14 @@ def test_outside_addresses_share_a_node_that_lists_them(shown):
     assert len(set(re.findall(r"203\.0\.113\.\d+", shown.text("picked")))) == 40
 
 
+def test_an_unresolved_name_is_a_node_and_a_problem(shown):
+    scene = applications(1)
+    scene.call("infra/proxy", "name:cahce", "unresolved")
+    shown.open(scene)
+    assert "infra/proxy → cahce: unresolved" in shown.text("alerts")
+    assert shown.each("#nodes .callee", "e.title") == ["cahce: not found, DNS name"]
+
+
 def test_the_page_says_what_it_could_not_see(shown):
     scene = applications(1)
     scene.parts["traffic"] |= {"cut": True, "warnings": ["h3 did not answer"]}

@@ -18,7 +18,7 @@ from meshctl.params import ENDPOINT, NETWORK
 from meshctl.report import note, warn
 from meshctl.table import abbreviate_names, format_timestamp
 
-FAILING = ("denied", "unanswered", "audit")
+FAILING = ("denied", "unresolved", "unanswered", "audit")
 NOTE_LINES = 10  # for the time, the headings and the notes, some of which wrap
 FOLLOW_S = 3.0  # well within the ten seconds for which hosts remember a closed connection
 
@@ -76,6 +76,7 @@ def flows(
     Failing flows come first. FAILED counts the TCP connection attempts that were refused or got no reply,
     and STATE is then "unanswered". It is "denied" if a policy drops the flow, and "audit" if a policy in
     audit mode would. UDP and pings are only "sent", because their replies are not tracked.
+    "unresolved" means that the caller's DNS lookup found no address.
     Warnings name the hosts and networks whose connections are missing.
 
     With --follow and -o json, each update is one line.
@@ -107,10 +108,10 @@ def _print_flows(invocation: Invocation, choice: ListOptions, found: Record, exp
         return
     warn(*found["warnings"])
     if stopped := container_names(found["stopped"]):
-        warn(f"most calls to stopped containers fail unseen: {abbreviate_names(stopped)}")
+        warn(f"calls by address to stopped containers may be missing: {abbreviate_names(stopped)}")
     if choice.write is None:
         note(
-            "this covers open connections and the last {tcp} s (UDP and ping: {datagrams} s, "
+            "this covers open connections and the last {tcp} s (DNS, UDP and ping: {datagrams} s, "
             "denied: {denied} s)".format_map(found["look_back_s"])
         )
         if failing := next((each for each in shown if each["state"] in FAILING and each["trace"]), None):

@@ -67,7 +67,7 @@ function showGraphNotes(limits) {
   const {warnings, cut, look_back_s: back} = said.traffic;
   const notes = [...limits, cut && "The list of flows is cut, so some lines are missing", ...warnings, ...said.stopped?.warnings ?? []];
   fill(byId("graph-notes"), unique(notes.filter(Boolean)).map(note => el("li", {"data-key": note}, name(note))));
-  byId("look-back").textContent = back ? `Looks back: TCP ${back.tcp} s, UDP ${back.datagrams} s, denials ${back.denied} s` : "";
+  byId("look-back").textContent = back ? `Looks back: TCP ${back.tcp} s, UDP and DNS ${back.datagrams} s, denials ${back.denied} s` : "";
 }
 
 function drawCard(card) {
@@ -92,7 +92,7 @@ function drawEdge(edge, {cells, lanes}, emphasis) {
   const hub = bundled || from.edges.length >= to.edges.length ? from : to;  // its lines share a lane
   const lane = far ? ensure(lanes, cells.get(hub.id), lanes.size) : 0;
   const {d, head, x, y, room} = route(cells.get(from.id), cells.get(to.id), lane, bundled);
-  const ports = unique(flows.filter(flow => flow.state === state).map(flow => flow.port.replace("/tcp", "")));
+  const ports = unique(flows.filter(flow => flow.state === state).map(flow => flow.port.replace("/tcp", "") || "DNS"));
   const seen = state === "past" && clock(flows.at(-1).seen), width = text => 10 + 6 * text.length;
   let choices = seen ? [`seen ${seen}`, seen] : [ports.join(", ")];  // the first that fits is the label
   if (failure) choices = [failure.join(" "), failure[0]];
@@ -145,7 +145,7 @@ function nodeDetails({running, stopped, services, group, status}) {
 
 function flowRow(flow, i) {
   const counts = ["open", "closed", "unanswered", "denied_packets"].filter(key => flow[key]).map(key => `${flow[key]} ${key.replace("denied_", "")}`);
-  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : `${FAILURES[flow.state]?.join(" ") ?? flow.state}: ${counts.join(", ")}`;
+  const state = flow.seen ? `last seen ${clock(flow.seen)} (${flow.was} then)` : `${FAILURES[flow.state]?.join(" ") ?? flow.state}: ${counts.join(", ") || "no address"}`;
   const commands = el("div", {}, flow.trace && flow.trace_host ? `On ${flow.trace_host}: ` : "", el("code", {}, flow.trace));
   if (flow.remedy && !flow.seen) commands.append(el("div", {}, "To allow it: ", el("code", {}, flow.remedy)));
   return row(i, name(flow.from.name), name(flow.to.name), name(flow.via ? `${flow.port} via ${flow.via}` : flow.port), state, commands);

@@ -3,8 +3,8 @@ const RECENT_S = 24 * 3600;  // a container that stopped earlier no longer count
 const HISTORY_MAX = 10000;  // flows that a live page remembers
 const STOP_CODES = [0, 137, 143];  // the exit codes after `docker stop`
 const LEVELS = ["fail", "warn", "ok", "idle"];  // of nodes, worst first
-const STATES = ["denied", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
-const FAILURES = {denied: ["✕", "denied"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
+const STATES = ["denied", "unresolved", "unanswered", "audit", "ok", "sent", "backend", "past"];  // of edges, worst first
+const FAILURES = {denied: ["✕", "denied"], unresolved: ["?", "unresolved"], unanswered: ["?", "unanswered"], audit: ["!", "audited"]};
 const EXTERNAL = {outside: "outside", unknown: "unused IP", host: "hosts"};  // node titles, by the party's kind
 // A word for each readiness_reason that contains the key. Any other reason means "unhealthy".
 const CONDITIONS = {"is paused": "paused", "is stopping": "stopping", "drained": "drained", " yet": "starting"};
@@ -20,7 +20,7 @@ const ensure = (map, key, initial) => map.get(key) ?? map.set(key, initial).get(
 
 /** Add a response to the history. External addresses share an entry, so that visitors cannot displace other flows. */
 function remember({flows, time}) {
-  for (const flow of flows) {
+  for (const flow of flows.filter(each => each.to.kind !== "name")) {
     const ends = [flow.from, flow.to].map(party => [party.kind, EXTERNAL[party.kind] ? "" : party.name]);
     const key = JSON.stringify([flow.network, ends, flow.port]);
     flowHistory.delete(key);
@@ -115,7 +115,7 @@ class Graph {
 
   /** Return the node of a flow's caller or callee, unless that party is external. */
   partyNode({kind, name, project, hosts, network}) {
-    if (EXTERNAL[kind]) return null;
+    if (EXTERNAL[kind] || kind === "name") return null;
     if (kind === "compose") return this.node(this.group("project", project), name.slice(project.length + 1));
     if (kind === "service") return this.index.get(`service ${network} ${name}`) ?? this.node(this.group("network", network), name, kind);
     // Each `docker compose run` has a new name, so those that have ended share a node.
@@ -127,8 +127,9 @@ class Graph {
   addFlow(flow) {
     const parties = [flow.from, flow.to], known = parties.map(party => this.partyNode(party));
     const group = known.find(Boolean)?.group ?? this.group("network", flow.network);
-    const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind], i ? "callee" : "caller"));
+    const ends = parties.map((party, i) => known[i] ?? this.node(group, EXTERNAL[party.kind] ?? party.name, i ? "callee" : "caller"));
     parties.forEach((party, i) => known[i] || ends[i].parties.add(party.name));
+    ends[1].unresolved = flow.to.kind === "name";
     ends[1].unused ||= flow.to.kind === "unknown" && flow.state !== "past";
     this.link(...ends, flow.state).flows.push(flow);
   }
@@ -166,6 +167,7 @@ function health(node) {
   if (service) return {level: "warn", status: "no backends", where: "service"};
   const several = parties.length > 10 ? "10+ addresses" : `${parties.length} addresses`;  // the daemon names only ten per port
   const where = parties.length > 1 ? several : parties.join();
+  if (node.unresolved) return {level: "idle", status: "not found", where: "DNS name"};
   if (node.unused) return {level: "warn", status: "still called", where};
   return {level: "idle", status: parties.length ? "" : "removed", where};
 }
@@ -175,7 +177,7 @@ const fullName = node => node.parties.size && !node.unused ? node.name : `${node
 /** List the broken nodes, worst and latest first, and then the failing calls. Denying a stranger is no problem. */
 function graphProblems({nodes, edges}) {
   const broken = [...nodes.values()].filter(node => ["fail", "warn"].includes(node.level));
-  const failing = [...edges.values()].filter(({state, from}) => state === "unanswered" || state === "denied" && from.kind !== "caller");
+  const failing = [...edges.values()].filter(({state, from}) => ["unanswered", "unresolved"].includes(state) || state === "denied" && from.kind !== "caller");
   broken.sort((a, b) => byLevel(a, b) || (b.since ?? 0) - (a.since ?? 0) || byName(a, b));
   return [
     ...broken.map(node => ({id: node.id, level: node.level, text: `${fullName(node)}: ${node.status}`, where: node.where})),

@@ -1,5 +1,6 @@
 """``meshctl policy``: isolate endpoints, allow traffic between them, and see what was denied."""
 
+import re
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -261,6 +262,10 @@ def _print_suggestion_notes(flows: list[Record]) -> None:
             f"no rule is suggested for {', '.join(left[:3])}{more}: one end is not a known endpoint, "
             "or has no name or label that sets it apart"
         )
+    if any("--to domain:" in flow["remedy"] for flow in flows):
+        note("a domain rule covers only later lookups: let the callers reconnect before you end the audit")
+    if any(re.search(r"--to (\d+\.|[0-9a-f]+:)", flow["remedy"]) for flow in flows):
+        note("an address may change: if the caller looks it up by name, use --to domain:NAME instead")
     for command in dict.fromkeys(flow.get("wider_remedy") for flow in flows):
         if command:
             note(f"many outside addresses used one port; to allow every outside address instead: {command}")

@@ -58,6 +58,20 @@ def read(reply: bytes) -> ResolvedName | None:
     return ResolvedName(name, aliases, addresses.get(last, {}))
 
 
+def read_outcome(reply: bytes) -> tuple[str, int, bool] | None:
+    """Return the name and type of an A or AAAA reply, and whether it resolved. A missing AAAA gives None."""
+    try:
+        flags, _, count = _HEADER.unpack_from(reply)
+        name, at = _parse_name(reply, _HEADER.size)
+    except (IndexError, ValueError, struct.error):
+        return None
+    kind = int.from_bytes(reply[at : at + 2])
+    code = flags & message.RCODE
+    resolved = code == message.NOERROR and bool(count or flags & message.TRUNCATED)
+    telling = kind == message.A or (kind == message.AAAA and (resolved or code == message.NXDOMAIN))
+    return (name, kind, resolved) if name and telling else None
+
+
 def _parse_name(packet: bytes, at: int) -> tuple[str, int]:
     """Return the name at an offset, and the offset behind it. Raises IndexError, ValueError."""
     labels = []

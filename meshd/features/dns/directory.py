@@ -1,5 +1,6 @@
 """Answers queries from the cluster's current state, and identifies the sender of a query."""
 
+import functools
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Set
 from typing import Protocol
 
@@ -20,7 +21,7 @@ from meshd.features.dns.projectnames import ProjectNames
 from meshd.features.dns.records import StaticNames
 from meshd.features.dns.resolvconf import HostResolvers
 from meshd.features.dns.snapshot import ContainerView, NameSnapshot, NetworkNames
-from meshd.features.dns.watch import LookupWatcher
+from meshd.features.dns.watch import LookupWatcher, ReplyLog
 from meshd.features.dns.zone import QuerySender, ServiceNames, Zone, network_contains_ip
 from meshd.model import Address, Attachment, Endpoint, EndpointId, HostId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
@@ -31,6 +32,7 @@ INDEX_BATCH = 1000  # endpoints whose names are loaded between yields; this take
 CACHE_MAX_BYTES = 8 << 20
 ENTRY_BYTES = 700  # Python's overhead for one cache entry
 RECORD_BYTES = 120  # Python's overhead for each DNS record of a cached answer
+ENDED_LOGS_MAX = 32  # how many containers keep their reply logs after they have ended
 RECENT_MAX = 128  # how many of a container's questions a snapshot answers
 # The pause after a snapshot grows with its size, so that snapshots take a constant share of the CPU.
 SNAPSHOT_PAUSE_S, SNAPSHOT_BYTES_PER_S = 0.2, 100_000
@@ -53,7 +55,7 @@ class NameDirectory:
         self.projects = ProjectNames(cluster.me, state_dir, self.forget)
         self._cluster = cluster
         self._static_names = static_names
-        self._resolvers = resolvers
+        self.resolvers = resolvers
         self._names = Names()
         # The endpoints whose DNS names need updating. The value is the endpoint's previous record, if any,
         # whose names must be removed.
@@ -71,6 +73,8 @@ class NameDirectory:
         self._off: Set[HostId] = frozenset()
         self.replies: dict[tuple[str, bytes], Reply] = {}
         """Cached UDP replies, by source address and query (minus its id), so a repeat needs no parsing."""
+        self.logs: dict[frozenset[EndpointId], ReplyLog] = {}  # by the container's endpoints
+        self.log_of = functools.cache(self._find_log)
         self.askers: set[str] = set()  # the addresses of the clients that have sent a query
         self.watch_of: Callable[[str | frozenset[EndpointId]], LookupWatcher | None] = lambda _: None
         """Finds the watch on a container, given its address or its endpoints. Policy replaces this."""
@@ -100,6 +104,7 @@ class NameDirectory:
         """Drop the cached DNS answers and the cached information about clients."""
         for cache in (self.replies, self._answers, self._clients, self._reachable):
             cache.clear()
+        self.log_of.cache_clear()
         self._zone = None
         self._cached_bytes = 0
         self.outdated.set()
@@ -131,7 +136,7 @@ class NameDirectory:
         self, container: ProxiedContainer, client: QuerySender, question: Question, *, tcp: bool
     ) -> Reply | None:
         """Like ``reply_to``, but keep a resolver from finding a stopped container in a search domain."""
-        for domain in (container.search or self._resolvers.search) if client.reserved else ():
+        for domain in (container.search or self.resolvers.search) if client.reserved else ():
             short = question.name.removesuffix(f".{domain}")
             was_asked = short != question.name and any(each.name == short for each in container.recent)
             if was_asked and self.is_vacant(client, short):
@@ -252,15 +257,37 @@ class NameDirectory:
             return QuerySender(tuple(sorted(cluster.networks)))
         ip = Address(source, 0).packed
         local = self._local_networks()
-        ids = [id_ for network in local for id_ in self._names.at(network, ip) if id_ in cluster.attachments]
-        ids = [
-            other for id_ in ids for other in cluster.attachments.in_same_namespace(cluster.attachments[id_])
-        ]
         # If no endpoint has the source address (a virtual IP, or a new container), find the client's network
         # by the subnet that contains the address.
         return self.client_for_endpoints(
-            ids, (id_ for id_ in local if network_contains_ip(cluster.networks[id_], ip))
+            self._container_at(source),
+            (id_ for id_ in local if network_contains_ip(cluster.networks[id_], ip)),
         )
+
+    def _container_at(self, source: str) -> frozenset[EndpointId]:
+        """Return all endpoints of the local container that has an address."""
+        local = self._cluster.attachments
+        ip = Address(source, 0).packed
+        ids = [id_ for each in self._local_networks() for id_ in self._names.at(each, ip) if id_ in local]
+        return frozenset(other for id_ in ids for other in local.in_same_namespace(local[id_]))
+
+    def _find_log(self, client: str | frozenset[EndpointId]) -> ReplyLog:
+        """Return the log of the container with this address or these endpoints. Other clients share one."""
+        known = self._cluster.endpoints
+        ids = self._container_at(client) if isinstance(client, str) else client
+        if ids not in self.logs:
+            ended = [each for each in self.logs if not all(id_ in known for id_ in each)]
+            for each in ended[:-ENDED_LOGS_MAX]:
+                del self.logs[each]
+            self.logs[ids] = ReplyLog()
+        self.logs[ids].endpoints |= {id_: known[id_] for id_ in ids if id_ in known}
+        return self.logs[ids]
+
+    def has_address(self, log: ReplyLog, name: str) -> bool:
+        """Return whether meshd would now give a log's container an address for a name."""
+        client = self.client_for_endpoints(log.endpoints, (each.network for each in log.endpoints.values()))
+        answer = self._current_zone().answer(name, message.A, client) if client else None
+        return bool(answer and answer.count)
 
     def client_for_endpoints(
         self, ids: Collection[EndpointId], otherwise: Iterable[NetworkId]
@@ -275,7 +302,7 @@ class NameDirectory:
         namespace = max((pods.namespace_of(each.name) for each in endpoints), default="")
         local = (cluster.attachments[id_] for id_ in ids if id_ in cluster.attachments)
         searches = not namespace and all(map(self._tries_search_domains_first, local))
-        search = tuple(f".{domain}" for domain in self._resolvers.search) if searches else ()
+        search = tuple(f".{domain}" for domain in self.resolvers.search) if searches else ()
         project = max((compose.identity_from_labels(each.labels).project for each in endpoints), default="")
         internal = all(cluster.networks[id_].internal for id_ in networks)
         reserved = frozenset(
@@ -287,7 +314,7 @@ class NameDirectory:
         """Return whether a container's resolver may append search domains before it tries the bare name."""
         if attachment.owner.startswith("docker/"):
             # Docker gives containers ndots:0 (bare name first), unless the host's resolv.conf sets ndots.
-            return self._resolvers.sets_ndots
+            return self.resolvers.sets_ndots
         return not attachment.cluster_search
 
     def may_reach(self, source: str, server: str) -> bool:

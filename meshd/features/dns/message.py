@@ -126,10 +126,11 @@ class Answer:
 class Reply:
     """A DNS reply, prepared for one query. Above ``limit`` bytes it is truncated, and gets the TC flag."""
 
-    __slots__ = ("_answer", "_count", "_head", "_tail")
+    __slots__ = ("_answer", "_count", "_head", "_tail", "log_due")
 
     def __init__(self, question: Question, answer: Answer, limit: int) -> None:
         edns = question.edns is not None
+        self.log_due = 0.0  # when a cached reply must be logged again
         self._answer = answer
         self._tail = answer.authority
         if edns:

@@ -62,7 +62,9 @@ class Proxy:
         connections: FairSlotPool[trio.CancelScope],
         answered: Callable[[], None],
         watched: DeferredReplyHandler | None = None,
+        log_reply: Callable[[bytes], None] = lambda _: None,
     ) -> None:
+        self._log_reply = log_reply
         self._watched = watched
         self._container = container
         self._connections = connections
@@ -181,6 +183,7 @@ class Proxy:
             await self._respond(message.error(request, message.SERVFAIL), peer)
 
     async def _respond(self, reply: bytes, peer: Any) -> None:
+        self._log_reply(reply)
         with contextlib.suppress(OSError):  # the container's firewall drops the reply
             await self._udp.sendto(reply, peer)
 

@@ -11,6 +11,7 @@ would cost several times as much as the query itself.
 import _socket
 import select
 import socket
+import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -20,6 +21,7 @@ import trio
 
 from meshd.features.dns import message
 from meshd.features.dns.shares import FairSlotPool
+from meshd.features.dns.watch import ReplyLog
 from meshd.system.kernel.firewall.redirected import RedirectedDnsFlow, send_unreachable
 
 PORT = 53
@@ -68,7 +70,8 @@ class _PendingQuery:
 class Relay:
     """Relays up to ``slots`` UDP queries at a time. ``refused`` counts those dropped at that limit."""
 
-    def __init__(self, slots: int, refused: Counter[str]) -> None:
+    def __init__(self, slots: int, refused: Counter[str], log_of: Callable[[str], ReplyLog]) -> None:
+        self._log_of = log_of
         self._refused = refused
         self._shares = FairSlotPool(slots, self._evict)
         self._epoll = select.epoll()
@@ -126,6 +129,9 @@ class Relay:
                 # The socket is already closed if its query was dropped to make room for a newer query.
                 if sock.fileno() in self._waiting:
                     self._handle_server_failure(*self._waiting[sock.fileno()])
+        now = time.monotonic()
+        for query, reply in self._replies:  # a loop of its own is faster, because sending empties CPU caches
+            self._log_of(query.peer[0]).add(reply, now)
         for query, reply in self._replies:
             query.respond(reply)
         self._unsent = []
@@ -179,8 +185,9 @@ class Relay:
             return
         if not query.sockets:
             told = query.flow is not None and send_unreachable(query.flow)
-            reply = b"" if told else query.failure or message.error(query.packet, message.SERVFAIL)
-            self._finish(query, reply)
+            reply = query.failure or message.error(query.packet, message.SERVFAIL)
+            self._log_of(query.peer[0]).add(reply, time.monotonic())
+            self._finish(query, b"" if told else reply)
 
     def _receive(self, sock: _socket.socket, query: _PendingQuery) -> bool:
         """Read one reply or ICMP error from an upstream socket. Return whether to read the socket again."""

@@ -13,6 +13,7 @@ import functools
 import select
 import socket
 import struct
+import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
@@ -30,6 +31,7 @@ QUEUES_MAX = 64  # limit on per-client sockets; to open another, meshd closes th
 QUEUE_BYTES = 1 << 20  # receive buffer of a client's socket: about 1,200 queries
 BATCH = 128  # queries read before yielding to the event loop; split among the readable sockets
 BATCH_MIN = 4
+LOG_AGAIN_S = 2.0  # how often a cached reply is logged at most
 HELD_MAX = 256  # limit on the replies to one client that wait for a watch (watch.py)
 
 _SO_RCVBUFFORCE, _SO_MEMINFO = 33, 55  # asm-generic/socket.h
@@ -51,7 +53,7 @@ class UdpServer:
         self._router = router
         self._queries = queries
         self._refused = refused
-        self.relay = Relay(slots, refused)
+        self.relay = Relay(slots, refused, directory.log_of)
         self._epoll = select.epoll()
         self._pacer = QueryFloodThrottle(self._epoll)
         # By file descriptor: the socket, its local address, and its client ("" for a listening socket).
@@ -100,6 +102,7 @@ class UdpServer:
             self._queues[client] = self._queues.pop(client)
         listening = not client
         replies = self._directory.replies
+        now = time.monotonic()
         answers = []
         unknown = []
         while most > 0:
@@ -115,6 +118,9 @@ class UdpServer:
             reply = replies.get((peer[0], packet[2:]))
             if reply is not None:
                 answers.append((reply.pack(packet), peer))
+                if reply.log_due < now:
+                    reply.log_due = now + LOG_AGAIN_S
+                    self._directory.log_of(peer[0]).add(answers[-1][0], now)
             else:
                 most -= 3  # an uncached query is slower, so it counts as four against the batch limit
                 unknown.append((packet, peer))
@@ -150,6 +156,7 @@ class UdpServer:
             answers.append((message.error(packet, message.REFUSED), peer))
         elif (reply := self._directory.reply(peer[0], packet, tcp=False)) is not None:
             self._queries["answered"] += 1
+            self._directory.log_of(peer[0]).add(reply, time.monotonic())
             if (watch := self._directory.watch_of(peer[0])) and watch.wants(packet):
                 self._reply_when_admitted(watch, local, peer, reply)
             else:

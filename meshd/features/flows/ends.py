@@ -18,7 +18,7 @@ from meshd.features.diagnose.stopped import StoppedContainer
 from meshd.features.flows.shapes import Called, Party, PartyKind
 from meshd.features.services.model import lanspec
 from meshd.features.services.model.table import ServiceId, ServiceTable
-from meshd.model import EndpointId, HostId, NetworkId, text_id, text_ip
+from meshd.model import Endpoint, EndpointId, HostId, NetworkId, text_id, text_ip
 from meshd.system.agent.tables import Tables
 
 
@@ -183,13 +183,13 @@ class Ends:
         if id_ in self._services:
             return self._describe_service(id_)
         if id_ in self.endpoints:
-            return self._describe_endpoint(id_)
+            return self.describe_endpoint(id_, self.endpoints[id_])
         name = self._host_names.get(id_, text_id(id_)[:8])
         addresses = [text_ip(ip) for ip, host in self._host_at.items() if host == id_]
         return End(Party("host", name, hosts=(name,)), frozenset([name.lower(), *addresses]), id=id_)
 
-    def _describe_endpoint(self, id_: EndpointId) -> End:
-        endpoint = self.endpoints[id_]
+    def describe_endpoint(self, id_: EndpointId, endpoint: Endpoint) -> End:
+        """Describe an endpoint, which may have ended."""
         host = self.of(endpoint.host)
         if endpoint.ifname == names.host(endpoint.network):
             return host

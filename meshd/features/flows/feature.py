@@ -6,6 +6,7 @@ from functools import partial
 import trio
 
 from meshd.features.base import Feature
+from meshd.features.dns.directory import NameDirectory
 from meshd.features.policy.audit.recorder import DeniedFlowRecorder
 from meshd.features.policy.context import PolicyContext
 from meshd.system.agent.hooks import Hooks
@@ -26,10 +27,11 @@ class FlowsFeature(Feature):
 
     routes = (DeferredHandlers(("/v1/flows",), _load_api_routes),)
 
-    def __init__(self, policy_ctx: PolicyContext, recorder: DeniedFlowRecorder) -> None:
+    def __init__(self, policy_ctx: PolicyContext, recorder: DeniedFlowRecorder, names: NameDirectory) -> None:
         self.cluster = policy_ctx.cluster
         self._policy_ctx = policy_ctx
         self._recorder = recorder
+        self._names = names
         self._one_reader = trio.CapacityLimiter(1)
 
     def hooks(self) -> Iterator[Hooks]:
@@ -40,6 +42,5 @@ class FlowsFeature(Feature):
     async def _handlers(self) -> list[Handler]:
         from meshd.features.flows.report import QUERY, answer_flow_query
 
-        return [
-            QUERY.make_handler(partial(answer_flow_query, self._policy_ctx, self._recorder, self._one_reader))
-        ]
+        answer = partial(answer_flow_query, self._policy_ctx, self._recorder, self._names, self._one_reader)
+        return [QUERY.make_handler(answer)]

@@ -65,7 +65,7 @@ def truncate_rows(rows: list[HostFlowRow]) -> list[str]:
         list
     )  # sorting them all would stall the gossip
     for row in rows:
-        outside = "outside" in (row.flow.source.kind, row.flow.destination.kind)
+        outside = bool({"outside", "name"} & {row.flow.source.kind, row.flow.destination.kind})
         ranks[outside, STATES.index(row.flow.state)].append(row)
     rows[:] = [row for rank in sorted(ranks) for row in ranks[rank]][:FLOWS_MAX]
     return [CUT]
@@ -114,7 +114,7 @@ def _subtract_masqueraded_calls(rows: list[HostFlowRow]) -> Iterator[HostFlowRow
                 flow = replace(
                     flow, open=flow.open - shared, closed=closed, unanswered=unanswered, state=state
                 )
-        if flow.connections or flow.denied_packets:
+        if flow.connections or flow.denied_packets or flow.state == "unresolved":
             yield replace(row, flow=flow)
 
 

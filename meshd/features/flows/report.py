@@ -16,7 +16,8 @@ from meshd import shell
 from meshd.core.plan import names
 from meshd.core.state import compose
 from meshd.features.diagnose.stopped import StoppedContainer
-from meshd.features.flows import merge, tracked
+from meshd.features.dns.directory import NameDirectory
+from meshd.features.flows import merge, tracked, unresolved
 from meshd.features.flows.ends import End, Ends, describe_container_end
 from meshd.features.flows.shapes import FlowTotal, HostFlowRow, Party
 from meshd.features.flows.tracked import LOOK_BACK, NO_CONNECTIONS, ConnectionGroup, Counts
@@ -27,7 +28,7 @@ from meshd.features.policy.context import PolicyContext
 from meshd.features.policy.model.peers import PeerRole
 from meshd.features.policy.model.selectors import ProtocolPortRange, protocol_name
 from meshd.features.policy.nftables.tracking import OPEN_RATE
-from meshd.model import HOST_NETNS, Address, EndpointId, NetworkId, text_ip
+from meshd.model import HOST_NETNS, Address, Endpoint, EndpointId, NetworkId, text_ip
 from meshd.system.agent.query import Query
 
 OUTSIDERS_MAX = 10  # the outside addresses that are named, for each endpoint, direction and port
@@ -55,6 +56,14 @@ class FlowQuery(msgspec.Struct, frozen=True):
         )
 
 
+class FailedLookup(msgspec.Struct, frozen=True):
+    """A name that did not resolve. The asking host filters these, because it knows the stopped containers."""
+
+    flow: FlowTotal
+    networks: set[str]  # all of the caller's networks
+    matched: set[str]  # the filters that select the caller
+
+
 class HostFlowReport(msgspec.Struct, frozen=True):
     """One host's answer."""
 
@@ -62,17 +71,23 @@ class HostFlowReport(msgspec.Struct, frozen=True):
     cut: bool
     warnings: list[str]
     matched: set[str]  # the filters that select anything that this host knows, with or without flows
+    lookups: list[FailedLookup] = []
 
 
 QUERY = Query("flows", FlowQuery, HostFlowReport)
 
 
 async def answer_flow_query(
-    ctx: PolicyContext, recorder: DeniedFlowRecorder, limiter: trio.CapacityLimiter, question: FlowQuery
+    ctx: PolicyContext,
+    recorder: DeniedFlowRecorder,
+    directory: NameDirectory,
+    limiter: trio.CapacityLimiter,
+    question: FlowQuery,
 ) -> HostFlowReport:
     """Report this host's flows. Raises KernelError."""
     cluster = ctx.cluster
     denials = await denied.recent_denied_flows(ctx, recorder, LOOK_BACK.denied)
+    failed = await unresolved.find_unresolved(directory)
     devices = {
         tracked.encode_bridge_port_name(each.host_if): id_
         for id_, each in cluster.attachments.items()
@@ -84,7 +99,7 @@ async def answer_flow_query(
     reporter = _FlowReportBuilder(Ends(cluster, ctx.service_table, expand=question.expand), devices, question)
     reading = tracked.TrackingSetReader(f"{names.nft_table_name(cluster.settings.vxlan.port)}_policy")
     return await trio.to_thread.run_sync(
-        reporter.report, reading, denials, limiter=limiter, abandon_on_cancel=True
+        reporter.report, reading, denials, failed, limiter=limiter, abandon_on_cancel=True
     )
 
 
@@ -97,7 +112,10 @@ class _FlowReportBuilder:
         self._question = question
 
     def report(
-        self, reading: tracked.TrackingSetReader, denials: Iterable[tuple[history.DeniedFlowKey, DeniedFlow]]
+        self,
+        reading: tracked.TrackingSetReader,
+        denials: Iterable[tuple[history.DeniedFlowKey, DeniedFlow]],
+        failed: Iterable[tuple[dict[EndpointId, Endpoint], str]],
     ) -> HostFlowReport:
         ends = self._ends
         question = self._question
@@ -113,7 +131,19 @@ class _FlowReportBuilder:
             if matched == question.filters.keys():
                 break
         warnings = [*self._warnings(reading, totals), *merge.truncate_rows(rows)]
-        return HostFlowReport(rows, reading.cut or merge.CUT in warnings, warnings, matched)
+        lookups = [self._failed_lookup(*each) for each in failed]
+        return HostFlowReport(rows, reading.cut or merge.CUT in warnings, warnings, matched, lookups)
+
+    def _failed_lookup(self, endpoints: dict[EndpointId, Endpoint], name: str) -> FailedLookup:
+        running = self._ends.endpoints
+        callers = [self._ends.describe_endpoint(id_, running.get(id_, was)) for id_, was in endpoints.items()]
+        caller = min(callers, key=lambda each: (not self._question.wants(each, each), each.party.network))
+        callee = Party("name", name.encode("unicode_escape").decode())
+        flow = FlowTotal(caller.party.network, caller.party, callee, "", state="unresolved")
+        if caller.id in running and name[:1].isalnum():
+            flow = _with_trace_command(flow, caller, callee.name, "", 0)
+        networks = {each.party.network for each in callers}
+        return FailedLookup(flow, networks, self._question.matching_filters(caller))
 
     def _warnings(
         self, reading: tracked.TrackingSetReader, totals: Mapping[ConnectionGroup, Counts]

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from meshd.errors import BadRequest, NotFound
 from meshd.features.diagnose import stopped
 from meshd.features.flows import merge
-from meshd.features.flows.ends import describe_stopped_container
-from meshd.features.flows.report import QUERY, FlowQuery
-from meshd.features.flows.shapes import Flows
+from meshd.features.flows.ends import End, describe_stopped_container
+from meshd.features.flows.report import QUERY, FailedLookup, FlowQuery
+from meshd.features.flows.shapes import Flows, HostFlowRow
 from meshd.features.flows.tracked import LOOK_BACK
 from meshd.features.hosts import queries
 from meshd.features.networks import networks
@@ -51,6 +51,15 @@ async def _list_flows(cluster: Cluster, call: RequestContext) -> Flows:
     warnings = {
         f"the connections of {cluster.host_name(host)} are missing: {why}" for host, why in errors.items()
     }
+    rows = [row for each in reports for row in each.rows]
+    for lookup in (lookup for each in reports for lookup in each.lookups):
+        callee = _intended_callee(lookup, [end for _, end in ended])
+        matched = lookup.matched | question.matching_filters(callee)
+        valid |= matched
+        if matched == filters.keys():
+            network = callee.party.network or lookup.flow.network
+            rows.append(HostFlowRow(replace(lookup.flow, network=network, destination=callee.party)))
+        await trio.lowlevel.checkpoint()
     for name in sorted(filters.keys() - valid.union(*(each.matched for each in reports))):
         what = f"no {name} {call.request.query[name]!r}"
         if not errors:
@@ -58,7 +67,6 @@ async def _list_flows(cluster: Cluster, call: RequestContext) -> Flows:
                 what, f"meshctl {'network ls' if name == 'network' else 'endpoint ls -o wide'} lists them"
             )
         warnings.add(f"the hosts that answered have {what}")
-    rows = [row for each in reports for row in each.rows]
     former = {(each.network, ip): end.party for each, end in reversed(ended) for ip in each.ips}
     flows, cut = await trio.to_thread.run_sync(partial(merge.merge_host_rows, rows, former, expand=expand))
     warnings.update(cut, *(each.warnings for each in reports))
@@ -68,6 +76,15 @@ async def _list_flows(cluster: Cluster, call: RequestContext) -> Flows:
     missed = [each for each, end in ended if question.wants(end, end) and (each.stopped_at or now) >= since]
     missed = [each for each in missed if not each.finished]
     return Flows(now, LOOK_BACK, is_cut, sorted(warnings), flows, missed)
+
+
+def _intended_callee(lookup: FailedLookup, ended: list[End]) -> End:
+    """Return the stopped container that had a name, preferably in the caller's project, or else the name."""
+    name = lookup.flow.destination.name
+    near = (each for each in ended if each.party.network in lookup.networks)
+    named = (each for each in near if name.removesuffix(f".{each.party.network.lower()}") in each.names)
+    unknown = End(lookup.flow.destination, frozenset([name]))
+    return min(named, key=lambda each: each.party.project != lookup.flow.source.project, default=unknown)
 
 
 def _filters(cluster: Cluster, call: RequestContext) -> tuple[dict[str, str], set[str]]:

@@ -6,9 +6,9 @@ import msgspec
 
 from meshd.features.diagnose.stopped import StoppedContainer
 
-State = Literal["denied", "unanswered", "audit", "ok", "sent"]
-STATES: tuple[State, ...] = ("denied", "unanswered", "audit", "ok", "sent")  # worst first
-PartyKind = Literal["compose", "endpoint", "pod", "client", "service", "host", "outside", "unknown"]
+State = Literal["denied", "unresolved", "unanswered", "audit", "ok", "sent"]
+STATES: tuple[State, ...] = ("denied", "unresolved", "unanswered", "audit", "ok", "sent")  # worst first
+PartyKind = Literal["compose", "endpoint", "pod", "client", "service", "host", "outside", "unknown", "name"]
 Called = tuple[PartyKind, str, str, str]
 """The kind, name and network of a callee, and the port."""
 
@@ -19,7 +19,7 @@ class Party(msgspec.Struct, frozen=True):
     The kind "compose" stands for the containers of a Compose service, and its ``name`` is PROJECT/SERVICE.
     For "outside" and "unknown", ``name`` is an address. An unknown address is within the network, but belongs
     to no endpoint. ``project`` is a Compose project or a pod's namespace. ``stopped`` is true if the address
-    is that of a stopped container.
+    or name is that of a stopped container. The kind "name" is any other DNS name that did not resolve.
     """
 
     kind: PartyKind
@@ -42,7 +42,7 @@ class FlowTotal(msgspec.Struct, frozen=True, rename={"source": "from", "destinat
     active UDP flows and pings. ``unanswered`` counts TCP connection attempts that were refused or got no
     reply. ``denied_packets`` counts all packets that a policy has dropped or audited, and ``remedy`` is the
     command that would allow them. ``trace`` is a command that diagnoses the flow, or empty. It is best run
-    on ``trace_host``.
+    on ``trace_host``. An "unresolved" flow failed at the DNS lookup, and so has no port and no counts.
     """
 
     network: str
@@ -69,7 +69,7 @@ class LookBack(msgspec.Struct, frozen=True):
     """For how many seconds after its last packet a flow is listed.
 
     ``open`` is for open TCP connections, ``tcp`` for closed and unanswered ones, and ``datagrams`` for all
-    other protocols.
+    other protocols and for failed lookups.
     """
 
     open: int
@@ -83,7 +83,7 @@ class Flows(msgspec.Struct, frozen=True):
 
     ``warnings`` say what is missing. ``cut`` is true if flows are missing because of a size limit.
     ``stopped`` has the stopped containers that the filters select or, without filters, those of the last
-    hour. Most calls to them fail before a packet is sent, and so are not among the flows.
+    hour. Calls to their former addresses soon fail before a packet is sent, and then are not among the flows.
     """
 
     time: float

@@ -9,6 +9,7 @@ import contextlib
 import errno
 import json
 import os
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import NoReturn
@@ -77,7 +78,7 @@ class _Container:
         self.proxy: Proxy | None = None
         self.serving = trio.CancelScope()  # the scope of the latest proxy, which outlives its session
         self.recent: dict[message.Question, None] = {}  # see directory.ProxiedContainer
-        self.search: list[str] = []  # from --dns-search
+        self.search: list[str] = []  # see ContainerDnsInfo
         self.awaits_labels = True
         self.failures = 0  # consecutive checks in which it could not resolve cluster names
         self.bypass = ""  # see dnswarning.bypassing_name_server
@@ -119,6 +120,13 @@ class _Container:
             ours = directory.reply_to(client, question, tcp=tcp) if question else None
             return ours.pack(request) if ours else message.error(request, message.REFUSED)
         return None if ours is None else ours.pack(request)
+
+    def log(self, reply: bytes) -> None:
+        """Log a reply to this container, whether it is meshd's or Docker's."""
+        replies = self._owner.resolver.directory.log_of(self.endpoints)
+        replies.add(reply, time.monotonic())
+        if sandbox := self._owner.sandboxes.by_key.get(self.key):
+            replies.search = sandbox.search
 
     def _needs_labels(self, question: message.Question) -> bool:
         """Return whether a question may be for a name in the container's project, or for its own name."""
@@ -472,7 +480,7 @@ class DnsProxies:
         container.intercepted = True
         self._wake_waiters()
         sockets = await link.sockets("listeners", container.key)
-        proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched())
+        proxy = Proxy(container, sockets[:2], self._connections, answered, container.watched(), container.log)
         container.proxy = proxy
         container.error = ""
         container.starting = False

@@ -26,6 +26,7 @@ RESOLV_CONF_MAX_BYTES = 1 << 16
 DEFAULT_BRIDGE = "bridge"  # Docker resolves no names on this network
 # Docker 26 and later list the resolvers to which they forward in a comment in the container's resolv.conf.
 _FORWARDERS = re.compile(rb"^# ExtServers: \[(.{0,1000})\]$", re.MULTILINE)
+_SEARCH = re.compile(rb"^search ([\w. -]{1,1000})", re.MULTILINE)
 _NAME_SERVER = re.compile(rb"^nameserver[ \t]+([0-9a-fA-F:.]{2,45})", re.MULTILINE)
 
 
@@ -40,7 +41,7 @@ class ContainerDnsInfo(msgspec.Struct, frozen=True):
     links: list[str] = []  # the aliases from --link, which only this container can resolve
     resolvers: list[str] = []  # from --dns
     resolv_conf: str = ""  # the path of the container's /etc/resolv.conf on the host
-    search: list[str] = []  # from --dns-search
+    search: list[str] = []  # from that file, or else from --dns-search
 
 
 class ContainerNameIndex:
@@ -125,6 +126,8 @@ async def _inspect_container(path: str, container: str) -> ContainerDnsInfo | No
     except (engine.EngineResponseError, trio.TooSlowError):
         return None
     joined = {name: each for name, each in (found.NetworkSettings.Networks or {}).items() if each.EndpointID}
+    search = _SEARCH.search(read_resolv_conf(ContainerDnsInfo("", resolv_conf=found.ResolvConfPath)) or b"")
+    domains = search[1].decode().split() if search else found.HostConfig.DnsSearch
     return ContainerDnsInfo(
         container,
         found.NetworkSettings.SandboxKey,
@@ -132,7 +135,7 @@ async def _inspect_container(path: str, container: str) -> ContainerDnsInfo | No
         [re.split("[:/]", link)[-1].lower() for each in joined.values() for link in each.Links or ()],
         found.HostConfig.Dns or [],
         found.ResolvConfPath,
-        [each.strip(".").lower() for each in found.HostConfig.DnsSearch or ()],
+        [each.strip(".").lower() for each in domains or ()],
     )
 
 

@@ -6,6 +6,7 @@ from typing import Literal, cast
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from meshd.core.state.labels import Labels
 from meshd.features.hosts import queries
@@ -112,9 +113,7 @@ async def answer(ctx: PolicyContext, recorder: DeniedFlowRecorder, wanted: Netwo
         if wanted in (None, id_) and id_ in tables.networks
     ]
     counted = (
-        msgspec.structs.replace(
-            each, packets=seen.packets, first_seen=round(seen.first, 3), last_seen=round(seen.last, 3)
-        )
+        replace(each, packets=seen.packets, first_seen=round(seen.first, 3), last_seen=round(seen.last, 3))
         for each, seen in shown.items()
     )
     return Denials([*counted], warnings)
@@ -128,7 +127,7 @@ async def recent_denied_flows(
     found = []
 
     def add(flow: DeniedFlowKey, each: DeniedFlow, seen: Seen) -> None:
-        found.append((flow, msgspec.structs.replace(each, packets=seen.packets)))
+        found.append((flow, replace(each, packets=seen.packets)))
 
     if recorder.in_use:
         await _visit_denied_flows(ctx, recorder, lambda _, seen: seen.last >= since, add)
@@ -149,7 +148,10 @@ async def _visit_denied_flows(
     by_network: dict[NetworkId, list[tuple[DeniedFlowKey, Seen]]] = {}
     for flow, seen in kept:
         if wanted(flow, seen):
-            by_network.setdefault(flow.network, []).append((flow, seen))
+            # Each name of an address needs its own rule, because the names may part later.
+            for name in flow.destination.domains or ("",):
+                named = replace(flow, destination=replace(flow.destination, domains=(name,) if name else ()))
+                by_network.setdefault(flow.network, []).append((named, seen))
     for network, flows in by_network.items():
         described = zip(flows, _still_denied_flows(ctx, recorder, network, flows), strict=True)
         for number, ((flow, seen), each) in enumerate(described, 1):
@@ -174,12 +176,12 @@ def _still_denied_flows(
     suggester = SelectorSuggester(ctx.policies.of(network), [*running, *ended])
     ends = recorder.ends()
     callers: dict[Hashable, set[Labels]] = {}
-    outsiders: dict[Hashable, set[bytes | None]] = {}
+    outsiders: dict[Hashable, set[Hashable]] = {}
     for flow, _ in flows:
         callers.setdefault(_called_address(flow), set()).add(flow.source.labels)
         for end in (flow.source, flow.destination):
             if end.role is PeerRole.OUTSIDE:
-                outsiders.setdefault(_isolated_port_key(flow), set()).add(end.ip)
+                outsiders.setdefault(_isolated_port_key(flow), set()).add(end.domains or end.ip)
     shown = tables.networks.display_name(network) or ""
     host = tables.host_name(tables.me)
     for flow, seen in flows:

@@ -66,7 +66,9 @@ class FlowEndResolver:
         ):
             group = denied.ip
         if egress and far.role is PeerRole.OUTSIDE:
-            far = End.of(far.name, far.peer()._replace(domains=self._domains.names(own.id, denied.ip)))
+            domains = self._domains.names(own.id, denied.ip)
+            domains += tuple(self._domains.names_without_rule(own.id, network, denied.ip))
+            far = End.of(far.name, far.peer()._replace(domains=domains))
         source, destination = (near, far) if egress else (far, near)
         target = denied.port
         if destination.role is PeerRole.SERVICE:

@@ -11,6 +11,7 @@ from meshd.core.state.labels import Labels
 from meshd.features.policy.model.decide import Policy
 from meshd.features.policy.model.peers import FlowPeer, PeerRole
 from meshd.features.policy.model.selectors import (
+    DOMAIN_PREFIX,
     HOST,
     INTERNET_WORD,
     KEYWORDS,
@@ -83,7 +84,7 @@ class SelectorSuggester:
             ]
             for backends in _matching_selectors(serving, peer):
                 return self._selector_text(backends)
-        return self.caller(peer)
+        return f"{DOMAIN_PREFIX}{peer.domains[0]}" if peer.domains else self.caller(peer)
 
     def _candidates(self, peer: FlowPeer) -> Iterator[Selector]:
         """Yield selectors that match an endpoint, best first."""

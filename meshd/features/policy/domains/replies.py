@@ -21,7 +21,7 @@ from meshd.features.policy.domains import lookupfiles
 from meshd.features.policy.domains.lookups import ANSWERS_MAX, EndpointDnsAnswers, expiry_from_ttl
 from meshd.features.policy.model.peers import PeerRole, peer_from_address
 from meshd.features.policy.model.records import PoliciesByNetwork, PolicyUpdate
-from meshd.features.policy.model.selectors import SelectorKind, matching_domain_selectors
+from meshd.features.policy.model.selectors import SelectorKind, is_domain_name, matching_domain_selectors
 from meshd.model import EndpointId, NetworkId, text_ip
 from meshd.system.agent.cluster import Cluster
 from meshd.system.agent.query import Query
@@ -31,6 +31,7 @@ log = structlog.get_logger("meshd.policy")
 
 Answer = list[tuple[bytes, tuple[str, ...]]]  # endpoints' addresses, each with the names that it resolved
 QUERY = Query("policy-lookups", tuple[NetworkId, bytes], Answer)  # asks about a network and an address
+LOGGED_MAX = 16  # how many of the logged replies with one address are searched for its names
 PRUNE_S = 60.0  # how often lapsed answers are compared with the open connections
 # Before a full table forgets an answer, the open connections are read again if they are older than this.
 CONNECTIONS_FRESH_S = 5.0
@@ -77,6 +78,14 @@ class DomainRuleEnforcer:
     def names(self, id_: EndpointId, ip: bytes) -> tuple[str, ...]:
         """Return the names by which a local endpoint may now open connections to an address."""
         return self.lookups[id_][ip].current if id_ in self.lookups else ()
+
+    def names_without_rule(self, id_: EndpointId, network: NetworkId, ip: bytes) -> list[str]:
+        """Return the names that a local endpoint has resolved to an address, and that no rule has yet."""
+        logs = (log for ids, log in self._resolver.directory.logs.items() if id_ in ids)
+        replies = (answers.read(reply) for log in logs for _, reply in log.replies(ip)[-LOGGED_MAX:])
+        names = {each.name for each in replies if each and ip in each.addresses and is_domain_name(each.name)}
+        ruled = self._policies.of(network).selectors.domains
+        return sorted(name for name in names if not any(s in ruled for s in matching_domain_selectors(name)))
 
     async def answer(self, request: tuple[NetworkId, bytes]) -> Answer:
         """Tell another host which local addresses of a network have resolved names to an outside address."""

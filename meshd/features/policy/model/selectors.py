@@ -147,6 +147,11 @@ def _parse_domain(text: str) -> str:
     raise BadRequest(f"{text[:80]!r} is not a domain name", hint)
 
 
+def is_domain_name(name: str) -> bool:
+    """Return whether a domain rule can have this name, and would match no other."""
+    return all(map(_DNS_LABEL.fullmatch, name.split("."))) and not name.rpartition(".")[2].isdecimal()
+
+
 def matching_domain_selectors(name: str) -> Iterator[Selector]:
     """Yield every DOMAIN selector that matches a DNS name: the name, and a wildcard for each parent."""
     yield Selector(SelectorKind.DOMAIN, name)

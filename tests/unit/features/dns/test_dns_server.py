@@ -17,6 +17,7 @@ from meshd.config import parse
 from meshd.errors import KernelError
 from meshd.features.dns import directory, outage, relay, resolvconf, server, shares, tcp, udp
 from meshd.features.dns.server import Resolver
+from meshd.features.flows import unresolved
 from meshd.model import Address, Attachment, Endpoint, Network, Rank, Subnet
 from meshd.system.agent.reports import ForeignDevicesChanged
 from meshd.system.agent.sockets import bind
@@ -353,3 +354,17 @@ async def test_only_a_daemon_that_serves_names_deletes_the_addresses_at_its_stop
     rig.host.left.set()
     await rig.resolver.stop()
     assert bool(addresses) != serves
+
+
+@pytest.mark.parametrize("code", [dns.rcode.NXDOMAIN, dns.rcode.SERVFAIL])
+async def test_own_cached_and_relayed_failures_are_logged(rig, monkeypatch, code):
+    monkeypatch.setattr(unresolved, "NEXT_ATTEMPT_S", 0)
+    names = rig.resolver.directory
+    await rig.site(FIRST, code=code)
+    await rig.start([FIRST])
+    for _ in range(2):  # the second round finds cached replies
+        for name in ("cahce.mesh.internal", "client3", "example.com"):
+            await rig.ask(name)
+        assert [name for _, name in await unresolved.find_unresolved(names)] == ["cahce", "example.com"]
+        names.logs.clear()
+        names.log_of.cache_clear()

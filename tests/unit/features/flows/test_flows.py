@@ -8,11 +8,13 @@ import pytest
 
 from meshd.core.plan import elements, names
 from meshd.errors import BadRequest, NotFound
-from meshd.features.flows import merge, report, routes, tracked
+from meshd.features.dns import directory, watch
+from meshd.features.flows import merge, report, routes, tracked, unresolved
 from meshd.features.flows.shapes import FlowTotal, HostFlowRow, Party
 from meshd.features.hosts import queries
 from meshd.features.policy.nftables.tracking import FLOW_S, HALF_CLOSED_S, IDLE_S, SETS
 from meshd.system.http.route import RequestContext
+from tests.support.lookups import log_reply
 from tests.support.stopping import Container, docker_hosts
 
 
@@ -44,6 +46,7 @@ def sets(monkeypatch):
         return dict(made[name])
 
     monkeypatch.setattr(tracked.TrackingSetReader, "_dump", dump)
+    monkeypatch.setattr(unresolved, "NEXT_ATTEMPT_S", 0)
     return made
 
 
@@ -235,3 +238,58 @@ async def test_hosts_without_their_table_say_so(site, monkeypatch):
 async def test_a_bug_in_a_hosts_answer_is_reported_instead_of_ending_its_daemon(site, monkeypatch):
     monkeypatch.setattr(report, "Ends", None)
     assert ["internal error" in each for each in (await flows_on(site.third)).warnings] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("replies", "expected"),
+    [
+        ("cahce A NXDOMAIN, cahce AAAA NXDOMAIN, cahce.lan A NXDOMAIN", ["cahce"]),
+        ("cahce.mesh.internal A NXDOMAIN, a.org A SERVFAIL, b A NOERROR", ["a.org", "b", "cahce"]),
+        ("nas A NXDOMAIN, nas.lan A 192.0.2.1", []),
+        ("a.org.lan A NXDOMAIN, a.org.other A NXDOMAIN, a.org A 192.0.2.1", []),
+        ("four AAAA NOERROR, six AAAA fd00::1, six A NOERROR", []),
+        ("1.2.0.192.in-addr.arpa PTR NXDOMAIN, a.org SRV NXDOMAIN", []),
+        ("new A NXDOMAIN, new A 192.0.2.1, old A 192.0.2.1, old A NXDOMAIN", ["old"]),
+        (
+            "api A 192.0.2.1, api.a.org A NXDOMAIN, www A NXDOMAIN, www.a.org A 192.0.2.1",
+            ["api.a.org", "www"],
+        ),
+        (r"a\027b A NXDOMAIN", [r"a\x1bb"]),
+    ],
+)
+async def test_only_names_without_any_address_are_unresolved(site, sets, replies, expected):
+    for reply in replies.split(", "):
+        log_reply(site.app.host, site.app.id, reply).search = ["lan"]
+    log_reply(site.app.host, site.app.id, "earlier A NXDOMAIN", ago_s=31).add(b"malformed", float("inf"))
+    assert pairs(await flows_on(site.third)) == [f"wiki/app > {name}" for name in expected]
+
+
+@pytest.mark.parametrize("query", [{}, {"endpoint": "wiki/db"}, {"endpoint": "app", "network": "wiki"}])
+async def test_lookups_of_a_stopped_container_name_it_until_it_runs(site, sets, query):
+    await site.db.stop()
+    await site.other_db.stop()
+    for name in ("db", "db.wiki.mesh.internal"):
+        log_reply(site.app.host, site.app.id, f"{name} A NOERROR").search = []
+    (flow,) = (await flows_on(site.third, **query)).flows
+    assert (flow.destination.name, flow.destination.stopped, flow.state) == ("wiki/db", True, "unresolved")
+    assert not (await flows_on(site.third, project="blog")).flows
+    await site.db.start()
+    await site.app.host.features.dns.resolver.directory.load()
+    assert not (await flows_on(site.third, **query)).flows
+
+
+async def test_a_failed_lookup_outlives_its_caller(site, sets):
+    log_reply(site.app.host, site.app.id, "cahce A NXDOMAIN")
+    await site.app.stop()
+    assert pairs(await flows_on(site.third, endpoint="cahce")) == ["wiki/app > cahce"]
+
+
+async def test_many_names_and_ended_containers_take_bounded_room(site, sets):
+    host = site.app.host
+    for number in range(3 * watch.REPLIES_MAX):
+        log = log_reply(host, site.app.id, f"name{number} A NXDOMAIN")
+    for number in range(100):
+        log_reply(host, bytes([number]) * 16, "cahce A NXDOMAIN")
+    assert len(log.replies()) <= 2 * watch.REPLIES_MAX
+    assert len(host.features.dns.resolver.directory.logs) <= directory.ENDED_LOGS_MAX + 2
+    assert len((await flows_on(site.third)).flows) == unresolved.NAMES_MAX

@@ -63,3 +63,13 @@ def test_suggest_says_what_it_leaves_out_and_since_hides_old_flows(daemon, meshc
     assert result.stdout == f"{DENIED[2]['remedy']}\n"
     assert "no rule is suggested for web1 to db1" in result.stderr
     assert wider in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("callee", "words"),
+    [("192.0.2.9", "domain:NAME"), ("2001:db8::9", "domain:NAME"), ("domain:example.com", "later lookups")],
+)
+def test_suggest_explains_rules_for_outside_callees(daemon, meshctl, callee, words):
+    flow = {**DENIED[0], "remedy": f"meshctl policy allow blue --from worker --to {callee} --port 443"}
+    daemon.answers["GET /v1/policy/denied"] = 200, {"flows": [flow], "warnings": []}
+    assert words in meshctl("policy", "denied", "--suggest").stderr

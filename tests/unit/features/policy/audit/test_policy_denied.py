@@ -23,6 +23,7 @@ from meshd.features.policy.nftables import groups
 from meshd.features.policy.nftables.chains import DENIED_S, IN, OUT, OUTCOMES
 from meshd.model import Kind, Version
 from tests.support.attaching import ask, made
+from tests.support.lookups import log_reply
 from tests.support.policy_site import PolicySite
 from tests.support.world import attach
 
@@ -329,3 +330,19 @@ async def test_a_new_flow_is_saved_at_once_unless_the_list_is_large(
 async def test_a_host_that_does_not_answer_is_named_although_its_endpoints_have_ended(site):
     site.world.down = {site.world.hosts[1].me}
     assert "no answer from host2" in (await site.denied())["warnings"][0]
+
+
+async def test_each_name_that_the_caller_looked_up_is_suggested_instead_of_the_address(site):
+    worker, other = await site.add("worker"), await site.add("other")
+    for name in ("pay.example.com", "auth.example.com", "*.example.com"):
+        log_reply(site.cluster, worker.id, f"{name} A 203.0.113.1")
+    for caller in (worker, other):
+        site.send(caller, "203.0.113.1", "443")
+    assert await site.take_suggestions() == {
+        ("worker", "domain:pay.example.com", "443"),
+        ("worker", "domain:auth.example.com", "443"),
+        ("other", "203.0.113.1", "443"),
+    }
+    assert not await site.flows("egress")
+    site.send(worker, "203.0.113.1", "443")  # the rules do not cover a lookup that came before them
+    assert [each["to_selector"] for each in await site.flows("egress")] == ["203.0.113.1"]
