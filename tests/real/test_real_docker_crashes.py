@@ -3,12 +3,14 @@
 import os
 import re
 import signal
+import time
 from pathlib import Path
 
 import pytest
 from realdocker import IMAGE
 
 from meshctl.lab.host import wait_for
+from meshd.runtimes.docker.exits import STARTUP_S
 from tests.lab.labtools import released_package
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
@@ -111,7 +113,7 @@ def test_a_restart_of_docker_is_reported_only_if_it_leaves_a_project_incomplete(
     docker.run("db", "wiki", *compose(), command=SERVER)
     docker.run("job", "wiki", *compose(), command=("true",))
     docker.run("trial", "wiki", *compose("trial"), "--stop-timeout=1")
-    wait_for("the names", SOON_S, lambda: "trial" in {each["name"] for each in here.get("endpoints")})
+    time.sleep(STARTUP_S)
     docker.stop()
     docker.start()
     expect(here, db="not started again after Docker or the host restarted")

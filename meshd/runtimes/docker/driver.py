@@ -8,6 +8,7 @@ the container's end of the veth pair back to the host's namespace), and DeleteEn
 may never arrive, and any call may arrive twice.
 """
 
+import contextlib
 import ipaddress
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,7 +23,8 @@ from meshd.core.state.addresses.layout import AddressLayout
 from meshd.core.state.networks.docker import SHORT_ID, CreateArguments
 from meshd.core.state.networks.lan import LAN_DRIVERS
 from meshd.core.state.networks.subnets import parse_prefix
-from meshd.errors import AddressInUse, BadRequest, InUse, NotFound
+from meshd.core.state.readiness import Health
+from meshd.errors import AddressInUse, BadRequest, InUse, MeshdError, NotFound
 from meshd.features.addresses.per_family import endpoints_with_address
 from meshd.features.dns.server import Resolver
 from meshd.features.endpoints import amend, reserved
@@ -38,6 +40,7 @@ from meshd.runtimes.docker import protocol as cnm
 from meshd.runtimes.docker import splitprojects
 from meshd.runtimes.docker.context import DockerContext
 from meshd.runtimes.docker.dnsproxies import SANDBOX_PREFIX
+from meshd.runtimes.docker.exits import STARTUP_S
 from meshd.system.agent.tables import Tables
 from meshd.system.http.body import convert_to_type, decode
 
@@ -394,3 +397,23 @@ async def leave(ctx: DockerContext, request: cnm.EndpointIdRequest) -> None:
         ctx.cluster.locks.left.add(id_)
         # That job may also come first, and DeleteEndpoint then no longer knows the container.
         await ctx.requesters.hold(ctx.cluster.attachments[id_].container)
+        await _note_stop_by_shutdown(ctx, id_)
+
+
+async def _note_stop_by_shutdown(ctx: DockerContext, id_: EndpointId) -> None:
+    """Keep a server that ends with dockerd from counting as a finished job.
+
+    Before version 28, dockerd closes its event stream before it signals the containers. The stream is also
+    closed for a few seconds after dockerd's start, so new containers do not count.
+    """
+    cluster = ctx.cluster
+    endpoint = cluster.endpoints.get(id_)
+    if (
+        ctx.dns_proxies.trouble
+        and endpoint
+        and cluster.clock.wall_ms() - endpoint.created_ms > STARTUP_S * 1000
+    ):
+        with contextlib.suppress(MeshdError):  # a full disk has its own alarm
+            await amend.update_endpoint_record(
+                cluster, id_, lambda each: msgspec.structs.replace(each, health=Health.STOPPING)
+            )
