@@ -50,7 +50,7 @@ def start_applications(lab, file):
     for full_name, (replicas, port, callees) in SERVICES.items():
         project, service = full_name.split("/")
         calls = "".join(f"wget -qO- {urls[callee]} & " for callee in callees)
-        script = f"echo >/tmp/index.html; httpd -p {port} -h /tmp; while [ $$((i += 1)) -lt 150 ]; do {calls} sleep 4; done"
+        script = f"echo >/tmp/index.html; httpd -p {port} -h /tmp; while [ $$((i += 1)) -lt 150 ]; do {calls} sleep 4; [ ! -e /crash ] || exit 3; done"
         for number in range(1, replicas + 1):
             host, name = next(hosts), f"{project}-{service}-{number}"
             container = {"image": "busybox", "container_name": name, "command": ["sh", "-c", script]}
@@ -120,4 +120,7 @@ def test_the_live_map_shows_calls_then_a_denial_and_a_crash(host, window):
 
     docker(host, "start", "wiki-db-1")
     window.wait("!byId('alerts').innerText.includes('stopped')")
+
+    docker(host, "exec", "-d", "wiki-db-1", "touch", "/crash")
+    window.wait("byId('alerts').innerText.includes('wiki/db: crashed · host1, exit code 3')")
     assert window.said == []

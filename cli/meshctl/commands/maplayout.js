@@ -78,7 +78,7 @@ class Layout {
   place(node, card, layer) {
     if (!this.freeCells(card).length) card.shelf.rows++;
     const callers = callersOf(node).map(each => this.cells.get(each.id)).filter(cell => cell?.card === card);
-    const column = Math.max(layer ?? (node.status === "stopped" ? card.columns : 0), ...callers.map(cell => cell.column + 1));
+    const column = Math.max(layer ?? (["stopped", "crashed"].includes(node.status) ? card.columns : 0), ...callers.map(cell => cell.column + 1));
     const row = callers.reduce((sum, cell) => sum + cell.row / callers.length, 0);
     const distance = cell => Math.abs(cell.column - column) * card.shelf.rows + Math.abs(cell.row - row);
     const [cell] = this.freeCells(card).sort((a, b) => distance(a) - distance(b));

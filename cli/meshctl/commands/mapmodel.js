@@ -35,6 +35,7 @@ function clock(seconds) {
   return (today ? "" : `${dayFormat.format(date)} `) + date.toTimeString().slice(0, 5);
 }
 const lastRan = ({host, stopped_at}) => `last ran on ${cluster.short(host)}${stopped_at ? `, until ${clock(stopped_at)}` : ""}`;
+const crashOf = ({name, host}) => said.now.status.crashed?.find(each => each.name === name && each.host === host);
 
 function conditionOf({why, readiness_reason: reason}) {
   if (why) return "stale";
@@ -148,6 +149,12 @@ function health(node) {
   const stopped = [...node.stopped.values()].sort((a, b) => a.finished - b.finished || b.stopped_at - a.stopped_at);
   const missing = stopped.filter(each => !each.finished && said.now.time - (each.stopped_at ?? said.now.time) < RECENT_S);
   const list = words => words.length > 3 ? `${words.length} hosts` : words.sort(alphabet.compare).join(", ");
+  const crashes = [...running, ...stopped].map(crashOf).filter(Boolean);
+  if (crashes.length) {
+    const [{restarting, host, reason}] = crashes, what = restarting ? "crashing" : "crashed";
+    const serves = running.some(each => !each.problem && !crashOf(each)), status = serves ? `${crashes.length} ${what}` : what;
+    return {level: serves ? "warn" : "fail", status, where: `${cluster.short(host)}, ${reason}`, since: stopped[0]?.stopped_at};
+  }
   if (running.length) {
     const ready = running.filter(each => !each.problem).length, total = running.length + missing.length;
     let status = total > 1 ? `${ready} of ${total} ready` : running[0].condition || "ready";
