@@ -93,7 +93,23 @@ HEALTHY = {
 }
 
 PAUSE = "host2: docker pause web"
+ON_LOOPBACK = WEB.replace("-p 8000", "-p 127.0.0.1:8000")
+CHECKED = "--label 'meshd.service=till 80:8000 check=tcp'"
+RESTART_WEB = ("start the service in web", ("host2: docker rm -f web", BOTH[1]))
 BROKEN = {
+    "refused, no server": Case(IDLE_WEB, "^nothing listens on port 8000 of web$", *RESTART_WEB),
+    "refused, server on loopback": Case((BOTH[0], ON_LOOPBACK.format("")), "listens only on 127.0.0.1$", *RESTART_WEB),
+    "refused, server on another port": Case(
+        (BOTH[0], BOTH[1].replace("8000", "9000")), "listens only on port 9000$", *RESTART_WEB
+    ),
+    "refused, backend on loopback": Case(
+        (BOTH[0], ON_LOOPBACK.format(CHECKED)), "listens only on 127.0.0.1$",
+        "start the service in web", ("host2: docker rm -f web", WEB.format(CHECKED)), to="till", port=80,
+    ),
+    "refused, published port on loopback": Case(
+        (BOTH[0], ON_LOOPBACK.format("-p 8080:8000")), "listens only on 127.0.0.1$",
+        "start the service in web", ("host2: docker rm -f web", WEB.format("-p 8080:8000")), to="192.0.2.2", port=8080,
+    ),
     "paused": Case((*BOTH, PAUSE), "^web is paused"),
     "paused, seen from its host": Case((*BOTH, PAUSE), "^web is paused", on="host2"),
     "paused backend": Case(

@@ -167,6 +167,7 @@ class DockerFeature(Feature):
             queries=[
                 dockeradvice.UNPAUSE_QUERY.make_handler(self._unpause_advice),
                 dockeradvice.HEALTH_LOG_QUERY.make_handler(self._health_log_advice),
+                dockeradvice.LISTENING_QUERY.make_handler(self._listening_addresses),
                 DeferredHandlers(("compose",), self._compose_handlers),
                 DeferredHandlers(("last-runs",), self._last_run_handlers),
                 DeferredHandlers(("dismiss-crashes",), self._dismiss_handlers),
@@ -229,6 +230,9 @@ class DockerFeature(Feature):
     async def _unpause_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.paused.get(endpoint) if self.ctx else None
         return dockeradvice.unpause_command(self.cluster.settings.docker, container) if container else ""
+
+    async def _listening_addresses(self, request: tuple[EndpointId, int]) -> list[tuple[str, int]]:
+        return await (await self.load()).dns_proxies.listening_addresses(*request)
 
     async def _health_log_advice(self, endpoint: EndpointId) -> str:
         container = self.ctx.container_names.describer.unhealthy.get(endpoint) if self.ctx else None
