@@ -109,6 +109,7 @@ def do_routine_work(shop, prometheus):
 
 def cause_incidents(shop, prometheus):
     first, second, third = shop.hosts
+    assert "5432" in second.sh("meshctl trace api db --port 5433", check=False)
     began = time.monotonic()
     second.sh(
         "docker run -d --name worker --network shop_default --restart always --entrypoint sh nginx -c 'exit 3'"
@@ -132,6 +133,8 @@ def cause_incidents(shop, prometheus):
     second.sh("docker rm -f worker")
     shop.wait_until_it_works("the repairs")
     wait_for("the end of all alerts", lambda: not prometheus.alerts("firing"), FIRES_S)
+    journal = first.sh("journalctl -u meshd --since yesterday --grep shop-db-1")
+    assert re.search(r"(?s)container exited[^\n]*exit_code=137.*crashed at.*alarm over", journal), journal
 
 
 def test_incidents_fire_alerts_that_name_them_and_routine_work_fires_none(
